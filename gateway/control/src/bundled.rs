@@ -1,4 +1,4 @@
-//! The definitions and classes that every cluster starts with.
+//! The CRDs, APIServices, IngressClass and GatewayClass that every cluster starts with.
 
 use std::io::{BufRead as _, BufReader};
 
@@ -9,7 +9,8 @@ use skiff_api::gateway::{CLASS, CONTROLLER, GROUP};
 const GATEWAY_API_CRDS: &[u8] = include_bytes!("../definitions/gateway-api.jsonl.gz");
 const TRAFFIC_POLICY_CRD: &str = include_str!("../definitions/policy.yaml");
 
-/// Returns the definitions, and then the classes and APIServices, as JSON.
+/// Returns two lists of objects as JSON. The first list contains the CRDs, and the second list
+/// contains the APIServices, the IngressClass and the GatewayClass.
 pub fn bundled() -> Vec<Vec<String>> {
     let lines = BufReader::new(GzDecoder::new(GATEWAY_API_CRDS)).lines();
     let policy = serde_yaml::from_str::<Value>(TRAFFIC_POLICY_CRD).map(|policy| policy.to_string());
@@ -28,7 +29,8 @@ pub fn bundled() -> Vec<Vec<String>> {
     vec![lines.map_while(Result::ok).chain(policy).collect(), objects]
 }
 
-/// Every group version of a new cluster has an APIService.
+/// Builds the APIService for one version of an API group. In a new cluster, every version of every
+/// group has an APIService.
 fn api_service(group: &str, version: &str) -> String {
     let message = "Local APIServices are always available";
     let available =
@@ -47,7 +49,8 @@ fn api_service(group: &str, version: &str) -> String {
 mod tests {
     use super::*;
 
-    /// `serde_yaml` follows YAML 1.2, and these files must mean the same to `kubectl apply`.
+    /// `serde_yaml` follows YAML 1.2, but `kubectl apply` follows other rules. The embedded files
+    /// must have the same meaning for both.
     #[test]
     fn embedded_yaml_reads_as_in_kubernetes() {
         for text in [TRAFFIC_POLICY_CRD, include_str!("../definitions/istio.yaml")] {
@@ -56,7 +59,8 @@ mod tests {
         }
     }
 
-    /// The API server installs them unchecked.
+    /// The API server installs the bundled CRDs without validating them, so this test validates
+    /// them.
     #[test]
     fn definitions_are_valid() {
         let definitions = bundled().remove(0);

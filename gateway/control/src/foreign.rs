@@ -1,8 +1,9 @@
-//! Finds guards among the annotations of other ingress controllers.
+//! Finds access rules among the annotations of other ingress controllers.
 //!
-//! Skiff applies none of these annotations, so a route that one of them guards must close. For
-//! Traefik, HAProxy, Kong and F5's NGINX the harmless names are listed, and every other name counts
-//! as a guard. For the remaining controllers only the known guards count.
+//! Skiff applies none of these annotations. If such an annotation restricts access to a route, the
+//! route must therefore reject all requests. For Traefik, HAProxy, Kong and F5's NGINX, this file
+//! lists the harmless annotations, and every other annotation counts as an access rule. For the
+//! remaining controllers, only the known access rules count.
 //!
 //! Left out: the routes of the mesh.
 
@@ -13,7 +14,8 @@ use skiff_gateway::table::{ConfigResult, Policy, invalid};
 
 use crate::json::Json as _;
 
-/// Domains, with their subdomains, whose harmless annotations are listed.
+/// The annotation domains whose harmless annotations are known, each with the names of these
+/// annotations. A domain includes its subdomains.
 const HARMLESS_NAMES_BY_DOMAIN: [(&str, &str); 8] = [
     ("traefik.ingress.kubernetes.io", HARMLESS_IN_TRAEFIK),
     ("haproxy.org", HARMLESS_IN_HAPROXY),
@@ -24,10 +26,12 @@ const HARMLESS_NAMES_BY_DOMAIN: [(&str, &str); 8] = [
     ("nginx.org", HARMLESS_IN_F5),
     ("nginx.com", HARMLESS_IN_F5),
 ];
-/// Domains, with their subdomains, of the remaining controllers.
+/// The annotation domains of the ingress controllers that have no list of harmless annotations. A
+/// domain includes its subdomains.
 const OTHER_CONTROLLER_DOMAINS: [&str; 2] = ["ingress.kubernetes.io", "f5.com"];
 
-// In these lists `*` stands for any text. A name in `GUARDS` is never harmless.
+// The following lists contain the harmless annotations of each controller, and `*` matches any
+// text. An annotation that is also in `ACCESS_RULE_NAMES` is never harmless.
 const HARMLESS_IN_TRAEFIK: &str = "router.tls router.tls.certresolver router.tls.domains.* router.priority \
     router.pathmatcher router.rulesyntax router.observability.* service.* affinity app-root auth-* \
     *browser-xss-* buffering circuit-breaker-* content-* custom-* error-pages force-hsts frame-deny \
@@ -50,11 +54,14 @@ const HARMLESS_IN_F5: &str = "add-header* app-root *-realm client-body-* client-
     lb-method limit-req-* max-* path-regex proxy-* redirect-to-https rewrite* server-tokens \
     *-services slow-start *-ciphers ssl-redirect upstream-* use-cluster-ip";
 
+/// The annotations that choose the ports (Traefik's "entry points") on which a route is served.
 const ENTRY_POINT_ANNOTATIONS: &str =
     "router.entrypoints frontend-entry-points listen-ports listen-ports-ssl";
-/// Ports 80 and 443, and Traefik's usual names for them. Any other entry point may be a private port.
+/// The ports 80 and 443, and Traefik's usual names for these ports. Any other entry point may be a
+/// private port, so choosing it counts as an access rule.
 const PUBLIC_ENTRY_POINTS: &str = "80 443 web websecure web-secure http https";
 
+/// The names of the annotations that are known to restrict access, by kind of access rule.
 const ACCESS_RULE_NAMES: [(AccessRuleKind, &str); 7] = [
     (AccessRuleKind::AllowList, ENTRY_POINT_ANNOTATIONS),
     (
@@ -73,20 +80,24 @@ const ACCESS_RULE_NAMES: [(AccessRuleKind, &str); 7] = [
     ),
 ];
 
+/// The way in which an annotation of another controller restricts access.
 #[derive(Clone, Copy)]
 enum AccessRuleKind {
     AllowList,
     DenyList,
     Login,
     ClientCertificate,
-    /// A condition on requests.
+    /// A condition that a request must meet, such as a certain method or header.
     Match,
     /// A middleware, plug-in or snippet, which may do anything.
     Unknown,
 }
 
-/// The kinds of guard that a route has of its own. Charts spell one guard for several controllers,
-/// so one of the same kind replaces a foreign one. A default of the cluster never does.
+/// The kinds of access rule that Skiff itself enforces on a route.
+///
+/// Helm charts often repeat one access rule in the annotations of several controllers. So a rule
+/// that Skiff enforces replaces another controller's rule of the same kind. A cluster-wide default
+/// never replaces such a rule.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct EnforcedAccessRules {
     pub(crate) allow_list: bool,
@@ -96,12 +107,14 @@ pub(crate) struct EnforcedAccessRules {
 }
 
 impl EnforcedAccessRules {
+    /// Adds the kinds of access rule that `policies` contain.
     pub(crate) fn with_rules_of(mut self, policies: &[Arc<Policy>]) -> Self {
         for policy in policies {
             let traffic = policy.traffic.as_deref();
             let certificate =
                 traffic.and_then(|traffic| traffic.access.client_certificate.as_ref());
-            // A client can sign any subject itself.
+            // A client can put any subject into a self-signed certificate. So a check of the
+            // subject restricts nobody if unknown issuers are accepted.
             let admits_all = certificate.is_some_and(|check| {
                 check.admits_unknown_issuers || (check.is_optional && check.subject.is_none())
             });
@@ -115,7 +128,7 @@ impl EnforcedAccessRules {
     }
 }
 
-/// Whether an annotation is meant for an ingress controller.
+/// Returns whether the annotation `name` is meant for an ingress controller.
 pub(crate) fn is_controller_annotation(name: &str) -> bool {
     HARMLESS_NAMES_BY_DOMAIN
         .iter()
@@ -124,7 +137,7 @@ pub(crate) fn is_controller_annotation(name: &str) -> bool {
         .any(|domain| is_in_domain(name, domain))
 }
 
-/// Fails for an annotation that guards more than `enforced` does.
+/// Fails if the annotation is an access rule, unless one of the `enforced` rules replaces it.
 pub(crate) fn check_annotation(
     name: &str,
     value: &str,
@@ -139,7 +152,8 @@ pub(crate) fn check_annotation(
     }
 }
 
-/// Checks a Service or a Gateway API route, where Kong, HAProxy and Traefik read guards too.
+/// Checks all annotations of a Service or a Gateway API route, because Kong, HAProxy and Traefik
+/// also read access rules from these objects.
 pub(crate) fn check_object_annotations(
     object: &Value,
     enforced: EnforcedAccessRules,
@@ -151,8 +165,9 @@ pub(crate) fn check_object_annotations(
 }
 
 impl AccessRuleKind {
+    /// Returns the kind of access rule that an annotation sets, or `None` if it restricts nothing.
     fn from_annotation(name: &str, value: &str) -> Option<Self> {
-        // Traefik ignores the case of names.
+        // Traefik ignores upper and lower case in the names of annotations.
         let key = name.rsplit('/').next()?.to_ascii_lowercase();
         let value = value.trim().to_ascii_lowercase();
         let is_off = matches!(&*value, "" | "none" | "false" | "f" | "off" | "0")
@@ -182,6 +197,7 @@ impl AccessRuleKind {
         }
     }
 
+    /// Describes what the user can write instead. The text continues "replace it with".
     fn suggested_replacement(self) -> &'static str {
         match self {
             Self::AllowList => "nginx.ingress.kubernetes.io/allowlist-source-range",
@@ -197,12 +213,16 @@ impl AccessRuleKind {
     }
 }
 
-/// Kong's oldest annotations, such as `plugins.konghq.com`, are only a domain.
+/// Returns whether the annotation `name` belongs to `domain` or to one of its subdomains. The name
+/// may have no slash, because Kong's oldest annotations, such as `plugins.konghq.com`, consist only
+/// of a domain.
 fn is_in_domain(name: &str, domain: &str) -> bool {
     let subdomain = name.split('/').next().and_then(|prefix| prefix.strip_suffix(domain));
     subdomain.is_some_and(|start| start.is_empty() || start.ends_with('.'))
 }
 
+/// Returns whether `key` matches one of the space-separated `patterns`. A pattern may begin or end
+/// with the wildcard `*`.
 fn matches_any_pattern(patterns: &str, key: &str) -> bool {
     patterns.split(' ').any(|pattern| {
         let text = pattern.trim_matches('*');

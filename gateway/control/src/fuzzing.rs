@@ -1,4 +1,4 @@
-//! Entry point of the fuzz target `routes`; no part of the product.
+//! The entry point of the fuzz target `routes`. This code is not part of the product.
 
 use serde_json::Value;
 use skiff_client::Change;
@@ -10,8 +10,10 @@ use crate::objects::Objects;
 use crate::publish::address::Reachability;
 use crate::publish::{WritePlanner, ready_pods};
 
-/// Translates a JSON list of objects, plans their statuses, and routes a request. The first
-/// line of `data` is its URL. Returns the outcomes.
+/// Translates a list of objects, plans their statuses, and routes one request. Returns the outcomes
+/// of the request.
+///
+/// The first line of `data` is the URL of the request, and the rest is the list as JSON.
 pub fn routes(data: &[u8]) -> Option<Vec<String>> {
     let (url, list) = std::str::from_utf8(data).ok()?.split_once('\n')?;
     let mut objects = Objects::default();

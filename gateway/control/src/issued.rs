@@ -1,4 +1,5 @@
-//! Hands the certificates of the ingress CA to the proxy as they arrive, without a translation.
+//! Passes the certificates that the ingress CA has issued to the proxy as soon as they arrive. No
+//! object has to be translated again for that.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -12,7 +13,7 @@ use skiff_gateway::table::{Certificate, ConfigResult, Issued};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 
-/// The certificates of the hosts that have none of their own.
+/// The certificates that the ingress CA has issued for hosts without a configured certificate.
 #[derive(Default)]
 pub(crate) struct HostCertificates {
     issued: Arc<Issued>,
@@ -20,13 +21,16 @@ pub(crate) struct HostCertificates {
 }
 
 impl HostCertificates {
-    /// Stands for all of them in a listener. Unknown hosts get a self-signed certificate.
+    /// Returns the one `Certificate` that represents all issued certificates in a listener. A host
+    /// without an issued certificate gets a self-signed certificate.
     pub(crate) fn listener_certificate(&self) -> ConfigResult<Certificate> {
         let make = || Ok(Certificate::self_signed()?.unless_issued(self.issued.clone()));
         self.certificate.get_or_init(make).clone()
     }
 
-    /// If the changed or deleted object is a shard, moves its data to the proxy.
+    /// The issued certificates are split over several Secrets, called shards. If `key` refers to a
+    /// shard, this moves the data out of `object` and into the proxy. `object` is `None` if the
+    /// Secret was deleted.
     pub(crate) fn take_certificates_from(&self, key: &Key, object: Option<&mut Value>) {
         if !key.has_kind_and_namespace(Kind::Secret, NAMESPACE) {
             return;

@@ -1,14 +1,21 @@
-//! Reads fields of objects that the API server has validated and defaulted.
+//! Helpers that read the fields of JSON objects. The API server has already validated these objects
+//! and filled in their defaults.
 
 use serde_json::Value;
 use skiff_api::untyped;
 
-/// Accessors for which a missing field is an empty one.
+/// Accessors for JSON values that treat a missing field like an empty field.
 pub(crate) trait Json {
+    /// Returns the string, or `""` if the value is not a string.
     fn text(&self) -> &str;
+    /// Returns the items of the array, or an empty slice if the value is not an array.
     fn list(&self) -> &[Value];
+    /// Iterates over the fields of the object. Any other value has no fields.
     fn entries(&self) -> impl Iterator<Item = (&String, &Value)>;
+    /// Returns the items of the array as strings.
     fn texts(&self) -> Vec<String>;
+    /// Returns the value as an unsigned integer, or `None` if it is not one or does not fit into
+    /// `T`.
     fn number<T: TryFrom<u64>>(&self) -> Option<T>;
 }
 
@@ -34,7 +41,8 @@ impl Json for Value {
     }
 }
 
-/// Whether `observed` has all fields of `desired`.
+/// Returns whether `observed` has all fields of `desired`, with the same values. `observed` may
+/// have additional fields.
 pub(crate) fn has_desired_fields(observed: &Value, desired: &Value) -> bool {
     match desired {
         Value::Object(fields) => {

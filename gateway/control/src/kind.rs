@@ -1,4 +1,4 @@
-//! The watched kinds, and the keys of their objects.
+//! The kinds of object that the gateway and the mesh watch, and the keys that identify objects.
 
 use std::fmt;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ kinds! {
     ReferenceGrant: "ReferenceGrant", GROUP, "v1beta1", "referencegrants";
     BackendTlsPolicy: "BackendTLSPolicy", GROUP, "v1", "backendtlspolicies";
     TrafficPolicy: "TrafficPolicy", POLICY_GROUP, "v1alpha1", "trafficpolicies";
-    // Only the mesh watches the rest.
+    // Only the mesh watches the following kinds.
     Definition: "CustomResourceDefinition", "apiextensions.k8s.io", "v1", "customresourcedefinitions";
     VirtualService: "VirtualService", "networking.istio.io", "v1", "virtualservices";
     DestinationRule: "DestinationRule", "networking.istio.io", "v1", "destinationrules";
@@ -67,7 +67,7 @@ kinds! {
 impl Kind {
     pub(crate) const ROUTES: &[Self] =
         &[Self::HttpRoute, Self::GrpcRoute, Self::TlsRoute, Self::TcpRoute, Self::UdpRoute];
-    /// The routes that may have a Service as their parent.
+    /// The kinds of route that may have a Service as their parent, and so apply in the mesh.
     pub(crate) const MESH_ROUTES: &[Self] = &[Self::HttpRoute, Self::GrpcRoute, Self::TcpRoute];
     pub(crate) const ISTIO: &[Self] = &[
         Self::VirtualService,
@@ -90,12 +90,14 @@ impl Kind {
         if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
     }
 
+    /// Returns a client for the preferred API version of this kind.
     pub(crate) fn api_client(self, client: &Client, namespace: &str) -> Api<Value> {
         let [_, group, version, plural] = self.names();
         Api::of_resource(client.clone(), group, version, plural, namespace)
     }
 
-    /// [`Self::api`], and then the other versions that the kind's definition may serve.
+    /// Returns a client for each API version that the kind's CRD may serve. The preferred version
+    /// comes first.
     pub(crate) fn api_clients_for_all_versions(
         self,
         client: &Client,
@@ -103,28 +105,32 @@ impl Kind {
     ) -> Vec<Api<Value>> {
         let [_, group, preferred, plural] = self.names();
         let api = |version| Api::of_resource(client.clone(), group, version, plural, namespace);
-        // An older Istio's definitions lack `v1`, and their policies would seem not to exist.
+        // The CRDs of older Istio releases do not serve `v1`. Without a fallback to `v1beta1`,
+        // their policies would seem not to exist.
         let older = Self::ISTIO.contains(&self).then_some("v1beta1");
         versions(group, preferred).into_iter().chain(older).map(api).collect()
     }
 
-    /// The namespace and selectors of the kind's watch. The API server allows pods, Secrets and
-    /// ConfigMaps only with exactly these, and sends only those Secrets and ConfigMaps that
-    /// [`references`] finds.
+    /// Returns the namespace and the selectors with which this kind is watched.
+    ///
+    /// The API server lets the gateway watch pods, Secrets and ConfigMaps only with exactly this
+    /// namespace and these selectors. It sends only the Secrets and ConfigMaps that [`references`]
+    /// finds.
     pub(crate) fn watch_namespace_and_selectors(self) -> (&'static str, Config) {
-        // A parsed page is twenty times the size of its text.
+        // List in small pages, because a parsed page needs twenty times as much memory as its text.
         let config = Config::default().page_size(100);
         match self {
             Self::Pod => (NAMESPACE, config.labels(&format!("{POD_LABEL}={NAME}"))),
             Self::Secret => ("", config.fields(SECRET_SELECTOR)),
-            // The definitions of a real Istio lack the label.
+            // Watch only the CRDs that Skiff has installed. The CRDs of a real Istio lack this
+            // label.
             Self::Definition => ("", config.labels("skiff.dev/istio=translated")),
             _ => ("", config),
         }
     }
 }
 
-/// Identifies an object.
+/// Identifies an object by its kind, namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Key {
     pub(crate) kind: Kind,
@@ -141,7 +147,11 @@ impl Key {
         Self::new(kind, object["metadata"]["namespace"].text(), object["metadata"]["name"].text())
     }
 
-    /// The target of a reference in this object, if it is one of `kinds`. The first is the default.
+    /// Returns the key of the object that `reference` points to, or `None` if that object is not of
+    /// one of `kinds`.
+    ///
+    /// If the reference omits the kind, the first of `kinds` is used. If it omits the namespace,
+    /// the namespace of `self` is used.
     pub(crate) fn resolve_reference(&self, reference: &Value, kinds: &[Kind]) -> Option<Self> {
         let kind = kinds.iter().find(|kind| {
             reference["kind"].as_str().is_none_or(|name| name == kind.name())
@@ -151,17 +161,20 @@ impl Key {
         Some(Self::new(*kind, namespace, reference["name"].text()))
     }
 
-    /// Whether the object is of `kind` and in `namespace`; an empty one stands for all.
+    /// Returns whether the object is of `kind` and in `namespace`. An empty `namespace` matches all
+    /// namespaces.
     pub(crate) fn has_kind_and_namespace(&self, kind: Kind, namespace: &str) -> bool {
         self.kind == kind && (namespace.is_empty() || *self.namespace == *namespace)
     }
 
+    /// Converts the key into the form in which ReferenceGrants are checked.
     pub(crate) fn to_reference_object(&self) -> references::Object {
         let namespace = self.namespace.to_string();
         let name = self.name.to_string();
         references::Object { group: self.kind.group(), kind: self.kind.name(), namespace, name }
     }
 
+    /// Converts the key into the form in which the routing table records where a route comes from.
     pub(crate) fn to_route_source(&self) -> Source {
         Source {
             kind: self.kind.name(),

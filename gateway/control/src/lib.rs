@@ -1,11 +1,12 @@
-//! The gateway's control loop: watches objects, gives the proxy its table, and writes
-//! statuses.
+//! The gateway's control plane. It watches objects, gives the proxy its routing table, and writes
+//! the statuses of the objects.
 //!
-//! Watch events go into `objects`. `model` translates the changed ones through `ingress`
-//! and `gateway_api`, and plans the table. `publish` plans writes, and `writer` sends them.
-//! Without an API server the last table keeps serving.
+//! The module `objects` stores the watched objects. `model` translates the changed objects with the
+//! help of `ingress` and `gateway_api`, and plans the routing table. `publish` plans the writes to
+//! the API server, and `writer` sends them. If no API server is reachable, the proxy keeps serving
+//! requests with the last table.
 //!
-//! [`mesh`] is the same loop for the mesh, made of the same parts.
+//! The module [`mesh`] is the control plane of the service mesh. It is built from the same parts.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 

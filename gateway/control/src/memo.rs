@@ -1,7 +1,8 @@
-//! Incremental translation: a result is kept until an object that it has read changes.
+//! Caches the translation of each object (memoization), so that only changes are translated. A
+//! result is kept until an object that the translation has read changes.
 //!
-//! Translations get other objects only from a `Reader`, which records each read, also
-//! that of a missing object. So no list of dependencies has to be maintained.
+//! A translation gets other objects only from a `Reader`. The reader records each read, even if the
+//! object does not exist. So nobody has to maintain a list of dependencies by hand.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -20,18 +21,19 @@ use crate::kind::{Key, Kind};
 use crate::objects::{CachedObject, Changes, Objects};
 use crate::settings::Settings;
 
-/// Hash of a read. An empty name or namespace stands for a list. A collision only costs
-/// a needless translation.
+/// Returns the hash under which a read of an object is recorded. An empty name or namespace means
+/// that a whole list was read. A hash collision is harmless, because it only causes a needless
+/// translation.
 fn hash_of_read(kind: Kind, namespace: &str, name: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((kind, namespace, name))
 }
 
 type ReadHashes = HashSet<u64, foldhash::fast::RandomState>;
 
-/// The Secrets and ConfigMaps that the translation of each object did not find.
+/// For each translated object, the Secrets and ConfigMaps that its translation did not find.
 pub(crate) type MissingReferences = BTreeMap<Key, Vec<Key>>;
 
-/// Gives objects to one translation.
+/// Gives one translation access to other objects, and records which objects the translation reads.
 pub(crate) struct Reader<'a> {
     /// The object that is being translated.
     pub(crate) subject: &'a Key,
@@ -45,7 +47,8 @@ impl<'a> Reader<'a> {
         Self { subject, objects, reads: RefCell::default(), missing: RefCell::default() }
     }
 
-    /// The settings, on which every translation depends.
+    /// Returns the gateway's settings. This read is not recorded, because every translation depends
+    /// on the settings.
     pub(crate) fn settings(&self) -> &Settings {
         &self.objects.settings
     }
@@ -55,7 +58,7 @@ impl<'a> Reader<'a> {
         self.objects.get(key).map(CachedObject::value)
     }
 
-    /// As [`Self::get`], for an object that has to exist.
+    /// Like [`Self::get`], but fails if the object does not exist.
     pub(crate) fn require(&self, key: &Key) -> ConfigResult<Value> {
         self.get(key).ok_or_else(|| {
             let mut error = invalid!("{key} {DOES_NOT_EXIST}");
@@ -64,7 +67,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// The objects of one namespace, or of all if it is empty; oldest first.
+    /// Returns the objects of a kind in `namespace`, oldest first. An empty `namespace` means all
+    /// namespaces.
     pub(crate) fn list(&self, kind: Kind, namespace: &str) -> Vec<Value> {
         self.record_read(kind, namespace, "");
         let mut objects = Vec::from_iter(self.objects.list(kind, namespace));
@@ -72,12 +76,14 @@ impl<'a> Reader<'a> {
         objects.iter().map(|(_, object)| object.value()).collect()
     }
 
-    /// The certificates of the ingress CA, which change in place.
+    /// Returns the certificates of the ingress CA. They are updated in place, so this read is not
+    /// recorded.
     pub(crate) fn issued_certificates(&self) -> &HostCertificates {
         &self.objects.issued
     }
 
-    /// The decoded entries of a Secret or ConfigMap.
+    /// Returns the decoded entries of a Secret or ConfigMap. If the object does not exist, it is
+    /// recorded as missing.
     pub(crate) fn decoded_data(&self, key: &Key) -> ConfigResult<BTreeMap<String, Vec<u8>>> {
         let object =
             self.require(key).inspect_err(|_| self.missing.borrow_mut().push(key.clone()))?;
@@ -95,7 +101,7 @@ impl<'a> Reader<'a> {
         Ok(data)
     }
 
-    /// One entry of a Secret or ConfigMap.
+    /// Returns the decoded value of the entry `name` in a Secret or ConfigMap.
     pub(crate) fn decoded_entry(&self, key: &Key, name: &str) -> ConfigResult<Vec<u8>> {
         self.decoded_data(key)?.remove(name).ok_or_else(|| invalid!("{key} {HAS_NO_KEY} {name}"))
     }
@@ -105,16 +111,20 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The translations of the objects of some kinds.
+/// A cache with one translation result (a "plan" of type `T`) for each object of some kinds.
 pub(crate) struct Memos<T>(BTreeMap<Key, CachedTranslation>, PhantomData<T>);
 
-/// A `T` of [`Memos`]. Without its type, the map and its update are compiled once.
+/// A plan in [`Memos`] whose type is erased. As a result, the code for the map and its update is
+/// compiled only once, not once for each `T`.
 type TypeErasedPlan = Box<dyn Any + Send + Sync>;
 
+/// The cached translation of one object.
 struct CachedTranslation {
+    /// The object's creation time, in seconds since 1970.
     created: i64,
+    /// The hashes of the reads on which the plan depends.
     reads: Box<[u64]>,
-    /// `None` for an object of another controller.
+    /// The result of the translation, or `None` if the object belongs to another controller.
     plan: Option<TypeErasedPlan>,
 }
 
@@ -124,18 +134,19 @@ impl<T> Default for Memos<T> {
     }
 }
 
-/// The state of one pass over all memos.
+/// The state of one pass that brings all cached translations up to date.
 pub(crate) struct Pass<'a> {
     pub(crate) objects: &'a Objects,
     pub(crate) edited: &'a BTreeSet<Key>,
-    /// The reads that would have another result now.
+    /// The "dirty" reads, which would have a different result if they were repeated now.
     dirty: ReadHashes,
+    /// The objects that this pass has translated again or removed from a cache.
     pub(crate) translated: Vec<Key>,
     pub(crate) missing: &'a mut MissingReferences,
 }
 
 impl<'a> Pass<'a> {
-    /// Starts a pass in which the edited objects are dirty.
+    /// Starts a pass. At first, only the reads of the edited objects are dirty.
     pub(crate) fn new(
         objects: &'a Objects,
         changes: &'a Changes,
@@ -148,7 +159,8 @@ impl<'a> Pass<'a> {
         pass
     }
 
-    /// Makes the reads of an object dirty, and those of the lists that have it.
+    /// Marks the reads of an object as dirty, and also the reads of all lists that contain the
+    /// object.
     pub(crate) fn invalidate(&mut self, key: &Key) {
         let reads = [(&*key.namespace, &*key.name), (&*key.namespace, ""), ("", "")];
         self.dirty.extend(reads.map(|(namespace, name)| hash_of_read(key.kind, namespace, name)));
@@ -156,7 +168,8 @@ impl<'a> Pass<'a> {
 }
 
 impl<T: Any + Send + Sync> Memos<T> {
-    /// Translates the objects that were edited or have a dirty read. They become dirty in turn.
+    /// Translates each object that was edited or that depends on a dirty read. The reads of these
+    /// objects then become dirty too, so that dependent translations are repeated.
     pub(crate) fn update(
         &mut self,
         pass: &mut Pass<'_>,
@@ -172,13 +185,14 @@ impl<T: Any + Send + Sync> Memos<T> {
         self.0.get(key)?.plan.as_ref()?.downcast_ref()
     }
 
-    /// As `get`, for another translation.
+    /// Like `get`, but records the read, so that the reader's translation depends on this plan.
     pub(crate) fn get_and_record(&self, reader: &Reader<'_>, key: &Key) -> Option<&T> {
         reader.record_read(key.kind, &key.namespace, &key.name);
         self.get(key)
     }
 
-    /// The plans of one namespace, oldest first, for another translation.
+    /// Returns the plans of one kind and namespace, oldest first. The read is recorded, so that the
+    /// reader's translation depends on these plans.
     pub(crate) fn list_and_record(
         &self,
         reader: &Reader<'_>,
@@ -192,12 +206,13 @@ impl<T: Any + Send + Sync> Memos<T> {
         )
     }
 
-    /// All plans by age, then by name.
+    /// Returns all plans, sorted by the age of their objects and then by name.
     pub(crate) fn oldest_first(&self) -> Vec<(&Key, &T)> {
         plans_oldest_first(self.0.iter().collect())
     }
 }
 
+/// The implementation of `Memos::update`. It is not generic, so it is compiled only once.
 fn update_translations(
     memos: &mut BTreeMap<Key, CachedTranslation>,
     pass: &mut Pass<'_>,
@@ -231,7 +246,8 @@ fn update_translations(
 fn plans_oldest_first<'a, T: Any>(
     mut memos: Vec<(&'a Key, &'a CachedTranslation)>,
 ) -> Vec<(&'a Key, &'a T)> {
-    // A closure would be a type of its own for each `T`, with a copy of the sort.
+    // This is a function instead of a closure. A closure would have a separate type for each `T`,
+    // so the compiler would generate the sorting code several times.
     fn creation_time((_, memo): &(&Key, &CachedTranslation)) -> i64 {
         memo.created
     }

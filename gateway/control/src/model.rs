@@ -1,4 +1,5 @@
-//! Translates all objects into frontends, and those into a route table. Pure.
+//! Translates all objects into frontends, and builds the routing table from these frontends. A
+//! frontend is a Gateway, or all Ingresses together. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +19,7 @@ use crate::ports::{NodePortAssignments, PortUnavailable, transport_protocol};
 use crate::services::Services;
 use crate::translation::{Frontend, Warnings};
 
-/// The pods that have host ports on a node, by protocol and number: `TCP/80`.
+/// Maps each host port that is used on a node, such as `TCP/80`, to the pod that uses the port.
 pub(crate) type HostPorts = BTreeMap<String, String>;
 
 /// The results of all translations.
@@ -28,30 +29,36 @@ pub(crate) struct GatewayModel {
     pub(crate) policies: Policies,
     pub(crate) ingresses: Ingresses,
     pub(crate) gateway_api: GatewayApi,
-    /// Oldest first.
+    /// All frontends, oldest first.
     pub(crate) frontends: Vec<Frontend>,
     pub(crate) node_ports: NodePortAssignments,
-    /// Of hosts on which frontends or the namespaces of routes meet.
+    /// Warnings about hosts that several frontends, or the routes of several namespaces, want to
+    /// use.
     pub(crate) warnings: Warnings,
-    /// Filled by translations, and emptied by the caller when it stops waiting.
+    /// The Secrets and ConfigMaps that translations did not find. The caller clears this map when
+    /// it stops waiting for them.
     pub(crate) missing: MissingReferences,
 }
 
-/// The sockets of a frontend's port, two for each family, as indexes into the table.
+/// The positions of the sockets for one port of a frontend, as indexes into the table's sockets. A
+/// port has up to two sockets for each IP family: a private socket and a socket on the node's port.
 pub(crate) struct PortSockets {
     pub(crate) frontend: Key,
     pub(crate) port: Arc<Port>,
-    /// The sockets on any free port, to which the frontend's Service leads.
+    /// The sockets on ports that the kernel picks. The frontend's Service sends its traffic to
+    /// these sockets.
     pub(crate) private: Range<usize>,
-    /// The sockets on the node's port of the same number, or the reason against them.
+    /// The sockets on the node's port with the same number, or the reason why that port is
+    /// unavailable.
     pub(crate) node: Result<Range<usize>, PortUnavailable>,
 }
 
 impl GatewayModel {
-    /// Applies changes at the time `now`, in seconds since 1970. Returns the objects that
-    /// have a new result; without any, the table stays as it is.
+    /// Translates the changed objects, and returns the objects that have a new result. If there are
+    /// none, the routing table does not change. `now` is the time in seconds since 1970.
     pub(crate) fn update(&mut self, objects: &Objects, changes: &Changes, now: i64) -> Vec<Key> {
         let mut pass = Pass::new(objects, changes, &mut self.missing);
+        // These Services now need a backend address check, or no longer need it.
         let affected_services = self.services.isolation.update(objects, changes);
         if !changes.edited.is_empty() || !affected_services.is_empty() {
             affected_services.iter().for_each(|key| pass.invalidate(key));
@@ -61,7 +68,8 @@ impl GatewayModel {
         }
         self.services.update(objects, &changes.endpoints);
         let mut translated = pass.translated;
-        // The class sets the type of a Service that may outlast the last Ingress.
+        // The IngressClass sets the type of the Ingresses' Service. That Service may still exist
+        // after the last Ingress is deleted, so a change of the class always counts.
         translated.extend(changes.edited.get(&Frontend::ingress_key()).cloned());
         translated.extend(self.read_ownership_records(objects, &changes.endpoints));
         if !translated.is_empty() {
@@ -70,7 +78,8 @@ impl GatewayModel {
         translated
     }
 
-    /// Joins the translations. Returns the objects that may have new warnings.
+    /// Combines the translations into frontends, and assigns the ports of the nodes. Returns the
+    /// objects that may have new warnings.
     fn assemble_frontends(&mut self, objects: &Objects) -> Vec<Key> {
         let old_warnings = std::mem::take(&mut self.warnings);
         self.frontends = self.gateway_api.assemble_frontends(&mut self.warnings);
@@ -93,13 +102,16 @@ impl GatewayModel {
         new_warnings.chain(new_conflicts).map(|(key, _)| key.clone()).collect()
     }
 
+    /// Reads the leader's records of which frontend owns which ports and hosts. Returns the
+    /// frontends whose record has changed.
     fn read_ownership_records(&mut self, objects: &Objects, changed: &BTreeSet<Key>) -> Vec<Key> {
         let keys = self
             .frontends
             .iter()
             .chain(&self.gateway_api.closed_frontends)
             .map(|frontend| &frontend.key);
-        // The Ingresses need their record before they have a frontend.
+        // Always read the record of the Ingresses, because it is needed before their frontend is
+        // built.
         let ingresses = Frontend::ingress_key();
         self.node_ports.holders.read_records(objects, &keys.chain([&ingresses]).collect(), changed)
     }
@@ -108,7 +120,9 @@ impl GatewayModel {
         self.frontends.iter().find(|frontend| frontend.key == *key)
     }
 
-    /// The table of the node with these addresses. The ports of the node come first.
+    /// Plans the routing table for the node with these `addresses`, and returns it with the
+    /// positions of each port's sockets. In the table, the sockets on the node's ports come before
+    /// the private sockets.
     pub(crate) fn plan_table(
         &self,
         objects: &Objects,
@@ -134,6 +148,7 @@ impl GatewayModel {
         let ingresses = Frontend::ingress_key();
         let ingresses_use_balancer =
             self.frontend(&ingresses).is_some_and(|frontend| !frontend.wants_node_ports(objects));
+        // First add the sockets on the node's ports. Frontends that share a port share its sockets.
         for frontend in &self.frontends {
             let wants_node_ports = frontend.wants_node_ports(objects);
             for port in &frontend.ports {
@@ -161,6 +176,7 @@ impl GatewayModel {
                 placements.push(PortSockets { frontend, port, private: 0..0, node });
             }
         }
+        // Then add the private sockets. The port number 0 lets the kernel pick a free port.
         for PortSockets { frontend, port, private, .. } in &mut placements {
             *private = add_sockets(&format!("{frontend} port {}", port.number), addresses, 0, port);
         }
@@ -168,8 +184,11 @@ impl GatewayModel {
     }
 }
 
-/// Ports that a listener must not take while their owner restarts: those of system
-/// services, of Skiff's API server, VXLAN, DNS and agent, and node ports.
+/// Returns whether a port of the node is reserved. A listener must not take a reserved port, which
+/// would be possible while the port's usual owner restarts.
+///
+/// The reserved ports are those of system services, those of Skiff's API server, VXLAN, DNS and
+/// agent, and the range for node ports.
 fn is_reserved_port(transport: &str, port: u16) -> bool {
     match port {
         80 | 443 => false,

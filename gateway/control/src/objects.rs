@@ -1,4 +1,7 @@
-//! The watched objects, kept as JSON text: parsed, 5,000 routes would take 50 MB.
+//! The cache of all watched objects.
+//!
+//! The objects are stored as JSON text to save memory. In parsed form, 5,000 routes would take 50
+//! MB.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -12,36 +15,39 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::settings::Settings;
 
-/// Label of an EndpointSlice with the name of its Service.
+/// The label of an EndpointSlice that contains the name of the slice's Service.
 pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
-/// Label of a Node with its zone.
+/// The label of a Node that contains the node's zone.
 pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// All objects, and their changes since the last pass.
+/// The cache of all watched objects, with a record of the changes since the last pass.
 #[derive(Default)]
 pub(crate) struct Objects {
     all: BTreeMap<Key, CachedObject>,
-    /// Pairs of a Service and one of its EndpointSlices.
+    /// An index of EndpointSlices by Service. Each pair contains the keys of a Service and of one
+    /// of its slices.
     slices: BTreeSet<(Key, Key)>,
+    /// The kinds whose first list is complete.
     listed: HashSet<Kind>,
     pub(crate) changes: Changes,
     pub(crate) settings: Settings,
     pub(crate) issued: HostCertificates,
 }
 
-/// Keys of created, changed and deleted objects.
+/// The keys of the objects that were created, changed or deleted.
 #[derive(Default)]
 pub(crate) struct Changes {
-    /// With any change, also of the status alone.
+    /// The objects with any change, even if only the status has changed.
     pub(crate) touched: BTreeSet<Key>,
-    /// With a change outside the status.
+    /// The objects with a change outside their status.
     pub(crate) edited: BTreeSet<Key>,
     /// Services whose EndpointSlices have changed.
     pub(crate) endpoints: BTreeSet<Key>,
 }
 
+/// One object in the cache. Its status is stored separately from the rest.
 pub(crate) struct CachedObject {
-    /// Seconds since 1970. The older object wins a conflict.
+    /// The creation time in seconds since 1970. If two objects conflict, the older object wins.
     pub(crate) created: i64,
     pub(crate) revision: Box<str>,
     content: Box<str>,
@@ -49,7 +55,7 @@ pub(crate) struct CachedObject {
 }
 
 impl CachedObject {
-    /// The object without its status.
+    /// Parses the object and returns it without its status.
     pub(crate) fn value(&self) -> Value {
         serde_json::from_str(&self.content).unwrap_or_default()
     }
@@ -77,10 +83,11 @@ impl CachedObject {
 }
 
 impl Objects {
+    /// Updates the cache with one event from the watch of `kind`.
     pub(crate) fn apply_event(&mut self, kind: Kind, change: Change<Value, Key>) {
         match change {
             Change::Listing => {}
-            // Only the addresses and the zone of a Node matter, and its status is large.
+            // The status of a Node is large, so keep only the node's addresses, zone and spec.
             Change::Put(node) if kind == Kind::Node => {
                 let status = json!({"addresses": node["status"]["addresses"]});
                 let metadata = json!({"labels": {ZONE_LABEL: meta::label(&node, ZONE_LABEL)}});
@@ -98,6 +105,7 @@ impl Objects {
             Change::Put(value) => self.store_or_remove(Key::from_object(kind, &value), Some(value)),
             Change::Delete(value) => self.store_or_remove(Key::from_object(kind, &value), None),
             Change::Listed(listed_keys) => {
+                // Remove the objects that the new list no longer contains.
                 for key in Vec::from_iter(self.keys(kind).filter(|key| !listed_keys.contains(key)))
                 {
                     self.store_or_remove(key, None);
@@ -107,7 +115,8 @@ impl Objects {
         }
     }
 
-    /// Whether every kind has been listed. Before that, a route could lack its policy.
+    /// Returns whether every kind has been listed. Until then, a route could be in the cache while
+    /// its policy is still missing.
     pub(crate) fn has_listed_all_kinds(&self) -> bool {
         self.listed.len() == Kind::ALL.len()
     }
@@ -120,12 +129,13 @@ impl Objects {
         self.all.get(key)
     }
 
-    /// An object without its status; `null` if it does not exist.
+    /// Returns an object without its status, or `null` if the object does not exist.
     pub(crate) fn value(&self, key: &Key) -> Value {
         self.get(key).map(CachedObject::value).unwrap_or_default()
     }
 
-    /// The objects of a kind in one namespace, or in all if it is empty.
+    /// Iterates over the objects of a kind in `namespace`. An empty `namespace` means all
+    /// namespaces.
     pub(crate) fn list(
         &self,
         kind: Kind,
@@ -146,6 +156,7 @@ impl Objects {
         service_pairs.filter_map(|(_, slice)| Some(self.get(slice)?.value())).collect()
     }
 
+    /// Stores an object, or removes it if `value` is `None`, and records the change.
     fn store_or_remove(&mut self, key: Key, mut value: Option<Value>) {
         self.issued.take_certificates_from(&key, value.as_mut());
         let old = self.all.remove(&key);

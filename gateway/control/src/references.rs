@@ -1,4 +1,5 @@
-//! References to other objects: ReferenceGrants, certificates and CA bundles.
+//! Follows references to other objects. This module checks ReferenceGrants, and loads certificates
+//! and CA bundles.
 
 use serde_json::Value;
 use skiff_api::gateway::references::permits;
@@ -10,7 +11,8 @@ use crate::kind::{Key, Kind};
 use crate::memo::Reader;
 use crate::problem::Problem;
 
-/// The target of a reference, if it is one of `kinds`.
+/// Returns the key of the object that `reference` points to. If that object is not of one of
+/// `kinds`, the result is a problem with the reason `wrong_kind`.
 pub(crate) fn resolve_supported_reference(
     from: &Key,
     reference: &Value,
@@ -29,7 +31,8 @@ pub(crate) fn resolve_supported_reference(
     })
 }
 
-/// The target of a reference, if it is one of `kinds` and `from` may use it.
+/// Returns the key of the object that `reference` points to, if that object is of one of `kinds`
+/// and `from` may use it. A reference into another namespace needs a ReferenceGrant.
 pub(crate) fn resolve_permitted_reference(
     reader: &Reader<'_>,
     from: &Key,
@@ -52,7 +55,7 @@ pub(crate) fn resolve_permitted_reference(
     ))
 }
 
-/// The certificate and key in a Secret.
+/// Loads the TLS certificate and its private key from a Secret.
 pub(crate) fn certificate_in_secret(
     reader: &Reader<'_>,
     secret: &Key,
@@ -62,7 +65,8 @@ pub(crate) fn certificate_in_secret(
     Certificate::from_pem(&chain, &key).within(secret)
 }
 
-/// The certificate behind a reference. `invalid_reason` is the reason for all but a missing grant.
+/// Loads the certificate that `reference` points to. Every problem gets the reason
+/// `invalid_reason`, except for a missing ReferenceGrant.
 pub(crate) fn referenced_certificate(
     reader: &Reader<'_>,
     from: &Key,
@@ -74,7 +78,8 @@ pub(crate) fn referenced_certificate(
     certificate_in_secret(reader, &secret).map_err(|error| Problem::new(invalid_reason, error))
 }
 
-/// The PEM of all valid `caCertificateRefs`, and the problem of the first invalid one.
+/// Loads the CA certificates of `caCertificateRefs`. Returns the joined PEM text of all valid
+/// references, and the problem of the first invalid reference.
 pub(crate) fn load_ca_bundle(
     reader: &Reader<'_>,
     from: &Key,

@@ -1,4 +1,5 @@
-//! Runs one gateway: its watches, its proxy and its writes.
+//! The main loop of one gateway. It watches objects, updates the proxy, and writes to the API
+//! server.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -31,36 +32,42 @@ use crate::translation::{Frontend, frontend_service_key};
 use crate::watch::{MISSING_DATA_TIMEOUT, TRIM_EVENTS, TRIM_PAUSE, WARNING_DELAY, watch_kind};
 use crate::writer::Writer;
 
-/// Pause before another attempt at a busy port. The kernel does not tell when it is free.
+/// The pause before the gateway tries again to listen on a port that is in use. It has to poll,
+/// because the kernel does not announce that a port has become free.
 const REBIND_PAUSE: Duration = Duration::from_secs(5);
-/// Time for a busy old pod to hand over its admin port. After that, it counts as unable to do so.
+/// The time that a slow old pod gets to hand over its admin port. After this time, the gateway
+/// assumes that the old pod is unable to hand over its ports.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest wait for a busy admin port. It covers the old pod's whole grace period.
+/// The longest time to wait for an admin port that is in use. It covers the old pod's whole grace
+/// period.
 const ADMIN_PORT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for running requests at a stop.
+/// The time that running requests get to finish when the gateway stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same after a change of address, with which most connections have died.
+/// The time that running requests get to finish after the node's addresses have changed. It is
+/// short, because that change has already broken most connections.
 const DRAIN_TIMEOUT_AFTER_ADDRESS_CHANGE: Duration = Duration::from_secs(1);
 
 /// Configuration of one gateway.
 pub struct Config {
-    /// The node's addresses, one for each family. The admin port is on the first.
+    /// The node's addresses, one for each IP family. The admin port listens on the first address.
     pub addresses: Vec<IpAddr>,
-    /// The name of its pod. Without one it writes no Service and no status.
+    /// The name of the gateway's pod. If it is `None`, the gateway writes no Service and no status.
     pub pod: Option<String>,
-    /// The token of the admin port. Without one that port stays closed.
+    /// The token that clients of the admin port must send. If it is `None`, the admin port is not
+    /// opened.
     pub token: Option<String>,
-    /// Whether it logs every request.
+    /// Whether the gateway logs every request.
     pub access_log: bool,
 }
 
-/// Serves until `stop` has ended and other gateways have taken over, then lets running requests
-/// finish.
+/// Runs the gateway until the future `stop` has completed and other gateways have taken over. Then
+/// it lets the running requests finish.
 pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -> io::Result<()> {
     run_until_moved(client, config, stop).await.map(drop)
 }
 
-/// Like [`run`]. If it ends because the node has other addresses, it returns them.
+/// Like [`run`]. If the gateway stops because the node's addresses have changed, this returns the
+/// new addresses.
 pub async fn run_until_moved(
     client: Client,
     config: Config,
@@ -78,20 +85,23 @@ pub async fn run_until_moved(
     let mut shutdown = Shutdown::new(stop);
     let mut started = StartupSignal::default();
     if let Some(token) = &config.token {
-        // An old pod that cannot hand over its ports frees them only after this pod is ready.
+        // An old pod that cannot hand over its ports frees them only after this pod is ready. So if
+        // the admin port remains in use, let the startup probe succeed early.
         let when_busy = || started.let_probe_succeed(config.pod.as_deref());
         tokio::select! {
             _ = shutdown.wait_for_stop_signal() => return Ok(None),
             served = open_admin_port(&proxy, admin, token, when_busy) => served?,
         }
-        // If the probe has not run yet, it can now wait for the first table after all.
+        // Withdraw any early signal. If the startup probe has not run yet, it now waits for the
+        // first routing table as usual.
         started = StartupSignal::default();
     }
     info!(addresses = ?config.addresses, "the gateway starts");
     let mut tasks = JoinSet::new();
     tasks.spawn(crate::scale::serve_scale_requests(client.clone(), scale_rx).boxed());
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| watch_kind(&client, kind)));
-    // Events that arrive together share one new table.
+    // Read the events in batches, so that events that arrive together cause only one new routing
+    // table.
     let mut batches = watches.ready_chunks(128);
     let mut state = GatewayState {
         config,
@@ -124,7 +134,8 @@ pub async fn run_until_moved(
             () = shutdown.wait_until_ports_may_close(awaited) => break,
             Some(batch) = batches.next() => {
                 for (kind, change) in batch {
-                    // A Secret of the ingress CA is as large as hundreds of routes.
+                    // A Secret of the ingress CA is as large as hundreds of routes, so one Secret
+                    // is enough reason to trim the heap.
                     events_since_trim += if kind == Kind::Secret { TRIM_EVENTS } else { 1 };
                     state.objects.apply_event(kind, change);
                 }
@@ -168,8 +179,8 @@ pub async fn run_until_moved(
     Ok(None)
 }
 
-/// Opens the admin port. While another process has it, tries again, and after some time also calls
-/// `when_busy`.
+/// Opens the admin port, and retries while another process uses that port. Once `HANDOVER_TIMEOUT`
+/// has passed, each retry also calls `when_busy`.
 async fn open_admin_port(
     proxy: &Proxy,
     admin: SocketAddr,
@@ -205,25 +216,31 @@ struct GatewayState {
     writer: Writer,
     objects: Objects,
     model: GatewayModel,
+    /// The gateway's ready pods, oldest first.
     pods: Vec<GatewayPod>,
-    /// The own pod's, kept while that pod is not among the ready ones.
+    /// The host ports that other pods use on this node. They are stored separately, so that they
+    /// remain known while this gateway's pod is not ready.
     host_ports: HostPorts,
     bound: Vec<BoundPort>,
     ingress_reach: Reachability,
+    /// The time of the next attempt to listen on the ports that could not be opened.
     rebind_at: Option<Instant>,
+    /// The changes that wait for a missing Secret or ConfigMap.
     delayed: Option<UnappliedChanges>,
     started: StartupSignal,
 }
 
-/// Changes that are in the model, but not yet in the table and the statuses.
+/// Changes that are already translated, but not yet applied to the routing table and the statuses.
 struct UnappliedChanges {
     changes: Changes,
     translated: Vec<Key>,
+    /// The time at which the changes are applied even if a Secret or ConfigMap is still missing.
     deadline: Instant,
 }
 
 impl GatewayState {
-    /// The addresses in the pod's status, if the sockets have others.
+    /// Returns the node's addresses from the pod's status, if they differ from the addresses on
+    /// which the gateway listens.
     fn changed_node_addresses(&self) -> Option<Vec<IpAddr>> {
         let addresses = &self.own_pod()?.addresses;
         (*addresses != self.config.addresses).then(|| addresses.clone())
@@ -233,7 +250,8 @@ impl GatewayState {
         self.pods.iter().find(|pod| Some(&pod.name) == self.config.pod.as_ref())
     }
 
-    /// Translates the changes. Returns all unapplied ones, unless they wait for missing data.
+    /// Translates the new changes, and returns all changes that are not applied yet. Returns `None`
+    /// if the changes have to wait for a missing Secret or ConfigMap.
     fn translate_changes(&mut self, now: Instant) -> Option<UnappliedChanges> {
         let changes = std::mem::take(&mut self.objects.changes);
         let translated = self.model.update(&self.objects, &changes, Timestamp::now().as_second());
@@ -259,6 +277,7 @@ impl GatewayState {
         Some(unapplied)
     }
 
+    /// Brings the proxy up to date with the changed objects, and queues the writes that they need.
     fn apply_changes(&mut self) {
         if !self.objects.has_listed_all_kinds() {
             return;
@@ -273,7 +292,8 @@ impl GatewayState {
         if has_changed_pods {
             self.update_ready_pods();
         }
-        // The first table must already spare these ports, although the pod is not ready yet.
+        // Read the host ports even if this pod is not ready yet, because the first routing table
+        // must already avoid these ports.
         let own_name = self.config.pod.as_deref().filter(|_| has_changed_pods);
         let new_ports = own_name.and_then(|name| host_ports_of(&self.objects, name));
         let new_ports = new_ports.filter(|ports| *ports != self.host_ports);
@@ -285,7 +305,8 @@ impl GatewayState {
             debug!(objects = translated.len(), took = ?started_at.elapsed(), "new table");
             self.queue_writes_of_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
         }
-        // The first table is applied, so the old pod on this node may stop.
+        // The proxy now has a routing table, so let the startup probe succeed. The old pod on this
+        // node may then stop.
         self.started.let_probe_succeed(self.config.pod.as_deref());
         let has_new_address = self.model.frontends.iter().any(|frontend| {
             let service = frontend_service_key(&frontend.key);
@@ -299,6 +320,7 @@ impl GatewayState {
             .extend(changes.touched.into_iter().chain(translated).filter(may_get_status_or_events));
     }
 
+    /// Plans a new routing table, gives it to the proxy, and records which sockets could be opened.
     fn apply_table(&mut self) {
         let (table, placements) =
             self.model.plan_table(&self.objects, &self.config.addresses, &self.host_ports);
@@ -348,6 +370,7 @@ impl GatewayState {
         if pods == self.pods {
             return;
         }
+        // The oldest ready pod is the leader. A new leader has to check every status.
         if pods.first() != self.pods.first() {
             self.queue_writes_of_kinds(Kind::ALL);
         }
@@ -359,6 +382,8 @@ impl GatewayState {
         }
     }
 
+    /// Queues the writes of all frontends, and also those of all Ingresses if their addresses have
+    /// changed.
     fn queue_frontend_writes(&mut self) {
         self.queue_writes_of_kinds(&[Kind::Gateway, Kind::ListenerSet]);
         let key = Frontend::ingress_key();
@@ -399,7 +424,7 @@ impl GatewayState {
     }
 }
 
-/// Whether the object can get a status or Events.
+/// Returns whether the gateway may write a status or Events for the object.
 fn may_get_status_or_events(key: &Key) -> bool {
     key.kind >= Kind::Gateway || (key.kind == Kind::ConfigMap && *key == Settings::key())
 }

@@ -1,4 +1,5 @@
-//! Wakes sleeping Deployments and puts idle ones to sleep, as the proxy asks.
+//! Implements `scaleToZero`. When the proxy requests it, this module scales an idle Deployment to
+//! zero replicas, or from zero back to one replica.
 
 use std::time::Duration;
 
@@ -32,8 +33,11 @@ pub(crate) async fn serve_scale_requests(client: Client, mut scale_rx: mpsc::Rec
     }
 }
 
+/// Scales a Deployment to zero or one replicas, unless it is already stopped or running as
+/// requested.
 async fn scale_deployment(client: &Client, scale: &Scale) -> kube::Result<()> {
-    // The name comes from a policy and becomes part of a URL.
+    // The name comes from a user's TrafficPolicy and becomes part of a URL, so replace all unsafe
+    // characters.
     let name =
         scale.deployment.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '.', "_");
     let requests =

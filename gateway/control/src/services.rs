@@ -1,4 +1,5 @@
-//! Resolves ports of Services to endpoints, and keeps those current without a new table.
+//! Resolves the ports of Services to lists of endpoints. These lists are updated in place, so a
+//! change of endpoints needs no new routing table.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -16,21 +17,24 @@ use crate::kind::Key;
 use crate::memo::Reader;
 use crate::objects::Objects;
 
-/// A Service and the name of a port. For hand-made endpoints also their fence, and their port if
-/// no slice has that name.
+/// Identifies a list of endpoints by its Service and port name.
+///
+/// For manually managed endpoints, the key has two more parts: the ID of their backend address
+/// check, and the port number to use if no EndpointSlice has a port with that name.
 type EndpointListKey = (Key, String, Option<u128>, Option<u16>);
 
-/// The endpoint lists that routes use.
+/// The lists of endpoints that the routes use.
 #[derive(Default)]
 pub(crate) struct Services {
     pub(crate) isolation: NamespaceIsolation,
     lists: RefCell<BTreeMap<EndpointListKey, Weak<Endpoints>>>,
-    /// Services with a new list, which `update` has to fill.
+    /// The Services that have a new, still empty list of endpoints. `update` fills these lists.
     unfilled: RefCell<BTreeSet<Key>>,
 }
 
 impl Services {
-    /// Resolves a port, given by number or name. Also returns the port's name.
+    /// Resolves a Service's port, given by number or by name, to an upstream. Also returns the
+    /// port's name.
     pub(crate) fn resolve(
         &self,
         reader: &Reader<'_>,
@@ -43,8 +47,9 @@ impl Services {
         self.build_upstream(reader, key, &service, service_port, None)
     }
 
-    /// Resolves the backend of an Ingress as ingress-nginx does: it may name the port's target,
-    /// and hand-made endpoints need not repeat the port's name.
+    /// Resolves the backend of an Ingress as ingress-nginx does. `port` may also be the
+    /// `targetPort` of a Service's port. Manually managed endpoints do not have to repeat the name
+    /// of the Service's port.
     pub(crate) fn resolve_for_ingress(
         &self,
         reader: &Reader<'_>,
@@ -67,6 +72,7 @@ impl Services {
         Ok(upstream)
     }
 
+    /// Builds the upstream for one port of a Service, and returns it with the port's name.
     fn build_upstream(
         &self,
         reader: &Reader<'_>,
@@ -99,7 +105,7 @@ impl Services {
         Ok((upstream, port_name))
     }
 
-    /// Fills new lists and those of the `changed` Services.
+    /// Fills the new lists of endpoints, and refills the lists of the `changed` Services.
     pub(crate) fn update(&mut self, objects: &Objects, changed: &BTreeSet<Key>) {
         let lists = self.lists.get_mut();
         let unfilled = self.unfilled.take();
@@ -113,7 +119,9 @@ impl Services {
             {
                 if let Some(list) = list.upgrade() {
                     let mut slices = objects.endpoint_slices_of(service);
-                    // The table with the fenced list comes a moment later.
+                    // A list without a backend address check must not get manually managed
+                    // endpoints. They are served by the next routing table, whose list has that
+                    // check.
                     slices.retain(|slice| fence.is_some() || is_controller_managed_slice(slice));
                     fill_endpoint_list(&list, &slices, port, *target);
                 }
@@ -121,6 +129,8 @@ impl Services {
         }
     }
 
+    /// Returns the list of endpoints for a port. If no route uses that list yet, it is created
+    /// empty.
     fn get_or_create_list(
         &self,
         service: &Key,
@@ -148,6 +158,7 @@ pub(crate) fn cluster_ips(service: &Value) -> Vec<IpAddr> {
     service["spec"]["clusterIPs"].list().iter().filter_map(|ip| ip.text().parse().ok()).collect()
 }
 
+/// Iterates over the TCP ports in a Service's `spec`, as pairs of the number and the entry.
 pub(crate) fn tcp_ports(spec: &Value) -> impl Iterator<Item = (u16, &Value)> {
     let entries =
         spec["ports"].list().iter().filter(|port| matches!(port["protocol"].text(), "" | "TCP"));
@@ -163,7 +174,8 @@ pub(crate) fn upstream_for_service(
     Upstream { name, endpoints, ..Upstream::default() }
 }
 
-/// The entry and the number of a port. An ExternalName Service has every number.
+/// Finds a port of a Service by number or by name. Returns the entry in `spec.ports` and the port's
+/// number. An ExternalName Service accepts every number, so its entry may be `null`.
 pub(crate) fn find_service_port<'a>(
     key: &Key,
     spec: &'a Value,
@@ -180,9 +192,11 @@ pub(crate) fn find_service_port<'a>(
     Ok((entry, number.ok_or_else(|| invalid!("{key} has no {protocol} port {port}"))?))
 }
 
-/// Lists the ready endpoints of a port; without any, those that still serve while they terminate.
-/// With `target`, slices count even if none has the port's name. An unnamed port then takes each
-/// slice's first port, and a named one takes `target`.
+/// Fills `list` with the ready endpoints of a port. If no endpoint is ready, it uses the endpoints
+/// that are terminating but still serving.
+///
+/// If `target` is set, the slices are used even if none of them has a port called `port_name`. An
+/// unnamed port then uses the first port of each slice, and a named port uses `target`.
 pub(crate) fn fill_endpoint_list(
     list: &Endpoints,
     slices: &[Value],

@@ -22,28 +22,32 @@ use crate::objects::Objects;
 use crate::publish::address::pod_has_endpoint_slices;
 use crate::publish::node_of;
 
-/// Time for the DaemonSet's controller to create a pod that replaces the only gateway.
+/// The time that the DaemonSet controller gets to create a replacement if the only gateway pod
+/// stops.
 const AWAIT_REPLACEMENT: Duration = Duration::from_secs(2);
-/// Time for a late node to remove the pod's endpoints from its rules.
+/// The time that slow nodes get to remove the stopping pod's endpoints from their Service rules.
 const AWAIT_LATE_NODES: Duration = Duration::from_secs(10);
-/// The longest wait. With the time for running requests, it fits into a grace period of 30 s.
+/// The longest time that a stopping gateway keeps its ports open. Together with the time for
+/// running requests to finish, it fits into a grace period of 30 s.
 const LONGEST_WAIT: Duration = Duration::from_secs(18);
 
-/// What a stopping gateway waits for.
+/// The event for which a stopping gateway waits before it closes its ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ShutdownWaitReason {
     /// The gateway serves no route, so no client needs it.
     Nothing,
-    /// No other gateway exists, but one may be created in a moment.
+    /// No other gateway pod exists, but a replacement may be created in a moment.
     Replacement,
-    /// The next pod on this node is not ready, or the Services still list this pod.
+    /// The new gateway pod on this node is not ready yet, or EndpointSlices still list the stopping
+    /// pod.
     Handover,
     /// The hand-over is complete, but some nodes may not know that yet.
     LateNodes,
 }
 
 impl ShutdownWaitReason {
-    /// Reads the progress of the hand-over from the objects. `own_name` is the gateway's pod.
+    /// Finds out from the objects what the gateway still has to wait for. `own_name` is the name of
+    /// the gateway's pod.
     pub(crate) fn from_objects(
         objects: &Objects,
         model: &GatewayModel,
@@ -73,7 +77,8 @@ impl ShutdownWaitReason {
         if !has_other_pods {
             return Self::Replacement;
         }
-        // If only the container stops, the pod keeps its EndpointSlices.
+        // Wait for the deletion of the pod's EndpointSlices only if the pod is terminating. If only
+        // the container stops, the pod keeps its slices.
         if meta::is_deleting(&own_pod)
             && pod_has_endpoint_slices(objects, &model.frontends, own_name)
         {
@@ -83,11 +88,12 @@ impl ShutdownWaitReason {
     }
 }
 
-/// The signal to stop, and the wait that follows it.
+/// Tracks the signal that tells the gateway to stop, and the waiting time after that signal.
 pub(crate) struct Shutdown {
     signal: BoxFuture<'static, ()>,
     signalled_at: Option<Instant>,
-    /// The time since which the gateway waits only for late nodes.
+    /// The time at which the hand-over was complete. Since then, the gateway waits only for slow
+    /// nodes to update their rules.
     handed_over_at: Option<Instant>,
 }
 
@@ -96,7 +102,8 @@ impl Shutdown {
         Self { signal, signalled_at: None, handed_over_at: None }
     }
 
-    /// Waits for the signal, and returns the time at which it was seen. Cancel-safe.
+    /// Waits for the signal to stop, and returns the time at which it was first seen. This method
+    /// is cancel-safe.
     pub(crate) async fn wait_for_stop_signal(&mut self) -> Instant {
         if let Some(time) = self.signalled_at {
             return time;
@@ -106,8 +113,10 @@ impl Shutdown {
         *self.signalled_at.insert(Instant::now())
     }
 
-    /// Waits until the gateway may close its ports. `awaited` is called once, after the signal, so
-    /// call this function again whenever the objects change. Cancel-safe.
+    /// Waits until the gateway may close its ports. This method is cancel-safe.
+    ///
+    /// `awaited` is called only once, after the signal to stop. So call this method again whenever
+    /// the objects change.
     pub(crate) async fn wait_until_ports_may_close(
         &mut self,
         awaited: impl FnOnce() -> ShutdownWaitReason,
@@ -138,7 +147,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_nodes_get_their_time_after_the_handover_and_every_wait_ends() {
-        // Seconds that the hand-over takes, the state after it, and seconds until the ports close.
+        // Each case contains the duration of the hand-over in seconds, the state after the
+        // hand-over, and the expected seconds until the ports close.
         let cases = [
             (0, ShutdownWaitReason::Nothing, 0),
             (0, ShutdownWaitReason::Replacement, 2),

@@ -1,4 +1,5 @@
-//! The startup probe of the gateway's pods. It succeeds when the gateway serves its first table.
+//! The startup probe of the gateway's pods. It succeeds when the gateway serves its first routing
+//! table.
 //!
 //! In a rollout, the old pod stops only after the new pod on its node is ready. So the new pod must
 //! not be ready before it has taken over the node's ports.
@@ -16,12 +17,15 @@ use std::time::{Duration, Instant};
 use skiff_api::gateway::STARTUP_PROBE;
 use tracing::warn;
 
-/// Time after which one run of the probe fails. It is shorter than the probe's `timeoutSeconds`.
+/// The time after which one run of the probe fails. It is shorter than the probe's
+/// `timeoutSeconds`.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two attempts to connect. The kernel does not announce a new socket.
+/// The pause between two attempts to connect. The probe has to poll, because the kernel does not
+/// announce a new socket.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Runs the startup probe of a gateway's pod, if the program was started as that probe.
+/// If this process was started as the startup probe of a gateway's pod, runs the probe and returns
+/// its exit code. Otherwise returns `None`.
 ///
 /// Call this before parsing the command line, because the probe's arguments contain `--help`.
 pub fn run_startup_probe_if_asked() -> Option<ExitCode> {
@@ -37,14 +41,16 @@ pub fn run_startup_probe_if_asked() -> Option<ExitCode> {
     Some(ExitCode::FAILURE)
 }
 
-/// The gateway's side of the probe. The socket closes when this value is dropped.
+/// The Unix socket with which the gateway tells its startup probe that it has started. The socket
+/// closes when this value is dropped.
 #[derive(Default)]
 pub(crate) struct StartupSignal {
     socket: Option<UnixListener>,
 }
 
 impl StartupSignal {
-    /// Lets the probe of `pod` succeed. A gateway that runs outside a pod has no probe.
+    /// Opens the socket, so that the startup probe of `pod` succeeds. It does nothing if `pod` is
+    /// `None`, because a gateway outside a pod has no probe.
     pub(crate) fn let_probe_succeed(&mut self, pod: Option<&str>) {
         let Some(pod) = pod else { return };
         if self.socket.is_some() {
@@ -57,7 +63,8 @@ impl StartupSignal {
     }
 }
 
-/// Returns whether the gateway in `pod` has signalled its start in time.
+/// Waits until the gateway in `pod` has opened its socket. Returns `false` if the timeout passes
+/// first.
 fn wait_for_signal(pod: &str, timeout: Duration) -> bool {
     let began = Instant::now();
     loop {
@@ -72,7 +79,8 @@ fn wait_for_signal(pod: &str, timeout: Duration) -> bool {
     }
 }
 
-/// An abstract socket disappears with its process, so a restarted container cannot inherit it.
+/// Returns the address of the pod's socket. It is an abstract Unix socket, which disappears with
+/// its process. So a restarted container cannot inherit the socket of the previous container.
 fn socket_address(pod: &str) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(format!("skiff-gateway/started/{pod}"))
 }

@@ -35,25 +35,31 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Prefix of annotations on the gateway's EndpointSlices, followed by a port such as `tcp-80`. The
-/// value says why the gateway does not listen on that port of the node.
+/// The prefix of annotations on the gateway's EndpointSlices. A port name such as `tcp-80` follows
+/// the prefix. The annotation's value says why the gateway does not listen on that port of the
+/// node.
 pub(crate) const UNAVAILABLE: &str = "unavailable.skiff.dev/";
 
-/// Problems that arise between objects. Each becomes an Event.
+/// For each object, the problems that result from conflicts with other objects. Each problem
+/// becomes an Event.
 pub(crate) type Warnings = BTreeMap<Key, Vec<Problem>>;
 
-/// The ports behind one address: those of a Gateway, or those of all Ingresses.
+/// A group of ports that share one address. A frontend contains either the ports of one Gateway, or
+/// the ports of all Ingresses.
 pub(crate) struct Frontend {
-    /// The Gateway, or `Frontend::ingress_key`.
+    /// The key of the Gateway, or `Frontend::ingress_key` for the frontend of the Ingresses.
     pub(crate) key: Key,
-    /// The object whose age decides on the nodes' free ports.
+    /// The object that determines the frontend's age. A free port of the nodes is given to the
+    /// oldest frontend.
     pub(crate) oldest: Key,
     pub(crate) ports: Vec<Arc<Port>>,
-    /// Addresses that the user has asked for.
+    /// The IP addresses that the user has requested for this frontend.
     pub(crate) addresses: Vec<IpAddr>,
 }
 
 impl Frontend {
+    /// Returns the key of the frontend that all Ingresses share. It is the key of Skiff's
+    /// IngressClass.
     pub(crate) fn ingress_key() -> Key {
         Key::new(Kind::IngressClass, "", CLASS)
     }
@@ -62,13 +68,15 @@ impl Frontend {
         service_type(&objects.value(&self.key)).to_owned()
     }
 
-    /// Whether it listens on the nodes' ports. A load balancer without a pool needs them itself.
+    /// Returns whether the frontend wants to listen directly on the ports of the nodes. A frontend
+    /// with a LoadBalancer Service does not, because a load balancer without an address pool needs
+    /// these ports itself.
     pub(crate) fn wants_node_ports(&self, objects: &Objects) -> bool {
         self.addresses.is_empty() && self.service_type(objects) != "LoadBalancer"
     }
 }
 
-/// The Service of a frontend.
+/// Returns the key of the Service that gives a frontend its address.
 pub(crate) fn frontend_service_key(frontend: &Key) -> Key {
     match frontend.kind {
         Kind::Gateway => {
@@ -78,7 +86,7 @@ pub(crate) fn frontend_service_key(frontend: &Key) -> Key {
     }
 }
 
-/// A host pattern, with or without its `*`, for messages.
+/// Formats a host pattern for messages. A wildcard pattern may be passed with or without its `*`.
 pub(crate) fn describe_host(pattern: &str) -> String {
     match pattern {
         "" => "all unnamed hosts".to_owned(),

@@ -1,4 +1,5 @@
-//! Watches the objects of a kind, and paces the loops that read the events.
+//! Watches the objects of one kind. This file also has the delays that the control loops of the
+//! gateway and the mesh share.
 
 use std::time::Duration;
 
@@ -11,14 +12,19 @@ use skiff_mesh_identity::warn_seldom;
 
 use crate::kind::{Key, Kind};
 
-/// Time that a new table waits for a Secret or ConfigMap. It comes and goes with the route that
-/// names it, but on another watch, so either may be first.
+/// The longest time that a new routing table waits for a missing Secret or ConfigMap.
+///
+/// The API server sends and withdraws such an object together with the route that refers to it. But
+/// the two objects arrive on different watches, so either of them may arrive first.
 pub(crate) const MISSING_DATA_TIMEOUT: Duration = Duration::from_millis(250);
-/// Further time before an object is told what it lacks: an Event cannot be taken back.
+/// An additional delay before a warning about a missing object is written. The object may still
+/// arrive, and an Event cannot be withdrawn.
 pub(crate) const WARNING_DELAY: Duration = Duration::from_secs(1);
 
-/// The heap is trimmed after this many events, once the loop is idle for the pause.
+/// After this many watch events, the control loop returns unused heap memory to the operating
+/// system.
 pub(crate) const TRIM_EVENTS: usize = 500;
+/// The time for which the control loop must be idle before it trims the heap.
 pub(crate) const TRIM_PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) type WatchEventStream = BoxStream<'static, (Kind, Change<Value, Key>)>;
@@ -34,7 +40,8 @@ pub(crate) fn watch_kind(client: &Client, kind: Kind) -> WatchEventStream {
         Reflector::over(kind.name(), events).keyed(move |object| Key::from_object(kind, object));
     let changes = stream::unfold(reflector.logging(warn_seldom), move |mut reflector| async move {
         let mut change = reflector.next().await;
-        // An older master's role lacks Nodes, and the gateway must start beside it.
+        // On a master with an older version, the gateway's role does not allow it to list Nodes.
+        // The gateway must still start, so treat a 403 as an empty list.
         if kind == Kind::Node
             && !reflector.is_synced()
             && matches!(change, Change::Listing)

@@ -15,22 +15,28 @@ use tracing::warn;
 use crate::kind::Key;
 use crate::publish::PlannedWrite;
 
-/// Objects that are written at a time; the others wait in the queue.
+/// The maximum number of objects that are written concurrently. The other objects wait in the
+/// queue.
 const MAX_CONCURRENT_WRITES: usize = 8;
-/// Objects that one turn plans, so that new routes do not wait behind thousands of statuses.
+/// The maximum number of objects whose writes are planned in one iteration of the control loop. The
+/// limit ensures that new routes do not wait behind thousands of statuses.
 const MAX_OBJECTS_PER_BATCH: usize = 16;
-/// Names of Events that are remembered. Beyond them the API server refuses the repetition.
+/// The number of Event names that the writer remembers, so that it sends each Event only once. If
+/// it has forgotten a name, the API server rejects the duplicate Event.
 const REMEMBERED_EVENTS: usize = 10_000;
 
-/// A queue of objects whose writes have to be planned again.
+/// Keeps a queue of the objects whose writes have to be planned again, and sends these writes.
 pub(crate) struct Writer {
     client: Client,
     pub(crate) queue: BTreeSet<Key>,
-    /// Objects that are being written, or are postponed.
+    /// The objects that are being written or are postponed. Their writes cannot be planned now.
     busy: BTreeSet<Key>,
+    /// The number of consecutive failures of each object, which determines its back-off.
     failures: HashMap<Key, u32>,
+    /// The running writes. Each task returns its object, and whether all writes succeeded.
     writes: JoinSet<(Key, bool)>,
     pauses: JoinSet<Key>,
+    /// The names of the Events that were already sent.
     sent_events: BTreeSet<String>,
 }
 
@@ -47,7 +53,7 @@ impl Writer {
         }
     }
 
-    /// Plans and starts the writes of some queued objects.
+    /// Takes a batch of objects from the queue, plans their writes, and starts to send them.
     pub(crate) fn start_next_batch(&mut self, plan: &dyn Fn(&Key) -> Vec<PlannedWrite>) {
         for _ in 0..MAX_OBJECTS_PER_BATCH {
             let Some(key) = self.next_writable_key().cloned() else { return };
@@ -56,6 +62,7 @@ impl Writer {
             if self.sent_events.len() > REMEMBERED_EVENTS {
                 self.sent_events.clear();
             }
+            // Skip the Events that were already sent, unless this is a retry after a failure.
             writes.retain(|write| match write {
                 PlannedWrite::Event(event) => {
                     self.sent_events.insert(meta::name(event).to_owned())
@@ -72,7 +79,8 @@ impl Writer {
         }
     }
 
-    /// Plans the writes of an object only after a pause, unless it is busy already.
+    /// Queues an object after `pause`, and plans no writes for it until then. Does nothing if the
+    /// object is already being written or postponed.
     pub(crate) fn postpone(&mut self, key: Key, pause: Duration) {
         if self.busy.insert(key.clone()) {
             self.pauses.spawn(async move {
@@ -82,7 +90,7 @@ impl Writer {
         }
     }
 
-    /// Waits until `start` may have work. Cancel-safe.
+    /// Waits until `start_next_batch` may have work to do. This method is cancel-safe.
     pub(crate) async fn wait_for_work(&mut self) {
         if self.next_writable_key().is_some() {
             return tokio::task::yield_now().await;
@@ -97,6 +105,7 @@ impl Writer {
         }
     }
 
+    /// Records the result of an object's writes. After a failure, schedules a retry with back-off.
     fn record_write_result(&mut self, key: Key, succeeded: bool) {
         self.busy.remove(&key);
         if succeeded {
@@ -109,6 +118,7 @@ impl Writer {
         self.postpone(key, pause);
     }
 
+    /// Returns the first queued object that is not busy, unless too many writes are running.
     fn next_writable_key(&self) -> Option<&Key> {
         self.queue
             .iter()
@@ -117,12 +127,14 @@ impl Writer {
     }
 }
 
+/// Sends the writes of one object in order. Returns the key, and `false` if a retry is needed.
 async fn send_object_writes(client: Client, key: Key, writes: Vec<PlannedWrite>) -> (Key, bool) {
     let mut succeeded = true;
     for write in writes {
         match send_write(&client, &write).await {
             Ok(()) => {}
-            // The object has changed or is gone, and its watch will say so.
+            // The object was changed or deleted in the meantime. The watch will report that change,
+            // so no retry is needed.
             Err(kube::Error::Api(status))
                 if matches!(status.code, 404 | 409)
                     && !matches!(write, PlannedWrite::Apply(..)) => {}
@@ -144,6 +156,7 @@ async fn send_write(client: &Client, write: &PlannedWrite) -> kube::Result<()> {
         }
         PlannedWrite::Delete(key) => api(key).delete(&key.name, &DeleteParams::default()).await,
         PlannedWrite::Status(key, patch) => {
+            // The CRD may not serve the preferred version, so try the next version after a 404.
             for api in key.kind.api_clients_for_all_versions(client, &key.namespace) {
                 match api.patch_status(&key.name, &params, &Patch::Merge(patch)).await {
                     Err(kube::Error::Api(status)) if status.code == 404 => {}

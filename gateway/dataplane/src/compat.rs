@@ -1,19 +1,20 @@
-//! Names that released versions exported. Skiff's own code does not use them.
+//! Old names that earlier releases exported. They are kept so that other crates still compile.
+//! Skiff's own code does not use them.
 
-/// Now [`crate::server`] and [`crate::telemetry`].
+/// The old path of items that are now in [`crate::server`] and [`crate::telemetry`].
 pub mod proxy {
     pub use crate::server::{Options, Proxy, Scale, TOKEN_HEADER};
     pub use crate::stats::Counters;
     pub use crate::telemetry::{Explanation, Question, RouteStats, Stats, explain};
 }
 
-/// Now [`crate::table::traffic`].
+/// The old path of items that are now in [`crate::table::traffic`].
 pub mod policy {
     pub use crate::table::traffic::{Read, Traffic, translate};
 }
 
 impl crate::table::Pattern {
-    /// Now [`Self::literal_prefix`].
+    /// The old name of [`Self::literal_prefix`], which is kept for compatibility.
     pub fn closing(expression: &str) -> Self {
         Self::literal_prefix(expression)
     }

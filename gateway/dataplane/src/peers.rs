@@ -1,4 +1,5 @@
-//! The other gateways or mesh processes of the cluster, and calls to their admin ports.
+//! Keeps the list of peers, and sends requests to their admin ports. The peers are the other
+//! gateways or mesh proxies of the cluster.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
@@ -14,7 +15,8 @@ use crate::message::truncated_sha256;
 use crate::table::{Address, Dialler, Endpoints, Upstream};
 use crate::upstream::{self, pool};
 
-/// The header for the admin token. The API server's pod proxy would remove `Authorization`.
+/// The request header that carries the admin token. The token cannot be sent in `Authorization`,
+/// because the API server removes that header when it proxies a request to a pod.
 pub const TOKEN_HEADER: &str = "x-skiff-gateway-token";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,7 +34,7 @@ struct PeerSettings {
 
 impl Peers {
     pub(crate) fn set_addresses(&self, own_address: SocketAddr, mut all: Vec<SocketAddr>) {
-        // The pods of one node have the same address.
+        // Pods on the same node have the same address, so the list can contain duplicates.
         all.retain(|peer| *peer != own_address);
         all.sort();
         all.dedup();
@@ -61,8 +63,11 @@ impl Peers {
         self.0.read().other_addresses.clone()
     }
 
-    /// Returns the reachable gateway that owns a key, unless it is this one.
-    /// With rendezvous hashing, a gateway that joins or leaves moves only its own keys.
+    /// Returns the reachable gateway that is responsible for `key`, or `None` if this gateway is
+    /// responsible itself.
+    ///
+    /// The owner is chosen by rendezvous hashing. So when a gateway joins or leaves, only the keys
+    /// of that gateway get another owner.
     pub(crate) fn remote_owner_of_key(&self, key: u128) -> Option<SocketAddr> {
         let settings = self.0.read();
         let reachable = settings
@@ -75,7 +80,10 @@ impl Peers {
         owner.copied().filter(|owner| Some(*owner) != settings.own_address)
     }
 
-    /// Calls a peer. After a failure the peer owns no keys for a few seconds.
+    /// Sends `request` as JSON to the admin port of a peer, and returns the parsed response.
+    ///
+    /// Returns `None` if the call fails. The peer is then marked as down, so it owns no keys for a
+    /// few seconds.
     pub(crate) async fn call_peer<T: DeserializeOwned>(
         &self,
         peer: SocketAddr,

@@ -1,9 +1,10 @@
-//! Detects a peer whose machine has gone silent.
+//! Detects that the machine at the other end of a TCP connection no longer responds.
 //!
-//! Keep-alives cover an idle connection, but the kernel sends none while data waits for its
-//! acknowledgement, and repeats that data for 15 minutes. `TCP_USER_TIMEOUT` would shorten this,
-//! but it also cuts off a peer that only does not read. So a write starts a timer, which asks
-//! the kernel whether the peer still answers.
+//! TCP keep-alive probes detect this on an idle connection. But the kernel sends no such probes
+//! while data waits for an acknowledgement, and it retransmits that data for 15 minutes.
+//! `TCP_USER_TIMEOUT` would shorten this time, but it also disconnects a healthy peer that merely
+//! does not read. So each write ensures that a timer runs. When the timer expires, this module asks
+//! the kernel whether the peer still responds.
 
 use std::io;
 use std::pin::Pin;
@@ -17,17 +18,25 @@ use socket2::TcpKeepalive;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// A peer is lost if it ignores a packet that was sent this long after its last answer. An outage
-/// may begin just before the first keep-alive, so a connection outlasts one of 30 s.
+/// A peer counts as lost if it ignores a packet that was sent this long after the peer's last
+/// response.
+///
+/// A connection should survive a network outage of 30 s. The outage may begin just before the first
+/// keep-alive probe, so the delay of that probe is added.
 const SILENCE_LIMIT: Duration = Duration::from_secs(30 + FIRST_PROBE_DELAY.as_secs());
-/// The limit for probes of a full window, whose times the kernel does not tell. Their pauses
-/// double, so by now the unanswered ones span more than 30 s.
+/// The time without a response after which a peer with a full receive window counts as lost.
+///
+/// The kernel sends window probes to such a peer, but does not report when it sent them. The pause
+/// between two probes doubles each time, so after this time the unanswered probes span more than 30
+/// s.
 const FULL_WINDOW_LIMIT: Duration = Duration::from_secs(120);
-/// The time until the first keep-alive, and until the first look after a write.
+/// The idle time before the first keep-alive probe. It is also the time between a write and the
+/// first check of whether the peer still responds.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Gives an idle connection the same limit.
+/// Returns TCP keep-alive settings that close an idle connection if its peer does not respond
+/// within `SILENCE_LIMIT`.
 pub(crate) fn keepalive_settings() -> TcpKeepalive {
     let probes =
         (SILENCE_LIMIT.saturating_sub(FIRST_PROBE_DELAY)).div_duration_f32(PROBE_INTERVAL) as u32;
@@ -37,28 +46,31 @@ pub(crate) fn keepalive_settings() -> TcpKeepalive {
         .with_retries(probes + 1)
 }
 
-/// The timer of one socket. It runs only while written bytes may be unacknowledged.
+/// A timer that checks whether the peer of one socket still responds. The timer runs only while
+/// some written bytes may be unacknowledged.
 #[derive(Default)]
 pub(crate) struct SilenceWatchdog {
     timer: Option<Pin<Box<Sleep>>>,
-    /// The reader waits longest, so the timer has to wake it.
+    /// The waker of the task that reads from the socket. The reading task waits longer than a
+    /// writing task, so the timer must wake the reading task.
     reader_waker: Option<Waker>,
-    /// The timer would wake a writer instead.
+    /// Whether the timer would currently wake the writing task instead of the reading task.
     wakes_writer: bool,
 }
 
-/// The sending side of a connection, as the kernel sees it.
+/// The state of the sending side of a TCP connection, as the kernel reports it.
 struct TcpSendState {
     has_queue: bool,
-    /// Retransmissions or window probes in a row without an answer.
+    /// The number of consecutive retransmissions or window probes that the peer has not answered.
     unanswered: u8,
     since_answer: Duration,
-    /// Since data was last sent or repeated.
+    /// The time since data was last sent or retransmitted.
     since_sent: Duration,
 }
 
 impl SilenceWatchdog {
-    /// Is called for each write. Fails if the peer is lost.
+    /// Must be called for each write. `is_pending` is true if the write has to wait. Returns an
+    /// error if the peer no longer responds.
     pub(crate) fn on_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -69,12 +81,13 @@ impl SilenceWatchdog {
             self.reader_waker.take().into_iter().for_each(Waker::wake);
         }
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(FIRST_PROBE_DELAY)));
-        // After the peer's half-close, no reader looks at the timer.
+        // After the peer has closed its sending side, no reading task polls the timer. So a write
+        // also polls the timer if the timer has expired.
         self.wakes_writer = is_pending || timer.deadline() <= Instant::now();
         if self.wakes_writer { self.poll_timer(cx, stream) } else { Ok(()) }
     }
 
-    /// Is called when a read has to wait. Fails if the peer is lost.
+    /// Must be called when a read has to wait. Returns an error if the peer no longer responds.
     pub(crate) fn on_read(&mut self, cx: &mut Context<'_>, stream: &TcpStream) -> io::Result<()> {
         self.reader_waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
         self.poll_timer(cx, stream)
@@ -90,12 +103,14 @@ impl SilenceWatchdog {
     }
 }
 
-/// Returns the time until the next look; `None` if the peer has acknowledged everything.
+/// Returns the time until the connection must be checked again, or `None` if the peer has
+/// acknowledged all data. Returns an error if the peer counts as lost.
 fn plan_next_check(sender: &TcpSendState) -> io::Result<Option<Duration>> {
-    // The network may have returned in the long pause between two retransmissions.
+    // The pause between two retransmissions is long, and the network may have recovered during it.
+    // So the peer is lost only if it ignores a packet that was sent after the limit.
     let ignores_late_packet = sender.since_sent >= PROBE_INTERVAL
         && sender.since_answer.saturating_sub(sender.since_sent) >= SILENCE_LIMIT;
-    // A single probe may be on its way.
+    // One unanswered probe proves nothing, because the probe may still be in transit.
     if sender.unanswered >= 2 && (ignores_late_packet || sender.since_answer >= FULL_WINDOW_LIMIT) {
         return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer's machine is silent"));
     }
@@ -104,8 +119,11 @@ fn plan_next_check(sender: &TcpSendState) -> io::Result<Option<Duration>> {
         .then(|| SILENCE_LIMIT.saturating_sub(sender.since_answer).max(PROBE_INTERVAL)))
 }
 
-/// The first words of `struct tcp_info` in `linux/tcp.h`. libc's whole struct is longer than
-/// that of older kernels, and nix panics if the lengths differ.
+/// The socket option `TCP_INFO`, limited to the first 32-bit words of `struct tcp_info` in
+/// `linux/tcp.h`.
+///
+/// The complete struct of libc is longer than the struct of older kernels, and nix panics if the
+/// lengths differ.
 #[derive(Clone, Copy)]
 struct TcpInfo;
 nix::getsockopt_impl!(TcpInfo, libc::IPPROTO_TCP, libc::TCP_INFO, [u32; 37], GetStruct<[u32; 37]>);
@@ -156,7 +174,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_kernel_tells_a_full_window_from_silence() {
-        // Newer kernels refuse an ordinary user a filter on a TCP socket.
+        // Newer kernels allow only root to attach a packet filter to a TCP socket.
         if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
             return;
         }

@@ -1,4 +1,5 @@
-//! TCP sockets of clients and backends.
+//! Wraps the TCP sockets of clients and backends, to save system calls and to pass on connection
+//! resets.
 
 use std::cell::RefCell;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
@@ -17,38 +18,48 @@ use tokio::net::TcpStream;
 
 use crate::silence::{self, SilenceWatchdog};
 
-/// Up to this size, a copy and `send` cost less than `writev`, which passes the file layer.
+/// A vectored write of up to this size is copied into one buffer. The copy and a `send` cost less
+/// than `writev`, which passes through the kernel's file layer.
 const MAX_JOINED_BYTES: usize = 8 << 10;
-/// rustls asks for 4 to 18 KiB at a time, each of which would be a system call.
+/// The size of the buffer for reading ahead. Without this buffer, each of rustls's small reads of 4
+/// to 18 KiB would be a system call.
 const READ_AHEAD_BYTES: usize = 96 << 10;
-/// Lets TLS pass on the largest read of a tunnel in one write.
+/// The limit of a TLS connection's send buffer. It is large enough that the largest read of a
+/// tunnel can be forwarded in one write.
 pub(crate) const TLS_QUEUE_BYTES: usize = 132 << 10;
 
 pub(crate) type Polled<T> = Poll<io::Result<T>>;
 
-/// A TCP or TLS stream. Boxing it keeps one copy of hyper in the binary.
+/// A TCP or TLS stream. Streams are boxed behind this trait, so that hyper's generic code is
+/// compiled into the binary only once.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// A TCP stream that joins the parts of a small write, and reads ahead of a fast sender.
+/// A TCP stream that saves system calls. It copies the parts of a small vectored write into one
+/// buffer, and it reads ahead into a larger buffer if the peer sends fast.
 pub(crate) struct Socket {
     pub(crate) stream: TcpStream,
     reset: Option<ResetSwitch>,
     watchdog: Option<SilenceWatchdog>,
     read_ahead: Bytes,
-    /// The last read has filled its buffer.
+    /// Whether the last read filled its whole buffer, which suggests that more data is waiting.
     is_behind: bool,
-    /// A write to a peer that has closed counts as done. Otherwise h2 stops at once, and loses the
-    /// responses and the GOAWAY that a backend sent before it closed. Reading finds the end.
+    /// If true, a write counts as successful even if the peer has closed the connection. The next
+    /// reads still detect the close.
+    ///
+    /// After a failed write, the `h2` crate would stop at once. It would then lose the responses
+    /// and the GOAWAY frame that a backend sent before it closed the connection.
     pub(crate) ignores_broken_pipe: bool,
 }
 
-/// A switch that lets a socket end with a reset, from beneath any number of layers.
+/// A shared flag that makes a socket close with a TCP reset. The flag can be set even if the socket
+/// is wrapped in other layers, such as TLS.
 #[derive(Clone, Default)]
 pub(crate) struct ResetSwitch(Arc<AtomicBool>);
 
 impl ResetSwitch {
-    /// Dropping the socket resets the connection, unless a shutdown comes between.
+    /// Makes the socket reset its connection when it is dropped, unless the socket is shut down
+    /// before that.
     pub(crate) fn reset_on_drop(&self) {
         self.0.store(true, Relaxed);
     }
@@ -66,9 +77,15 @@ impl Socket {
         }
     }
 
-    /// A socket whose fate another connection shares. The death of the process resets it, so that
-    /// no cut stream looks complete. It fails when its peer goes silent, unless that is in the same
-    /// pod: older kernels answer nothing for an application whose buffer is full.
+    /// Creates a socket whose data is relayed to another connection, so that both must end
+    /// together.
+    ///
+    /// If this process dies, the kernel resets the connection, so that a truncated stream does not
+    /// look complete.
+    ///
+    /// Reads and writes fail if the peer stops responding. This check is skipped if `is_local` is
+    /// true, which means that the peer is in the same pod. Older kernels do not respond at all for
+    /// an application whose buffer is full.
     pub(crate) fn for_relay(
         stream: TcpStream,
         reset: &ResetSwitch,
@@ -81,7 +98,8 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Ends the wait of a read if the peer is lost.
+    /// Returns `read` unchanged, unless the read is pending and the peer no longer responds. In
+    /// that case it returns an error.
     fn check_peer_after_read<T>(&mut self, cx: &mut Context<'_>, read: Polled<T>) -> Polled<T> {
         if let Some(watchdog) = self.watchdog.as_mut().filter(|_| read.is_pending()) {
             watchdog.on_read(cx, &self.stream)?;
@@ -124,7 +142,8 @@ impl Drop for Socket {
     }
 }
 
-/// Sends small writes at once, and detects peers that vanish.
+/// Sets `TCP_NODELAY`, so that small writes are sent at once, and enables keep-alive probes, which
+/// detect a lost peer.
 pub(crate) fn set_tcp_options(socket: &socket2::Socket) -> io::Result<()> {
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(60))
@@ -133,7 +152,8 @@ pub(crate) fn set_tcp_options(socket: &socket2::Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)
 }
 
-/// As [`tune`], for peers in the cluster, whose loss is noticed sooner.
+/// Sets `TCP_NODELAY` and enables keep-alive probes for a peer inside the cluster. A lost peer is
+/// detected sooner than with [`set_tcp_options`].
 pub(crate) fn set_cluster_tcp_options(socket: &socket2::Socket) -> io::Result<()> {
     socket.set_tcp_keepalive(&silence::keepalive_settings())?;
     socket.set_tcp_nodelay(true)
@@ -207,7 +227,8 @@ impl AsyncRead for Socket {
     }
 }
 
-/// Serves a read from memory.
+/// Completes a read with bytes that are already in memory: moves as many bytes as fit from `input`
+/// into `buffer`.
 pub(crate) fn read_from_memory(input: &mut Bytes, buffer: &mut ReadBuf<'_>) -> Polled<()> {
     buffer.put_slice(&input.split_to(input.len().min(buffer.remaining())));
     Poll::Ready(Ok(()))

@@ -1,4 +1,4 @@
-//! The request counters of a route and of its consumers.
+//! Counts the requests of each route, in total and for each consumer (an authenticated client).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -9,11 +9,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Consumers of one route, and of all. Further ones are counted together.
+/// The maximum number of consumers that one route counts separately. Further consumers share the
+/// counters named `<other>`.
 const MAX_CONSUMERS: usize = 500;
+/// Limits the number of separately counted consumers of all routes together.
 static ALL_CONSUMERS: Semaphore = Semaphore::const_new(10_000);
 const MAX_NAME_BYTES: usize = 253;
-/// Number of a route's last answers that are kept.
+/// The number of recent responses that are remembered for each route.
 const MAX_RECENT_RESPONSES: usize = 16;
 
 /// Upper bounds of the latency buckets, in seconds.
@@ -24,7 +26,7 @@ pub(crate) const LATENCY_BOUNDS: [f64; 15] = [
 /// Request counts and a latency histogram.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Stats {
-    /// Responses by class, from 1xx to 5xx.
+    /// The number of responses in each status class, from 1xx to 5xx.
     pub classes: [u64; 5],
     pub(crate) buckets: [u64; LATENCY_BOUNDS.len() + 1],
     pub(crate) seconds: f64,
@@ -46,7 +48,8 @@ impl Stats {
         self.seconds += other.seconds;
     }
 
-    /// Estimates a quantile of the latency in seconds, by interpolation within its bucket.
+    /// Estimates a quantile of the latency, in seconds. The value is interpolated within the
+    /// histogram bucket that contains the quantile.
     pub fn quantile(&self, quantile: f64) -> f64 {
         let mut rank = quantile * self.requests() as f64;
         let mut lower = 0.0;
@@ -70,16 +73,18 @@ impl Stats {
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) struct Consumer {
     pub(crate) name: String,
-    /// The name is reported without the admin token.
+    /// Whether the consumer's name is also shown to callers who do not have the admin token.
     pub(crate) is_public: bool,
 }
 
-/// One answer, for traces. It is reported without the admin token, so it names no request.
+/// A summary of one recent response, for `skiffctl trace`. It contains no details of the request,
+/// because callers without the admin token can read it.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RecentResponse {
     pub(crate) status: u16,
-    /// Whether the gateway refused the request or got no answer from the backend.
+    /// Whether the gateway produced the response itself, because it rejected the request or got no
+    /// response from the backend.
     pub(crate) by_gateway: bool,
     #[serde(rename = "ageMillis", serialize_with = "age_millis")]
     pub(crate) started: Instant,
@@ -93,7 +98,7 @@ fn age_millis<S: serde::Serializer>(time: &Instant, serializer: S) -> Result<S::
 #[derive(Default)]
 pub(crate) struct RouteCounters {
     pub(crate) total: Stats,
-    /// The oldest first.
+    /// The route's most recent responses, oldest first.
     pub(crate) recent: VecDeque<RecentResponse>,
     consumers: HashMap<Consumer, (Stats, Option<SemaphorePermit<'static>>)>,
 }
@@ -131,12 +136,13 @@ impl RouteCounters {
     }
 }
 
-/// A route's shortcut to the counters of its source. Finding them by name takes several
-/// cache misses in a large table.
+/// A cached pointer from a route to the counters of the object that defines the route. Looking up
+/// the counters by name would cause several CPU cache misses in a large table.
 #[derive(Default)]
 pub struct Counters(pub(crate) OnceLock<Arc<Mutex<RouteCounters>>>);
 
-/// A copy of a route may get another source, so it looks for its counters again.
+/// A clone starts empty and looks up its counters again, because a copied route may be assigned to
+/// another source object.
 impl Clone for Counters {
     fn clone(&self) -> Self {
         Self::default()

@@ -1,4 +1,5 @@
-//! Known differences for which the gateway has no Event, and alternatives to what it lacks.
+//! Reports known differences from ingress-nginx for which the gateway writes no Event. It also
+//! suggests alternatives to the features that the gateway lacks.
 
 use serde_json::Value;
 
@@ -13,7 +14,8 @@ use crate::settings::{Dialect, Settings, parse_flag};
 pub(super) const USE_NGINX_DEFAULTS_ADVICE: &str =
     "set ingress-nginx-defaults: \"true\" in the ConfigMap kube-system/skiff-gateway";
 
-/// Names of annotations, settings and directives, and the advice for a warning that quotes them.
+/// Pairs of a name (of an annotation, a setting or an nginx directive) and some advice. The advice
+/// is appended to every warning that contains the name.
 const ALTERNATIVES: [(&str, &str); 13] = [
     ("modsecurity", "a web application firewall has to run in front of the gateway, or in the pod"),
     ("FCGI", "put an HTTP server into the pod"),
@@ -38,7 +40,8 @@ const OFF_IS_OBEYED: &str =
 const FALSE_IS_OBEYED: &str =
     "obeys \"false\", which ingress-nginx ignores; remove it to keep the default";
 
-/// Annotations that work a little differently if their value contains a text.
+/// Annotations that work a little differently in Skiff. Each entry has the annotation's name, a
+/// text that its value must contain, and the note to report.
 const ANNOTATION_NOTES: [(&str, &str, &str); 12] = [
     ("ssl-redirect", "off", OFF_IS_OBEYED),
     ("force-ssl-redirect", "off", OFF_IS_OBEYED),
@@ -58,7 +61,8 @@ const ANNOTATION_NOTES: [(&str, &str, &str); 12] = [
     ("auth-url", "://$", "needs a DNS record of the rule's host"),
 ];
 
-/// Annotations that work differently with Skiff's own defaults.
+/// Annotations that work differently from ingress-nginx only if the Ingress uses Skiff's defaults.
+/// The entries have the same form as in `ANNOTATION_NOTES`.
 const NOTES_FOR_SKIFF_DEFAULTS: [(&str, &str, &str); 2] = [
     ("enable-cors", "true", "answers only preflights, not every OPTIONS request"),
     ("proxy-send-timeout", "", "and proxy-read-timeout both get the longer of their values"),
@@ -69,6 +73,7 @@ pub(super) fn append_alternatives(warning: &str) -> String {
     Vec::from_iter([warning].into_iter().chain(fitting.map(|(_, advice)| *advice))).join("; ")
 }
 
+/// Reports the known differences that affect one Ingress.
 pub(super) fn report_known_differences(
     cluster: &SimulatedCluster<'_>,
     settings: &Settings,
@@ -148,6 +153,7 @@ pub(super) fn report_known_differences(
     }
 }
 
+/// Describes how Skiff matches a path differently from ingress-nginx, if there is a difference.
 fn describe_path_difference(
     cluster: &SimulatedCluster<'_>,
     host: &str,

@@ -1,4 +1,5 @@
-//! The checked objects as an API server would store them, with stand-ins for absent ones.
+//! Simulates a cluster for the check. It contains the checked objects as an API server would store
+//! them, and placeholders for the objects that are absent from the input.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,16 +41,18 @@ pub(super) struct SimulatedCluster<'a> {
     pub(super) objects: BTreeMap<Key, Value>,
 }
 
+/// The result of translating all Ingresses of the simulated cluster.
 pub(super) struct Translation {
     pub(super) ingresses: Ingresses,
     pub(super) settings: Settings,
     pub(super) routes: Option<Arc<Routes>>,
-    /// By TrafficPolicy.
+    /// For each TrafficPolicy, the reasons why it may not connect to its servers.
     pub(super) refusals: Memos<Vec<ConfigError>>,
     missing: MissingReferences,
 }
 
 impl<'a> SimulatedCluster<'a> {
+    /// Stores the input as an API server would, and reports invalid and duplicate objects.
     pub(super) fn from_input(input: &'a Input, report: &mut Report) -> Self {
         let annotations = json!({NGINX_DEFAULTS: (!input.is_upgraded).to_string()});
         let system_namespace = json!({"metadata": {"annotations": annotations}});
@@ -79,7 +82,8 @@ impl<'a> SimulatedCluster<'a> {
                     objects.insert(key, new);
                 }
                 (Ok((new, _)), _) => _ = objects.insert(key, new),
-                // Repositories hold encrypted Secrets and placeholders. They count as absent.
+                // Git repositories often contain encrypted Secrets or placeholders. Treat such
+                // Secrets as absent instead of reporting them.
                 (Err(_), Kind::Secret) => {}
                 (Err(error), _) => {
                     let message = format!("the API server refuses it: {error}");
@@ -98,13 +102,13 @@ impl<'a> SimulatedCluster<'a> {
         self.objects.entry(Settings::key()).or_default().put(&["data", setting], value);
     }
 
-    /// Whether an object is not in the input, but may exist.
+    /// Returns whether an object is missing from the input, but may exist in the real cluster.
     pub(super) fn is_absent_from_input(&self, key: &Key) -> bool {
         !self.objects.contains_key(key) && !self.input.nonexistent.contains(&Name::from(key))
     }
 
-    /// Translates with stand-ins for absent Services and ConfigMaps, so that they hide no
-    /// other finding.
+    /// Translates the Ingresses. Absent Services and ConfigMaps are replaced by placeholders, so
+    /// that errors about them do not hide other findings.
     pub(super) fn translate_with_placeholders(&mut self, report: &mut Report) -> Translation {
         self.qualify_service_hosts();
         self.add_placeholder_services(report);
@@ -129,7 +133,8 @@ impl<'a> SimulatedCluster<'a> {
         }
     }
 
-    /// Translates the Ingresses alone: `Model` would link the Gateway API into `skiffctl`.
+    /// Translates only the Ingresses. It does not use `GatewayModel`, because that would link the
+    /// code for the Gateway API into `skiffctl`.
     pub(super) fn translate_ingresses(&self) -> Translation {
         let mut objects = Objects::default();
         for (key, mut object) in self.objects.clone() {
@@ -162,6 +167,7 @@ impl<'a> SimulatedCluster<'a> {
         Translation { ingresses, settings: objects.settings, routes, refusals, missing }
     }
 
+    /// Adds a placeholder for each Service that an Ingress uses but that is absent from the input.
     fn add_placeholder_services(&mut self, report: &mut Report) {
         let mut absent = BTreeMap::<Key, Vec<Value>>::new();
         for (key, ingress) in self.list(Kind::Ingress) {
@@ -183,8 +189,9 @@ impl<'a> SimulatedCluster<'a> {
         }
     }
 
-    /// Writes names within the cluster as `NAME.NAMESPACE.svc`. The translation judges that
-    /// form, and leaves the others to the moment of connecting.
+    /// Rewrites host names inside the cluster to the form `NAME.NAMESPACE.svc`. The translation
+    /// checks ReferenceGrants only for that form. Other forms would be checked only when the proxy
+    /// connects.
     fn qualify_service_hosts(&mut self) {
         const AUTH_URL: &str = "/metadata/annotations/nginx.ingress.kubernetes.io~1auth-url";
         for field in ["/spec/externalName", AUTH_URL].into_iter().chain(policies::SERVER_URL_FIELDS)
@@ -200,11 +207,13 @@ impl<'a> SimulatedCluster<'a> {
         }
     }
 
-    /// Takes a host or a URL.
+    /// Rewrites the host in `text`, which is a host name or a URL, to `NAME.NAMESPACE.svc`. Returns
+    /// `None` if the host needs no rewriting.
     fn with_qualified_host(&self, text: &str) -> Option<String> {
         let host = text.split("://").nth(1).unwrap_or(text).split([':', '/']).next()?;
         let labels = host.trim_end_matches('.').trim_end_matches(".cluster.local").split('.');
-        // A URL at `example.dev` is seldom meant for the namespace `dev`.
+        // A URL with the host `example.dev` seldom means a Service in the namespace `dev`. So for a
+        // URL the Service must exist, while for a plain host name the namespace is enough.
         let is_known = |name: &str, namespace: &str| match host == text {
             true => self.objects.keys().any(|key| &*key.namespace == namespace),
             false => self.objects.contains_key(&Key::new(Kind::Service, namespace, name)),
@@ -218,19 +227,21 @@ impl<'a> SimulatedCluster<'a> {
     }
 }
 
+/// Returns the trimmed value of an ingress-nginx annotation, unless it is empty. `name` has no
+/// prefix.
 pub(super) fn nginx_annotation<'a>(ingress: &'a Value, name: &str) -> Option<&'a str> {
     let get = |prefix| meta::annotation(ingress, &format!("{prefix}ingress.kubernetes.io/{name}"));
     get("nginx.").or_else(|| get("")).map(str::trim).filter(|text| !text.is_empty())
 }
 
-/// The paths of all rules, each with its host.
+/// Iterates over the paths of all rules of an Ingress, as pairs of the host and the path.
 pub(super) fn paths_with_hosts(ingress: &Value) -> impl Iterator<Item = (&str, &Value)> {
     ingress["spec"]["rules"].list().iter().flat_map(|rule| {
         rule["http"]["paths"].list().iter().map(move |path| (rule["host"].text(), path))
     })
 }
 
-/// The Services of an Ingress, each with its port.
+/// Iterates over the Services that an Ingress uses as backends, each with its port.
 pub(super) fn backend_services(key: &Key, ingress: &Value) -> impl Iterator<Item = (Key, Value)> {
     let backends = paths_with_hosts(ingress).map(|(_, path)| &path["backend"]);
     let backends = backends.chain([&ingress["spec"]["defaultBackend"]]);
@@ -242,7 +253,8 @@ pub(super) fn backend_services(key: &Key, ingress: &Value) -> impl Iterator<Item
     })
 }
 
-/// Converts a manifest to its stored version, and lists its invalid and unknown fields.
+/// Converts a manifest to the form in which the API server would store it. Also returns messages
+/// about the invalid and unknown fields of an Ingress.
 fn convert_to_stored_form(mut object: Value, created: i64) -> ConfigResult<(Value, Vec<String>)> {
     if object.get("sops").is_some() {
         return Err("it is encrypted".into());

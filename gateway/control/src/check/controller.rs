@@ -1,4 +1,5 @@
-//! Hands ingress-nginx's classes and ConfigMap to Skiff, and reports each step of that.
+//! Simulates moving the IngressClasses and the ConfigMap of ingress-nginx to Skiff, and reports
+//! each step that the user has to take.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +15,14 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::settings::Settings;
 
-/// Endings of the ConfigMaps' names in common installations.
+/// The suffixes of the names that the settings ConfigMap of ingress-nginx has in common
+/// installations.
 const SETTINGS_NAME_SUFFIXES: &str = "ingress-nginx-controller nginx-ingress-controller nginx-configuration \
     nginx-load-balancer-conf nginx-load-balancer-microk8s-conf";
+/// The suffixes of the names of the ConfigMaps that list ingress-nginx's TCP and UDP ports.
 const STREAM_NAME_SUFFIXES: &str = "tcp-services udp-services ingress-nginx-tcp ingress-nginx-udp";
 
+/// Makes Skiff the controller of ingress-nginx's IngressClasses, and reports each of these classes.
 pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &mut Report) {
     let is_nginx = |ingress_class: &Value| {
         let controller = ingress_class["spec"]["controller"].text();
@@ -27,6 +31,7 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
     let defined =
         cluster.list(Kind::IngressClass).filter(|(_, ingress_class)| is_nginx(ingress_class));
     let mut classes = BTreeSet::from_iter(defined.map(|(key, _)| key.clone()));
+    // Add the classes that are absent from the input, if their Ingresses mention nginx.
     classes.extend(cluster.list(Kind::Ingress).filter_map(|(_, ingress)| {
         let name = ingress_class_name(ingress).filter(|name| !["nginx", CLASS].contains(name))?;
         let key = Key::new(Kind::IngressClass, "", name);
@@ -48,7 +53,8 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
         report.add_finding(&key, effect, "OtherClass", &message);
         cluster.objects.entry(key).or_default().put(&["spec", "controller"], CONTROLLER);
     }
-    // The API server gives the default class to new Ingresses.
+    // The API server gives the default class to new Ingresses that have no class, so do the same
+    // here.
     let is_default = |ingress_class: &Value| {
         meta::annotation(ingress_class, DEFAULT_CLASS_ANNOTATION) == Some("true")
     };
@@ -65,7 +71,9 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
     }
 }
 
-/// Without settings of Skiff's own, the first ConfigMap of ingress-nginx stands for them.
+/// Checks the settings of ingress-nginx, and reports which of them must be copied to Skiff's
+/// ConfigMap. If the input lacks Skiff's ConfigMap, the first ConfigMap of ingress-nginx is used
+/// instead.
 pub(super) fn adopt_nginx_settings(cluster: &mut SimulatedCluster<'_>, report: &mut Report) {
     let skiff_key = Settings::key();
     let given = cluster.input.config_map.as_ref();
@@ -108,7 +116,8 @@ pub(super) fn adopt_nginx_settings(cluster: &mut SimulatedCluster<'_>, report: &
     report_restricted_services(cluster, report);
 }
 
-/// A Service of ingress-nginx can be the only guard of all its hosts.
+/// Reports the Services of ingress-nginx that restrict their clients. Such a restriction may be the
+/// only protection of all hosts, and Skiff's gateway does not apply it.
 fn report_restricted_services(cluster: &SimulatedCluster<'_>, report: &mut Report) {
     for (key, service) in cluster.list(Kind::Service) {
         let selector = service["spec"]["selector"].to_string();
@@ -167,7 +176,8 @@ fn report_ignored_flags(cluster: &SimulatedCluster<'_>, report: &mut Report) {
     }
 }
 
-/// The ConfigMaps whose name has one of `suffixes`, or that one of the flags `flag_names` names.
+/// Returns the ConfigMaps whose name ends with one of `suffixes`, or that one of the flags in
+/// `flag_names` refers to. Reports the ConfigMaps that are absent from the input.
 fn find_nginx_config_maps(
     cluster: &SimulatedCluster<'_>,
     suffixes: &str,
@@ -189,7 +199,8 @@ fn find_nginx_config_maps(
     keys
 }
 
-/// The flags of ingress-nginx's containers, as workload, name and value.
+/// Returns the command-line flags of ingress-nginx's containers. Each tuple contains the workload,
+/// the flag's name and the flag's value.
 fn nginx_controller_flags<'a>(
     cluster: &SimulatedCluster<'a>,
 ) -> Vec<(&'a Value, &'a str, &'a str)> {
@@ -211,7 +222,7 @@ fn nginx_controller_flags<'a>(
     flags
 }
 
-/// Lists some keys of a ConfigMap.
+/// Returns the keys of a ConfigMap that `is_wanted` accepts, joined by commas.
 fn join_config_map_keys(map: &Value, is_wanted: impl Fn(&str) -> bool) -> String {
     let names = map["data"].entries().map(|(name, _)| name.as_str());
     Vec::from_iter(names.filter(|name| is_wanted(name))).join(", ")

@@ -1,8 +1,10 @@
-//! Predicts the differences between Skiff and ingress-nginx for a set of objects. Pure.
+//! Predicts how Skiff will behave differently from ingress-nginx for a set of objects. This module
+//! does no I/O.
 //!
-//! `cluster` makes the objects those of a cluster after the migration, and `controller` reads
-//! ingress-nginx's own configuration. The gateway's translation then gives its warnings.
-//! Differences without a warning come from `routing`, which compares translations, and `advice`.
+//! The module `cluster` converts the input into the objects that a cluster would have after the
+//! migration, and `controller` reads the configuration of ingress-nginx itself. The gateway's
+//! normal translation then produces its warnings. Two more modules find the differences that cause
+//! no warning: `routing` compares translations, and `advice` lists known differences.
 
 mod advice;
 mod cluster;
@@ -33,24 +35,30 @@ const OTHER_CLASS_MESSAGE: &str =
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Input {
-    /// Objects of any kind and version, with their namespaces. Without a creation time, the
-    /// earlier one is the older.
+    /// The objects to check. They may be of any kind and version, and must have their namespace
+    /// set. If objects have no creation time, an earlier position in this list means an older
+    /// object.
     pub objects: Vec<Value>,
-    /// Objects that are known not to exist. Any other absent object counts as valid.
+    /// The objects that are known not to exist. Any other object that is absent from the input is
+    /// assumed to exist and to be valid.
     pub nonexistent: BTreeSet<Name>,
-    /// Limits the findings of Ingresses to one namespace.
+    /// If set, only the Ingresses of this namespace get findings.
     pub namespace: Option<String>,
-    /// ingress-nginx's ConfigMap, if neither its name nor the controller's flags show it.
+    /// The ConfigMap of ingress-nginx. Set this if the ConfigMap cannot be found by its usual name
+    /// or by the controller's flags.
     pub config_map: Option<Name>,
-    /// Whether the cluster predates ingress-nginx's defaults for the class `nginx`.
+    /// Whether the cluster was created by an older version of Skiff. In such a cluster, the class
+    /// `nginx` does not get the defaults of ingress-nginx.
     pub is_upgraded: bool,
-    /// Whether the objects come from another kind of cluster, and will move to a new one.
+    /// Whether the objects come from a cluster that does not run Skiff, and will move to a new
+    /// cluster.
     pub is_foreign: bool,
-    /// Whether the cluster has refused to list its IngressClasses.
+    /// Whether the API server has refused to list the IngressClasses, so that the input may lack
+    /// some classes.
     pub hides_classes: bool,
     /// Overrides the setting `ingress-nginx-defaults`.
     pub nginx_defaults: Option<bool>,
-    /// Seconds since 1970.
+    /// The current time, in seconds since 1970.
     pub now: i64,
 }
 
@@ -60,40 +68,43 @@ pub struct Input {
 pub struct Report {
     /// The number of Ingresses that were checked.
     pub ingresses: usize,
-    /// The number of those with Skiff's own defaults.
+    /// The number of checked Ingresses that get Skiff's defaults instead of the defaults of
+    /// ingress-nginx.
     pub with_own_defaults: usize,
-    /// By object, the gravest first.
+    /// The findings, sorted by object. For each object, the most serious finding comes first.
     pub findings: BTreeSet<Finding>,
-    /// Services, Secrets and ConfigMaps that are named but absent from the input.
+    /// The Services, Secrets and ConfigMaps that other objects refer to, but that are absent from
+    /// the input.
     pub absent: BTreeSet<Name>,
 }
 
-/// One difference.
+/// One difference between the behaviour of Skiff and that of ingress-nginx.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Finding {
-    /// The object that causes it.
+    /// The object that causes the difference.
     pub object: Name,
-    /// Its consequence.
+    /// The effect of the difference on requests.
     pub effect: Effect,
-    /// A word as in an Event.
+    /// A short identifier in CamelCase, like the reason of an Event.
     pub reason: &'static str,
-    /// The cause and the way out.
+    /// An explanation of the cause, and how to fix it.
     pub message: String,
 }
 
 /// Identifies an object of any kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name {
-    /// Such as `Ingress`.
+    /// The object's kind, such as `Ingress`.
     pub kind: String,
-    /// Empty for an IngressClass.
+    /// The object's namespace. It is empty for an IngressClass.
     pub namespace: String,
     /// The name within the namespace.
     pub name: String,
 }
 
-/// Checks the Ingresses and ingress-nginx's configuration among the objects.
+/// Checks the Ingresses and the configuration of ingress-nginx in `input`, and reports what Skiff
+/// would do differently.
 pub fn check(input: &Input) -> Report {
     let mut report = Report::default();
     let mut cluster = SimulatedCluster::from_input(input, &mut report);
@@ -116,7 +127,8 @@ pub fn check(input: &Input) -> Report {
         };
         report.ingresses += 1;
         for warning in warnings {
-            // An object that is only absent from the input counts as valid.
+            // An object that is merely absent from the input may still exist in the cluster, so do
+            // not report it as missing.
             let missing = warning
                 .missing
                 .as_ref()
@@ -150,10 +162,10 @@ pub fn check(input: &Input) -> Report {
     report
 }
 
-/// Whether the cluster that serves the objects will have no IngressClass of this name.
+/// Returns whether the cluster that serves the objects will have no IngressClass with this name.
 fn will_lack_ingress_class(cluster: &SimulatedCluster<'_>, name: &str) -> bool {
     match cluster.objects.get(&Key::new(Kind::IngressClass, "", name)) {
-        // Traefik is part of k3s, and stays behind.
+        // Traefik is part of k3s, so its IngressClass does not move to the new cluster.
         Some(class) => {
             cluster.input.is_foreign && class["spec"]["controller"].text().starts_with("traefik")
         }
@@ -195,13 +207,13 @@ impl Report {
 }
 
 impl Name {
-    /// The name with these parts.
+    /// Creates a name from its parts. The namespace of an IngressClass is ignored.
     pub fn new(kind: &str, namespace: &str, name: &str) -> Self {
         let namespace = if kind == "IngressClass" { "" } else { namespace };
         Self { kind: kind.into(), namespace: namespace.into(), name: name.into() }
     }
 
-    /// The name of an object.
+    /// Returns the kind, namespace and name of an object.
     pub fn of(object: &Value) -> Self {
         Self::new(object["kind"].text(), meta::namespace(object), meta::name(object))
     }

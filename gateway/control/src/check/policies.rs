@@ -1,5 +1,8 @@
-//! Reads the fields of TrafficPolicies that close or replace a backend. Their whole translation
-//! would link JWT and protobuf into `skiffctl`.
+//! Reads the few fields of TrafficPolicies that can make a route reject requests, or that replace
+//! its backend.
+//!
+//! The full translation of policies is not used, because it would link the JWT and protobuf code
+//! into `skiffctl`.
 
 use serde_json::Value;
 use skiff_gateway::table::{ConfigError, Upstream};
@@ -10,10 +13,11 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Reader;
 
-/// The fields that name a server.
+/// The fields of a TrafficPolicy that contain the URL of a server, as JSON pointers.
 pub(super) const SERVER_URL_FIELDS: [&str; 2] = ["/spec/jwt/jwksURL", "/spec/externalAuth/url"];
 
-/// The reasons for which a policy may not reach its servers.
+/// Returns an error for each server of a policy that the policy may not connect to without a
+/// ReferenceGrant.
 pub(super) fn forbidden_server_errors(reader: &Reader<'_>, policy: &Value) -> Vec<ConfigError> {
     Vec::from_iter(SERVER_URL_FIELDS.into_iter().filter_map(|field| {
         let (server, _) = Upstream::from_url(policy.pointer(field)?.text()).ok()?;
@@ -21,7 +25,8 @@ pub(super) fn forbidden_server_errors(reader: &Reader<'_>, policy: &Value) -> Ve
     }))
 }
 
-/// Whether an Ingress needs no Service.
+/// Returns whether a TrafficPolicy gives an Ingress a fixed response, so that the Ingress needs no
+/// Service.
 pub(super) fn has_fixed_response(cluster: &SimulatedCluster<'_>, ingress: &Key) -> bool {
     let is_this_ingress =
         |target: &Value| target["kind"] == "Ingress" && target["name"] == *ingress.name;

@@ -1,7 +1,9 @@
-//! Finds requests that ingress-nginx routes otherwise, by comparing translations.
+//! Finds requests that Skiff routes differently from ingress-nginx, by comparing two translations.
 //!
-//! ingress-nginx knows no owners of hosts. So the same Ingresses in one namespace, with its
-//! defaults, stand for it. Requests at the edges of each path go through both tables.
+//! Unlike Skiff, ingress-nginx does not let a namespace own a host. So this module simulates
+//! ingress-nginx by moving all Ingresses into one namespace and turning on the defaults of
+//! ingress-nginx. Then it sends sample requests that barely match or barely miss each path through
+//! both routing tables.
 
 use std::collections::HashSet;
 
@@ -16,7 +18,8 @@ use crate::kind::{Key, Kind};
 
 const UNKNOWN_HOST: &str = "unknown.invalid";
 const OTHER_PATH: &str = "/other-path";
-/// The common namespace. No real one has this name.
+/// The namespace into which all Ingresses are moved to simulate ingress-nginx. No real namespace
+/// can have this name.
 const MERGED_NAMESPACE: &str = "*";
 
 pub(super) fn report_routing_differences(
@@ -56,7 +59,7 @@ pub(super) fn report_routing_differences(
             true => ("OtherDefaults", USE_NGINX_DEFAULTS_ADVICE),
             false => ("HostOwned", "move the Ingresses of this host into one namespace"),
         };
-        // One example for each rule is enough.
+        // Report only one example request for each Ingress rule.
         if reported.insert((source_ingress(route), route.rule.clone())) {
             let field = describe_source_field(&cluster, route);
             let message = format!(
@@ -67,7 +70,8 @@ pub(super) fn report_routing_differences(
     }
 }
 
-/// Hosts and paths that a rule just matches, or just misses.
+/// Returns the hosts and paths of sample requests that barely match or barely miss each Ingress
+/// rule.
 fn sample_requests(cluster: &SimulatedCluster<'_>) -> Vec<(String, String)> {
     let example_host = |host: &str| {
         if host.is_empty() { UNKNOWN_HOST.to_owned() } else { host.replace('*', "any") }
@@ -92,6 +96,7 @@ fn sample_requests(cluster: &SimulatedCluster<'_>) -> Vec<(String, String)> {
     requests
 }
 
+/// Describes what happens to a request that takes `route`. `None` means that no route matches.
 fn describe_outcome(route: Option<&Route>) -> String {
     let Some(route) = route else { return "gets a 404".to_owned() };
     let is_secure = route.filters.iter().any(|filter| matches!(filter, Filter::RequireHttps));
@@ -104,6 +109,8 @@ fn describe_outcome(route: Option<&Route>) -> String {
     format!("{redirect}{verb} the rule {} of {}", route.rule, source_ingress(route))
 }
 
+/// Returns the Ingress that a route comes from, with the name that it had before the namespaces
+/// were merged.
 fn source_ingress(route: &Route) -> Name {
     let namespace = &*route.source.namespace;
     let name = &*route.source.name;
@@ -111,7 +118,8 @@ fn source_ingress(route: &Route) -> Name {
     Name::new("Ingress", namespace, name)
 }
 
-/// The field of the manifest that a route comes from.
+/// Describes the field of the Ingress that a route comes from, such as `Prefix path /a` or
+/// `defaultBackend`.
 fn describe_source_field(cluster: &SimulatedCluster<'_>, route: &Route) -> String {
     let Name { namespace, name, .. } = source_ingress(route);
     let ingress = cluster.objects.get(&Key::new(

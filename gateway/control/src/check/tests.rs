@@ -4,7 +4,8 @@ use serde_json::json;
 
 use super::*;
 
-/// Reads `NAMESPACE/NAME CLASS WORDS` as an Ingress, and `KIND NAMESPACE/NAME YAML` as any object.
+/// Parses a short description of an object. `NAMESPACE/NAME CLASS WORDS` describes an Ingress, and
+/// `KIND NAMESPACE/NAME YAML` describes an object of any kind.
 fn parse_object(age: usize, text: &str) -> Value {
     let [first, second, rest] = Vec::from_iter(text.splitn(3, ' '))[..] else { panic!("{text}") };
     let (kind, path, mut object) = if first.contains('/') {
@@ -25,7 +26,8 @@ fn parse_object(age: usize, text: &str) -> Value {
     object
 }
 
-/// Expects one finding for each of the texts between `|`, in order.
+/// Checks `objects`, and asserts that each `|`-separated part of `expected` occurs in one finding,
+/// in the same order.
 #[track_caller]
 fn assert_findings(input: Input, objects: &str, expected: &str) {
     let all = objects.split("; ").enumerate().map(|(age, text)| parse_object(age, text)).collect();

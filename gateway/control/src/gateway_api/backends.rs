@@ -1,4 +1,4 @@
-//! Resolves the `backendRefs` of a route.
+//! Resolves the `backendRefs` of a route to the backends that receive its requests.
 
 use serde_json::Value;
 use skiff_gateway::table::{Backend, ConfigError, ConfigResult, Upstream, Within as _};
@@ -12,16 +12,18 @@ use crate::problem::Problem;
 use crate::references::{resolve_permitted_reference, resolve_supported_reference};
 use crate::translation::Scope;
 
-/// The origin of the connections to a route's backends.
+/// The component that opens the connections to a route's backends: a Gateway or a mesh member.
 #[derive(Clone, Copy)]
 pub(crate) enum BackendClient<'a> {
     Gateway(&'a Gateway),
-    /// A member of the mesh, with the resolver of a Service and port. It connects under its own
-    /// address and identity, so other namespaces need no ReferenceGrant to protect them.
+    /// A mesh member. The function resolves a Service and a port to an upstream.
+    ///
+    /// A mesh member connects with its own address and identity. A reference to another namespace
+    /// gives it no additional access, and therefore needs no ReferenceGrant.
     Member(&'a dyn Fn(&Key, &Value) -> ConfigResult<Upstream>),
 }
 
-/// Collects the rules of one route for one caller.
+/// Collects the translated rules of one route, for one Gateway or for the mesh.
 pub(super) struct RulesBuilder<'a> {
     pub(super) scope: Scope<'a>,
     pub(super) caller: BackendClient<'a>,
@@ -38,7 +40,8 @@ impl RulesBuilder<'_> {
         rule["backendRefs"].list().iter().map(backend).collect()
     }
 
-    /// Resolves a reference, with the TLS settings of its BackendTLSPolicy.
+    /// Resolves a backend reference to an upstream. If a BackendTLSPolicy applies to the backend,
+    /// the upstream gets that policy's TLS settings.
     pub(super) fn resolve_upstream(&mut self, reference: &Value) -> ConfigResult<Upstream> {
         let Scope { key, reader, services, policies, .. } = self.scope;
         let gateway = match self.caller {
@@ -82,13 +85,15 @@ impl RulesBuilder<'_> {
         Ok(upstream)
     }
 
-    /// Records an invalid reference, and returns it as an error.
+    /// Records an invalid reference for the condition `ResolvedRefs`, and returns the problem as an
+    /// error. Only the route's first invalid reference is kept.
     pub(super) fn record_unresolved_ref(&mut self, problem: Problem) -> ConfigError {
         self.rules.unresolved.get_or_insert_with(|| problem.clone());
         problem.message.into()
     }
 
-    /// Records an invalid rule. The API prescribes the message's first words.
+    /// Records the route's first invalid rule. The Gateway API requires the message to begin with
+    /// "Dropped Rule".
     pub(super) fn record_invalid_rule(&mut self, error: &str) {
         self.rules.invalid.get_or_insert_with(|| {
             Problem::new("UnsupportedValue", format!("Dropped Rule: {error}"))

@@ -1,6 +1,7 @@
-//! Translates the filters of rules and backends.
+//! Translates the filters of a route's rules and backends.
 //!
-//! A filter that cannot be applied is never skipped: its requests get a 500.
+//! A filter that cannot be applied is never skipped. The requests that would pass through that
+//! filter get the status 500 instead.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -58,7 +59,8 @@ impl RulesBuilder<'_> {
         Ok(())
     }
 
-    /// A mirror without a backend is left out, and does not affect the request.
+    /// Translates a `RequestMirror` filter. Returns `None` if the mirror's backend cannot be
+    /// resolved. The request is then served without mirroring.
     fn mirror_filter(&mut self, spec: &Value) -> Option<Filter> {
         let numerator =
             spec["percent"].as_f64().or(spec["fraction"]["numerator"].as_f64()).unwrap_or(100.0);

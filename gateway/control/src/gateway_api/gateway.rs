@@ -1,4 +1,4 @@
-//! Translates a Gateway with its ListenerSets.
+//! Translates a Gateway together with the ListenerSets that add listeners to it.
 
 use std::net::IpAddr;
 
@@ -13,17 +13,22 @@ use crate::problem::Problem;
 use crate::references::referenced_certificate;
 use crate::translation::Scope;
 
+/// The result of translating a Gateway.
 pub(crate) struct Gateway {
+    /// The reason why the Gateway is not accepted, or `None` if it is accepted.
     pub(crate) refused: Option<Problem>,
-    /// The addresses in its spec.
+    /// The IP addresses in the Gateway's `spec.addresses`, or the reason why one of them is
+    /// unusable.
     pub(crate) addresses: Result<Vec<IpAddr>, Problem>,
-    /// Its own listeners, then those of the allowed ListenerSets by age.
+    /// The Gateway's own listeners, followed by the listeners of the allowed ListenerSets. Older
+    /// ListenerSets come first.
     pub(crate) listeners: Vec<Listener>,
-    /// The certificate for connections to backends.
+    /// The client certificate that the Gateway presents when it connects to backends.
     pub(crate) client_certificate: Result<Option<Certificate>, Problem>,
 }
 
-/// Translates a Gateway, unless it belongs to another controller.
+/// Translates a Gateway. Returns `None` if its GatewayClass does not exist or belongs to another
+/// controller.
 pub(super) fn plan_gateway(scope: Scope<'_>, object: &Value) -> Option<Gateway> {
     let Scope { key, reader, .. } = scope;
     let spec = &object["spec"];
@@ -82,7 +87,7 @@ pub(super) fn plan_gateway(scope: Scope<'_>, object: &Value) -> Option<Gateway> 
     })
 }
 
-/// The Gateway of a ListenerSet.
+/// Returns the key of the Gateway to which a ListenerSet refers as its parent.
 pub(crate) fn parent_gateway_of(key: &Key, listener_set: &Value) -> Option<Key> {
     key.resolve_reference(&listener_set["spec"]["parentRef"], &[Kind::Gateway])
 }

@@ -1,7 +1,8 @@
-//! Joins the listeners of a Gateway and their routes into ports.
+//! Combines the listeners of a Gateway and their routes into ports of the routing table.
 //!
-//! An invalid listener or rule keeps its place and refuses. Left out, it would hand its requests
-//! to a wider one, which may lack its guards or belong to another namespace.
+//! An invalid listener or rule stays in the table and rejects its requests. If it were left out,
+//! its requests would go to a less specific listener or rule, which might lack the access rules or
+//! belong to another namespace.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -15,18 +16,19 @@ use crate::kind::{Key, Kind};
 use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
-/// A route on a listener.
+/// A route that is attached to a listener.
 pub(super) struct AttachedRoute<'a> {
     pub(super) key: &'a Key,
     pub(super) rules: &'a RouteRules,
-    /// The route's host names that fit the listener.
+    /// The route's host names that match the listener's host name.
     pub(super) hosts: &'a [String],
 }
 
-/// The oldest route of each namespace on a host, oldest first.
+/// For each host, the oldest route of each namespace that uses the host. Older routes come first.
 type NamespacesByHost<'a> = BTreeMap<&'a str, Vec<&'a Key>>;
 
-/// Returns the ports with a valid listener, and those without one.
+/// Builds the ports of a Gateway. Returns two lists: the ports that have a valid listener, and the
+/// ports that have none. `routes` contains the attached routes of each listener.
 pub(super) fn build_ports(
     gateway: &Gateway,
     routes: &[Vec<AttachedRoute<'_>>],
@@ -35,7 +37,8 @@ pub(super) fn build_ports(
     let mut protocols = BTreeMap::new();
     let mut ports_with_valid_listener = HashSet::new();
     let mut listeners_with_routes = Vec::from_iter(gateway.listeners.iter().zip(routes));
-    // Of listeners with the same host name the first counts.
+    // Put the valid listeners first, because only the first listener with a given host name is
+    // used.
     listeners_with_routes.sort_by_key(|(listener, _)| listener.blocking_problem().is_some());
     for (listener, routes) in listeners_with_routes {
         let Some(family) =
@@ -51,7 +54,8 @@ pub(super) fn build_ports(
             ports_with_valid_listener.insert((listener.port, family));
         }
         let namespaces_by_host = find_namespaces_by_host(listener, routes, warnings);
-        // Nothing tells the connections of two routes apart, so the oldest gets them all.
+        // A TCP or UDP port cannot tell which route a connection is meant for, so the oldest route
+        // gets all connections.
         let oldest_route =
             || routes.iter().find_map(|route| route.rules.stream.clone()).unwrap_or_default();
         let protocol = protocols.entry((listener.port, family)).or_insert_with(|| match family {
@@ -87,7 +91,9 @@ pub(super) fn build_ports(
     [open_ports, closed_ports]
 }
 
-/// The family in which a listener with an unknown protocol closes its hosts.
+/// Guesses the protocol family of a listener whose protocol is unknown, so that the listener can
+/// still reject the requests for its hosts. The guess comes from another listener on the same port,
+/// or else from the port number.
 fn guess_protocol_family(gateway: &Gateway, port: u16) -> Option<ProtocolFamily> {
     let mut on_same_port = gateway.listeners.iter().filter(|listener| listener.port == port);
     let known_family = on_same_port.find_map(|listener| listener.family);
@@ -111,7 +117,8 @@ fn build_listener_routes(
         return Serves::Streams(streams.collect());
     }
     let http_routes = by_host.flat_map(|(host, rules)| {
-        // The requests of a dropped rule may go to its neighbours, but not to another namespace.
+        // The requests of a dropped rule may go to other rules of the same namespace. If they could
+        // reach another namespace, a route that rejects them is added.
         let dropped = rules.dropped.iter().filter(move |_| {
             namespaces_by_host
                 .get(more_specific_host(host, listener))
@@ -122,14 +129,16 @@ fn build_listener_routes(
         });
         dropped.chain(&rules.http).map(move |route| (host.as_str(), route))
     });
-    // Every route for the listener's own host name has it by right, not as a fallback.
+    // Give each host an owner, except the listener's own host name. All routes of the listener
+    // serve that name directly, and not as a fallback for a more specific host.
     let owned_hosts = namespaces_by_host.iter().filter(|(host, _)| **host != listener.hostname);
     let owners = owned_hosts
         .map(|(host, keys)| (*host, keys.iter().map(|key| key.namespace.clone()).collect()));
     Serves::Http(Arc::new(Routes::new(http_routes).owned(owners)))
 }
 
-/// Finds the namespaces on each host, and tells those that meet.
+/// Finds the namespaces that have routes for each host of a listener, and adds a warning to the
+/// routes if namespaces share a host. The result is empty if all routes are in one namespace.
 fn find_namespaces_by_host<'a>(
     listener: &'a Listener,
     routes: &[AttachedRoute<'a>],
@@ -163,6 +172,7 @@ fn find_namespaces_by_host<'a>(
     namespaces_by_host
 }
 
+/// Returns the listener's host name if the pattern `host` covers that name, and otherwise `host`.
 fn more_specific_host<'a>(host: &'a str, listener: &'a Listener) -> &'a str {
     if pattern_covers_host(host, &listener.hostname) { &listener.hostname } else { host }
 }

@@ -1,4 +1,4 @@
-//! Translates listeners: their route kinds, TLS settings and conflicts.
+//! Translates the listeners of a Gateway: their route kinds, TLS settings and conflicts.
 
 use std::sync::Arc;
 
@@ -16,27 +16,31 @@ use crate::references::{load_ca_bundle, referenced_certificate};
 use crate::translation::Scope;
 
 pub(crate) struct Listener {
-    /// The Gateway or ListenerSet.
+    /// The Gateway or ListenerSet that defines the listener.
     pub(crate) owner: Key,
     pub(crate) name: String,
     pub(crate) kinds: Vec<Kind>,
+    /// The reason why the listener is not accepted, other than a conflict.
     pub(crate) refused: Option<Problem>,
     pub(crate) conflict: Option<Problem>,
+    /// The reason why the listener's condition `ResolvedRefs` is false.
     pub(crate) unresolved: Option<Problem>,
-    /// Whether it asks for client certificates, but accepts clients without a valid one.
+    /// Whether the listener requests client certificates, but also accepts clients that have no
+    /// valid certificate.
     pub(crate) is_insecure: bool,
-    /// Whether `unresolved` keeps it from serving.
+    /// Whether the problem in `unresolved` prevents the listener from serving requests.
     is_broken: bool,
     pub(super) port: u16,
     pub(super) hostname: String,
-    /// `None` for an unknown protocol.
+    /// The family of the listener's protocol, or `None` if the protocol is unknown.
     pub(super) family: Option<ProtocolFamily>,
     pub(super) namespaces: AllowedNamespaces,
     pub(super) tls: Option<Arc<ServerTls>>,
     pub(super) policies: Vec<Arc<Policy>>,
 }
 
-/// Protocols that can share a port.
+/// A group of listener protocols that are served in the same way on a port. For example, HTTPS and
+/// TLS are both in the family `Tls`, so they can share a port.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum ProtocolFamily {
     Http,
@@ -53,8 +57,11 @@ pub(super) enum AllowedNamespaces {
     Selected(LabelSelector),
 }
 
-/// Adds the listeners of `owner` to those of the Gateway with the spec `gateway`. In a
-/// conflict the earlier owner wins; within one owner, none does.
+/// Translates the listeners of `owner`, which is a Gateway or a ListenerSet, and appends them to
+/// `listeners`. `gateway` is the spec of the Gateway.
+///
+/// If listeners of two owners conflict, the listener that was added first wins. If two listeners of
+/// the same owner conflict, neither wins.
 pub(super) fn add_listeners(
     scope: Scope<'_>,
     gateway: &Value,
@@ -66,7 +73,8 @@ pub(super) fn add_listeners(
     let mut conflict_free_indexes = Vec::new();
     for spec in specs.list() {
         let mut new = Listener::new(scope, gateway, owner, spec);
-        // A listener with a conflict still keeps its host name from later owners.
+        // An earlier listener blocks its host name for later owners, even if that listener has a
+        // conflict itself.
         let mut earlier = listeners[..earlier_count]
             .iter()
             .filter(|other| other.conflict.is_none() || other.family == new.family);
@@ -84,7 +92,7 @@ pub(super) fn add_listeners(
 }
 
 impl Listener {
-    /// The reason why it does not serve.
+    /// Returns the reason why the listener does not serve requests, or `None` if it serves them.
     pub(crate) fn blocking_problem(&self) -> Option<&Problem> {
         self.conflict
             .as_ref()
@@ -109,7 +117,8 @@ impl Listener {
         };
         let section = if owner == scope.key { name } else { "" };
         let mut policies = scope.policies.traffic_plans_for(scope.reader, scope.key, section);
-        // A mistake in a policy for HTTP must not close a database's port.
+        // A TCP or UDP listener uses only policies with address lists. Otherwise, a mistake in a
+        // policy for HTTP would close unrelated ports, such as the port of a database.
         policies.retain(|plan| plan.lists_addresses || !matches!(protocol, "TCP" | "UDP"));
         let mut listener = Self {
             owner: owner.clone(),
@@ -184,7 +193,8 @@ impl Listener {
         Some(ClientValidation { ca_pem, optional: self.is_insecure })
     }
 
-    /// Serves the valid certificates. The others only make the listener `unresolved`.
+    /// Builds the TLS settings from the valid certificates in `certificateRefs`. An invalid
+    /// reference is recorded in `unresolved`, but is an error only if no certificate is valid.
     fn build_server_tls(
         &mut self,
         reader: &Reader<'_>,
@@ -232,7 +242,7 @@ impl Listener {
     }
 }
 
-/// TLS with the certificates of the ingress CA.
+/// Builds TLS settings that use the certificates which the ingress CA issues.
 fn tls_from_ingress_ca(
     reader: &Reader<'_>,
     hosts: &[&str],
@@ -259,6 +269,7 @@ impl AllowedNamespaces {
         }
     }
 
+    /// Returns whether `child`, which is a route or a ListenerSet, may attach to `parent`.
     pub(super) fn allows_attachment(&self, reader: &Reader<'_>, parent: &Key, child: &Key) -> bool {
         match self {
             Self::None => false,

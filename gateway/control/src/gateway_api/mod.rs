@@ -1,4 +1,7 @@
-//! Gateway API: translates Gateways and routes, and joins them into ports.
+//! Translates the Gateways and routes of the Gateway API into ports of the routing table.
+//!
+//! Each object is first translated separately. Then the routes are combined with the listeners to
+//! which they are attached.
 
 pub(super) mod gateway;
 pub(super) mod listener;
@@ -21,16 +24,17 @@ use crate::policies::Policies;
 use crate::services::Services;
 use crate::translation::{Frontend, Scope, Warnings};
 
-/// The Gateways of Skiff's classes, and their routes.
+/// The translated Gateways whose GatewayClass belongs to Skiff, and their routes.
 #[derive(Default)]
 pub(super) struct GatewayApi {
     pub(super) gateways: Memos<Gateway>,
     pub(super) routes: Memos<Vec<ParentAttachment>>,
-    /// The number of routes on each listener of a Gateway.
+    /// For each Gateway, the number of accepted routes on each of its listeners.
     pub(super) attached_route_counts: HashMap<Key, Vec<usize>>,
-    /// The Gateways whose routes lead to the target of a BackendTLSPolicy.
+    /// For each BackendTLSPolicy, the Gateways that have a route to the policy's target.
     pub(super) backend_tls_ancestors: HashMap<Key, BTreeSet<Key>>,
-    /// The ports without a valid listener. They serve nothing, but keep their hosts.
+    /// The Gateways' ports that have no valid listener. These ports reject all requests, but they
+    /// still claim their hosts, so that no other frontend receives the requests.
     pub(super) closed_frontends: Vec<Frontend>,
 }
 
@@ -53,6 +57,8 @@ impl GatewayApi {
         });
     }
 
+    /// Combines the translated routes with their Gateways. Returns a frontend for each Gateway that
+    /// has a valid listener.
     pub(super) fn assemble_frontends(&mut self, warnings: &mut Warnings) -> Vec<Frontend> {
         self.attached_route_counts.clear();
         self.backend_tls_ancestors.clear();
@@ -85,7 +91,8 @@ impl GatewayApi {
                     allowed.filter(|route| route.rules.rejection_reason().is_none()).count()
                 });
             self.attached_route_counts.insert(key.clone(), accepted_counts.collect());
-            // With an unusable address all listeners are closed, and keep their hosts.
+            // If the Gateway requests an unusable address, all its listeners reject requests, but
+            // they still claim their hosts.
             let addresses = gateway.addresses.clone().unwrap_or_default();
             let [open, closed] = join::build_ports(gateway, &routes, warnings).map(|ports| {
                 let oldest = key.clone();
@@ -99,8 +106,9 @@ impl GatewayApi {
         frontends
     }
 
-    /// Whether a Gateway's listeners for a host pattern admit only their own namespace, and so
-    /// keep the host from `namespace` even without a route.
+    /// Returns whether `gateway` reserves the host `pattern` against `namespace`, even without a
+    /// route. This is the case if each listener for the pattern allows routes only from the
+    /// listener's own namespace, and that namespace is not `namespace`.
     pub(super) fn reserves_host_against(
         &self,
         gateway: &Key,

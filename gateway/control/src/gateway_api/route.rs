@@ -1,4 +1,4 @@
-//! Attaches a route of any kind to the listeners of its parents.
+//! Attaches a route, such as an HTTPRoute or a TCPRoute, to the listeners of its parents.
 
 use std::sync::Arc;
 
@@ -15,40 +15,47 @@ use crate::memo::Memos;
 use crate::problem::Problem;
 use crate::translation::Scope;
 
-/// A route under one of its parents.
+/// The result of attaching a route to one entry of its `parentRefs`.
 pub(crate) struct ParentAttachment {
-    /// The position in `parentRefs`.
+    /// The index of the parent in the route's `parentRefs`.
     pub(crate) index: usize,
+    /// The reason why the parent does not accept the route.
     pub(crate) refused: Option<Problem>,
     pub(crate) rules: Arc<RouteRules>,
     pub(super) gateway: Key,
-    /// Indexes of the Gateway's listeners, each with the route's host names that fit it.
+    /// The listeners to which the route is attached. Each entry has the listener's index in the
+    /// Gateway, and the route's host names that match the listener.
     pub(super) listeners: Vec<(usize, Vec<String>)>,
 }
 
-/// The rules of a route. They depend on the Gateway's client certificate.
+/// The translated rules of a route. They are translated once for each Gateway, because they depend
+/// on the Gateway's client certificate.
 #[derive(Default)]
 pub(crate) struct RouteRules {
+    /// The problem of the first reference that cannot be resolved.
     pub(crate) unresolved: Option<Problem>,
-    /// The problem of the first rule that is dropped or refuses its requests.
+    /// The problem of the first invalid rule. Such a rule is dropped, or rejects its requests.
     pub(crate) invalid: Option<Problem>,
     pub(crate) http: Vec<Arc<Route>>,
-    /// Refusals in place of dropped rules without guards, for hosts that namespaces share.
+    /// Routes that reject the requests of dropped rules that have no access rules. These routes are
+    /// used only on hosts where the requests could otherwise reach another namespace.
     pub(super) dropped: Vec<Arc<Route>>,
     pub(super) has_valid_rule: bool,
+    /// Whether a backend of the route is in another namespace than the route.
     pub(super) has_foreign_backend: bool,
     pub(crate) stream: Option<Arc<StreamRoute>>,
     pub(super) tls_policies: Vec<Key>,
 }
 
 impl RouteRules {
-    /// The problem of a route without a valid rule. It is not accepted, but keeps its hosts.
+    /// Returns the reason why the route is not accepted, if it has no valid rule. Such a route
+    /// still claims its hosts.
     pub(crate) fn rejection_reason(&self) -> Option<&Problem> {
         self.invalid.as_ref().filter(|_| !self.has_valid_rule)
     }
 }
 
-/// Translates a route for each parent that Skiff serves.
+/// Translates a route once for each of its parents that belongs to Skiff.
 pub(super) fn plan_attachments(
     scope: Scope<'_>,
     gateways: &Memos<Gateway>,
@@ -89,10 +96,12 @@ pub(super) fn plan_attachments(
         };
         let refused = select(&|kinds| kinds.contains(&scope.key.kind)).err();
         let refused = refused.or_else(|| rules.rejection_reason().cloned());
-        // A listener without a valid kind serves nothing, but keeps the hosts of its routes.
+        // Also attach the route to listeners that have no valid route kind. Such a listener serves
+        // nothing, but it still claims the hosts of its routes.
         let mut listeners = select(&|kinds| kinds.is_empty() || kinds.contains(&scope.key.kind))
             .unwrap_or_default();
-        // Two references may select the same listener.
+        // Two entries of `parentRefs` may select the same listener. Attach the route to it only
+        // once.
         listeners.retain(|(new, _)| {
             earlier_parents().flat_map(|parent| &parent.listeners).all(|(old, _)| old != new)
         });
@@ -102,6 +111,8 @@ pub(super) fn plan_attachments(
     parents
 }
 
+/// Finds the listeners of `owner` to which a parent reference attaches the route. Returns the index
+/// of each listener with the route's host names that match it.
 fn select_listeners(
     scope: Scope<'_>,
     gateway: &Gateway,
@@ -133,7 +144,8 @@ fn select_listeners(
     if hosts.is_empty() {
         hosts.push(String::new());
     }
-    // A listener sees only its own hosts, so the route's names need no narrowing.
+    // A listener receives only requests for its own host name. A route's wider host pattern can
+    // therefore be kept unchanged.
     let attached = Vec::from_iter(listeners.into_iter().filter_map(|(index, listener)| {
         let mut matching_hosts = hosts.clone();
         matching_hosts.retain(|host| {
@@ -149,6 +161,7 @@ fn select_listeners(
     Ok(attached)
 }
 
+/// Returns whether a host pattern matches `host`. The empty pattern matches all hosts.
 pub(super) fn pattern_covers_host(pattern: &str, host: &str) -> bool {
     pattern.is_empty()
         || pattern == host

@@ -46,8 +46,10 @@ pub(crate) fn plan_rules(scope: Scope<'_>, caller: BackendClient<'_>, spec: &Val
     builder.rules
 }
 
-/// Puts a refusal in the place of an invalid rule. One that only forwards leaves its requests to
-/// the other rules, and refuses just those that none of them takes.
+/// Replaces an invalid rule by a route that rejects the rule's requests.
+///
+/// If the rule only forwards requests, it cannot be an access rule, so other rules may serve its
+/// requests. The replacement then rejects only the requests that no other rule matches.
 fn replace_invalid_rule(builder: &mut RulesBuilder<'_>, mut route: Route, error: String) {
     builder.record_invalid_rule(&error);
     let has_only_plain_backends = !route.backends.is_empty()
@@ -68,7 +70,8 @@ fn replace_invalid_rule(builder: &mut RulesBuilder<'_>, mut route: Route, error:
     builder.rules.http.push(Arc::new(route));
 }
 
-/// With `errors`, the route matches at least the requests that the rule could have meant.
+/// Translates a rule of an HTTPRoute or GRPCRoute, and appends its mistakes to `errors`. If there
+/// are mistakes, the result matches at least all requests that the rule could have meant.
 fn translate_http_rule(
     builder: &mut RulesBuilder<'_>,
     index: usize,
@@ -129,7 +132,7 @@ fn translate_match(kind: Kind, spec: &Value, errors: &mut Vec<String>) -> Match 
         else {
             continue;
         };
-        // Of names that differ only in case, the first counts.
+        // If several header names differ only in case, only the first is used.
         let is_duplicate = conditions
             .iter()
             .any(|condition| matches!(condition, Condition::Header(known, _) if *known == name));
@@ -166,7 +169,8 @@ fn translate_match(kind: Kind, spec: &Value, errors: &mut Vec<String>) -> Match 
     }
 }
 
-/// A gRPC call is a request for `/SERVICE/METHOD`.
+/// Converts a gRPC method match into a path match. A gRPC call is an HTTP request for the path
+/// `/SERVICE/METHOD`.
 fn grpc_path_match(spec: &Value) -> ConfigResult<PathMatch> {
     let segment_regex = |text: Option<&str>| {
         let text = text.unwrap_or("[^/]+").trim_start_matches('^').trim_end_matches('$');
@@ -185,7 +189,8 @@ fn grpc_path_match(spec: &Value) -> ConfigResult<PathMatch> {
                 let mut pattern =
                     Pattern::whole(&(segment_regex(service)? + &segment_regex(method)?))?;
                 if !is_regex {
-                    // A method alone ranks below every service, and above the prefix `/`.
+                    // The length decides the precedence. A match for only a method must rank below
+                    // every match for a service, and above the prefix `/`.
                     pattern.length = 2;
                 }
                 PathMatch::Regex(pattern)
@@ -199,7 +204,7 @@ fn parse_session_persistence(spec: &Value, rule: &str) -> ConfigResult<Affinity>
         .get("sessionName")
         .cloned()
         .unwrap_or_else(|| format!("session-{}", short_hash(rule)).into());
-    // Names of cookies and of headers have the same characters.
+    // Cookie names and header names allow the same characters, so this check is valid for both.
     let header = parse_json_string(&name)?;
     if spec["type"] == "Header" {
         return Ok(Affinity::Header(header));
@@ -213,7 +218,8 @@ fn parse_session_persistence(spec: &Value, rule: &str) -> ConfigResult<Affinity>
     })
 }
 
-/// Parses a duration such as `1m30s`, whose units may come in any order. Zero means no limit.
+/// Parses a duration such as `1m30s`, whose units may come in any order. Returns `None` if the
+/// value is missing or invalid, or if it is zero, which means no limit.
 fn parse_duration(value: &Value) -> Option<Duration> {
     let nanos = i64::try_from(skiff_duration::go_nanos(value.as_str()?)?).ok()?;
     (nanos > 0).then(|| Duration::from_nanos(nanos.unsigned_abs()))

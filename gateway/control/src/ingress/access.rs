@@ -1,7 +1,7 @@
-//! Annotations for access control and limits.
+//! Translates the Ingress annotations for access control and limits.
 //!
-//! Access control fails closed: with an allow-list or an authentication that cannot be
-//! enforced, every request gets a 503.
+//! Access control fails closed. If an allow-list or an authentication method cannot be enforced,
+//! every request gets the status 503.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,8 @@ use crate::kind::{Key, Kind};
 use crate::problem::Problem;
 use crate::translation::Scope;
 
-/// Adds the limits, the address lists and the authentication to `route`.
+/// Reads the annotations for limits, address lists and authentication, and adds their policies to
+/// `route`. Returns the authentication settings, if the Ingress has any.
 pub(super) fn read_access_annotations(
     annotations: &mut Annotations<'_>,
     route: &mut Route,
@@ -28,7 +29,8 @@ pub(super) fn read_access_annotations(
     let scope = annotations.scope;
     let mut policy = read_limits(annotations);
     let mut authentication = None;
-    // A policy has one status for both kinds of limit.
+    // ingress-nginx has one status setting for connection limits and one for rate limits, but a
+    // policy has a single status for both. The setting for rate limits is used if there are any.
     let status_setting = if policy.rate_limits.is_empty() {
         "limit-conn-status-code"
     } else {
@@ -51,13 +53,13 @@ pub(super) fn read_access_annotations(
         !(policy.allow.is_empty() && policy.deny.is_empty() && policy.rate_limits.is_empty());
     if has_lists || policy.max_body_bytes.is_some() || policy.max_concurrent_per_client.is_some() {
         policy.name = scope.key.to_string();
-        // Before the authentication, so that limits slow down password guessing.
+        // Put the limits before the authentication, so that they slow down password guessing.
         route.policies.insert(0, Arc::new(policy));
     }
     authentication
 }
 
-/// Makes `route` refuse every request, and returns the warning about that.
+/// Makes `route` reject every request with the status 503. Returns the warning that reports this.
 pub(super) fn reject_all_requests(route: &mut Route, error: ConfigError) -> Problem {
     route.filters.insert(0, Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.to_string()));
     Problem::for_rejected_requests(
@@ -93,7 +95,7 @@ fn read_limits(annotations: &mut Annotations<'_>) -> Policy {
     }
 }
 
-/// Parses a size such as `8m`.
+/// Parses a size in nginx's notation, such as `8m`, and returns the number of bytes.
 fn parse_size_bytes(text: &str) -> ConfigResult<u64> {
     let digits = text.trim_end_matches(char::is_alphabetic);
     let unit =
@@ -102,7 +104,8 @@ fn parse_size_bytes(text: &str) -> ConfigResult<u64> {
     bytes.ok_or_else(|| invalid!("{text:?} is not a size such as 512k or 8m"))
 }
 
-/// The allow-list. As in ingress-nginx, an empty one is invalid only under its newer name.
+/// Reads the allow-list of client addresses. As in ingress-nginx, an empty value is an error only
+/// for `allowlist-source-range`, and not for the older name `whitelist-source-range`.
 fn read_allowed_ranges(annotations: &mut Annotations<'_>) -> ConfigResult<Vec<IpNet>> {
     let [name, older_name] = ["allowlist-source-range", "whitelist-source-range"];
     if annotations.is_blank(name) && annotations.peek(older_name).is_none() {
@@ -111,12 +114,13 @@ fn read_allowed_ranges(annotations: &mut Annotations<'_>) -> ConfigResult<Vec<Ip
     read_address_ranges(annotations, [name, older_name])
 }
 
-/// The address ranges in the first of the annotations that is set.
+/// Parses the address ranges in the first annotation of `names` that is set.
 fn read_address_ranges<const N: usize>(
     annotations: &mut Annotations<'_>,
     names: [&str; N],
 ) -> ConfigResult<Vec<IpNet>> {
-    // All are read, since an unread guard closes the Ingress.
+    // Read all these annotations, because an access annotation that stays unread makes the Ingress
+    // reject all requests.
     let texts = names.map(|name| Some((name, annotations.text(name)?)));
     let Some((name, text)) = texts.into_iter().flatten().next() else {
         return Ok(Vec::new());
@@ -127,7 +131,8 @@ fn read_address_ranges<const N: usize>(
     ranges.within(format_args!("annotation {name}"))
 }
 
-/// A Secret, as `NAME` or `NAMESPACE/NAME`, in the namespace of the Ingress.
+/// Parses a reference to a Secret, which is `NAME` or `NAMESPACE/NAME`. Fails if the Secret is not
+/// in the namespace of the Ingress.
 pub(super) fn secret_in_same_namespace(scope: Scope<'_>, text: &str) -> ConfigResult<Key> {
     object_in_same_namespace(scope, Kind::Secret, text)
 }

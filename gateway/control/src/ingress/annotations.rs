@@ -1,5 +1,7 @@
-//! Reads the annotations of ingress-nginx. Each one that is not read becomes a warning, unless
-//! it makes no difference; one that may be a guard closes its Ingress.
+//! Reads the ingress-nginx annotations of an Ingress, and keeps track of which ones were read.
+//!
+//! An annotation that no code has read causes a warning, unless ignoring it makes no difference. If
+//! an unread annotation may be an access rule, the Ingress rejects all requests.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -23,16 +25,18 @@ use crate::settings::{Dialect, means_no, parse_flag};
 use crate::translation::Scope;
 
 const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
-/// The prefix before ingress-nginx 0.9.
+/// The annotation prefix that ingress-nginx used before version 0.9.
 const OLD_PREFIX: &str = "ingress.kubernetes.io/";
-/// Values are copied into every route of their Ingress.
+/// The maximum length of an annotation's value. It is limited because the value is copied into
+/// every route of the Ingress.
 const MAX_VALUE_BYTES: usize = 4096;
 
 /// The spellings of false that Go's `ParseBool` accepts. For any other value of
 /// `enable-global-auth`, even `off`, ingress-nginx keeps the authentication on.
 const FALSE_IN_GO: [&str; 6] = ["false", "False", "FALSE", "f", "F", "0"];
 
-/// Annotations that tune nginx, or with the value after `=` ask for what the gateway does anyway.
+/// The annotations that Skiff ignores without a warning. Some of them only tune nginx. An entry
+/// `NAME=VALUE` is harmless only with that value, which requests what the gateway does anyway.
 const HARMLESS: &str = "service-upstream client-body-buffer-size proxy-buffering proxy-buffer-size \
     proxy-buffers-number proxy-busy-buffers-size proxy-max-temp-file-size proxy-http-version=1.1 \
     http2-push-preload enable-rewrite-log enable-access-log=true enable-opentelemetry=false \
@@ -42,17 +46,19 @@ const HARMLESS: &str = "service-upstream client-body-buffer-size proxy-buffering
     session-cookie-conditional-samesite-none=false affinity-canary-behavior=sticky \
     enable-modsecurity=false enable-owasp-core-rules=false enable-global-auth limit-rate=0";
 
-/// Guards that close their Ingress if nothing has read them.
+/// The annotations that are access rules. If one of them is turned on and no code has read it, the
+/// Ingress rejects all requests.
 const GUARDS: &str = "enable-modsecurity whitelist-source-range allow-list deny-list whitelist \
     blacklist basic-auth-secret auth-type auth-url";
 
-/// Guards that an empty value turns off, with a warning.
+/// The access annotations that an empty value turns off. Skiff warns about such an empty value.
 const OFF_IF_EMPTY: &str =
     "whitelist-source-range denylist-source-range auth-type auth-url auth-tls-secret";
 
+/// The annotations of one Ingress, with the warnings that reading them has produced.
 pub(super) struct Annotations<'a> {
     pub(super) scope: Scope<'a>,
-    /// Values by full name.
+    /// The values of the annotations that were not read yet, by name including the prefix.
     unread: BTreeMap<&'a str, &'a str>,
     defaults: AnnotationDefaults<'a>,
     pub(super) dialect: Dialect,
@@ -61,7 +67,8 @@ pub(super) struct Annotations<'a> {
 }
 
 impl<'a> Annotations<'a> {
-    /// Missing annotations fall back to the settings and to the dialect.
+    /// Collects the annotations of an Ingress. For an annotation that is missing, the default comes
+    /// from the gateway's settings or from the dialect.
     pub(super) fn from_ingress(scope: Scope<'a>, ingress: &'a Value, dialect: Dialect) -> Self {
         let all_annotations = ingress["metadata"]["annotations"].entries();
         let for_controllers =
@@ -101,22 +108,24 @@ impl<'a> Annotations<'a> {
         annotations
     }
 
-    /// Whether the value is a part of global authentication.
+    /// Returns whether the settings for global authentication override the annotation `name`.
     pub(super) fn is_set_by_global_auth(&self, name: &str) -> bool {
         self.defaults.is_set_by_global_auth(name)
     }
 
-    /// An upper bound of the bytes that each route copies.
+    /// Returns an upper bound for the bytes of annotation values that are copied into each route.
     pub(super) fn copied_bytes_per_route(&self) -> usize {
         self.unread.values().map(|value| value.len().min(MAX_VALUE_BYTES)).sum()
     }
 
-    /// Whether the annotation is set with the old prefix only.
+    /// Returns whether the annotation is set with the old prefix, and not with the current prefix.
     pub(super) fn has_only_old_prefix(&self, name: &str) -> bool {
         let has = |prefix| self.unread.contains_key(&*format!("{prefix}{name}"));
         has(OLD_PREFIX) && !has(NGINX_PREFIX)
     }
 
+    /// Returns the annotation's value, and marks the annotation as read. Returns the default if the
+    /// annotation is missing, empty, already read, or overridden by global authentication.
     pub(super) fn text(&mut self, name: &str) -> Option<&'a str> {
         let Some(text) = self.peek(name).filter(|_| !self.is_set_by_global_auth(name)) else {
             return self.defaults.default_value(name, self.dialect);
@@ -127,12 +136,14 @@ impl<'a> Annotations<'a> {
         Some(text)
     }
 
-    /// The Ingress's own value, which stays unread.
+    /// Returns the annotation's value without marking the annotation as read. Defaults are not
+    /// used.
     pub(super) fn peek(&self, name: &str) -> Option<&'a str> {
         lookup_annotation(&self.unread, name)
     }
 
-    /// Converts a value. The error names the annotation.
+    /// Reads the annotation `name`, and converts its value with `convert`. Returns `None` if there
+    /// is no value. An invalid value is an error that mentions the annotation's name.
     pub(super) fn checked<T>(
         &mut self,
         name: &str,
@@ -146,7 +157,8 @@ impl<'a> Annotations<'a> {
         }
     }
 
-    /// Converts a value; an invalid one is a warning, and leaves the default.
+    /// Reads the annotation `name`, and converts its value with `convert`. If the value is invalid,
+    /// this records a warning and uses the default instead.
     pub(super) fn with<T>(
         &mut self,
         name: &str,
@@ -154,14 +166,19 @@ impl<'a> Annotations<'a> {
     ) -> Option<T> {
         self.checked(name, &mut convert).unwrap_or_else(|error| {
             self.ignore_invalid_value(error);
+            // The annotation is now marked as read, so the second call converts the default.
             self.checked(name, convert).ok()?
         })
     }
 
+    /// Reads the annotation `name` with `FromStr`. An invalid value causes a warning, and the
+    /// default is used.
     pub(super) fn parsed<T: FromStr<Err: Display>>(&mut self, name: &str) -> Option<T> {
         self.with(name, parse_annotation_value)
     }
 
+    /// Reads the annotation `name` as a boolean. An invalid value causes a warning, and the default
+    /// is used.
     pub(super) fn flag(&mut self, name: &str) -> Option<bool> {
         let mistake = |text| invalid!("{text:?} is neither true nor false");
         self.with(name, |text| parse_flag(text).ok_or_else(|| mistake(text)))
@@ -179,19 +196,22 @@ impl<'a> Annotations<'a> {
         self.warnings.push(Problem::for_ignored_part(reasons::ANNOTATION_IGNORED, message));
     }
 
-    /// Whether the annotation is there without a value, as a template leaves it.
+    /// Returns whether the annotation is present but empty. This happens when a template has no
+    /// value to fill in.
     pub(super) fn is_blank(&self, name: &str) -> bool {
         let has = |prefix: &&str| self.unread.contains_key(&*format!("{prefix}{name}"));
         self.peek(name).is_none() && [NGINX_PREFIX, OLD_PREFIX].iter().any(has)
     }
 
-    /// The address lists and logins among the unread annotations.
+    /// Returns which address lists and authentication methods the Ingress itself configures. Only
+    /// unread annotations are considered.
     pub(super) fn configured_access_rules(&self) -> EnforcedAccessRules {
         let defaults = self.defaults;
         let has = |name| self.peek(name).is_some();
         let has_default = |name| defaults.default_value(name, self.dialect).is_some();
         let has_login = has("auth-type") || has("auth-url");
-        // With `satisfy: any`, a default admits clients past the Ingress's own guards.
+        // With `satisfy: any`, a client that passes a default access rule from the settings skips
+        // the Ingress's own access rules. Those rules then do not count as enforced.
         let satisfies_any = self.peek("satisfy") == Some("any");
         let lists_are_enforced = !(satisfies_any && has_default("auth-url"));
         let bypassing_defaults = ["allowlist-source-range", "whitelist-source-range", "auth-url"];
@@ -203,7 +223,9 @@ impl<'a> Annotations<'a> {
         }
     }
 
-    /// Returns an error for each guard that nothing has read and that `enforced_rules` does not replace.
+    /// Returns an error for each access annotation that Skiff does not enforce, and marks these
+    /// annotations as read. Another controller's annotation is no error if `enforced_rules` has an
+    /// access rule of the same kind.
     pub(super) fn take_unenforced_access_rules(
         &mut self,
         enforced_rules: EnforcedAccessRules,
@@ -223,7 +245,8 @@ impl<'a> Annotations<'a> {
         errors
     }
 
-    /// All warnings, with one for each annotation that nothing has read.
+    /// Returns all warnings. Adds a warning for each annotation that no code has read, unless the
+    /// annotation is harmless.
     pub(super) fn into_warnings(mut self, is_canary: bool) -> Vec<Problem> {
         let unread = std::mem::take(&mut self.unread);
         for (name, value) in
@@ -242,7 +265,8 @@ impl<'a> Annotations<'a> {
     }
 }
 
-/// The variables in annotations: nginx's own, and those that the Ingress's snippets set.
+/// The variables that annotation values can use: nginx's built-in variables, and the variables that
+/// the Ingress's snippets set.
 #[derive(Default)]
 pub(super) struct Variables {
     compiler: Compiler,
@@ -250,7 +274,8 @@ pub(super) struct Variables {
 }
 
 impl Variables {
-    /// Takes the compiler that has read the snippets.
+    /// Creates the variables from the compiler that has compiled the Ingress's snippets, and
+    /// therefore knows which variables they set.
     pub(super) fn new(compiler: Compiler) -> Self {
         Self { compiler, needs_snippet: Cell::new(false) }
     }
@@ -265,7 +290,8 @@ impl Variables {
         Ok(Template::parse(text).or_else(with_snippet)?)
     }
 
-    /// Adds an empty snippet if a template needs one for its values.
+    /// Adds an empty snippet to `route` if a template uses variables whose values are available
+    /// only in routes that have a snippet.
     pub(super) fn add_snippet_if_needed(&self, route: &mut Route) {
         if self.needs_snippet.get() {
             let mut policy = Policy { name: "variables".to_owned(), ..Policy::default() };
@@ -283,7 +309,8 @@ fn lookup_annotation<'a>(annotations: &BTreeMap<&'a str, &'a str>, name: &str) -
     get(NGINX_PREFIX).or_else(|| get(OLD_PREFIX)).filter(|text| !text.is_empty())
 }
 
-/// Whether an annotation has one of ingress-nginx's prefixes and one of these names.
+/// Returns whether the annotation `name` consists of a prefix of ingress-nginx and one of `names`,
+/// which are separated by spaces.
 fn is_listed_annotation(name: &str, names: &str) -> bool {
     let short_name = name.strip_prefix(NGINX_PREFIX).or(name.strip_prefix(OLD_PREFIX));
     short_name.is_some_and(|short_name| names.split(' ').any(|listed| listed == short_name))

@@ -1,7 +1,8 @@
-//! Annotations for passwords and `satisfy`, and the paths that need no authentication.
+//! Translates the Ingress annotations for passwords and `satisfy`, and exempts the paths that need
+//! no authentication.
 //!
-//! Passwords and external authentication are a policy of their own, so that a path can lose
-//! them and keep its limits.
+//! Passwords and external authentication are kept in a separate policy. A path can therefore be
+//! exempt from authentication and still keep its limits.
 
 use std::sync::Arc;
 
@@ -17,9 +18,9 @@ use crate::problem::Effect;
 use crate::settings::comma_separated_items;
 use crate::translation::Scope;
 
-/// The authentication of an Ingress, which each of its paths completes.
+/// The authentication settings of an Ingress. They are adapted to each path of the Ingress.
 pub(super) struct Authentication {
-    /// The policy in the route that all paths are copies of.
+    /// The authentication policy in the template route, which is copied for each path.
     shared_policy: Arc<Policy>,
     access: Access,
     server: Option<AuthServer>,
@@ -27,7 +28,9 @@ pub(super) struct Authentication {
 }
 
 impl Authentication {
-    /// Adds the policy to `route`. With `satisfy: any` it takes the address lists out of `limits`.
+    /// Reads the authentication annotations, and adds their policy to `route`. Returns `None` if
+    /// the Ingress has no authentication. With `satisfy: any`, the address lists move from `limits`
+    /// into the new policy.
     pub(super) fn from_annotations(
         annotations: &mut Annotations<'_>,
         limits: &mut Policy,
@@ -63,12 +66,13 @@ impl Authentication {
         Ok(Some(Self { shared_policy: shared, access, server, exempt_paths: open_paths }))
     }
 
-    /// Tests whether it works only for rules with an exact host.
+    /// Returns whether the authentication works only for rules with an exact host. This is the case
+    /// if the host of `auth-url` is `$host`.
     pub(super) fn needs_exact_host(&self) -> bool {
         self.server.as_ref().and_then(AuthServer::split_at_host_variable).is_some()
     }
 
-    /// Adapts `route` to the host and the path of its rule.
+    /// Adapts the authentication policy of `route` to the host and the path of an Ingress rule.
     pub(super) fn adapt_to_path(
         &self,
         scope: Scope<'_>,
@@ -79,13 +83,15 @@ impl Authentication {
         let auth_policy =
             route.policies.iter_mut().find(|policy| Arc::ptr_eq(policy, &self.shared_policy));
         let Some(auth_policy) = auth_policy else { return Ok(()) };
-        // The rule's path counts, not the request's: `/` never serves a part of itself openly.
+        // The exemption depends on the rule's path, not on the request's path. A rule for `/`
+        // therefore requires authentication even for requests below an exempt path.
         if self.exempt_paths.iter().any(|exempt| path.starts_with(exempt)) {
             let Addresses { allow, deny, .. } = self.access.satisfy_any.clone().unwrap_or_default();
             let name = format!("no-auth-locations of {}", scope.key);
             let mut policy = Policy { name, allow, deny, ..Policy::default() };
             if let Some(external) = &self.access.external {
-                // The backend takes these headers for the service's.
+                // The backend assumes that these headers come from the authentication service, so a
+                // client must not be able to send them.
                 let snippet = header_clearing_snippet(&external.service.response_headers);
                 policy.traffic_mut().edits.snippets.extend(snippet);
             }
@@ -95,7 +101,8 @@ impl Authentication {
         let mut access = self.access.clone();
         let mut keeps_authorization_header = self.shared_policy.basic_auth.is_none();
         if let (Some(external), Some(server)) = (&mut access.external, &self.server) {
-            // The service's header has replaced the password by then.
+            // If the authentication service sets `Authorization`, its value replaces the client's
+            // password, so the header must not be removed.
             keeps_authorization_header |=
                 external.service.response_headers.contains(&AUTHORIZATION);
             if server.adapt_subrequest(scope, external, host)? {
@@ -110,7 +117,8 @@ impl Authentication {
     }
 }
 
-/// Removes the client's headers in all spellings, before a TrafficPolicy adds its own.
+/// Builds a snippet that removes these headers from the client's request, in all spellings. The
+/// snippet runs before a TrafficPolicy adds its own headers. `Authorization` is not removed.
 fn header_clearing_snippet(names: &[HeaderName]) -> Option<Arc<Snippet>> {
     let line =
         |name: &HeaderName| Directive::new(&["more_clear_input_headers", &format!("{name}:")]);
@@ -199,7 +207,7 @@ mod tests {
                 "kube-system/skiff-gateway",
                 &format!("data: {{{settings}}}"),
             );
-            // `a:{PLAIN}b`
+            // The value of `auth` is `a:{PLAIN}b` in Base64.
             cluster.put(Kind::Secret, "a/users", "data: {auth: YTp7UExBSU59Yg==}");
             cluster.put_ingress("a/first", "", "/other");
             cluster.put_ingress("a/second", annotations, path);

@@ -1,4 +1,5 @@
-//! Canary annotations: a second Ingress takes a part of a path's requests.
+//! Translates the canary annotations. A canary is a second Ingress that receives some of the
+//! requests for a path of the main Ingress.
 
 use http::HeaderName;
 use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch, invalid};
@@ -7,20 +8,23 @@ use super::annotations::Annotations;
 use crate::problem::Effect;
 use crate::settings::{Dialect, means_no, parse_flag};
 
-/// Indexes of the backends in the joined route.
+/// The index of the main Ingress's backend in the combined route. The canary's backend follows it.
 const MAIN_BACKEND: usize = 0;
 const CANARY_BACKEND: usize = 1;
 
 pub(super) struct Canary {
     weight: u32,
     total_weight: u32,
-    /// The header goes before the cookie, and both before the weight.
+    /// Conditions that send a request to a backend regardless of the weights, each with the
+    /// backend's index. Header conditions take precedence over cookie conditions.
     overrides: Vec<(Condition, usize)>,
 }
 
 impl Canary {
+    /// Reads the canary annotations. Returns `None` if the Ingress is not a canary.
     pub(super) fn from_annotations(annotations: &mut Annotations<'_>) -> Option<Self> {
-        // A canary has no guards of its own, so with an invalid value it must not serve by itself.
+        // An invalid value counts as true. A canary has no access rules of its own, so serving it
+        // as a normal Ingress would expose its backend.
         let value = annotations.text("canary")?;
         if means_no(value) {
             return None;
@@ -60,7 +64,8 @@ impl Canary {
         Some(Self { weight, total_weight: total, overrides })
     }
 
-    /// Adds the backend of `own` to a route with one backend.
+    /// Adds the backend of the route `canary` to the route `main`, and divides the requests between
+    /// the two backends. Does nothing unless each route has exactly one backend.
     pub(super) fn add_to_main_route(&self, main: &mut Route, canary: &Route) {
         let [main_backend] = &mut main.backends[..] else { return };
         let [canary_backend] = &canary.backends[..] else { return };

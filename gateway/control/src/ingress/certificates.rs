@@ -1,9 +1,12 @@
-//! Chooses the certificate of each host.
+//! Chooses the TLS certificate for each host of the Ingresses.
 //!
-//! As in ingress-nginx, a rule's host gets the Secret of the `tls` entry that names it, or
-//! else of the first whose certificate covers it; the oldest Ingress wins. Skiff's dialect
-//! also serves a certificate that lacks its host, and hosts without a rule. No namespace can
-//! replace a certificate of the host's owner.
+//! As in ingress-nginx, the host of a rule gets the Secret of the `tls` entry that lists the host.
+//! Otherwise, it gets the Secret of the first entry whose certificate is valid for the host. If
+//! several Ingresses offer a certificate, the oldest Ingress wins.
+//!
+//! Skiff's dialect also serves a certificate that is not valid for its listed host, and
+//! certificates for hosts that have no rule. No other namespace can replace a certificate of the
+//! host's owner.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,34 +26,37 @@ use crate::references::certificate_in_secret;
 use crate::settings::{Dialect, Settings};
 use crate::translation::Scope;
 
-/// A certificate with its source.
+/// A certificate, together with the Secret from which it was loaded.
 pub(super) struct LoadedCertificate {
     secret: Key,
     certificate: Certificate,
 }
 
-/// An entry of `spec.tls`.
+/// An entry of an Ingress's `spec.tls`.
 struct TlsEntry {
     hosts: Vec<String>,
     loaded: Option<Arc<LoadedCertificate>>,
 }
 
-/// The TLS settings, kept while the certificates stay, so that clients can resume sessions.
+/// The TLS settings of port 443 for all Ingresses. They are reused as long as the certificates do
+/// not change, so that clients can resume their TLS sessions.
 #[derive(Default)]
 pub(super) struct IngressTls {
-    /// The setting `default-ssl-certificate`.
+    /// The certificate that the setting `default-ssl-certificate` refers to.
     default: Memos<ConfigResult<Arc<LoadedCertificate>>>,
     served: Vec<(String, Arc<LoadedCertificate>)>,
-    /// Hosts that get the default or the CA's certificate in place of a wider pattern's.
+    /// The hosts for which the certificate of a wider host pattern is not valid. They get the
+    /// default certificate, or a certificate from the ingress CA.
     uncovered_hosts: Vec<String>,
-    /// Stands for the certificates of the ingress CA.
+    /// A placeholder for the certificates that the ingress CA issues.
     issued: Option<Certificate>,
     server: Option<Arc<ServerTls>>,
 }
 
 type CertificatesByHost<'a> = BTreeMap<&'a str, &'a Arc<LoadedCertificate>>;
 
-/// Reads `spec.tls` into a plan that has its hosts.
+/// Reads an Ingress's `spec.tls`, and assigns the certificates to the hosts in `plan`. The plan
+/// must already contain its hosts.
 pub(super) fn read_tls_entries(scope: Scope<'_>, tls: &[Value], plan: &mut IngressPlan, now: i64) {
     let is_nginx = plan.dialect == Dialect::Nginx;
     let mut entries = Vec::from_iter(
@@ -111,6 +117,8 @@ impl IngressTls {
         });
     }
 
+    /// Chooses the certificates of all hosts, and returns the TLS settings of port 443. Returns
+    /// `None` if the settings cannot be built.
     pub(super) fn assemble_server_tls(
         &mut self,
         plans: &[(&Key, &IngressPlan)],
@@ -158,7 +166,7 @@ impl IngressTls {
         self.server.clone()
     }
 
-    /// The hosts with the names of their Secrets.
+    /// Lists each host with the name of its certificate's Secret, as `HOST=SECRET`.
     #[cfg(test)]
     pub(super) fn describe_served_secrets(&self) -> String {
         let served =
@@ -172,7 +180,8 @@ fn choose_certificates<'a>(
     sites: &SitesByHost<'a>,
     conflicts: &mut Conflicts,
 ) -> CertificatesByHost<'a> {
-    // Each offer has its host, and whether its Ingress has routes there.
+    // An offer consists of a host, an Ingress, the certificate that the Ingress offers for the
+    // host, and whether the Ingress has routes on that host.
     let mut offers: Vec<(&'a str, &'a Key, &'a Arc<LoadedCertificate>, bool)> = Vec::new();
     for (name, site) in sites.iter() {
         for member in &site.members {
@@ -193,13 +202,16 @@ fn choose_certificates<'a>(
     let is_guest = |name: &str, key: &Key| {
         !name.is_empty() && site_of(name).is_some_and(|site| !site.is_owned_by(key))
     };
+    // The first offer for a host wins. Wildcards come first, then the offers of a host's owner, and
+    // then certificates that are valid for their host.
     offers.sort_by_cached_key(|&(name, key, loaded, _)| {
         (!name.starts_with('*'), is_guest(name, key), !loaded.is_valid_for(name))
     });
     let mut chosen = CertificatesByHost::new();
     for (name, key, offered, has_routes) in offers {
         let owner = site_of(name).map(Site::owner_ingress);
-        // Only a host's owner can put a certificate before another namespace's wildcard.
+        // If another namespace has a wildcard certificate for the host, only the host's owner may
+        // override that certificate.
         let wider =
             (owner.is_none() || is_guest(name, key)).then_some(name).and_then(covering_wildcard);
         let wider = wider.and_then(|wider| chosen.get(wider.as_str()).copied());
@@ -221,7 +233,8 @@ fn choose_certificates<'a>(
     chosen
 }
 
-/// Keeps other namespaces from replacing the default certificate on a host that it covers.
+/// Restores the default certificate on each host for which it is valid, if the chosen certificate
+/// comes from a namespace that does not own the host.
 fn restore_default_certificate<'a>(
     default: &'a Arc<LoadedCertificate>,
     sites: &SitesByHost<'a>,
@@ -238,8 +251,9 @@ fn restore_default_certificate<'a>(
     chosen.extend(restored);
 }
 
-/// The hosts without a certificate that would fall to one which is not valid for them: that of a
-/// wildcard several labels above, or of an Ingress without a host.
+/// Returns the hosts that have no certificate, and that would get a certificate which is not valid
+/// for them. That certificate belongs to a wildcard several labels above the host, or to an Ingress
+/// without a host.
 fn find_uncovered_hosts<'a>(
     hosts: impl Iterator<Item = &'a str>,
     chosen: &CertificatesByHost<'_>,

@@ -1,4 +1,5 @@
-//! CORS annotations: the Gateway API's filter, or the directives of ingress-nginx.
+//! Translates the CORS annotations of an Ingress. Skiff's dialect uses the CORS filter of the
+//! Gateway API. The nginx dialect uses directives that behave like those of ingress-nginx.
 
 use skiff_gateway::table::Cors;
 use skiff_gateway::table::snippet::Directive;
@@ -26,8 +27,9 @@ pub(super) fn read_cors_annotations(annotations: &mut Annotations<'_>) -> Option
         methods: list("cors-allow-methods", DEFAULT_METHODS),
         headers: list("cors-allow-headers", DEFAULT_HEADERS),
         expose: list("cors-expose-headers", ""),
-        // nginx answers `*`, with which browsers refuse credentials. With credentials the
-        // filter would name the origin instead, and let every site read private responses.
+        // Never allow credentials together with the origin `*`. nginx responds with `*`, and
+        // browsers then refuse to use credentials. Skiff's filter would respond with the request's
+        // origin instead, so every site could read private responses.
         credentials: annotations.flag("cors-allow-credentials").unwrap_or(true)
             && origins.iter().all(|origin| origin != "*"),
         max_age_seconds: annotations.parsed("cors-max-age").unwrap_or(1_728_000),
@@ -35,8 +37,9 @@ pub(super) fn read_cors_annotations(annotations: &mut Annotations<'_>) -> Option
     })
 }
 
-/// ingress-nginx sends all headers with each response to an allowed origin, answers each of
-/// its OPTIONS requests, and leaves other origins to the backend.
+/// Builds nginx directives that handle CORS as ingress-nginx does. For an allowed origin, every
+/// response gets all CORS headers, and the gateway itself responds to every OPTIONS request.
+/// Requests from other origins are left to the backend.
 pub(super) fn to_nginx_directives(cors: &Cors) -> Vec<Directive> {
     let set_cors_header = |name: &str, value: &str| {
         Directive::new(&["more_set_headers", &format!("Access-Control-{name}: {value}")])
@@ -81,7 +84,7 @@ pub(super) fn to_nginx_directives(cors: &Cors) -> Vec<Directive> {
     directives
 }
 
-/// The expression for an origin whose `*` stands for one label.
+/// Builds the regular expression for an allowed origin. A `*` in the origin matches one DNS label.
 fn origin_regex(origin: &str) -> String {
     let part =
         |byte: u8| if byte == b'*' { "[a-z0-9-]+".to_owned() } else { format!(r"\x{byte:02x}") };

@@ -1,4 +1,5 @@
-//! Annotations for the way to a backend: time-outs, balancing, failover and buffering.
+//! Translates the Ingress annotations that control how requests are sent to a backend: time-outs,
+//! load balancing, failover and buffering.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use crate::settings::Dialect;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sets the time-outs of `route`. Other settings become its last policy, so that a
-/// TrafficPolicy overrides them.
+/// Reads the annotations, and sets the time-outs of `route`. The other settings become the route's
+/// last policy, so that a TrafficPolicy can override them.
 pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route: &mut Route) {
     let is_nginx = annotations.dialect == Dialect::Nginx;
     let [connect, read, send] = ["connect", "read", "send"].map(|step| {
@@ -22,7 +23,7 @@ pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route
         seconds.map(|seconds| Duration::from_secs(seconds.get().into()))
     });
     route.timeouts.connect = connect;
-    // In Skiff's dialect the longer limit applies to both directions.
+    // In Skiff's dialect, the longer of the read and send time-outs applies to both directions.
     route.timeouts.idle = read.or(Some(DEFAULT_TIMEOUT)).max(send.filter(|_| !is_nginx));
 
     let mut delivery = Delivery::default();
@@ -35,7 +36,8 @@ pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route
         || delivery.balance.is_some()
         || delivery.failover.is_some()
     {
-        // It refuses and counts nothing, so all Ingresses share the name.
+        // All Ingresses can use the same name for this policy, because it rejects no requests and
+        // has no counters.
         let mut policy = Policy { name: "backend annotations".to_owned(), ..Policy::default() };
         policy.traffic_mut().delivery = delivery;
         route.policies.push(Arc::new(policy));
@@ -65,7 +67,7 @@ fn read_failover(annotations: &mut Annotations<'_>, is_nginx: bool) -> Option<Fa
     let mut failover = configured
         .or_else(|| parse_failover_conditions("error timeout").ok().filter(|_| is_wanted))?;
     failover.any_method |= any_method;
-    // Zero turns either limit off.
+    // The value 0 means no limit, both for the number of tries and for the time.
     failover.tries = if tries == Some(0) { u32::MAX } else { tries.unwrap_or(3) };
     failover.within = seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs);
     Some(failover)

@@ -1,7 +1,8 @@
-//! Annotations and settings for snippets, headers, HSTS, error pages and mirrors.
+//! Translates the annotations and settings that edit requests and responses: snippets, headers,
+//! HSTS, error pages and mirrors.
 //!
-//! Those that ingress-nginx turns into directives become the same directives here, but no
-//! value can add a further one.
+//! If ingress-nginx turns an annotation or setting into an nginx directive, Skiff creates the same
+//! directive. However, a value cannot inject an additional directive.
 
 use std::sync::Arc;
 
@@ -18,13 +19,15 @@ use crate::references::resolve_permitted_reference;
 use crate::settings::{Dialect, comma_separated_items};
 use crate::translation::Scope;
 
-/// The edits of an Ingress.
+/// The edits of requests and responses that an Ingress's annotations and the settings specify.
 #[derive(Default)]
 pub(super) struct PlannedEdits {
+    /// The edits that apply only to the routes of this Ingress.
     pub(super) route_edits: Edits,
-    /// The `server-snippet`, which applies to whole hosts, after its text.
+    /// The text and the compiled form of the annotation `server-snippet`, which applies to whole
+    /// hosts.
     pub(super) server_snippet: Option<(String, Arc<Snippet>)>,
-    /// Guards that cannot be enforced.
+    /// An error for each access rule that cannot be enforced.
     pub(super) errors: Vec<ConfigError>,
 }
 
@@ -35,7 +38,8 @@ struct EditsBuilder<'a, 'b> {
     planned: PlannedEdits,
 }
 
-/// Reads the edits. The directives of `cors` go before those of the user.
+/// Reads all annotations and settings that edit requests and responses. The directives in `cors`
+/// run before the user's directives.
 pub(super) fn plan_edits(annotations: &mut Annotations<'_>, cors: &[Directive]) -> PlannedEdits {
     let scope = annotations.scope;
     let mut builder = EditsBuilder {
@@ -121,7 +125,7 @@ impl EditsBuilder<'_, '_> {
             ("proxy-cookie-path", path.map(str::to_owned)),
         ] {
             let Some(arguments) = arguments else { continue };
-            // Arguments may have quotes, but no further directive.
+            // The arguments may contain quotes, but they must not add a second directive.
             match Directive::parse(&format!("{} {arguments}", name.replace('-', "_"))) {
                 Ok(directives) if directives.len() == 1 => {
                     self.add_location_directives(&format!("annotation {name}"), &directives)
@@ -144,7 +148,8 @@ impl EditsBuilder<'_, '_> {
             let error = invalid!("the setting allow-snippet-annotations forbids snippets");
             self.planned.errors.push(error);
         }
-        // The server's snippet may have guarded other Ingresses of the host.
+        // A forbidden `server-snippet` may contain access rules for other Ingresses on the same
+        // host. It is therefore replaced by a snippet that rejects all requests.
         let server_text = server.map(|text| if is_forbidden { "return 503;" } else { text });
         let location = location.filter(|_| !is_forbidden);
         let [global_server, server, location, global_location] = [
@@ -165,7 +170,9 @@ impl EditsBuilder<'_, '_> {
             .extend([global_server, location, global_location].into_iter().flatten());
     }
 
-    /// As in ingress-nginx, a missing ConfigMap closes the Ingress: it may hold security headers.
+    /// Reads the response headers from the ConfigMap in the annotation `custom-headers`. As in
+    /// ingress-nginx, the Ingress rejects all requests if the ConfigMap is missing, because it may
+    /// contain security headers.
     fn read_custom_headers(&mut self) {
         let Some(text) = self.annotations.text("custom-headers") else { return };
         let Scope { key, reader, .. } = self.scope;
@@ -190,7 +197,7 @@ impl EditsBuilder<'_, '_> {
         }
     }
 
-    /// One directive for each entry of a ConfigMap.
+    /// Converts each entry of the ConfigMap `key` into a directive that sets a header.
     fn header_directives(
         &self,
         key: &Key,
@@ -209,7 +216,7 @@ impl EditsBuilder<'_, '_> {
         let settings = self.scope.settings;
         self.planned.route_edits.compression =
             (settings.flag("use-gzip") == Some(true)).then(|| {
-                // nginx compresses HTML whatever the list says.
+                // nginx always compresses HTML, even if `gzip-types` does not list it.
                 let types = settings.text("gzip-types").map(|types| format!("text/html {types}"));
                 let level = settings.parsed("gzip-level");
                 let min_bytes = settings.parsed("gzip-min-length");
@@ -262,7 +269,9 @@ impl EditsBuilder<'_, '_> {
         }
     }
 
-    /// Reports one warning for each outcome, since a snippet may have hundreds of lines.
+    /// Turns the compiler's notes into at most two warnings: one for the lines that cause requests
+    /// to be rejected, and one for the ignored lines. The notes are combined because a snippet may
+    /// have hundreds of lines.
     fn report_compiler_notes(&mut self, origin: &str) {
         let notes = std::mem::take(&mut self.compiler.notes);
         let [closing, ignored] = [true, false].map(|closes| {
@@ -285,7 +294,8 @@ fn response_header_directive(name: &str, value: &str) -> Directive {
     Directive::new(&["more_set_headers", &format!("{name}: {value}")])
 }
 
-/// Parses a URL such as `https://test.example$request_uri`. No variable can choose the server.
+/// Parses the URL of a mirror, such as `https://test.example$request_uri`. The host must not
+/// contain variables, so that a request cannot choose the server.
 fn parse_mirror_url(url: &str, compiler: &Compiler) -> ConfigResult<Mirror> {
     let after_scheme = url.split_once("://").map_or("", |(_, after_scheme)| after_scheme);
     let target = after_scheme.trim_start_matches(|c| c != '/' && c != '$');

@@ -1,4 +1,5 @@
-//! Annotations for external authentication: `auth-url` and those that need it.
+//! Translates the Ingress annotations for external authentication: `auth-url`, and the annotations
+//! that depend on it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,11 +18,11 @@ use crate::problem::Effect;
 use crate::settings::{Dialect, comma_separated_items};
 use crate::translation::Scope;
 
-/// Annotation of an Ingress. It names a Secret whose `ca.crt` has signed the certificate of the
-/// service at `auth-url`.
+/// Annotation of an Ingress. Its value is the name of a Secret. The gateway uses the Secret's
+/// `ca.crt` to verify the certificate of the service at `auth-url`.
 const CA_ANNOTATION: &str = "skiff.dev/auth-ca-secret";
 
-/// The place of an authentication service.
+/// The URL of an external authentication service, and the settings for connecting to it.
 pub(super) struct AuthServer {
     url: String,
     ca_pem: Option<Vec<u8>>,
@@ -29,12 +30,15 @@ pub(super) struct AuthServer {
     variables: Rc<Variables>,
 }
 
+/// Reads the annotations for external authentication. Returns the request to send to the
+/// authentication service, and the service's location. Returns `None` if there is no `auth-url`.
 pub(super) fn read_external_auth(
     annotations: &mut Annotations<'_>,
 ) -> ConfigResult<Option<(Box<Subrequest>, AuthServer)>> {
     let Some(url) = annotations.checked("auth-url", Ok)? else { return Ok(None) };
     let is_global = annotations.is_set_by_global_auth("auth-url");
-    // Its error comes last, so that the other annotations are read and checked.
+    // If the CA certificate cannot be read, that error is returned last, so that the other
+    // annotations are still read and checked.
     let ca_certificate = read_ca_certificate(annotations);
     let ca_pem = ca_certificate.clone().unwrap_or_default();
     let variables = annotations.variables.clone();
@@ -60,7 +64,8 @@ pub(super) fn read_external_auth(
         .flag("auth-always-set-cookie")
         .unwrap_or(annotations.dialect == Dialect::Skiff);
     options.cache = read_auth_cache(annotations);
-    // Connections are always kept.
+    // The gateway always keeps connections alive. Read these annotations only so that they cause no
+    // warning.
     for suffix in ["", "-share-vars", "-requests", "-timeout"] {
         annotations.text(&format!("auth-keepalive{suffix}"));
     }
@@ -69,7 +74,8 @@ pub(super) fn read_external_auth(
 }
 
 impl AuthServer {
-    /// Adapts a subrequest to one path of `host`. Returns whether it has changed.
+    /// Adapts the authentication subrequest to one path of `host`. Returns whether the subrequest
+    /// has changed.
     pub(super) fn adapt_subrequest(
         &self,
         scope: Scope<'_>,
@@ -83,13 +89,17 @@ impl AuthServer {
             }
             subrequest.service.upstream = self.resolve_upstream(scope, host)?.0;
         }
-        // The service may judge each path differently.
+        // Give each path its own cache, because the authentication service may decide differently
+        // for each path.
         subrequest.options.cache.iter_mut().for_each(AuthCache::separate);
         Ok(uses_rule_host || subrequest.options.cache.is_some())
     }
 
-    /// Splits a URL whose host is `$host`. It stands for the host of the rule: that of the
-    /// request would let clients choose the server that admits them.
+    /// If the host of the URL is `$host` or a similar variable, returns the scheme and the text
+    /// after the variable.
+    ///
+    /// The variable is replaced by the host of the Ingress rule. If it were replaced by the host of
+    /// the request, clients could choose the server that authenticates them.
     pub(super) fn split_at_host_variable(&self) -> Option<(&str, &str)> {
         let (scheme, rest) = self.url.split_once("://")?;
         let names = ["$host", "${host}", "$http_host", "$best_http_host", "$server_name"];
@@ -104,7 +114,9 @@ impl AuthServer {
         let url = url_with_host.as_ref().unwrap_or(&self.url);
         let (upstream, target) =
             Upstream::trusting(url, self.ca_pem.clone()).within(ERROR_CONTEXT)?;
-        // The administrator's server needs no grant, but `$host` is the Ingress's choice.
+        // The global `auth-url` is chosen by the administrator, so it needs no backend address
+        // check. If that URL contains `$host`, however, the Ingress chooses the server, so the
+        // check is needed.
         if !self.is_global || url_with_host.is_some() {
             scope
                 .services
@@ -131,7 +143,8 @@ fn read_ca_certificate(annotations: &Annotations<'_>) -> ConfigResult<Option<Vec
     pem.within(format_args!("annotation {CA_ANNOTATION}"))
 }
 
-/// The service may decide by these headers, so a mistake closes the Ingress.
+/// Reads the additional headers of the request to the authentication service. The service may base
+/// its decision on these headers, so an error makes the Ingress reject all requests.
 fn read_subrequest_headers(
     annotations: &mut Annotations<'_>,
 ) -> ConfigResult<Vec<(HeaderName, Text)>> {
@@ -147,7 +160,8 @@ fn read_subrequest_headers(
     let is_global = annotations.is_set_by_global_auth("auth-url");
     annotations.checked("auth-proxy-set-headers", |name| {
         if is_global {
-            // The global service trusts the headers that describe the request.
+            // An Ingress must not set headers for the global authentication service, because that
+            // service trusts the headers that describe the request.
             return Ok(());
         }
         for (name, value) in
@@ -184,7 +198,9 @@ fn read_auth_cache(annotations: &mut Annotations<'_>) -> Option<AuthCache> {
     Some(AuthCache::new(key, listed?))
 }
 
-/// Parses lists of statuses, each with a time in nginx's units.
+/// Parses a value of `auth-cache-duration`, such as `200 202 10m, 401 30s`. Returns each status
+/// with the time for which it is cached, where the status `None` means any status. Returns `None`
+/// if the text is invalid.
 fn parse_cache_lifetimes(text: &str) -> Option<Vec<(Option<StatusCode>, Duration)>> {
     let mut lifetimes = Vec::new();
     for item in comma_separated_items(text) {

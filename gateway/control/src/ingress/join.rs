@@ -1,7 +1,8 @@
-//! Joins the Ingresses of one host into its routes.
+//! Combines all Ingresses that use one host into the routes of that host.
 //!
-//! Of two Ingresses with the same path the owner's wins, and then the older. Settings for a whole
-//! host reach the Ingresses of their own namespace; only the owner's guards and TLS reach all.
+//! If two Ingresses have the same path, the Ingress in the namespace that owns the host wins.
+//! Otherwise, the older Ingress wins. A setting for a whole host applies to the Ingresses in the
+//! same namespace. Only the owner's access rules and TLS settings apply to all namespaces.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -20,21 +21,24 @@ use crate::kind::Key;
 use crate::problem::{Effect, Problem};
 use crate::settings::Dialect;
 
-/// A path that is served, with the route that it has on this host.
+/// A path that is served on a host, together with the final route for that host.
 struct ServedPath<'a> {
     member: IngressOnHost<'a>,
     path: &'a IngressPath,
     route: Arc<Route>,
-    /// Another namespace has the path on this wide host. It still serves its namespace's hosts.
+    /// Whether another namespace has won this path on a wildcard host or the empty host. The route
+    /// is then used only as a fallback for more specific hosts that its namespace owns.
     is_reserve: bool,
 }
 
-/// The routes of all hosts. Each has at least one, so that it is known on a shared port.
+/// Builds the routes of all hosts. Each host gets at least one route, so that the Ingresses still
+/// claim the host on a port that they share with Gateways.
 pub(super) fn build_routes(sites: &SitesByHost<'_>, conflicts: &mut Conflicts) -> Routes {
     let mut routes = Vec::new();
     let mut reserves = Vec::new();
     for (host, site) in sites.iter() {
-        // Every change joins all hosts anew, so the usual one has to be cheap.
+        // This is the fast path for the usual case of one simple Ingress on the host. It matters
+        // because every change rebuilds the routes of all hosts.
         if let [only] = &site.members[..]
             && only.host.is_final
         {
@@ -66,8 +70,11 @@ pub(super) fn build_routes(sites: &SitesByHost<'_>, conflicts: &mut Conflicts) -
     .owned(owned.map(|(host, site)| (host, site.namespaces())))
 }
 
-/// The listener of `ssl-passthrough`. It takes a whole host, so only the host's oldest
-/// Ingress can ask for it, and only while its namespace has no guard there.
+/// Builds the listener for `ssl-passthrough` on a host, or returns `None` if the host has no
+/// passthrough.
+///
+/// Passthrough affects the whole host. Therefore, only the oldest Ingress of the host's owner can
+/// turn it on, and only if no other Ingress in that namespace has an access rule on the host.
 pub(super) fn passthrough_listener(
     host: &str,
     site: &Site<'_>,
@@ -129,8 +136,10 @@ pub(super) fn passthrough_listener(
     listener
 }
 
-/// Tests whether an Ingress guards HTTPS requests for its host. cert-manager's Ingress for a
-/// challenge has an address list, but must not disturb the host at each renewal.
+/// Returns whether an Ingress has an access rule for HTTPS requests to its host.
+///
+/// Paths for ACME challenges do not count. cert-manager's temporary Ingress for a challenge has an
+/// address list, which must not turn passthrough off at each certificate renewal.
 fn has_access_rule(IngressOnHost { plan, host, .. }: &IngressOnHost<'_>) -> bool {
     let is_protected = |path: &IngressPath| {
         !matches!(path.role, PathRole::Implied | PathRole::Broken)
@@ -145,7 +154,8 @@ fn is_access_rule(policy: &Arc<Policy>) -> bool {
     Route { policies: vec![policy.clone()], ..Route::default() }.is_guarded()
 }
 
-/// Leaves out duplicates, and the fallbacks of other namespaces than the owner.
+/// Chooses which paths are served on a host. Leaves out duplicate paths, and the default backends
+/// of namespaces that do not own the host.
 fn choose_served_paths<'a>(
     host: &str,
     site: &Site<'a>,
@@ -183,7 +193,8 @@ fn choose_served_paths<'a>(
                     Effect::Differs,
                     format!("is served by {older}, whose namespace owns the host"),
                 ),
-                // ingress-nginx does the same; `check::routing` finds the exceptions.
+                // ingress-nginx also prefers the older Ingress, so this is only a note.
+                // `check::routing` finds the cases in which the two differ.
                 false => (Effect::Note, format!("is served by the older {older}")),
             }
         } else {
@@ -206,8 +217,10 @@ fn choose_served_paths<'a>(
     served
 }
 
-/// Compares paths that differ at most in a final `/` or `*`. That is enough for another
-/// path within a namespace, but not for taking one from another namespace.
+/// Returns whether two paths conflict. The paths must be equal apart from a final `/` or `*`.
+///
+/// Within one namespace, such a difference makes them separate paths. Between namespaces it usually
+/// does not, so that a namespace cannot take over another namespace's path.
 fn paths_conflict((old_key, old): (&Key, &IngressPath), (key, new): (&Key, &IngressPath)) -> bool {
     let is_same = old.text == new.text;
     match (old.role, new.role) {
@@ -219,7 +232,9 @@ fn paths_conflict((old_key, old): (&Key, &IngressPath), (key, new): (&Key, &Ingr
     }
 }
 
-/// In ingress-nginx, one expression or rewrite makes all paths of its host expressions.
+/// Imitates ingress-nginx, where one regular expression or rewrite turns all paths of the host into
+/// regular expressions. Also warns about paths that look like regular expressions but are matched
+/// as text.
 fn apply_regex_to_all_paths(
     host: &str,
     site: &Site<'_>,
@@ -242,14 +257,15 @@ fn apply_regex_to_all_paths(
         }
     }
     if !regex_namespaces.is_empty() && site.members.iter().all(is_nginx) {
-        // Its order for expressions of the same length.
+        // Sort regular expressions of the same length in the order that ingress-nginx uses.
         served.sort_by_key(|&ServedPath { path, .. }| {
             (path.role == PathRole::Exact, Reverse(&path.text))
         });
     }
 }
 
-/// Adds the policies for the whole host, and the redirect for another Ingress's certificate.
+/// Adds the policies that apply to the whole host to each route. Also adds the redirect to HTTPS if
+/// another Ingress enables TLS for the host.
 fn apply_host_wide_settings(host: &str, site: &Site<'_>, served: &mut [ServedPath<'_>]) {
     let mut namespaces_with_tls = HashSet::<&Arc<str>>::new();
     let mut policies = BTreeMap::new();
@@ -260,7 +276,7 @@ fn apply_host_wide_settings(host: &str, site: &Site<'_>, served: &mut [ServedPat
         }
     }
     for ServedPath { member, route, path, .. } in served {
-        // Nobody owns the rules without a host.
+        // The empty host, which stands for rules without a host, has no owner.
         let owner = if host.is_empty() { member.key } else { site.owner_ingress() };
         let relevant_namespaces = [&owner.namespace, &member.key.namespace];
         for (&(namespace, policy_key), &policy) in &policies {
@@ -292,7 +308,8 @@ fn add_canaries(
     for member in &site.members {
         let Some(canary) = &member.plan.canary else { continue };
         for path in member.host.paths.iter().filter(|path| !path.route.backends.is_empty()) {
-            // From another namespace, a canary could take anybody's traffic.
+            // The main Ingress must be in the canary's namespace. Otherwise, a canary could take
+            // the traffic of any namespace.
             let main = served.iter_mut().find(|main| {
                 main.member.key.namespace == member.key.namespace
                     && !main.route.backends.is_empty()
@@ -318,7 +335,8 @@ fn add_canaries(
     }
 }
 
-/// Tests whether `main` has all guards of a canary, and warns of each policy that it lacks.
+/// Returns whether the route `main` has all access rules of the route `canary`. Adds a warning for
+/// each policy of the canary that `main` lacks.
 fn check_canary_policies(
     main: &Route,
     canary: &Route,

@@ -1,7 +1,8 @@
-//! Ingresses: translates each by itself, then joins them on ports 80 and 443.
+//! Translates Ingresses into the routes and certificates of ports 80 and 443.
 //!
-//! `sites` groups them by host and finds each host's owner, `join` makes a host's routes, and
-//! `certificates` chooses its certificate.
+//! Each Ingress is first translated separately. Then the module `sites` groups the Ingresses by
+//! host, and finds the namespace that owns each host. The module `join` builds the routes of each
+//! host, and `certificates` chooses the host's certificate.
 
 mod translate;
 
@@ -46,10 +47,12 @@ use crate::translation::{Frontend, Scope};
 pub(super) struct Ingresses {
     plans: Memos<IngressPlan>,
     pub(super) conflicts: Conflicts,
-    /// Ingresses that have moved to another controller, with their revision at that time.
+    /// The Ingresses that have moved from Skiff to another controller, each with its
+    /// `resourceVersion` at the time of the move.
     pub(super) released: HashMap<Key, Box<str>>,
     tls: IngressTls,
-    /// Gateways use the frontend's address, so it exists even without an Ingress.
+    /// Whether Gateways share the address of the Ingresses' frontend. If they do, the frontend must
+    /// exist even if there is no Ingress.
     is_address_shared: bool,
 }
 
@@ -75,12 +78,14 @@ impl Ingresses {
             .extend(released.filter_map(|key| Some((key.clone(), revision(key)?.clone()))));
     }
 
-    /// The warnings of an Ingress; `None` if it belongs to another controller.
+    /// Returns the warnings of an Ingress, or `None` if Skiff does not serve the Ingress.
     pub(super) fn warnings(&self, key: &Key) -> Option<Vec<Problem>> {
         let conflicts = self.conflicts.get(key).into_iter().flatten();
         Some(self.plans.get(key)?.warnings.iter().chain(conflicts).cloned().collect())
     }
 
+    /// Combines all translated Ingresses into one frontend. Returns `None` if there is no Ingress
+    /// and no Gateway shares the frontend's address.
     pub(super) fn assemble_frontend(
         &mut self,
         holders: &mut PortAndHostHolders,

@@ -1,4 +1,5 @@
-//! Annotations for the certificates of clients (`auth-tls-*`) and of backends (`proxy-ssl-*`).
+//! Translates the Ingress annotations for mutual TLS: the verification of client certificates
+//! (`auth-tls-*`), and TLS connections to backends (`proxy-ssl-*`).
 
 use std::sync::Arc;
 
@@ -14,7 +15,9 @@ use crate::problem::Effect;
 use crate::references::certificate_in_secret;
 use crate::settings::means_no;
 
-/// The policy for all paths of the Ingress's hosts. If it cannot be built, it refuses everyone.
+/// Builds the policy that verifies client certificates on all paths of the Ingress's hosts. Returns
+/// `None` if no verification is configured. If the configuration is invalid, the policy rejects all
+/// clients.
 pub(super) fn client_certificate_policy(annotations: &mut Annotations<'_>) -> Option<Arc<Policy>> {
     let check = read_client_certificate_check(annotations).transpose()?;
     let name = format!("auth-tls of {}", annotations.scope.key);
@@ -30,9 +33,11 @@ pub(super) fn client_certificate_policy(annotations: &mut Annotations<'_>) -> Op
     Some(Arc::new(policy))
 }
 
-/// Exempts a rule for ACME challenges, which come over plain HTTP.
+/// Removes the check of client certificates from `route` if `path` is for ACME challenges, because
+/// those requests use plain HTTP.
 pub(super) fn exempt_acme_challenge(path: &str, route: &mut Arc<Route>) {
-    // Only these annotations give a policy a check of client certificates.
+    // Only the `auth-tls-*` annotations create policies that check client certificates, so no other
+    // policy is removed.
     let checks_certificate = |policy: &Arc<Policy>| {
         policy.traffic.iter().any(|traffic| traffic.access.client_certificate.is_some())
     };
@@ -77,19 +82,22 @@ fn read_client_certificate_check(
     Ok(Some(check))
 }
 
-/// TLS to backends. As in nginx, their certificates are verified only on request.
+/// Reads the TLS settings for connections to backends. As in nginx, a backend's certificate is
+/// verified only if `proxy-ssl-verify` is turned on.
 pub(super) fn read_backend_tls(annotations: &mut Annotations<'_>) -> ConfigResult<Arc<ClientTls>> {
     let scope = annotations.scope;
     let secret =
         annotations.checked("proxy-ssl-secret", |name| secret_in_same_namespace(scope, name))?;
     let name = annotations.text("proxy-ssl-name");
     let sends_name = annotations.flag("proxy-ssl-server-name").unwrap_or(true);
-    // A backend's chain may have any depth that its authorities allow.
+    // The depth is read but not used. A backend's certificate chain may have any depth that its
+    // certificate authorities allow.
     annotations.parsed::<u32>("proxy-ssl-verify-depth");
     annotations.with("proxy-ssl-protocols", |text| {
         text.find("TLSv1.2").ok_or_else(|| "TLS 1.2 and 1.3 are always offered".into())
     });
-    // ingress-nginx verifies only for `on`. Skiff also does so for `true` and for unknown words.
+    // ingress-nginx verifies the certificate only for the value `on`. Skiff also verifies it for
+    // `true` and for unknown values.
     let verifies = annotations.text("proxy-ssl-verify").is_some_and(|value| !means_no(value));
     let trust = match (verifies, &secret, name) {
         (false, ..) => Trust::Any,
@@ -106,7 +114,8 @@ pub(super) fn read_backend_tls(annotations: &mut Annotations<'_>) -> ConfigResul
         }
         _ => None,
     };
-    // An address as the name sends no SNI.
+    // To send no server name (SNI), use an IP address as the name, because TLS sends no SNI for
+    // addresses.
     let sni = name.filter(|_| sends_name).unwrap_or("0.0.0.0");
     let verified_name =
         name.filter(|_| !sends_name).map(|name| AltName::Dns(name.to_ascii_lowercase()));

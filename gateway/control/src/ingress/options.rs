@@ -1,4 +1,5 @@
-//! Annotations for rewrites, redirects, CORS, affinity and backend protocols.
+//! Reads the annotations that apply to all paths of an Ingress. This file itself translates those
+//! for rewrites, redirects, session affinity and backend protocols.
 
 use std::sync::Arc;
 
@@ -19,14 +20,16 @@ use crate::settings::Dialect;
 /// The settings that all paths of an Ingress share.
 #[derive(Default)]
 pub(super) struct IngressOptions {
-    /// A route without matches and backends.
+    /// The template route, which is copied for each path. It has no matches and no backends.
     pub(super) route: Route,
     pub(super) enforced_rules: EnforcedAccessRules,
     pub(super) authentication: Option<Authentication>,
-    /// As `Plan::host_policies`.
+    /// The policies that also apply to the other Ingresses on the same hosts. Each has a key that
+    /// identifies equivalent policies.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
     pub(super) uses_regex: bool,
-    /// `None` redirects the hosts that have TLS.
+    /// Whether HTTP requests are redirected to HTTPS. `None` means that only the hosts with TLS are
+    /// redirected.
     pub(super) requires_https: Option<bool>,
     pub(super) app_root: Option<Template>,
     pub(super) redirects_www: bool,
@@ -36,7 +39,7 @@ pub(super) struct IngressOptions {
     pub(super) backend_tls: Option<Arc<ClientTls>>,
 }
 
-/// The cookie of session affinity.
+/// The settings of the cookie that implements session affinity.
 pub(super) struct AffinityCookie {
     name: String,
     path: Option<String>,
@@ -50,7 +53,8 @@ impl IngressOptions {
         options.route.source = scope.key.to_route_source();
         let traffic_policies = scope.policies.traffic_policies_for(scope.reader, scope.key, "");
         if is_canary {
-            // `join` compares them with those of the main Ingress.
+            // A canary gets only its TrafficPolicies. The module `join` later compares them with
+            // the policies of the main Ingress.
             options.enforced_rules =
                 EnforcedAccessRules::default().with_rules_of(&traffic_policies);
             options.route.policies = traffic_policies;
@@ -64,7 +68,8 @@ impl IngressOptions {
             (Some(cors), Dialect::Nginx) => cors_lines = cors::to_nginx_directives(&cors),
             (cors, _) => options.route.filters.extend(cors.map(Box::new).map(Filter::Cors)),
         }
-        // First, since snippets declare variables for other annotations.
+        // Read the edits before the remaining annotations, because those can use variables that the
+        // snippets declare.
         let planned = edits::plan_edits(annotations, &cors_lines);
         options.authentication = access::read_access_annotations(annotations, &mut options.route);
         if let Some(policy) = mutual_tls::client_certificate_policy(annotations) {
@@ -91,11 +96,13 @@ impl IngressOptions {
         options
     }
 
-    /// Adds the edits as policies, and closes the route for each guard that cannot be enforced.
+    /// Adds the planned edits to the route as policies. If an access rule cannot be enforced, the
+    /// route rejects all requests.
     fn add_edits(&mut self, annotations: &mut Annotations<'_>, planned: edits::PlannedEdits) {
         let scope = annotations.scope;
         let policy = |name: &str, edits: Edits| {
-            // Routes whose policies have the same names count as equally strict.
+            // Two routes count as equally strict if their policies have the same names. A policy
+            // that can reject requests therefore needs a name that is unique to its Ingress.
             let name = if edits.may_refuse() {
                 format!("{name} of {}", scope.key)
             } else {
@@ -156,7 +163,8 @@ impl IngressOptions {
         let has_old_prefix = annotations.has_only_old_prefix("rewrite-target");
         let variables = annotations.variables.clone();
         let rewrite = annotations.with("rewrite-target", |target| {
-            // In the days of the old prefix, the target replaced only the matched part.
+            // In the versions of ingress-nginx that used the old annotation prefix, the target
+            // replaced only the matched part of the path.
             if has_old_prefix && !self.uses_regex && !target.contains('$') {
                 return Ok(Filter::RewritePath(PathRewrite::Prefix(target.to_owned())));
             }
@@ -164,7 +172,8 @@ impl IngressOptions {
             let is_url =
                 ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start));
             Ok(if is_url {
-                // The redirect keeps the query, unless the target decides about that.
+                // The redirect keeps the request's query string, unless the target itself specifies
+                // a query.
                 let has_query =
                     ["?", "$is_args", "$request_uri"].iter().any(|marker| target.contains(marker));
                 let url =
@@ -208,7 +217,8 @@ impl AffinityCookie {
         let unsupported = || invalid!("only \"cookie\" is supported");
         annotations
             .with("affinity", |text| (text == "cookie").then_some(()).ok_or_else(unsupported))?;
-        // `balanced` allows moving sessions to new pods; nothing depends on it.
+        // The mode `balanced` permits moving sessions to new pods, but does not require it. The
+        // annotation is therefore read and then ignored.
         annotations.text("affinity-mode");
         let mut attributes = String::new();
         let expires = annotations.parsed::<u32>("session-cookie-expires");
@@ -237,7 +247,8 @@ impl AffinityCookie {
         })
     }
 
-    /// The affinity of a route with the path `prefix`, which may be empty.
+    /// Returns the session affinity for a route with the path `prefix`, which may be empty. The
+    /// prefix becomes the cookie's path, unless an annotation sets that path.
     pub(super) fn affinity_for_path(&self, prefix: &str) -> Affinity {
         let path = self.path.clone().or_else(|| validate_cookie_text(prefix).ok());
         let attributes =
@@ -246,7 +257,8 @@ impl AffinityCookie {
     }
 }
 
-/// Checks that a text adds no attribute to a cookie.
+/// Checks that `text` is safe to use in a cookie, so that it cannot inject another cookie
+/// attribute.
 fn validate_cookie_text(text: &str) -> ConfigResult<String> {
     let is_safe = !text.is_empty()
         && text.bytes().all(|byte| byte.is_ascii_graphic() && !b";,=\"".contains(&byte));

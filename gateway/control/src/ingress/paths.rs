@@ -1,8 +1,10 @@
-//! The meaning of an Ingress's path in each dialect.
+//! Decides which requests a path of an Ingress matches, in Skiff's dialect and in the nginx
+//! dialect.
 //!
-//! A guarded path also covers what its author may have meant, since the rest would go to
-//! the open route beside it: `/admin.php` for an `ImplementationSpecific` `/admin`, and the
-//! matches of an expression that lacks `use-regex`.
+//! A path with an access rule also matches the requests that its author may have meant. Otherwise,
+//! those requests would go to an unprotected route on the same host. For example, a protected
+//! `ImplementationSpecific` path `/admin` also matches `/admin.php`. If a protected path looks like
+//! a regular expression, it is also matched as one, even without `use-regex`.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,31 +12,35 @@ use skiff_gateway::table::{ConfigResult, Match, PathMatch, Pattern, Route};
 
 use crate::settings::Dialect;
 
-/// A route of one host.
+/// A path of an Ingress on one host, together with its route.
 pub(super) struct IngressPath {
-    /// Empty for a route that takes all other paths.
+    /// The path as written in the Ingress. It is empty for the route that matches all other paths.
     pub(super) text: String,
     pub(super) role: PathRole,
     pub(super) route: Arc<Route>,
-    /// It is among `no-tls-redirect-locations`.
+    /// Whether the setting `no-tls-redirect-locations` exempts the path from the redirect to HTTPS.
     pub(super) allows_plain_http: bool,
     regex_route: OnceLock<Arc<Route>>,
 }
 
+/// The way in which a path is matched, or the purpose for which Skiff has added the path.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum PathRole {
     Exact,
     Prefix,
-    /// `ImplementationSpecific`.
+    /// A path whose `pathType` is `ImplementationSpecific`.
     Specific,
     Regex,
-    /// A default backend, or the redirect of `from-to-www-redirect`.
+    /// The route for all other paths: a default backend, or the redirect of `from-to-www-redirect`.
     Default,
-    /// Refuses in place of a guarded path that cannot be served.
+    /// Replaces a path that has an access rule but cannot be served. It rejects all requests for
+    /// that path.
     Closed,
-    /// The same for an open path. It counts only where namespaces share the host.
+    /// Replaces a path that has no access rule and cannot be served. It rejects requests only if
+    /// several namespaces share the host.
     Broken,
-    /// An answer that nginx gives by itself. Any rule for the path goes first.
+    /// A response that nginx gives without a rule, such as a 404. An explicit rule for the same
+    /// path takes precedence.
     Implied,
 }
 
@@ -49,19 +55,21 @@ impl IngressPath {
         }
     }
 
-    /// Whether the path looks like an expression, but is read as text.
+    /// Returns whether the path looks like a regular expression, but is matched as literal text.
     pub(super) fn is_regex_read_as_text(&self) -> bool {
         matches!(self.role, PathRole::Exact | PathRole::Prefix | PathRole::Specific)
             && looks_like_regex(&self.text)
     }
 
-    /// The route on a host where ingress-nginx reads all paths as expressions. An open exact
-    /// path stays exact: `/health` must not expose `/health-admin`.
+    /// Returns the route to use on a host where ingress-nginx treats all paths as regular
+    /// expressions. An exact path without an access rule stays exact, so that `/health` does not
+    /// expose `/health-admin`.
     pub(super) fn route_for_regex_host(&self) -> &Arc<Route> {
         self.regex_route.get_or_init(|| {
             let text = self.text.clone();
             let expressions = match self.role {
-                // With the slash, `/api` goes before `/(.*)`.
+                // Also add the path with a final slash. Longer expressions take precedence, and the
+                // extra character puts `/api` before `/(.*)`.
                 PathRole::Prefix if !text.ends_with('/') => vec![format!("{text}/"), text],
                 PathRole::Prefix | PathRole::Specific => vec![text],
                 PathRole::Exact if self.route.is_guarded() || looks_like_regex(&text) => vec![text],
@@ -75,7 +83,8 @@ impl IngressPath {
     }
 }
 
-/// The matches of a path, or the reason why its expression is invalid.
+/// Converts a path of an Ingress into the matches of a route. Fails if the path is an invalid
+/// regular expression.
 pub(super) fn build_path_matches(
     text: &str,
     role: PathRole,
@@ -98,7 +107,8 @@ pub(super) fn build_path_matches(
         _ => vec![by_segments()],
     };
     if (has_access_rule || is_nginx) && looks_like_regex(text) {
-        // An open path must compile, too, since a neighbour can make it an expression.
+        // The expression must be valid even without an access rule, because another Ingress on the
+        // host can turn all paths into regular expressions.
         let pattern = Pattern::start(text)?;
         paths.extend(has_access_rule.then_some(PathMatch::Regex(pattern)));
     }
@@ -109,12 +119,14 @@ pub(super) fn match_by_path(path: PathMatch) -> Match {
     Match { path, ..Match::default() }
 }
 
-/// `/docs` for `/docs/`. nginx redirects the first to the second.
+/// If a path ends with a slash, returns the path without the slash, such as `/docs` for `/docs/`.
+/// nginx redirects `/docs` to `/docs/`. Returns `None` for `/`.
 pub(super) fn strip_trailing_slash(text: &str) -> Option<&str> {
     text.strip_suffix('/').filter(|bare| !bare.is_empty())
 }
 
-/// Whether a text has signs that paths hardly have. `/a.html`, `/c++` and `/$batch` do not.
+/// Returns whether `text` has characters that are typical of regular expressions and rare in paths.
+/// For example, `/a.html`, `/c++` and `/$batch` count as ordinary paths.
 pub(super) fn looks_like_regex(text: &str) -> bool {
     text.contains(['(', '[', '{', '|', '\\', '?'])
         || text.ends_with('$')
@@ -122,7 +134,7 @@ pub(super) fn looks_like_regex(text: &str) -> bool {
         || text.contains(".+")
 }
 
-/// Names a host and path in messages.
+/// Formats a host and a path for use in messages.
 pub(super) fn describe_host_and_path(host: &str, path: &str) -> String {
     let host = if host.is_empty() { "*" } else { host };
     if path.is_empty() { format!("{host} (default backend)") } else { format!("{host}{path}") }

@@ -1,9 +1,13 @@
-//! Groups the Ingresses by host, and finds the namespace that owns each.
+//! Groups the Ingresses by host, and finds the namespace that owns each host. The Ingresses of one
+//! host are called a *site*.
 //!
-//! A free host goes to the namespace of its oldest Ingress, which keeps it for as long as it
-//! names it. Other namespaces may add paths, and both sides are told; the setting
-//! `exclusive-hosts` forbids it. Whatever affects the whole host is the owner's: the default
-//! backend, aliases and `ssl-passthrough`.
+//! A host without an owner is given to the namespace of its oldest Ingress. That namespace keeps
+//! the host as long as it has an Ingress for the host. Other namespaces, called *guests*, may add
+//! paths unless the setting `exclusive-hosts` is on. Both the owner and the guest then get a
+//! warning.
+//!
+//! Only the owner controls the settings that affect the whole host: the default backend, aliases
+//! and `ssl-passthrough`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,32 +20,36 @@ use crate::kind::Key;
 use crate::ports::PortAndHostHolders;
 use crate::problem::Problem;
 
-/// Problems that arise between Ingresses.
+/// For each Ingress, the warnings about its conflicts with other Ingresses.
 pub(super) type Conflicts = BTreeMap<Key, Vec<Problem>>;
 
-/// The sites by host: a name, `*.` and a domain, or empty.
+/// The Ingresses grouped by host. A host is an exact name, a wildcard such as `*.example.com`, or
+/// empty for rules without a host.
 #[derive(Default)]
 pub(super) struct SitesByHost<'a> {
     all: Vec<(&'a str, Site<'a>)>,
-    /// By host, without the `*` of a wildcard.
+    /// For each host, the index of its site in `all`. The key omits the `*` of a wildcard.
     positions: HashMap<&'a str, usize, foldhash::fast::RandomState>,
-    /// Whether any host [`is_wide`].
+    /// Whether any host is a wildcard or empty.
     pub(super) has_wildcard_or_empty_host: bool,
 }
 
-/// The Ingresses of one host.
+/// The Ingresses that use one host.
 #[derive(Clone, Default)]
 pub(super) struct Site<'a> {
-    /// At least one. The owner's first, then the oldest; canaries and those without a rule last.
+    /// The Ingresses on this host. There is at least one. The owner's Ingresses come first, and
+    /// older ones come before newer ones. Canaries and Ingresses without a rule for the host come
+    /// last.
     pub(super) members: Vec<IngressOnHost<'a>>,
 }
 
+/// One Ingress on one host.
 #[derive(Clone, Copy)]
 pub(super) struct IngressOnHost<'a> {
     pub(super) key: &'a Key,
     pub(super) plan: &'a IngressPlan,
     pub(super) host: &'a HostPlan,
-    /// The position among all Ingresses, oldest first.
+    /// The Ingress's position among all Ingresses, which are sorted from oldest to newest.
     pub(super) age_rank: usize,
 }
 
@@ -54,7 +62,8 @@ impl<'a> SitesByHost<'a> {
         Some(&self.all[*self.positions.get(host.trim_start_matches('*'))?].1)
     }
 
-    /// The site of the wildcard that covers a host.
+    /// Returns the site of the wildcard that covers `host`, such as `*.example.com` for
+    /// `www.example.com`.
     pub(super) fn wildcard_site_for(&self, host: &str) -> Option<&Site<'a>> {
         self.get(&host[host.find('.')?..])
     }
@@ -71,7 +80,7 @@ impl<'a> SitesByHost<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// The oldest Ingress of the namespace that owns the host.
+    /// Returns the oldest Ingress of the namespace that owns the host.
     pub(super) fn owner_ingress(&self) -> &'a Key {
         self.members[0].key
     }
@@ -80,11 +89,12 @@ impl<'a> Site<'a> {
         self.owner_ingress().namespace == key.namespace
     }
 
+    /// Returns whether an Ingress outside the owner's namespace uses the host.
     pub(super) fn has_other_namespaces(&self) -> bool {
         self.members[1..].iter().any(|member| !self.is_owned_by(member.key))
     }
 
-    /// The namespaces, the owner first.
+    /// Returns the namespaces that use the host, beginning with the owner.
     pub(super) fn namespaces(&self) -> Vec<Arc<str>> {
         let mut namespaces = Vec::with_capacity(1);
         for IngressOnHost { key, .. } in &self.members {
@@ -96,7 +106,8 @@ impl<'a> Site<'a> {
     }
 }
 
-/// Groups plans, which are sorted by age.
+/// Groups the translated Ingresses by host, and decides which namespace owns each host. `plans`
+/// must be sorted from oldest to newest.
 pub(super) fn group_by_host<'a>(
     plans: &[(&'a Key, &'a IngressPlan)],
     holders: &mut PortAndHostHolders,
@@ -151,7 +162,8 @@ pub(super) fn group_by_host<'a>(
 }
 
 pub(super) fn record_conflict(conflicts: &mut Conflicts, key: &Key, problem: Problem) {
-    // An Ingress with a wildcard could get one for each host of the cluster.
+    // Limit the warnings, because an Ingress with a wildcard could get one for each host in the
+    // cluster.
     const MAX_PER_REASON: usize = 20;
     let known = conflicts.entry(key.clone()).or_default();
     let similar = known.iter().filter(|known| known.reason == problem.reason).count();
@@ -160,17 +172,19 @@ pub(super) fn record_conflict(conflicts: &mut Conflicts, key: &Key, problem: Pro
     }
 }
 
-/// Whether a host is a wildcard or empty, so that requests for other hosts can fall to it.
+/// Returns whether `host` is a wildcard or empty. Such a host can also receive the requests for
+/// other hosts.
 pub(super) fn is_wildcard_or_empty(host: &str) -> bool {
     host.is_empty() || host.starts_with('*')
 }
 
-/// The wildcard that covers an exact host.
+/// Returns the wildcard that covers an exact host, such as `*.example.com` for `www.example.com`.
 pub(super) fn covering_wildcard(host: &str) -> Option<String> {
     host.split_once('.').filter(|(label, _)| *label != "*").map(|(_, domain)| format!("*.{domain}"))
 }
 
-/// Serves all Ingresses of a host under another name. With only some, a guard would be missing.
+/// Serves all Ingresses of a host under the additional name `alias`. If the alias applied to only
+/// some of these Ingresses, a client could use it to bypass the access rules of the others.
 fn add_alias<'a>(
     sites: &mut SitesByHost<'a>,
     holders: &PortAndHostHolders,
@@ -185,7 +199,8 @@ fn add_alias<'a>(
     if others.first().is_some_and(|other| other.host.name == requester.host.name) {
         return Ok(());
     }
-    // As in ingress-nginx a rule goes first, but not that of a newer namespace.
+    // As in ingress-nginx, a rule for the same host name takes precedence over the alias. The
+    // exception is a rule of another namespace whose claim to the name is newer.
     let rank = |member: &IngressOnHost<'_>| {
         (holders.rank_namespace(alias, &member.key.namespace), member.age_rank)
     };

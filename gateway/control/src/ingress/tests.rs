@@ -1,4 +1,4 @@
-//! Tests of Ingresses that meet on a host, in both dialects.
+//! Tests of Ingresses that share a host, in Skiff's dialect and in the nginx dialect.
 
 use base64::prelude::*;
 use serde_json::{Value, json};
@@ -8,9 +8,14 @@ use crate::kind::Kind;
 use crate::tests::closed::{RequestOutcome, simulate_request};
 use crate::tests::{Cluster, key};
 
-/// Creates Ingresses, oldest first: `NAMESPACE/NAME WORD...; ...`. A word is a rule
-/// (`HOST/PATH`, after `Prefix:` or `Exact:` for these types), `default`, `tls:HOST:SECRET`,
-/// `guard` or an annotation. The Secret `wild` is for `*.x`, `one` for `h.x`.
+/// Creates a cluster with the Ingresses that `ingresses` describes, oldest first. The format is
+/// `NAMESPACE/NAME WORD...; ...`, where each word is one of these:
+///
+/// - `HOST/PATH` adds a rule. The prefix `Prefix:` or `Exact:` sets its path type.
+/// - `default` adds a default backend.
+/// - `tls:HOST:SECRET` adds a TLS entry. The Secret `wild` is valid for `*.x`, and `one` for `h.x`.
+/// - `guard` adds an allow-list.
+/// - `NAME=VALUE` adds an annotation.
 fn cluster_with_ingresses(is_nginx: bool, ingresses: &str) -> Cluster {
     let mut cluster = Cluster::default();
     let settings = json!({"data": {"ingress-nginx-defaults": is_nginx.to_string()}});
@@ -69,7 +74,7 @@ pub(crate) fn ingress_from_words(age: usize, words: &str) -> Value {
 fn a_request_goes_to_the_ingress_that_may_have_it() {
     #[rustfmt::skip]
     let cases = [
-        // Fallbacks
+        // Requests that no path of their host matches.
         ("b/2 o.x/o default; a/1 h.x/api", "h.x/login", "404", "404"),
         ("b/2 o.x/o default; a/1 h.x/api", "o.x/login", "b/2", "b/2"),
         ("b/2 o.x/o default; a/1 h.x/api", "unknown/", "b/2", "404"),
@@ -86,7 +91,7 @@ fn a_request_goes_to_the_ingress_that_may_have_it() {
         ("b/2 default; a/3 default; a/1 h.x/api", "unknown/", "b/2", "b/2"),
         ("b/2 /admin; a/3 /admin guard; a/4 /; a/1 h.x/api", "h.x/admin", "a/3", "404"),
         ("b/2 *.x/b; a/3 *.x/a default; a/1 h.x/api", "o.x/", "404", "404"),
-        // Guests
+        // Ingresses on a host that another namespace owns.
         ("a/1 h.x/; b/2 h.x/blog", "h.x/blog", "b/2", "b/2"),
         ("a/1 h.x/; b/2 h.x/(blog|docs) use-regex=true", "h.x/docs", "b/2", "b/2"),
         ("a/1 h.x/; b/2 h.x/.* h.x/.+ h.x/(( use-regex=true", "h.x/a", "a/1", "a/1"),
@@ -94,7 +99,7 @@ fn a_request_goes_to_the_ingress_that_may_have_it() {
         ("a/1 h.x/api; b/2 h.x/(.*) use-regex=true", "h.x/b", "b/2", "b/2"),
         ("a/1 h.x/api use-regex=true; b/2 h.x/api/", "h.x/api/a", "a/1", "a/1"),
         ("a/1 h.x/; b/2 h.x/b( use-regex=true", "h.x/b", "503", "503"),
-        // Paths
+        // Path types and regular expressions.
         ("a/1 h.x/; a/2 h.x/admin", "h.x/admin.php", "a/1", "a/2"),
         ("a/1 h.x/; a/2 h.x/admin guard", "h.x/admin.php", "a/2", "a/2"),
         ("a/1 h.x/; a/2 Prefix:h.x/admin guard", "h.x/admin.php", "a/1", "a/1"),
@@ -107,7 +112,7 @@ fn a_request_goes_to_the_ingress_that_may_have_it() {
         ("a/1 h.x/; a/2 h.x/docs/", "h.x/docs", "a/2", "301"),
         ("a/1 h.x/; a/2 h.x/docs/*", "h.x/docs/a", "a/2", "a/2"),
         ("a/1 h.x/; a/2 h.x/café", "h.x/caf%C3%A9", "a/2", "a/2"),
-        // Settings for the whole host
+        // Annotations that affect the whole host.
         ("a/1 h.x/a use-regex=true; a/2 h.x/v[12]", "h.x/V1", "404", "a/2"),
         ("b/1 h.x/a use-regex=true; a/2 h.x/v[12]", "h.x/v1", "404", "404"),
         ("a/1 h.x/a rewrite-target=/a; a/2 h.x/v", "h.x/V", "404", "404"),
@@ -372,7 +377,8 @@ fn warning_reasons(cluster: &Cluster, ingress: &str) -> Vec<&'static str> {
 
 #[test]
 fn a_value_that_means_no_turns_a_check_off_and_any_other_value_turns_it_on() {
-    // Neither check can be applied here, so the route closes exactly if the check is on.
+    // Neither check can be enforced for this Ingress, so the route rejects requests exactly if the
+    // check is turned on.
     for annotation in ["backend-protocol=HTTPS proxy-ssl-verify", "enable-modsecurity"] {
         let closes = |value: &str| {
             let warnings = Cluster::new().put_ingress("a/i", &format!("{annotation}={value}"), "/");

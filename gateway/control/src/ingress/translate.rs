@@ -26,49 +26,56 @@ use crate::problem::Problem;
 use crate::settings::{Dialect, comma_separated_items, parse_flag};
 use crate::translation::Scope;
 
-/// Regular expressions of one Ingress. Each may take a quarter of a megabyte.
+/// The maximum number of regular expressions in one Ingress. It is limited because each expression
+/// may need a quarter of a megabyte of memory.
 const MAX_EXPRESSIONS: usize = 500;
 
-/// Bytes of annotations, times the routes of their Ingress.
+/// The limit for the size of an Ingress's annotations multiplied by the number of its routes. Each
+/// route contains a copy of the annotations.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
+/// The result of translating one Ingress, before it is combined with other Ingresses.
 #[derive(Default)]
 pub(super) struct IngressPlan {
     pub(super) dialect: Dialect,
     pub(super) hosts: Vec<HostPlan>,
-    /// Certificates for hosts on which this Ingress has no routes.
+    /// The certificates that this Ingress provides for hosts on which it has no routes.
     pub(super) spare_certificates: Vec<(String, Arc<LoadedCertificate>)>,
-    /// Policies of its routes that the other Ingresses of its hosts get, too. Of those with
-    /// the same text a route needs only one.
+    /// The policies of this Ingress that also apply to the other Ingresses on the same hosts. Each
+    /// policy has a key. Policies with the same key are equivalent, so a route needs only one of
+    /// them.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
     pub(super) canary: Option<Box<Canary>>,
-    /// Whether TLS connections for its hosts go to the backend of the path `/`.
+    /// Whether `ssl-passthrough` is on. TLS connections for the Ingress's hosts are then forwarded,
+    /// still encrypted, to the backend of the path `/`.
     pub(super) passes_tls: bool,
-    /// Whether it redirects to HTTPS if another Ingress gives its host TLS.
+    /// Whether this Ingress redirects to HTTPS if another Ingress enables TLS for the same host.
     pub(super) redirects_if_host_has_tls: bool,
-    /// Whether other namespaces may not add paths to the hosts that it owns.
+    /// Whether other namespaces are forbidden to add paths to the hosts that this Ingress owns.
     pub(super) is_exclusive: bool,
     pub(super) warnings: Vec<Problem>,
 }
 
-/// The part of an Ingress for one host.
+/// The paths and TLS settings that an Ingress has for one host.
 #[derive(Default)]
 pub(super) struct HostPlan {
     pub(super) name: String,
-    /// Without a rule, it is the source of `from-to-www-redirect`, or the empty host of a
-    /// default backend.
+    /// Whether the Ingress has a rule for this host. If not, the host is either the one from which
+    /// `from-to-www-redirect` redirects, or the empty host of a default backend.
     pub(super) has_rule: bool,
     pub(super) aliases: Vec<String>,
     pub(super) has_tls: bool,
     pub(super) certificate: Option<Arc<LoadedCertificate>>,
     pub(super) uses_regex: bool,
-    /// Without other Ingresses on the host, its paths are served as they are.
+    /// Whether the paths can be served without further processing if no other Ingress uses the
+    /// host.
     pub(super) is_final: bool,
     pub(super) paths: Vec<IngressPath>,
 }
 
 impl IngressPlan {
-    /// Whether no step of `join` has work with this host alone.
+    /// Returns whether the module `join` would leave the paths of `host` unchanged if no other
+    /// Ingress used the host.
     fn is_ready_to_serve(&self, host: &HostPlan) -> bool {
         let ordinary_paths = host
             .paths
@@ -84,10 +91,10 @@ impl IngressPlan {
     }
 }
 
-/// The paths of all rules, by host.
+/// The paths of all rules of an Ingress, grouped by host.
 type PathsByHost<'a> = BTreeMap<&'a str, Vec<&'a Value>>;
 
-/// Translates an Ingress, unless it belongs to another controller.
+/// Translates an Ingress. Returns `None` if the Ingress belongs to another controller.
 pub(super) fn plan_ingress(scope: Scope<'_>, ingress: &Value, now: i64) -> Option<IngressPlan> {
     let spec = &ingress["spec"];
     let class = ingress_class_name(ingress);
@@ -141,7 +148,8 @@ pub(super) fn plan_ingress(scope: Scope<'_>, ingress: &Value, now: i64) -> Optio
     Some(IngressPlan { hosts, ..builder.plan })
 }
 
-/// The name of an Ingress's class. The older annotation goes before the field.
+/// Returns the name of an Ingress's class. The older annotation `kubernetes.io/ingress.class` takes
+/// precedence over `spec.ingressClassName`.
 pub(crate) fn ingress_class_name(ingress: &Value) -> Option<&str> {
     meta::annotation(ingress, CLASS_ANNOTATION).or(ingress["spec"]["ingressClassName"].as_str())
 }
@@ -174,7 +182,7 @@ fn read_server_aliases(annotations: &mut Annotations<'_>) -> Vec<String> {
     aliases
 }
 
-/// `www.shop.test` for `shop.test`, and the reverse.
+/// Adds the prefix `www.` to a host name, or removes the prefix if it is already there.
 fn toggle_www(host: &str) -> String {
     host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned)
 }
@@ -198,11 +206,12 @@ struct IngressPlanBuilder<'a> {
 }
 
 impl IngressPlanBuilder<'_> {
-    /// The hosts, still without routes.
+    /// Lists the hosts of the Ingress. Their routes are added later.
     fn list_hosts(&self, rules: &PathsByHost<'_>, mut aliases: Vec<String>) -> Vec<HostPlan> {
         let mut hosts = Vec::with_capacity(rules.len());
         for &name in rules.keys() {
-            // nginx gives a name that several servers have to the first.
+            // The first named host gets all aliases. If several servers have the same name, nginx
+            // also uses only the first server.
             let aliases = if name.is_empty() { Vec::new() } else { std::mem::take(&mut aliases) };
             hosts.push(HostPlan {
                 name: name.to_owned(),
@@ -263,7 +272,7 @@ impl IngressPlanBuilder<'_> {
 
     fn add_path(&mut self, host: &mut HostPlan, text: &str, path: &Value) -> ConfigResult<()> {
         let is_nginx = self.plan.dialect == Dialect::Nginx;
-        // ingress-nginx takes a target that equals the path as no rewrite at all.
+        // If `rewrite-target` equals the path, ingress-nginx does not rewrite the request at all.
         let is_unchanged = self.raw_annotation("rewrite-target") == Some(text);
         // A rewrite turns the path into a regular expression, unless ingress-nginx would skip it.
         let skips_regex = is_nginx
@@ -316,8 +325,11 @@ impl IngressPlanBuilder<'_> {
         Ok(())
     }
 
-    /// Adds the route for all other paths. Without a default backend, ingress-nginx applies
-    /// the annotations and then answers 404; Skiff's dialect goes on to wider hosts.
+    /// Adds the route for all requests that no path of the host matches.
+    ///
+    /// If there is no default backend, ingress-nginx applies the annotations and then responds
+    /// with 404. In Skiff's dialect, such a request usually continues to a wildcard host or to the
+    /// rules without a host.
     fn add_catch_all_route(&mut self, host: &mut HostPlan) -> ConfigResult<()> {
         let backend =
             self.ingress["spec"].get("defaultBackend").filter(|backend| backend.is_object());
@@ -342,7 +354,8 @@ impl IngressPlanBuilder<'_> {
         Ok(())
     }
 
-    /// Stands in for a path that cannot be served, so that its requests do not go elsewhere.
+    /// Adds a route that rejects the requests of a path that cannot be served, so that they do not
+    /// reach another route. Also records a warning.
     fn add_rejecting_path(&mut self, host: &mut HostPlan, text: &str, error: ConfigError) {
         let refusal = Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
         let (role, problem) = if self.options.route.is_guarded() {
@@ -359,7 +372,8 @@ impl IngressPlanBuilder<'_> {
         self.add_direct_response(host, text, role, matched, refusal);
     }
 
-    /// A route with the annotations and without matches. Without a backend it answers 404.
+    /// Builds a route that has the settings of the annotations, but no matches yet. If `backend` is
+    /// `None`, the route responds with 404.
     fn build_route(
         &mut self,
         host: &str,
@@ -381,7 +395,8 @@ impl IngressPlanBuilder<'_> {
         }
         let unenforced = backend.and_then(|backend| self.unenforced_service_access_rule(backend));
         if unenforced.is_some() {
-            // The main Ingress takes a canary's backend, but not its refusal.
+            // Remove the backend as well. If this is a canary, the main Ingress copies the canary's
+            // backend, but not the filter that rejects requests.
             route.backends.clear();
         }
         let authentication = self.options.authentication.as_ref();
@@ -395,7 +410,8 @@ impl IngressPlanBuilder<'_> {
         Ok(route)
     }
 
-    /// Describes another controller's guard on the backend's Service.
+    /// Returns an error if the backend's Service has an access annotation of another controller
+    /// that Skiff does not enforce.
     fn unenforced_service_access_rule(&self, backend: &Value) -> Option<ConfigError> {
         let name = backend["service"]["name"].as_str()?;
         let key = Key::new(Kind::Service, &self.scope.key.namespace, name);
@@ -434,7 +450,7 @@ impl IngressPlanBuilder<'_> {
         Backend { weight: 1, upstream: Ok(upstream), filters: Vec::new() }
     }
 
-    /// Adds a route that the gateway answers itself.
+    /// Adds a route without a backend, for which the gateway itself sends the response.
     fn add_direct_response(
         &mut self,
         host: &mut HostPlan,
@@ -456,7 +472,8 @@ impl IngressPlanBuilder<'_> {
     }
 
     fn add_route(&mut self, host: &mut HostPlan, text: &str, role: PathRole, mut route: Route) {
-        // A certificate authority checks its challenge before there is a certificate.
+        // By default, ACME challenges are not redirected to HTTPS, because the certificate
+        // authority checks a challenge before the host has a certificate.
         let exempt_paths = self.scope.settings.text_or_empty("no-tls-redirect-locations");
         let allows_plain_http =
             comma_separated_items(exempt_paths.unwrap_or("/.well-known/acme-challenge"))

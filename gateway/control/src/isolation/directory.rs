@@ -1,8 +1,10 @@
-//! The cluster's addresses, each with the Services behind it. Pure.
+//! A directory of the cluster's addresses, which knows the Services and namespaces behind each
+//! address. This module does no I/O.
 //!
-//! The gateway does not read other pods. It knows their ranges from the Nodes, and their
-//! namespaces from the slices of Services with a selector, or from an annotation that the
-//! gateway's controller writes. Any other address in those ranges is refused.
+//! The gateway reads no pods except its own. It learns the address ranges of pods from the Nodes.
+//! It learns a pod's namespace from the EndpointSlices of Services with a selector, or from an
+//! annotation that the gateway's controller writes. Connections to any other address in the pod
+//! ranges are refused.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +23,8 @@ use crate::objects::Objects;
 #[derive(Default)]
 pub(super) struct AddressDirectory {
     services: BTreeMap<Key, ServiceAddresses>,
-    /// By Node, and by pod of the gateway.
+    /// The addresses that belong to nodes. They are read from Node objects and from the gateway's
+    /// pods, so a key refers to one of these two kinds.
     nodes: BTreeMap<Key, NodeAddresses>,
 }
 
@@ -32,10 +35,12 @@ pub(super) enum DirectoryEntry {
 
 #[derive(Default)]
 pub(super) struct ServiceAddresses {
-    /// Cluster IPs, load-balancer and external addresses.
+    /// The Service's cluster IPs, load balancer addresses and external IPs, each with every port.
     virtual_ips: Vec<SocketAddr>,
     node_ports: Vec<u16>,
+    /// The endpoints that are known to be in the Service's namespace.
     pods: Vec<SocketAddr>,
+    /// The manually managed endpoints, which may point anywhere.
     manual_endpoints: Vec<SocketAddr>,
     is_public_gateway: bool,
 }
@@ -43,9 +48,10 @@ pub(super) struct ServiceAddresses {
 pub(super) struct NodeAddresses {
     addresses: Vec<IpAddr>,
     pod_ranges: Vec<IpNet>,
-    /// Each with the namespace of its pod.
+    /// The host ports on the node, each with the namespace of the pod that uses the port.
     host_ports: Vec<(u16, String)>,
-    /// By namespace, on all nodes.
+    /// The addresses of pods that a Service lists as endpoints without selecting them, by
+    /// namespace. These pods may run on any node.
     unselected_pods: BTreeMap<String, HashSet<IpAddr>>,
 }
 
@@ -53,13 +59,14 @@ pub(crate) fn has_selector(service: &Value) -> bool {
     service["spec"]["selector"].as_object().is_some_and(|labels| !labels.is_empty())
 }
 
-/// Whether the controller keeps this slice of a Service with a selector, and so lists only pods
-/// of the Service's namespace.
+/// Returns whether the EndpointSlice controller manages this slice. If the Service has a selector,
+/// such a slice lists only pods of the Service's namespace.
 pub(crate) fn is_controller_managed_slice(slice: &Value) -> bool {
     meta::label(slice, SLICE_MANAGED_BY) == Some("endpointslice-controller.k8s.io")
 }
 
-/// Whether a Service leads to routes that are published anyway, with their guards.
+/// Returns whether this is a public Service of the gateway. Such a Service needs no ReferenceGrant,
+/// because its routes are published anyway and their access rules still apply.
 pub(super) fn is_public_gateway(service: &Value) -> bool {
     meta::label(service, MANAGED_BY) == Some(NAME)
         && !has_selector(service)
@@ -67,7 +74,8 @@ pub(super) fn is_public_gateway(service: &Value) -> bool {
 }
 
 impl AddressDirectory {
-    /// Returns whether `has_hand_made` changes.
+    /// Stores the entry for `key`, or removes it if `entry` is `None`. Returns whether the result
+    /// of `has_manual_endpoints` has changed.
     pub(super) fn store_or_remove(&mut self, key: &Key, entry: Option<DirectoryEntry>) -> bool {
         let had_manual_endpoints = self.has_manual_endpoints(key);
         match entry {
@@ -84,7 +92,8 @@ impl AddressDirectory {
         self.services.get(service).is_some_and(|service| !service.manual_endpoints.is_empty())
     }
 
-    /// Fails with the reason if `to` leads to pods that `permissions` do not cover.
+    /// Fails with an explanation if the address `to` leads to pods that `permissions` do not allow.
+    /// `is_local` says whether the address belongs to this node.
     pub(super) fn check_destination(
         &self,
         permissions: &BackendPermissions,
@@ -92,7 +101,9 @@ impl AddressDirectory {
         is_local: bool,
     ) -> ConfigResult<()> {
         for (key, service) in self.check_address_owners(permissions, to, is_local)? {
-            // The kernel forwards to these. A grant for a Service covers the pods of its namespace.
+            // The kernel forwards the connection to the Service's manually managed endpoints, so
+            // check them too. A grant for a Service also covers the pods of that Service's
+            // namespace.
             let from = permissions.from.iter().chain((!service.is_public_gateway).then_some(key));
             let indirect_permissions = BackendPermissions {
                 from: from.cloned().collect(),
@@ -105,8 +116,8 @@ impl AddressDirectory {
         Ok(())
     }
 
-    /// Requires the consent of every namespace at an address. Returns the Services that are
-    /// exposed there.
+    /// Fails unless every namespace that uses the address `to` allows the connection. Returns the
+    /// Services that have this address as a virtual IP or a node port.
     fn check_address_owners(
         &self,
         permissions: &BackendPermissions,
@@ -125,7 +136,8 @@ impl AddressDirectory {
         let whole_namespace = |namespace: &str| Key::new(Kind::Service, namespace, "");
         let mut owners = Vec::new();
         let mut exposed = Vec::new();
-        // A Service may select the gateway's own pods.
+        // Ports 80 and 443 of a node belong to the gateway. A Service may select the gateway's
+        // pods, but that does not make the Service an owner of these ports.
         let is_gateway = !nodes.is_empty() && matches!(port, 80 | 443);
         for (key, service) in &self.services {
             let is_node_port = !nodes.is_empty() && service.node_ports.contains(&port);
@@ -152,7 +164,8 @@ impl AddressDirectory {
                 owners.push(key.clone());
             }
         }
-        // Before the exposed Services count: anybody can name a pod's address among `externalIPs`.
+        // Reject unknown pods before the exposed Services are added as owners, because anybody can
+        // list a pod's address in the `externalIPs` of a Service.
         if is_pod && owners.is_empty() {
             return Err(invalid!(
                 "{ip} is a pod address of an unknown namespace; create a Service that selects the pod"
@@ -183,6 +196,8 @@ impl AddressDirectory {
 }
 
 impl DirectoryEntry {
+    /// Reads the addresses of a Service, a Node or a gateway pod. Returns `None` if the object does
+    /// not exist.
     pub(super) fn from_cached_object(objects: &Objects, key: &Key) -> Option<Self> {
         let stored = objects.get(key)?;
         let object = stored.value();
@@ -256,7 +271,7 @@ fn parse_ip(text: &Value) -> Option<IpAddr> {
     Some(text.text().parse::<IpAddr>().ok()?.to_canonical())
 }
 
-/// Each address with each port, or with 0 if there is none.
+/// Combines each address with each port. If there are no ports, the port 0 is used.
 fn all_socket_addresses<'a>(
     addresses: impl Iterator<Item = &'a Value>,
     ports: &Value,

@@ -1,9 +1,12 @@
-//! Keeps routes from reaching pods of other namespaces by a name or an address.
+//! The backend address check, which keeps a route from reaching the pods of other namespaces
+//! through a host name or an IP address.
 //!
-//! NetworkPolicies cannot tell on whose behalf the gateway connects. So every backend whose
-//! address a user chooses gets a fence: ExternalName Services, URLs, and hand-made
-//! EndpointSlices. The fence joins the route's grants with the `directory` of addresses, and the
-//! proxy asks it before each connection. Addresses outside the cluster are free.
+//! NetworkPolicies cannot do this, because they cannot tell for which route the gateway connects.
+//! So every backend whose address a user chooses gets a check, which is a `Fence`. Such backends
+//! are ExternalName Services, URLs, and manually managed EndpointSlices.
+//!
+//! The check compares the route's ReferenceGrants with the `directory` of the cluster's addresses.
+//! The proxy runs it before each connection. Addresses outside the cluster are always allowed.
 
 mod directory;
 #[cfg(test)]
@@ -25,20 +28,24 @@ use crate::kind::{Key, Kind};
 use crate::memo::Reader;
 use crate::objects::{Changes, Objects};
 
-/// The directory, shared with the fences in the proxy's threads.
+/// Creates backend address checks. It owns the directory of the cluster's addresses, which it
+/// shares with the checks that run in the proxy's threads.
 #[derive(Default)]
 pub(crate) struct NamespaceIsolation(Arc<RwLock<AddressDirectory>>);
 
-/// The Services that one object may reach.
+/// The facts that decide which Services one object may connect to.
 struct BackendPermissions {
-    /// The object, and the Service through which it connects; without their names.
+    /// The object that connects, followed by the Services through which it connects. These keys
+    /// contain only the kind and the namespace, and their names are empty.
     from: Vec<Key>,
-    /// Namespace and spec of the grants that name a namespace of `from`.
+    /// The namespace and the spec of each ReferenceGrant that grants something to a namespace in
+    /// `from`.
     grants: Vec<(String, Value)>,
 }
 
 impl NamespaceIsolation {
-    /// Returns the Services that got their first hand-made endpoint, or lost their last.
+    /// Updates the directory of addresses. Returns the Services that got their first manually
+    /// managed endpoint, or lost their last such endpoint.
     pub(crate) fn update(&self, objects: &Objects, changes: &Changes) -> Vec<Key> {
         let keys = changes.touched.union(&changes.endpoints);
         let keys = keys.filter(|key| matches!(key.kind, Kind::Service | Kind::Node | Kind::Pod));
@@ -53,13 +60,16 @@ impl NamespaceIsolation {
         self.0.read().has_manual_endpoints(service)
     }
 
-    /// The fence of the object that `reader` translates, for the endpoints of `service`.
+    /// Returns the backend address check for the endpoints of `service`. It enforces the
+    /// permissions of the object that `reader` translates.
     pub(crate) fn address_check_for_service(&self, reader: &Reader<'_>, service: &Key) -> Fence {
         self.build_address_check(BackendPermissions::new(reader, Some(service)))
     }
 
-    /// Fences the upstream of a URL, or of the ExternalName Service `via`. Fails if the name
-    /// alone shows that a grant is missing, so that the object's status or Events can say so.
+    /// Adds a backend address check to the upstream of a URL, or of the ExternalName Service `via`.
+    ///
+    /// Fails if the host name already shows that a ReferenceGrant is missing, so that the object's
+    /// status or Events can report the problem.
     pub(crate) fn add_address_check(
         &self,
         reader: &Reader<'_>,
@@ -90,8 +100,10 @@ impl NamespaceIsolation {
         let directory = self.0.clone();
         let id = format!("{:?}{}", permissions.from, json!(permissions.grants));
         Fence::new(&id, move |address| {
-            // Node ports also answer on addresses that the Node does not list. With
-            // `ip_nonlocal_bind` any address binds, but only a local one connects to itself.
+            // Node ports are also reachable at local addresses that the Node object does not list,
+            // so test whether the address is local. Binding is not enough, because
+            // `ip_nonlocal_bind` allows any address. But only a socket with a local address can
+            // connect to itself.
             let bound = UdpSocket::bind((address.ip(), 0));
             let is_local = bound.and_then(|socket| socket.connect(socket.local_addr()?)).is_ok();
             directory
@@ -116,7 +128,8 @@ impl BackendPermissions {
         Self { from, grants }
     }
 
-    /// Whether they cover a Service. One without a name stands for its whole namespace.
+    /// Returns whether connections to the Service `to` are allowed. A key with an empty name means
+    /// all Services of its namespace.
     fn allows_service(&self, to: &Key) -> bool {
         self.from.iter().any(|from| {
             let mut grants =
@@ -128,6 +141,8 @@ impl BackendPermissions {
         })
     }
 
+    /// Says which ReferenceGrant the user must create. The caller puts the address in front of this
+    /// text.
     fn missing_grant_message(&self, to: &Key) -> String {
         let from = &self.from[0];
         let target =
@@ -142,7 +157,8 @@ impl BackendPermissions {
     }
 }
 
-/// The Service in a name such as `db.shop.svc.cluster.local`.
+/// Returns the Service that a DNS name such as `db.shop.svc.cluster.local` refers to, or `None` for
+/// any other address.
 pub(crate) fn service_from_dns_name(address: &Address) -> Option<Key> {
     let Address::Name(host, _) = address else { return None };
     let host = host.trim_end_matches('.').to_ascii_lowercase();

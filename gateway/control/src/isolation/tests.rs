@@ -1,4 +1,4 @@
-//! Tests of the fences that translations give to backends.
+//! Tests of the backend address checks that translations add to backends.
 
 use skiff_gateway::table::{Fence, Protocol, Serves};
 
@@ -17,7 +17,7 @@ fn put_endpoint_slice(cluster: &mut Cluster, service: &str, manager: &str, addre
     cluster.put(Kind::EndpointSlice, &format!("{service}-{manager}"), &slice);
 }
 
-/// The fence of the only Ingress's backend.
+/// Returns the backend address check of the backend of the only Ingress.
 fn backend_address_check(cluster: &Cluster) -> Option<Fence> {
     let port = &cluster.model.frontends.last().unwrap().ports[0];
     let Protocol::Http(listeners) = &port.protocol else { panic!("not HTTP") };

@@ -1,7 +1,8 @@
-//! The addresses that lead to pods: the nodes' ranges, and cluster IPs. Pure.
+//! Tracks the addresses that lead to pods, which are the pod ranges of the nodes and the cluster
+//! IPs of Services. This module does no I/O.
 //!
-//! The gateway picks a cluster IP's endpoint at random, and ignores the Service's session affinity
-//! and traffic policy.
+//! The gateway picks the endpoint of a cluster IP at random. It ignores the Service's session
+//! affinity and traffic policy.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +19,7 @@ use crate::services::{cluster_ips, fill_endpoint_list, tcp_ports};
 #[derive(Default)]
 pub(super) struct PodAddressIndex {
     pod_ranges: HashMap<Key, Vec<IpNet>>,
-    /// The Service and its endpoints, by cluster IP and TCP port.
+    /// Maps each cluster IP and TCP port to its Service and the endpoints of that port.
     services: HashMap<SocketAddr, (Key, Vec<SocketAddr>)>,
 }
 
@@ -44,7 +45,8 @@ impl PodAddressIndex {
         self.pod_ranges.values().flatten().any(|range| range.contains(&ip.to_canonical()))
     }
 
-    /// The endpoints behind a port of a cluster IP.
+    /// Returns the endpoints behind a port of a cluster IP. For any other address, the list is
+    /// empty.
     pub(super) fn endpoints_behind(&self, to: SocketAddr) -> Vec<SocketAddr> {
         let service = self.services.get(&SocketAddr::new(to.ip().to_canonical(), to.port()));
         service.map(|(_, endpoints)| endpoints.clone()).unwrap_or_default()
@@ -68,7 +70,7 @@ impl PodAddressIndex {
     }
 }
 
-/// The endpoints of a port in the family of the cluster IP.
+/// Returns the endpoints of a port that have the same IP family as `cluster_ip`.
 fn endpoints_in_family(slices: &[Value], port_name: &str, cluster_ip: IpAddr) -> Vec<SocketAddr> {
     let list = Endpoints::default();
     fill_endpoint_list(&list, slices, port_name, None);

@@ -1,9 +1,12 @@
-//! Makes the gateway a member of the mesh: it sends mutual TLS to backends that are members.
+//! Makes the gateway a member of the mesh, so that it uses mutual TLS for backends that are mesh
+//! members.
 //!
-//! It has a certificate and a directory of pods only while the mesh runs. The controller announces
-//! that on a namespace, which the gateway watches anyway, before any member runs.
+//! The gateway has a mesh certificate and a directory of pods only while the mesh runs. Before any
+//! member starts, the controller announces the mesh in an annotation of a namespace that the
+//! gateway already watches.
 //!
-//! Only a pod with the gateway's ServiceAccount gets that certificate, and so can reach members.
+//! Only a pod with the gateway's ServiceAccount gets that certificate, and so only such a pod can
+//! reach the members as the gateway.
 
 mod addresses;
 
@@ -29,10 +32,12 @@ use self::addresses::PodAddressIndex;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
 
-/// The gateway's membership.
+/// Tracks whether the gateway is a member of the mesh, and joins or leaves the mesh.
 pub(crate) struct Membership {
     client: Client,
+    /// Whether the gateway's namespace has the annotation that says that the mesh runs.
     is_announced: bool,
+    /// The dialler and its background tasks, while the gateway is a member.
     joined: Option<(MeshDialler, JoinSet<()>)>,
 }
 
@@ -41,10 +46,12 @@ impl Membership {
         Self { client, is_announced: false, joined: None }
     }
 
-    /// Follows the changes of `objects`. When the mesh starts, returns the wait for its dialler.
+    /// Applies the changes of `objects`. If the mesh has just started, this joins it and returns a
+    /// future for the new dialler, which opens the connections to backends.
     ///
-    /// The old table must serve until then. Without the list of pods, the new dialler would refuse
-    /// all of them, and the old one would send plain text to new members.
+    /// The old routing table must remain in use until that future completes. The new dialler would
+    /// reject all pods until it has the list of pods, and the old dialler would send plain text to
+    /// new members.
     pub(crate) fn update_and_join_if_needed(
         &mut self,
         objects: &Objects,
@@ -62,11 +69,12 @@ impl Membership {
         (self.is_announced && self.joined.is_none()).then(|| self.join_mesh(objects))
     }
 
-    /// Waits for the end of the mesh, and leaves it. Cancel-safe.
+    /// Waits until the mesh has stopped, and then leaves it. This method is cancel-safe.
     pub(crate) async fn leave_when_mesh_stops(&mut self) {
         let Some((member, _)) = &self.joined else { return std::future::pending().await };
         let mut changes = member.directory.changes();
-        // `kubectl replace` of the namespace removes the annotation for a moment.
+        // Also wait until no pod is a member, because `kubectl replace` of the namespace removes
+        // the annotation for a moment.
         while self.is_announced || member.directory.all().iter().any(|pod| pod.is_member) {
             _ = changes.changed().await;
         }
@@ -96,6 +104,7 @@ impl Membership {
     }
 }
 
+/// Opens the gateway's connections to backends while the gateway is a mesh member.
 #[derive(Clone)]
 struct MeshDialler {
     certificate: Held,
@@ -108,7 +117,8 @@ impl Dial for MeshDialler {
         Dialler::PROCESS.socket(to)
     }
 
-    /// The kernel would not tell which endpoint of a Service it has picked, and so which identity.
+    /// Replaces a cluster IP with one of its endpoints, unless no endpoint needs mutual TLS. If the
+    /// kernel picked the endpoint, the gateway would not know which identity to expect.
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
         let endpoints = self.addresses.borrow().endpoints_behind(to);
         let is_plain = |endpoint: &SocketAddr| matches!(self.identity(*endpoint), Ok(None));

@@ -1,4 +1,5 @@
-//! The gateway's membership, with a master that never answers and a directory filled by hand.
+//! Tests of the gateway's membership in the mesh. The API server never responds, and the tests fill
+//! the directory of pods themselves.
 
 use serde_json::json;
 use skiff_client::Change;
@@ -6,7 +7,7 @@ use skiff_client::Change;
 use super::*;
 use crate::tests::Cluster;
 
-/// A pod, its Service, and an address outside the cluster.
+/// Returns the addresses of a pod, of the pod's Service, and of a server outside the cluster.
 fn sample_addresses() -> [SocketAddr; 3] {
     ["10.244.0.2:8080", "10.96.0.7:80", "192.0.2.9:80"].map(|address| address.parse().unwrap())
 }
@@ -36,7 +37,7 @@ fn join_test_mesh() -> (Objects, Membership, MeshDialler) {
     let mut joining =
         membership.update_and_join_if_needed(announce_mesh(&mut objects, true)).unwrap();
     let (member, tasks) = membership.joined.as_mut().unwrap();
-    // The watch would begin a list of its own.
+    // Stop the directory's watch, because it would start a new list and interfere with the test.
     tasks.abort_all();
     let member = member.clone();
     assert!((&mut joining).now_or_never().is_none(), "an empty directory would refuse every pod");

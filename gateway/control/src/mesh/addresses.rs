@@ -1,7 +1,7 @@
 //! Finds the Service behind a cluster IP, a node port, or an external address.
 //!
-//! A load balancer's address obeys `loadBalancerSourceRanges`. Node ports and external addresses
-//! ignore `internalTrafficPolicy` and `externalTrafficPolicy`.
+//! The address of a load balancer accepts only the clients in `loadBalancerSourceRanges`. Node
+//! ports and external addresses ignore `internalTrafficPolicy` and `externalTrafficPolicy`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,13 +17,14 @@ use super::service::{AddressKind, MeshService};
 use crate::json::Json as _;
 use crate::objects::CachedObject;
 
-/// The older form of `loadBalancerSourceRanges`.
+/// The annotation that is the older form of the field `loadBalancerSourceRanges`.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 #[derive(Default)]
 pub(super) struct ServiceAddressIndex {
     cluster_ips: BTreeMap<IpAddr, Vec<Arc<PortRouter>>>,
     nodes: HashSet<IpAddr>,
+    /// The first address of each node's pod range, which the node uses as its end of the tunnel.
     pub(super) tunnel_ends: HashSet<IpAddr>,
     node_ports: HashMap<u16, Arc<PortRouter>>,
     external: HashMap<SocketAddr, ExternalAddress>,
@@ -31,10 +32,13 @@ pub(super) struct ServiceAddressIndex {
 
 struct ExternalAddress {
     router: Arc<PortRouter>,
-    /// The clients that a load balancer admits; `None` for all.
+    /// The client addresses that a load balancer accepts. `None` means all clients.
     sources: Option<Vec<IpNet>>,
-    /// An account's external IP gives way to other Services. On a node's address it is left to
-    /// that node's proxy, which alone knows the ports that the node serves.
+    /// Whether this is an external IP of a Service in the namespace of a `skiff user` account.
+    ///
+    /// If another Service has the same address, the other Service wins. If a node has the address,
+    /// the mesh leaves the traffic to that node's proxy, because only that proxy knows which ports
+    /// the node serves.
     has_low_priority: bool,
 }
 
@@ -61,7 +65,8 @@ impl NodeAddresses {
 }
 
 impl ServiceAddressIndex {
-    /// Adds the ports of a Service. Among equals, the first that names an external address keeps it.
+    /// Adds the ports of a Service. If several Services with the same priority have the same
+    /// external address, the Service that was added first keeps the address.
     pub(super) fn add_service(
         &mut self,
         service: &MeshService,
@@ -97,7 +102,9 @@ impl ServiceAddressIndex {
         }
     }
 
-    /// Adds a node, after all Services: anybody can name a pod's address among `externalIPs`.
+    /// Adds a node. Call this after all Services were added, because it also removes the external
+    /// addresses that lie in the node's pod range. Anybody can list a pod's address in
+    /// `externalIPs`.
     pub(super) fn add_node(&mut self, node: &NodeAddresses) {
         self.nodes.extend(&node.addresses);
         self.tunnel_ends.extend(node.pod_ranges.iter().map(IpNet::network));
@@ -111,6 +118,8 @@ impl ServiceAddressIndex {
         self.cluster_ips.contains_key(&ip)
     }
 
+    /// Returns the router for the address `to` and the kind of that address. Returns `None` if no
+    /// Service has the address, or if its load balancer does not accept the client.
     pub(super) fn find_router(
         &self,
         client: &Workload,
@@ -132,7 +141,7 @@ impl ServiceAddressIndex {
         is_admitted.then_some((router, AddressKind::new(to.ip(), true)))
     }
 
-    /// The addresses besides cluster IPs that lead to members or have routes.
+    /// Returns the node ports and external addresses that lead to mesh members or that have routes.
     pub(super) fn external_addresses_to_capture(&self, directory: &Directory) -> Vec<SocketAddr> {
         let is_member = |endpoint: &Endpoint| match endpoint.address {
             Address::Ip(address) => directory.get(address.ip()).is_some_and(|pod| pod.is_member),
@@ -151,11 +160,12 @@ impl ServiceAddressIndex {
         let served = candidates.filter(|(address, router)| {
             router.endpoints_for(AddressKind::new(address.ip(), true)).is_some()
         });
-        // Sorted, because tables are compared.
+        // Sort the addresses, because the caller compares this list with the list in the previous
+        // table.
         BTreeSet::from_iter(served.map(|(address, _)| address)).into_iter().collect()
     }
 
-    /// The ports of cluster IPs that lead nowhere.
+    /// Returns the ports of cluster IPs whose connections have no possible destination.
     pub(super) fn addresses_to_refuse(&self) -> Vec<SocketAddr> {
         let dead_ends = self.cluster_ip_ports().filter(|(address, router)| {
             router.has_no_destination(AddressKind::new(address.ip(), false))
@@ -163,7 +173,7 @@ impl ServiceAddressIndex {
         dead_ends.map(|(address, _)| address).collect()
     }
 
-    /// The TCP ports of all cluster IPs.
+    /// Iterates over the TCP ports of all cluster IPs, each with its router.
     pub(super) fn cluster_ip_ports(&self) -> impl Iterator<Item = (SocketAddr, &Arc<PortRouter>)> {
         self.cluster_ips.iter().flat_map(|(ip, routers)| {
             routers.iter().map(|router| (SocketAddr::new(*ip, router.port.number), router))
@@ -171,7 +181,9 @@ impl ServiceAddressIndex {
     }
 }
 
-/// Whether a load balancer's address is granted for a port, and pods may skip the balancer.
+/// Returns whether pods may bypass the load balancer for this entry of
+/// `status.loadBalancer.ingress`. The entry must apply to `port`, and its `ipMode` must not be
+/// `Proxy`.
 fn may_bypass_balancer(ingress: &Value, port: u16) -> bool {
     let granted = ingress["ports"].list();
     ingress["ipMode"] != "Proxy"
@@ -179,7 +191,8 @@ fn may_bypass_balancer(ingress: &Value, port: u16) -> bool {
             || granted.iter().any(|entry| entry["port"] == port && entry["protocol"] == "TCP"))
 }
 
-/// An invalid range admits nobody.
+/// Returns the ranges of client addresses that a Service's load balancer accepts, or `None` if it
+/// accepts all clients. An invalid range matches no client.
 fn allowed_source_ranges(service: &Value) -> Option<Vec<IpNet>> {
     let listed = service["spec"]["loadBalancerSourceRanges"].texts().join(",");
     let annotated = service["metadata"]["annotations"][SOURCE_RANGES_ANNOTATION].text();

@@ -1,4 +1,5 @@
-//! Routes on a port of a Service. Every language of routes is translated into these.
+//! Defines attachments, which are the routes of one object on one port of a Service. Both the
+//! routes of the Gateway API and Istio's VirtualServices are translated into attachments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,31 +11,35 @@ use skiff_mesh_identity::directory::Workload;
 use crate::json::Json as _;
 use crate::kind::Key;
 
-/// Labels that a pod must all have.
+/// A label selector. It selects the pods that have all of these labels.
 pub(crate) type Selector = BTreeMap<String, String>;
 
-/// The routes of one object on one port, for some clients.
+/// The routes that one object defines for one port of a Service, and the clients to which these
+/// routes apply.
 pub(crate) struct RouteAttachment {
     pub(crate) service: Key,
     pub(crate) port: u16,
-    /// Of the attachments that apply to a client, only those with the lowest rank count.
+    /// The precedence of this attachment. If several attachments apply to a client, only those with
+    /// the lowest rank are used.
     pub(crate) rank: u8,
-    /// The namespaces of the clients; empty for all.
+    /// The namespaces of the clients to which the routes apply. An empty list means all namespaces.
     pub(crate) namespaces: Vec<String>,
+    /// The labels that a client must have.
     pub(crate) labels: Selector,
     pub(crate) http: Vec<Arc<Route>>,
     pub(crate) stream: Option<Arc<StreamRoute>>,
-    /// The policies of the backends of `stream`.
+    /// The policies for the backends of the TCP route in `stream`.
     pub(crate) policies: Vec<Arc<Policy>>,
 }
 
 impl RouteAttachment {
-    /// Rank of a route in the client's namespace for a Service of another.
+    /// The rank of a consumer route. Such a route is in the client's namespace, and applies to a
+    /// Service of another namespace.
     pub(crate) const CONSUMER_RANK: u8 = 0;
-    /// Rank of a route in the Service's namespace.
+    /// The rank of a producer route, which is in the same namespace as its Service.
     pub(crate) const PRODUCER_RANK: u8 = 1;
 
-    /// An attachment without routes, for all pods of these namespaces.
+    /// Creates an attachment that has no routes yet, and that applies to all pods in `namespaces`.
     pub(crate) fn new(service: &Key, port: u16, rank: u8, namespaces: Vec<String>) -> Self {
         Self {
             service: service.clone(),

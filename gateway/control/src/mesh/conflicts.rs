@@ -1,6 +1,8 @@
-//! Gives each port of a Service to one kind of route: GRPCRoute, else HTTPRoute, else TCPRoute.
+//! Resolves conflicts between kinds of route. Each port of a Service is used by only one kind:
+//! GRPCRoute wins over HTTPRoute, and HTTPRoute wins over TCPRoute.
 //!
-//! Only the routes of one namespace compete, because no client uses those of two.
+//! Only routes of the same namespace can conflict, because no client uses the routes of two
+//! namespaces.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,10 +12,12 @@ use super::route::ParentService;
 use crate::kind::{Key, Kind};
 use crate::memo::Memos;
 
-/// The winner over each route that has lost all ports of a parent, by position in `parentRefs`.
+/// The routes that have lost all ports of one parent to another kind of route. The key is the
+/// losing route with the parent's index in `parentRefs`, and the value is the winning route.
 pub(super) type RouteConflicts = BTreeMap<(Key, usize), Key>;
 
-/// Returns the attachments that count, the oldest of a port first.
+/// Returns the attachments that win their ports, and the conflicts of the other routes. For each
+/// port, the attachment of the oldest route comes first.
 pub(super) fn resolve_route_conflicts(
     routes: &Memos<Vec<ParentService>>,
 ) -> (Vec<&Arc<RouteAttachment>>, RouteConflicts) {

@@ -1,8 +1,9 @@
-//! The endpoints that this node's members use for a port of a Service.
+//! Chooses the endpoints that the mesh members on this node use for a port of a Service.
 //!
-//! They are those that the node's Service rules would choose, so a pod that joins the mesh
-//! reaches the same servers. Unlike the gateway's they need no fence between namespaces: each
-//! connection leaves from the client's own pod, under its NetworkPolicies.
+//! The node's Service rules would choose the same endpoints, so a pod still reaches the same
+//! servers after it joins the mesh. Unlike the gateway, the mesh needs no backend address check
+//! between namespaces. Each connection starts in the client's own pod, so the client's
+//! NetworkPolicies apply.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,26 +22,27 @@ use crate::memo::Reader;
 use crate::objects::Objects;
 use crate::services::{fill_endpoint_list, find_service_port, upstream_for_service};
 
-/// The endpoint lists that routes use.
+/// The lists of endpoints that the mesh's routes use.
 #[derive(Default)]
 pub(crate) struct EndpointLists {
     lists: RefCell<BTreeMap<(Key, EndpointFilter), Weak<Endpoints>>>,
-    /// Services with a new list, which `update` has to fill.
+    /// The Services that have a new, still empty list of endpoints. `update` fills these lists.
     unfilled: RefCell<BTreeSet<Key>>,
 }
 
-/// A part of a Service's endpoints.
+/// The criteria that select some of a Service's endpoints.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EndpointFilter {
     pub(super) port_name: String,
-    /// `IPv4` or `IPv6`; `None` for both.
+    /// The IP family of the endpoints, which is `IPv4` or `IPv6`. `None` means both families.
     pub(super) family: Option<&'static str>,
-    /// Only those on this node.
+    /// Whether only the endpoints on this node are selected.
     pub(super) is_local: bool,
+    /// The labels that the endpoints' pods must have.
     pub(super) subset: Selector,
 }
 
-/// The place of the clients.
+/// The node and the zone in which the clients run.
 #[derive(Default)]
 pub(super) struct ClientLocality {
     pub(super) node: String,
@@ -48,7 +50,8 @@ pub(super) struct ClientLocality {
 }
 
 impl EndpointLists {
-    /// Resolves a TCP port, given by number or name, to the pods with the labels of `subset`.
+    /// Resolves a TCP port of a Service, given by number or by name, to an upstream. The upstream
+    /// contains only the pods that have the labels of `subset`.
     pub(crate) fn resolve_upstream(
         &self,
         reader: &Reader<'_>,
@@ -75,12 +78,15 @@ impl EndpointLists {
             {
                 Err(invalid!("{key} is an alias of the alias {other}; refer to that one"))
             }
-            // Mutual TLS needs the address of a pod, and the name has only a cluster IP.
+            // The DNS name would resolve only to a cluster IP, but mutual TLS needs the address of
+            // a pod. So use the endpoints of the other Service.
             Some(other) => self.resolve_upstream(reader, &other, &number.into(), subset),
             None => Ok(upstream_for_service(key, number, external_host_endpoints(address))),
         }
     }
 
+    /// Returns the list of endpoints for `selection`. If no route uses that list yet, it is created
+    /// empty.
     pub(super) fn get_or_create_list(
         &self,
         service: &Key,
@@ -96,14 +102,14 @@ impl EndpointLists {
         })
     }
 
-    /// The Services whose lists depend on the labels of pods.
+    /// Iterates over the Services whose lists of endpoints depend on the labels of pods.
     pub(super) fn services_with_subsets(&mut self) -> impl Iterator<Item = Key> {
         let keys = self.lists.get_mut().keys();
         keys.filter(|(_, selection)| !selection.subset.is_empty())
             .map(|(service, _)| service.clone())
     }
 
-    /// Fills new lists and those of the `changed` Services.
+    /// Fills the new lists of endpoints, and refills the lists of the `changed` Services.
     pub(super) fn update(
         &mut self,
         objects: &Objects,
@@ -125,8 +131,9 @@ impl EndpointLists {
 }
 
 impl EndpointFilter {
-    /// The endpoints behind the first cluster IP of a Service's port. Both families would list
-    /// each pod twice, and at an address on which it may not listen.
+    /// Selects the endpoints of a Service's port that have the IP family of the first cluster IP.
+    /// With both families, each pod would be listed twice, and it may not listen on its second
+    /// address.
     pub(super) fn for_service_port(spec: &Value, port: &Value) -> Self {
         let is_local = spec["internalTrafficPolicy"] == "Local";
         let family = match spec["clusterIPs"].list() {
@@ -162,7 +169,9 @@ impl EndpointFilter {
     }
 }
 
-/// A host name. The owner of a route must not turn a client's requests on the client itself.
+/// Returns the endpoint for an external host name. Its address check rejects addresses that are
+/// local to the client, so that the owner of a route cannot send a client's requests back to the
+/// client.
 fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
     let endpoints = Endpoints::single(address);
     endpoints.restrict(Fence::new("outside the pod", |to| {
@@ -178,7 +187,9 @@ fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
     endpoints
 }
 
-/// Applies topology hints if every ready endpoint has them and one is left. Returns whether so.
+/// Keeps only the endpoints whose topology hints in `field` contain `location`. It does so only if
+/// every ready endpoint has hints, and at least one ready endpoint would remain. Returns whether
+/// the hints were applied.
 fn apply_topology_hints(slices: &mut [Value], field: &str, location: &str) -> bool {
     let is_near = |endpoint: &Value| {
         endpoint["hints"][field].list().iter().any(|hint| hint["name"] == location)

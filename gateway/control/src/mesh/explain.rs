@@ -1,4 +1,5 @@
-//! Explains a call with the mesh's own translation and guards, and sends no packet.
+//! Explains how the mesh would handle a call, without sending a packet. It uses the same
+//! translation and the same access rules as the running mesh.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +21,7 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
 
-/// The mesh as one node sees it now.
+/// Explains calls from a snapshot of the mesh, as one node sees it.
 pub struct Explainer {
     pub(super) directory: Directory,
     pub(super) table: Arc<Table>,
@@ -29,14 +30,15 @@ pub struct Explainer {
 /// The routes that a client's call may take.
 #[derive(Debug, Default)]
 pub struct Routing {
-    /// A sentence for each rule.
+    /// A description of each routing rule.
     pub rules: Vec<String>,
-    /// The servers that they lead to.
+    /// The addresses of the servers to which the rules lead.
     pub endpoints: BTreeSet<SocketAddr>,
 }
 
 impl Explainer {
-    /// Reads the objects besides `pods`. `get` answers a path of the API, with null for a 404.
+    /// Builds a snapshot from `pods` and from the other objects, which it reads with `get`. The
+    /// function `get` fetches a path from the API server, and must return `null` for a 404.
     pub async fn read<E, F: Future<Output = Result<Value, E>>>(
         node: &str,
         pods: &[Value],
@@ -44,7 +46,8 @@ impl Explainer {
     ) -> Result<Self, E> {
         let directory = Directory::default();
         let mut objects = Objects::default();
-        // The directory drops the pods that come before its first list.
+        // Mark the directory as listed first, because it drops pods that arrive before its first
+        // list.
         directory.apply(Change::Listed([].into()));
         pods.iter().for_each(|pod| directory.apply(Change::Put(pod.clone())));
         for &kind in ALWAYS_WATCHED_KINDS.iter().chain(Kind::ISTIO) {
@@ -56,6 +59,7 @@ impl Explainer {
         let mut model = MeshModel::new(node, directory.clone());
         let changes = std::mem::take(&mut objects.changes);
         model.update(&objects, changes, true);
+        // Fetch only the ConfigMaps that the first translation has asked for, and translate again.
         for key in model.missing.values().flatten().filter(|key| key.kind == Kind::ConfigMap) {
             let path = format!("/api/v1/namespaces/{}/configmaps/{}", key.namespace, key.name);
             objects.apply_event(key.kind, Change::Put(get(path).await?));
@@ -65,7 +69,8 @@ impl Explainer {
         Ok(Self { directory, table: model.table })
     }
 
-    /// The rules for a request to a Service, or without one for any. `None` if no route applies.
+    /// Returns the routing rules for a call from `client` to a Service. With a `request`, it
+    /// returns only the HTTP rule that matches this request. Returns `None` if no route applies.
     pub fn route(
         &self,
         client: IpAddr,
@@ -92,7 +97,8 @@ impl Explainer {
         Some(routing)
     }
 
-    /// Whether a server admits a client, and the reason. `None` if neither is a member.
+    /// Returns whether the server at `to` accepts a call from `address`, and an explanation.
+    /// Returns `None` if neither the client nor the server is a mesh member.
     pub fn admit(
         &self,
         address: IpAddr,
@@ -146,13 +152,14 @@ impl Routing {
             route.rule,
             describe_delivery_settings(route)
         );
-        // A rule is listed once for each of its matches.
+        // A rule with several matches may produce the same text several times, so skip duplicates.
         if !self.rules.contains(&rule) {
             self.rules.push(rule);
         }
     }
 
-    /// Describes the backends, and notes their endpoints.
+    /// Describes how the traffic is split among the backends, and adds their endpoints to
+    /// `self.endpoints`.
     fn describe_traffic_split(&mut self, backends: &[Backend]) -> String {
         let total: f64 = backends.iter().map(|backend| f64::from(backend.weight)).sum();
         let mut shares = Vec::new();
@@ -180,7 +187,7 @@ impl Routing {
     }
 }
 
-/// The settings that may make a call late, fail or arrive twice.
+/// Describes the settings of a route that may delay a call, make it fail, or deliver it twice.
 fn describe_delivery_settings(route: &Route) -> String {
     let mut settings = route.policies.iter().flat_map(|policy| &policy.traffic);
     let faults =
@@ -194,6 +201,8 @@ fn describe_delivery_settings(route: &Route) -> String {
     [faults, limit, retries].into_iter().flatten().chain(mirrors).collect()
 }
 
+/// Describes the response that a filter sends instead of forwarding the request, if there is such a
+/// filter.
 fn describe_direct_response(filters: &[Filter]) -> Option<String> {
     filters.iter().find_map(|filter| match filter {
         Filter::Refuse(status, why) => Some(format!("refused with {} ({why})", status.as_u16())),
@@ -202,7 +211,8 @@ fn describe_direct_response(filters: &[Filter]) -> Option<String> {
     })
 }
 
-/// `None` for a kind that needs no list.
+/// Returns the API path that lists all objects of a kind, or `None` if the kind does not have to be
+/// listed.
 fn api_path_for_list(objects: &Objects, kind: Kind) -> Option<String> {
     let [_, group, _, plural] = kind.names();
     let root = if group.is_empty() { "api" } else { "apis" };

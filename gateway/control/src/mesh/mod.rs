@@ -1,10 +1,12 @@
-//! The mesh's control loop: gives a node's mesh process its [`Table`], and writes statuses.
+//! The mesh's control plane. It gives the mesh proxy of a node its routing [`Table`], and writes
+//! statuses.
 //!
-//! `service` translates each Service, and `route` each route with a Service as its parent, into
-//! an `attachment`. `model` joins them into one `port_router` for each port, and `addresses` finds
-//! the router of a connection's original destination. `endpoints` change in place.
+//! The module `service` translates each Service. `route` translates each route that has a Service
+//! as its parent into an `attachment`. `model` combines these results into one `port_router` for
+//! each port, and `addresses` finds the router for a connection's original destination. The lists
+//! in `endpoints` are updated in place, without a new table.
 //!
-//! Without an API server the last table keeps serving.
+//! If no API server is reachable, the mesh proxy keeps using the last table.
 
 mod run;
 mod table;

@@ -1,4 +1,5 @@
-//! Translates the changed objects, and joins the results into a table. Pure.
+//! Translates the changed objects, and combines the results into the mesh's routing table. This
+//! module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::policies::Policies;
 use crate::services::Services;
 use crate::translation::Scope;
 
-/// Label of the namespace of a `skiff user` account.
+/// The label that marks the namespace of an account that `skiff user` has created.
 const USER_LABEL: &str = "skiff.dev/user";
 
 /// The results of all translations for one node.
@@ -30,9 +31,9 @@ pub(super) struct MeshModel {
     locality: ClientLocality,
     directory: Directory,
     nodes: HashMap<Key, NodeAddresses>,
-    /// The namespaces of accounts.
+    /// The namespaces that belong to `skiff user` accounts.
     user_namespaces: HashSet<Arc<str>>,
-    /// Fences the servers that policies call.
+    /// Provides the backend address checks for the servers that policies connect to.
     checked_services: Services,
     lists: EndpointLists,
     pub(super) policies: Policies,
@@ -41,9 +42,11 @@ pub(super) struct MeshModel {
     pub(super) conflicts: RouteConflicts,
     pub(super) istio: IstioTranslations,
     routers: HashMap<(Key, u16), Arc<PortRouter>>,
-    /// A new `Arc` after each change.
+    /// The current routing table. Each change replaces the `Arc`, so callers can detect changes by
+    /// comparing pointers.
     pub(super) table: Arc<Table>,
-    /// Filled by translations, and emptied by the caller when it stops waiting.
+    /// The Secrets and ConfigMaps that translations did not find. The caller clears this map when
+    /// it stops waiting for them.
     pub(super) missing: MissingReferences,
 }
 
@@ -53,8 +56,8 @@ impl MeshModel {
         Self { locality, directory, ..Self::default() }
     }
 
-    /// Applies the changes of objects and of the directory. Returns the objects whose status may
-    /// be out of date.
+    /// Applies the changes of the objects and of the directory of pods. Returns the objects whose
+    /// status may be out of date.
     pub(super) fn update(
         &mut self,
         objects: &Objects,
@@ -64,7 +67,8 @@ impl MeshModel {
         self.policies.last_selections.update(objects, &mut changes);
         let mut translated = self.translate_changes(objects, &changes);
         let have_user_namespaces_changed = self.update_user_namespaces(objects, &changes);
-        // The addresses of a load balancer are in the status of its Service.
+        // Even a change of a Service's status counts, because the status contains the addresses of
+        // the load balancer.
         let have_addresses_changed = self.update_nodes(objects, &mut changes)
             || have_user_namespaces_changed
             || changes.touched.iter().any(|key| key.kind == Kind::Service);
@@ -84,7 +88,9 @@ impl MeshModel {
         if extra != self.table.extra || refused != self.table.refused {
             self.table = Arc::new(Table { extra, refused, ..Table::clone(&self.table) });
         }
-        // A policy's status names missing routes, which its translation does not read.
+        // A policy's status reports its missing target routes, but the policy's translation does
+        // not read these routes. So a change of any route may make the status of any policy
+        // outdated.
         if translated.iter().any(|key| Kind::MESH_ROUTES.contains(&key.kind)) {
             translated.extend(objects.keys(Kind::TrafficPolicy));
         }
@@ -92,6 +98,7 @@ impl MeshModel {
         translated
     }
 
+    /// Translates the edited objects and those that depend on them, and returns their keys.
     fn translate_changes(&mut self, objects: &Objects, changes: &Changes) -> Vec<Key> {
         self.checked_services.isolation.update(objects, changes);
         if changes.edited.is_empty() {
@@ -115,7 +122,8 @@ impl MeshModel {
         pass.translated
     }
 
-    /// Returns whether the set has changed.
+    /// Updates the set of namespaces that belong to user accounts. Returns whether the set has
+    /// changed.
     fn update_user_namespaces(&mut self, objects: &Objects, changes: &Changes) -> bool {
         let mut has_changed = false;
         for key in changes.edited.iter().filter(|key| key.kind == Kind::Namespace) {
@@ -127,7 +135,8 @@ impl MeshModel {
         has_changed
     }
 
-    /// Returns whether the addresses of nodes have changed.
+    /// Updates the addresses of the nodes and the zone of this node. Returns whether any node's
+    /// addresses have changed.
     fn update_nodes(&mut self, objects: &Objects, changes: &mut Changes) -> bool {
         let mut has_changed = false;
         for key in changes.touched.iter().filter(|key| key.kind == Kind::Node) {

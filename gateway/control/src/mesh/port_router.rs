@@ -1,6 +1,7 @@
-//! Chooses the routes of a client for a Service's port.
+//! Chooses the routes that apply when a client calls a port of a Service.
 //!
-//! A node's pods call few of the cluster's Services, so routes are indexed on first use.
+//! The pods of one node call only a few of the cluster's Services. So the routes of a port are
+//! indexed only when they are first used.
 
 use std::sync::Arc;
 
@@ -16,16 +17,19 @@ use crate::services::upstream_for_service;
 pub(super) struct PortRouter {
     service: Key,
     pub(super) port: Arc<ServicePort>,
-    /// Oldest first.
+    /// The attachments of this port, oldest first.
     attachments: Vec<Arc<RouteAttachment>>,
+    /// A cache of the destinations that were already built for clients.
     built: Mutex<Vec<(DestinationCacheKey, Arc<Destination>)>>,
 }
 
-/// A kind of address, and the positions of the attachments that count.
+/// The key in a router's cache of destinations. It consists of the kind of address that the client
+/// has dialled, and the indexes of the attachments that apply to the client.
 type DestinationCacheKey = (AddressKind, Vec<usize>);
 
 impl PortRouter {
-    /// Returns the `previous` router if it has the same parts.
+    /// Creates a router. If the `previous` router has the same port and the same attachments, it is
+    /// returned instead, so that its cache is kept.
     pub(super) fn new(
         service: &Key,
         port: &Arc<ServicePort>,
@@ -46,7 +50,8 @@ impl PortRouter {
         })
     }
 
-    /// `None` if the Service lacks that address family.
+    /// Returns the routes and policies for a connection of `client`. Returns `None` if the Service
+    /// does not have the IP family of `kind`.
     pub(super) fn destination_for_client(
         &self,
         client: &Workload,
@@ -79,7 +84,8 @@ impl PortRouter {
         !self.attachments.is_empty()
     }
 
-    /// Whether a connection has nowhere to go.
+    /// Returns whether a connection has no possible destination. That is the case if the port has
+    /// no routes and no endpoints, and requests do not wait for a backend.
     pub(super) fn has_no_destination(&self, kind: AddressKind) -> bool {
         let mut settings = self.port.policies.iter().flat_map(|policy| &policy.traffic);
         let waits = self.port.app_protocol != AppProtocol::Opaque
@@ -101,7 +107,8 @@ impl PortRouter {
                 .chain(&self.port.policies)
                 .cloned(),
         );
-        // Nothing tells the connections of two routes apart, so the oldest gets them all.
+        // TCP routes have no conditions that could distinguish connections, so the oldest route
+        // gets all connections.
         let stream = chosen.find_map(|attachment| attachment.stream.clone());
         let upstream = Ok(upstream_for_service(&self.service, self.port.number, endpoints.clone()));
         let is_opaque = http.is_empty() && stream.is_some();

@@ -1,7 +1,8 @@
 //! Attaches a Gateway API route to the Services among its parents.
 //!
-//! A route in the Service's namespace, a producer route, applies to all clients. A route in
-//! another one, a consumer route, replaces those for the clients of its own namespace only.
+//! A route in the Service's namespace is a producer route, and applies to all clients. A route in
+//! another namespace is a consumer route. It replaces the producer routes, but only for the clients
+//! in the route's namespace.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,12 +26,13 @@ use crate::problem::Problem;
 use crate::services::{cluster_ips, find_service_port, tcp_ports};
 use crate::translation::Scope;
 
-/// A route under one of its Services.
+/// The translation of a route for one of its parent Services.
 pub(super) struct ParentService {
-    /// The position in `parentRefs`.
+    /// The index of the Service in the route's `parentRefs`.
     pub(super) index: usize,
+    /// The reason why the route is not accepted for this parent.
     pub(super) refused: Option<Problem>,
-    /// For the status.
+    /// The translated rules. They are used only to report problems in the route's status.
     pub(super) rules: RouteRules,
     pub(super) attachments: Vec<Arc<RouteAttachment>>,
 }
@@ -57,6 +59,7 @@ pub(super) fn plan_mesh_route(
     parents.collect()
 }
 
+/// Returns the ports of the parent Service `key` that the entry of `parentRefs` selects.
 fn select_parent_ports(
     scope: Scope<'_>,
     key: &Key,
@@ -64,7 +67,8 @@ fn select_parent_ports(
 ) -> Result<Vec<u16>, Problem> {
     let missing = |message| Problem::new(reasons::NO_MATCHING_PARENT, message);
     let unsupported = |message| Problem::new("UnsupportedValue", message);
-    // Linkerd's guides write `core`. Without a group, the API server fills in that of Gateways.
+    // Accept the group `core` too, because Linkerd's guides use it. If the group is omitted, the
+    // API server fills in the group of Gateways, which is wrong for a Service.
     if !matches!(reference["group"].text(), "" | "core") {
         return Err(missing(format!(
             "{key} is not of group {}; set group: \"\"",
@@ -103,7 +107,8 @@ fn attach_route_to_port(
     service: &Key,
     port: u16,
 ) -> RouteAttachment {
-    // A rule without backends leads to the port that the client has dialled.
+    // A rule without backends sends its requests to the Service and port that the client has
+    // dialled.
     let mut spec = spec.clone();
     for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
         if rule.is_object() && rule["backendRefs"].list().is_empty() {
@@ -125,8 +130,8 @@ fn attach_route_to_port(
     }
 }
 
-/// Translates the rules as the gateway does, and adds the policies of their backends. Those of a
-/// TCPRoute's backends are returned.
+/// Translates the rules of a route as the gateway does, and adds the policies of the backends to
+/// the HTTP routes. For a TCPRoute, the policies of the backends are returned separately instead.
 fn plan_rules(
     scope: Scope<'_>,
     lists: &EndpointLists,

@@ -1,6 +1,8 @@
-//! Runs the mesh's watches and writes.
+//! The main loop of the mesh's control plane. It watches objects, sends out routing tables, and
+//! writes statuses.
 //!
-//! The oldest ready process writes. All would write the same, so two for a moment do no harm.
+//! Only the oldest ready mesh proxy, the leader, writes to the API server. All proxies would write
+//! the same content, so it does no harm if two of them act as the leader for a moment.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +26,8 @@ use crate::watch::{
 };
 use crate::writer::Writer;
 
-/// The kinds that are always watched. Istio's are watched while they have a definition.
+/// The kinds that the mesh always watches. Each of Istio's kinds is watched only while its CRD
+/// exists.
 pub(super) const ALWAYS_WATCHED_KINDS: &[Kind] = &[
     Kind::Namespace,
     Kind::Node,
@@ -38,18 +41,22 @@ pub(super) const ALWAYS_WATCHED_KINDS: &[Kind] = &[
     Kind::TrafficPolicy,
     Kind::Definition,
 ];
-/// Events that share one new table, if they arrive together.
+/// The maximum number of watch events that are combined into one new routing table when they arrive
+/// together.
 const MAX_EVENTS_PER_TABLE: usize = 128;
 
-/// Configuration of one node's loop.
+/// The configuration of the mesh's control plane on one node.
 pub struct Config {
     /// The name of the node.
     pub node: String,
-    /// The name of the process's pod. Without one it writes no status.
+    /// The name of the mesh proxy's pod. If it is `None`, this process writes no status.
     pub pod: Option<String>,
 }
 
-/// Sends each new table, forever. The first waits for all lists, or a pod could lack its guards.
+/// Sends each new routing table to `table_tx`, and never returns.
+///
+/// The first table is sent only after all kinds have been listed. Otherwise a pod's access rules
+/// could be missing from it.
 pub async fn run(
     client: Client,
     config: Config,
@@ -101,7 +108,7 @@ struct MeshState {
     model: MeshModel,
     writer: Writer,
     is_leader: bool,
-    /// The end of a new table's wait for a ConfigMap.
+    /// The time until which a new routing table is delayed, because a ConfigMap is missing.
     delayed_until: Option<Instant>,
     pod: Option<String>,
     directory: Directory,
@@ -109,6 +116,7 @@ struct MeshState {
 }
 
 impl MeshState {
+    /// Starts or stops the watch of each Istio kind, depending on whether its CRD is established.
     fn update_istio_watches(&mut self, client: &Client) {
         for &kind in Kind::ISTIO {
             let [_, group, _, plural] = kind.names();
@@ -141,6 +149,7 @@ impl MeshState {
         let stale = self.model.update(&self.objects, changes, has_new_pods);
         self.queue_writes_if_leader(stale);
 
+        // A missing ConfigMap may be about to arrive on its own watch, so delay the table briefly.
         let now = Instant::now();
         let until = delayed_until.unwrap_or_else(|| skiff_clock::after(now, MISSING_DATA_TIMEOUT));
         if now < until
@@ -156,6 +165,8 @@ impl MeshState {
         });
     }
 
+    /// Finds out whether this process is the leader. If so, queues the writes of the `stale`
+    /// objects.
     fn queue_writes_if_leader(&mut self, mut stale: Vec<Key>) {
         let was_leader = self.is_leader;
         self.is_leader = self

@@ -1,8 +1,8 @@
-//! Translates a Service: its TCP ports, their protocols and their default routes.
+//! Translates a Service for the mesh: its TCP ports, their protocols and their default routes.
 //!
-//! Left out: the label `service.kubernetes.io/service-proxy-name`, because another service proxy
-//! would hide the endpoint whose identity the client must verify. Session affinity ignores its
-//! `timeoutSeconds`.
+//! Left out: the mesh ignores the label `service.kubernetes.io/service-proxy-name`. Another service
+//! proxy would hide the chosen endpoint, but the client must know the endpoint to verify its
+//! identity. The mesh also ignores the `timeoutSeconds` of session affinity.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::services::{cluster_ips, tcp_ports};
 use crate::translation::Scope;
 
 pub(super) struct MeshService {
-    /// Empty for a headless Service.
+    /// The Service's cluster IPs. A headless Service has none.
     pub(super) cluster_ips: Vec<IpAddr>,
-    /// Whether it has node ports or external addresses.
+    /// Whether the Service has node ports or external addresses.
     pub(super) is_exposed: bool,
     pub(super) ports: Vec<Arc<ServicePort>>,
     selector: Selector,
@@ -32,21 +32,22 @@ pub(super) struct ServicePort {
     pub(super) number: u16,
     pub(super) node_port: Option<u16>,
     pub(super) app_protocol: AppProtocol,
-    /// The settings of clients, closest first.
+    /// The policies that apply on the client's side, with the most specific policy first.
     pub(super) policies: Vec<Arc<Policy>>,
-    /// A DestinationRule's settings for the clients without routes.
+    /// The settings of a DestinationRule. They apply to the clients to which no route applies.
     pub(super) unrouted: Option<Arc<Policy>>,
-    /// The endpoints of connections that no route takes.
+    /// For each kind of address, the endpoints that are used if no route applies to a connection.
     pub(super) endpoints: Vec<(AddressKind, Arc<Endpoints>)>,
-    /// The number or name of the pods' port.
+    /// The `targetPort`, which is the number or the name of the port in the pods.
     target: Value,
 }
 
-/// The kind of address that a client has dialled. It decides which endpoints count.
+/// The kind of address that a client has dialled. It determines which endpoints may be used.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct AddressKind {
     pub(super) is_ipv6: bool,
-    /// It is not a cluster IP, so `internalTrafficPolicy` does not apply.
+    /// Whether the address is a node port or an external address instead of a cluster IP. In that
+    /// case `internalTrafficPolicy` does not apply.
     pub(super) is_external: bool,
 }
 
@@ -75,7 +76,8 @@ pub(super) fn plan_mesh_service(
         let endpoints = kinds.clone().map(|kind| {
             let mut selection = EndpointFilter::for_service_port(spec, port);
             selection.is_local &= !kind.is_external;
-            // Routes share the list of the first family, and so its loads and failures.
+            // Set the family only for a dual-stack Service, as routes do. Routes then share the
+            // list of the first IP family, including its statistics of load and failures.
             selection.family =
                 (cluster_ips.len() > 1).then_some(if kind.is_ipv6 { "IPv6" } else { "IPv4" });
             (kind, lists.get_or_create_list(key, selection))
@@ -101,7 +103,8 @@ pub(super) fn plan_mesh_service(
 }
 
 impl MeshService {
-    /// The protocols of its ports that lead to this port of a pod in its namespace.
+    /// Returns the protocols of the Service's ports that lead to `port` of `pod`. The pod must be
+    /// in the Service's namespace.
     pub(super) fn declared_protocols(
         &self,
         pod: &Workload,
@@ -120,12 +123,12 @@ impl MeshService {
     }
 }
 
-/// The protocol that a Service's port declares.
+/// Returns the protocol that a Service's port declares in its `appProtocol`, or else in its name.
 pub(super) fn app_protocol(port: &Value) -> AppProtocol {
     protocol_from_name(port["appProtocol"].as_str().unwrap_or(port["name"].text()))
 }
 
-/// Reads an `appProtocol`, or a port's name of the form `PROTOCOL[-SUFFIX]`.
+/// Parses the value of `appProtocol`, or a port name of the form `PROTOCOL[-SUFFIX]`.
 pub(super) fn protocol_from_name(name: &str) -> AppProtocol {
     let name = name.trim_start_matches("kubernetes.io/").to_ascii_lowercase();
     match name.split('-').next().unwrap_or_default() {
@@ -137,7 +140,9 @@ pub(super) fn protocol_from_name(name: &str) -> AppProtocol {
     }
 }
 
-/// `sessionAffinity: ClientIP`. The first choice is a hash, which outlasts a restart of the process.
+/// Returns the policy that implements `sessionAffinity: ClientIP`, if the Service has that setting.
+/// A client's first endpoint is chosen by a hash, so the choice is the same after the mesh proxy
+/// restarts.
 fn session_affinity_policy(scope: Scope<'_>, spec: &Value) -> Option<Arc<Policy>> {
     if spec["sessionAffinity"] != "ClientIP" {
         return None;

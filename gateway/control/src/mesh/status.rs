@@ -1,6 +1,7 @@
-//! Plans the mesh's statuses and Events. Pure.
+//! Plans the statuses and Events that the mesh writes. This module does no I/O.
 //!
-//! The mesh has a controller name of its own, so it and the gateway keep each other's entries.
+//! The mesh and the gateway have different controller names, so each of them keeps the other's
+//! entries in a route's status.
 
 use serde_json::{Value, json};
 use skiff_api::conditions;
@@ -17,7 +18,7 @@ use crate::publish::route::{
 };
 use crate::publish::{PlannedWrite, plan_status_write, plan_warning_events};
 
-/// The writes that one object needs.
+/// Returns the status update and the Events that one object needs.
 pub(super) fn plan_writes(
     objects: &Objects,
     model: &MeshModel,
@@ -61,8 +62,11 @@ pub(super) fn plan_writes(
     status.into_iter().chain(plan_warning_events(NAME, key, &object, &warnings, now)).collect()
 }
 
-/// Whether a policy lacks its route, and its status hides that. There may be no gateway to say
-/// so. If there is one, it has the last word.
+/// Returns whether a policy's target route is missing, while the policy's status does not report a
+/// problem yet.
+///
+/// The mesh then reports the missing route, because the cluster may have no gateway that would do
+/// so. If a gateway runs, the status that the gateway writes takes precedence.
 fn has_unreported_missing_route(
     objects: &Objects,
     plan: &TrafficPolicyPlan,
@@ -74,7 +78,8 @@ fn has_unreported_missing_route(
         && !conditions::has(conditions::of(observed), "Accepted", "False")
 }
 
-/// The problem of a policy on a route of the mesh. Its status may be the gateway's.
+/// Returns a warning about a policy that targets a route of the mesh, if one is needed. The warning
+/// becomes an Event, because the gateway may own the policy's status.
 fn route_policy_warning(model: &MeshModel, plan: &TrafficPolicyPlan) -> Option<Problem> {
     let is_attached = |key: &&Key| model.routes.get(key).is_some_and(|parents| !parents.is_empty());
     let route = plan.targets.iter().map(|(key, _)| key).find(is_attached)?;

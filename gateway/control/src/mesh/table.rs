@@ -1,4 +1,5 @@
-//! The mesh's table: routes for the connections that leave a pod, guards for those that enter.
+//! The mesh's routing table. It contains the routes for connections that leave a pod, and the
+//! access rules for connections that enter a pod.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -12,11 +13,12 @@ use super::istio::IstioAccessRules;
 use super::service::{MeshService, protocol_from_name};
 use crate::policies::ServerSidePolicies;
 
-/// The configuration of one node. It is swapped whole; only endpoints change in place.
+/// The routing table of one node's mesh proxy. A change replaces the whole table, except that the
+/// lists of endpoints are updated in place.
 #[derive(Clone, Default)]
 pub struct Table {
     pub(super) addresses: Arc<ServiceAddressIndex>,
-    /// By namespace.
+    /// All Services, grouped by namespace.
     pub(super) services: Arc<HashMap<Arc<str>, Vec<Arc<MeshService>>>>,
     pub(super) guards: ServerSidePolicies,
     pub(super) istio: IstioAccessRules,
@@ -25,20 +27,24 @@ pub struct Table {
 }
 
 impl Table {
-    /// The routes of a client for an address of a Service; `None` for any other address.
-    /// Later tables return the same `Arc` while the port and its routes stay.
+    /// Returns the routes that apply when `client` connects to the address `to` of a Service.
+    /// Returns `None` for any other address.
+    ///
+    /// Later tables return the same `Arc` as long as the port and its routes do not change.
     pub fn outbound(&self, client: &Workload, to: SocketAddr) -> Option<Arc<Destination>> {
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
         let (router, kind) = self.addresses.find_router(client, to)?;
         router.destination_for_client(client, kind)
     }
 
-    /// Whether a Service has this address, on whichever ports.
+    /// Returns whether `ip` is the cluster IP of a Service, regardless of the Service's ports.
     pub fn is_cluster_ip(&self, ip: IpAddr) -> bool {
         self.addresses.is_cluster_ip(ip.to_canonical())
     }
 
-    /// The protocol of a pod's port: that on which its Services agree, or else that of its name.
+    /// Returns the protocol that the Services of a pod declare for one of its ports. If the
+    /// Services disagree, the protocol is unknown. If no Service declares a protocol, the name of
+    /// the pod's port decides.
     pub fn declared(&self, pod: &Workload, port: u16) -> AppProtocol {
         let services = self.services.get(&*pod.namespace).into_iter().flatten();
         let mut protocols = services
@@ -54,7 +60,8 @@ impl Table {
         }
     }
 
-    /// The policies that a connection to a pod's port has to pass, closest first.
+    /// Returns the policies whose access rules apply to a connection to a pod's port, with the most
+    /// specific policy first.
     pub fn guards(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
         let mut policies = self.istio.policies_for_port(pod, port);
         policies.extend(self.guards.policies_for_pod_port(
@@ -66,7 +73,8 @@ impl Table {
         policies
     }
 
-    /// The ports of a pod whose guards may differ from those of all its other ports.
+    /// Returns the ports of a pod that may have special access rules. All other ports of the pod
+    /// share the same rules.
     pub fn guarded_ports(&self, pod: &Workload) -> BTreeSet<u16> {
         let named = pod.ports.iter().map(|(_, number)| *number);
         named
@@ -75,22 +83,25 @@ impl Table {
             .collect()
     }
 
-    /// Whether a node has this address of its pods' range, as its end of the tunnel.
+    /// Returns whether `ip` is the address in a node's pod range that the node uses as its end of
+    /// the tunnel.
     pub fn is_tunnel_end(&self, ip: IpAddr) -> bool {
         self.addresses.tunnel_ends.contains(&ip)
     }
 
-    /// The node ports and external addresses that lead to members, and so have to be captured.
+    /// Returns the node ports and external addresses that lead to mesh members. Connections to
+    /// these addresses have to be captured too.
     pub fn extra_addresses(&self) -> &[SocketAddr] {
         &self.extra
     }
 
-    /// The TCP ports of all cluster IPs.
+    /// Iterates over the TCP ports of all cluster IPs.
     pub fn listed_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.addresses.cluster_ip_ports().map(|(address, _)| address)
     }
 
-    /// The ports of Services with no endpoints, no routes and no `waitForBackend`.
+    /// Returns the ports of Services that have no endpoints, no routes and no `waitForBackend`.
+    /// Connections to these ports are refused.
     pub fn refused_addresses(&self) -> &[SocketAddr] {
         &self.refused
     }

@@ -1,4 +1,5 @@
-//! Tests of the mesh's table and statuses, from watch events on.
+//! Tests that feed watch events to the mesh's control plane, and check its routing table and
+//! statuses.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::tests::{Cluster, condition_reasons, key, named_object};
 const WEB: &str = "10.96.0.1:80";
 const PARENT: &str = "group: '', kind: Service, namespace: a, name: web";
 
-/// The mesh as the node `here` sees it.
+/// The mesh's control plane on a node that is called `here`.
 pub(crate) struct TestMesh {
     objects: Objects,
     directory: Directory,
@@ -26,7 +27,8 @@ pub(crate) struct TestMesh {
 }
 
 impl TestMesh {
-    /// Has the Services `a/web` at 10.96.0.1, `a/next` at .2 and `b/own` at .3, with one endpoint each.
+    /// Creates a mesh with three Services that have one endpoint each: `a/web` at 10.96.0.1,
+    /// `a/next` at 10.96.0.2, and `b/own` at 10.96.0.3.
     pub(crate) fn new() -> Self {
         let directory = Directory::default();
         directory.apply(Change::Listing);
@@ -55,7 +57,7 @@ impl TestMesh {
         self.model.update(&self.objects, changes, false);
     }
 
-    /// Adds a member to the directory.
+    /// Adds a pod that is a mesh member to the directory of pods.
     pub(crate) fn put_member_pod(&mut self, path: &str, ip: &str, labels: &str) -> Workload {
         let status = format!(
             "podIPs: [{{ip: {ip}}}], conditions: [{{type: skiff.dev/Mesh, status: 'True'}}]"
@@ -102,6 +104,7 @@ impl TestMesh {
         }
     }
 
+    /// Stores an HTTPRoute, and returns the reasons of its conditions for the first parent.
     fn put_http_route(&mut self, path: &str, parent: &str, rule: &str) -> String {
         self.put(
             Kind::HttpRoute,
@@ -117,7 +120,8 @@ impl TestMesh {
         self.table().outbound(&client, to.parse().unwrap())
     }
 
-    /// The endpoints that a request from a namespace may reach.
+    /// Returns the addresses of the endpoints that a request from a client in `namespace` may
+    /// reach.
     fn reachable_endpoints(&self, namespace: &str, to: &str, path: &str) -> String {
         let Some(destination) = self.destination(namespace, to) else { return "no Service".into() };
         let Some(routes) = &destination.routes else {
@@ -504,7 +508,7 @@ fn a_policy_that_needs_a_secret_is_told_that_the_mesh_reads_none() {
     }
 }
 
-/// A strict policy for the port `http` of the Service `a/db`.
+/// Returns a TrafficPolicy that requires mutual TLS on the port `http` of the Service `a/db`.
 fn policy_for_db(uid: &str, status: &Value) -> String {
     let target = json!({"kind": "Service", "name": "db", "sectionName": "http"});
     let spec = json!({"targetRefs": [target], "mutualTLS": "Strict"});
@@ -523,7 +527,8 @@ impl TestMesh {
         self.apply_event(Kind::Service, Change::Delete(named_object("a/db", "{}")));
     }
 
-    /// Whether a new pod with this label `app` gets a guard at `port`.
+    /// Returns whether an access rule would apply to `port` of a new pod whose label `app` has this
+    /// value.
     fn protects_pod_port(&self, app: &str, port: u16) -> bool {
         let labels = Arc::new([("app".to_owned(), app.to_owned())].into());
         let pod = Workload { namespace: "a".into(), labels, ..Workload::default() };
@@ -575,7 +580,8 @@ fn other_processes_learn_the_last_selector_from_the_status() {
         "the selector is unchanged"
     );
 
-    // The status must not replace a newer selector that the process has seen itself.
+    // A selector from the policy's status must not replace a newer selector that this process has
+    // seen in the Service.
     leader.put_db_service("next", 4);
     leader.delete_db_service();
     assert!(leader.protects_pod_port("next", 8080));

@@ -1,7 +1,9 @@
-//! Attaches TrafficPolicies to Services and namespaces, for the mesh.
+//! Attaches TrafficPolicies to Services and namespaces, so that the mesh can enforce them.
 //!
-//! Such a policy has two halves. Clients obey the one that shapes their calls. The other is
-//! enforced at the pods, so a client that dials a pod's address evades no guard.
+//! Such a policy is split into two halves. The client half controls how clients make their calls,
+//! for example with retries and time-outs. The server half is enforced at the pods that receive the
+//! calls. A client therefore cannot bypass an access rule by connecting directly to a pod's
+//! address.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
@@ -31,37 +33,41 @@ const CLIENT_SIDE_FIELDS: [&str; 8] = [
 pub(super) const MESH_ONLY_FIELDS: [&str; 2] = ["mutualTLS", "authorization"];
 const GATEWAY_ONLY_FIELDS: [&str; 3] = ["cache", "consumer", "scaleToZero"];
 
-/// A policy with a Service or a namespace as its target.
+/// The parts of a TrafficPolicy that the mesh uses if the policy targets a Service or a namespace.
 pub(crate) struct MeshAttachment {
-    /// The reason against the condition `Accepted`.
+    /// The reason why the policy's condition `Accepted` is false, if there is a problem.
     pub(crate) problem: Option<Problem>,
     client_half: Option<Arc<Policy>>,
     server_halves: Vec<Arc<ServerHalf>>,
 }
 
-/// The server halves of all policies by namespace: the closest first, then the oldest.
+/// The server halves of all TrafficPolicies, by namespace. Policies with a more specific target
+/// come first, and then older policies come before newer ones.
 #[derive(Clone, Default)]
 pub(crate) struct ServerSidePolicies(Arc<HashMap<Arc<str>, Vec<Arc<ServerHalf>>>>);
 
+/// The server half of a policy, together with the pods at which it is enforced.
 struct ServerHalf {
     pods: TargetPods,
     policy: Arc<Policy>,
 }
 
-/// The default stands for all ports of a namespace's pods.
+/// The pods and the port to which a policy applies. The default value selects all ports of all pods
+/// in the namespace.
 #[derive(Default)]
 struct TargetPods {
     selector: Map<String, Value>,
-    /// A number or a name.
+    /// The number or the name of the pods' port. `None` selects all ports.
     port: Option<Value>,
-    /// Whether the selector is the last one of a Service that no longer has it.
+    /// Whether this is the last known selector of a Service that was deleted or has lost its
+    /// selector.
     is_remembered: bool,
 }
 
-/// The pods of a target, and what is wrong with the target.
+/// The pods that a policy's target selects, and the problem with the target, if there is one.
 struct ResolvedTarget {
     pods: Option<TargetPods>,
-    /// Whether `sectionName` names no port of the Service.
+    /// Whether `sectionName` specifies a port that the Service does not have.
     lacks_port: bool,
     problem: Option<String>,
 }
@@ -79,7 +85,9 @@ impl MeshAttachment {
     }
 }
 
-/// Returns `None` for a policy of the gateway or of routes. `translate` takes a part of `spec`.
+/// Splits a TrafficPolicy into its client half and server half, and finds the pods of its targets.
+/// Returns `None` if no target is a Service or a namespace. `translate` is called with the part of
+/// `spec` that belongs to each half.
 pub(super) fn plan_mesh_attachment(
     reader: &Reader<'_>,
     last_selections: &LastSelections,
@@ -108,7 +116,8 @@ pub(super) fn plan_mesh_attachment(
         problems.push(Problem::new("Invalid", cause + "; give it a policy of its own"));
     }
     let at_server = at_server.map(Arc::new);
-    // A policy that outlives its Service keeps protecting, but no longer admits plain text.
+    // If the Service was deleted or has lost its selector, the policy still protects the pods.
+    // However, it then no longer permits unencrypted connections.
     let without_service = match spec["mutualTLS"] == "Permissive" {
         true => server_half().map(without_permissive_mtls).map(Arc::new),
         false => at_server.clone(),
@@ -135,7 +144,8 @@ pub(super) fn plan_mesh_attachment(
             Problem::new("UnsupportedValue", message)
         },
     ));
-    // This half guards nothing, so a mistake in it need not close the Service.
+    // The client half contains no access rules. If it is invalid, it can be ignored instead of
+    // rejecting the Service's requests.
     let client_half = client_half.filter(|policy| policy.invalid.is_none()).map(Arc::new);
     Some(MeshAttachment { problem: problems.into_iter().next(), client_half, server_halves })
 }
@@ -154,7 +164,8 @@ impl Policies {
         ServerSidePolicies(Arc::new(by_namespace))
     }
 
-    /// The settings for the clients of a Service's port, from the closest to the mesh's defaults.
+    /// Returns the policies for the clients of a Service's port. The Service's policies come first,
+    /// then those of its namespace, and finally the mesh's defaults.
     pub(crate) fn client_policies_for_service(
         &self,
         reader: &Reader<'_>,
@@ -174,7 +185,8 @@ impl Policies {
         policies
     }
 
-    /// The client halves of a target's policies. Those that name the port go first.
+    /// Returns the client halves of the policies that apply to a port of `target`. Policies that
+    /// specify the port come first.
     pub(crate) fn client_halves_for(
         &self,
         reader: &Reader<'_>,
@@ -190,13 +202,14 @@ impl Policies {
 }
 
 impl ServerSidePolicies {
-    /// The ports that a namespace's policies name by number.
+    /// Returns the pod ports that the policies of a namespace select by number.
     pub(crate) fn numbered_ports(&self, namespace: &str) -> impl Iterator<Item = u16> {
         let halves = self.0.get(namespace).into_iter().flatten();
         halves.filter_map(|half| half.pods.port.as_ref()?.number())
     }
 
-    /// The guards of a pod's port, the closest first.
+    /// Returns the policies to enforce at a pod's port. The policy with the most specific target
+    /// comes first.
     pub(crate) fn policies_for_pod_port(
         &self,
         namespace: &str,
@@ -225,7 +238,8 @@ impl ServerSidePolicies {
     }
 }
 
-/// Closes a server half that needs a Secret.
+/// Marks the server half of a policy as invalid if it needs a Secret, because the mesh does not
+/// read Secrets. An invalid policy rejects all requests.
 fn invalidate_if_secret_needed(mut policy: Policy, spec: &Value) -> Policy {
     for (name, part) in spec.entries() {
         let mut authorities = part["caCertificateRefs"].list().iter();
@@ -240,7 +254,9 @@ fn invalidate_if_secret_needed(mut policy: Policy, spec: &Value) -> Policy {
     policy
 }
 
-/// A policy that has lost its port covers all ports, where it must not undo other policies.
+/// Removes the settings that admit clients: `mutualTLS: Permissive` and the `allow` rules of
+/// `authorization`. A policy whose port does not exist applies to all ports, and must not override
+/// stricter policies there.
 fn without_exemptions(policy: Policy) -> Arc<Policy> {
     let mut policy = without_permissive_mtls(policy);
     let access = &mut policy.traffic_mut().access;
@@ -257,7 +273,8 @@ fn without_permissive_mtls(mut policy: Policy) -> Policy {
     policy
 }
 
-/// Finds the pods of a target. If a Service no longer selects any, its last selector is used.
+/// Finds the pods that a policy's target selects. If the target is a Service that was deleted or
+/// has lost its selector, the last known selector is used.
 fn find_pods(
     reader: &Reader<'_>,
     last_selections: &LastSelections,
@@ -310,7 +327,8 @@ fn find_pods(
     found
 }
 
-/// The pods of a Service at its port `section`, or at all ports if `section` is empty.
+/// Resolves a Service to its pods, and to the pods' port that corresponds to the Service's port
+/// `section`. If `section` is empty, all ports are selected.
 fn pods_at_port(selection: &ServiceSelection, service: &Key, section: &str) -> ResolvedTarget {
     let port = selection.ports.get(section).cloned();
     let lacks_port = port.is_none() && !section.is_empty();

@@ -22,33 +22,40 @@ use crate::memo::{Memos, Pass, Reader};
 use crate::problem::Problem;
 use crate::references::load_ca_bundle;
 
-/// An object and one of its sections, or all if that is empty.
+/// The target of a policy: an object, and the name of one of its sections, such as a listener, rule
+/// or port. An empty name selects the whole object.
 pub(crate) type PolicyTarget = (Key, String);
 
 #[derive(Default)]
 pub(crate) struct Policies {
     pub(crate) traffic: Memos<TrafficPolicyPlan>,
     pub(crate) backend_tls: Memos<BackendTlsPlan>,
-    /// Only the mesh updates these, because the gateway enforces no policy at a Service's pods.
+    /// The last known pod selectors of the Services that policies target. Only the mesh updates
+    /// them, because the gateway enforces no policy at a Service's pods.
     pub(crate) last_selections: LastSelections,
 }
 
+/// The result of translating a TrafficPolicy.
 pub(crate) struct TrafficPolicyPlan {
     pub(crate) targets: Vec<PolicyTarget>,
     pub(crate) policy: Arc<Policy>,
-    /// Whether it admits only some clients. It then applies to all of a target that lacks the
-    /// named section: renaming a rule or listener must not open it.
+    /// Whether the policy admits only some clients. If the section that such a policy specifies
+    /// does not exist, the policy applies to the whole target. Otherwise, renaming a rule or
+    /// listener would remove its protection.
     pub(crate) is_access_rule: bool,
-    /// Whether it has `allow` or `deny`. An invalid `policy` does not tell.
+    /// Whether the spec has `allow` or `deny`. This is stored separately, because an invalid
+    /// `policy` does not show it.
     pub(crate) lists_addresses: bool,
-    /// Whether it has a guard that needs HTTP.
+    /// Whether the policy has an access rule that works only for HTTP, such as a password check.
     pub(crate) has_http_access_rule: bool,
-    /// Whether `policy` is invalid for lack of a Secret.
+    /// Whether `policy` is invalid because a Secret is missing.
     pub(crate) needs_secret: bool,
-    /// Present if a target is a Service or a namespace. The mesh then writes the status.
+    /// The parts of the policy that the mesh uses, if a target is a Service or a namespace. In that
+    /// case, the mesh writes the policy's status.
     pub(crate) mesh: Option<mesh::MeshAttachment>,
 }
 
+/// The result of translating a BackendTLSPolicy.
 pub(crate) struct BackendTlsPlan {
     targets: Vec<PolicyTarget>,
     validation: Value,
@@ -71,7 +78,8 @@ impl Policies {
         });
     }
 
-    /// The TrafficPolicies of an object and of its listener or rule `section`.
+    /// Returns the TrafficPolicies that apply to the object `key`, or to its listener or rule named
+    /// `section`.
     pub(crate) fn traffic_policies_for(
         &self,
         reader: &Reader<'_>,
@@ -84,7 +92,8 @@ impl Policies {
             .collect()
     }
 
-    /// As [`Self::traffic_of`], with all that is known about each.
+    /// Selects the same TrafficPolicies as [`Self::traffic_policies_for`], but returns the complete
+    /// translation of each.
     pub(crate) fn traffic_plans_for(
         &self,
         reader: &Reader<'_>,
@@ -103,8 +112,9 @@ impl Policies {
         applicable.map(|(_, plan)| plan).collect()
     }
 
-    /// The BackendTLSPolicies of a Service's port. The first applies: one that names the
-    /// port, then the oldest.
+    /// Returns the BackendTLSPolicies that target a Service's port. Only the first policy takes
+    /// effect. Policies that specify the port come first, and then older policies come before newer
+    /// ones.
     pub(crate) fn backend_tls_policies_for(
         &self,
         reader: &Reader<'_>,
@@ -121,7 +131,8 @@ impl Policies {
     }
 }
 
-/// Whether an object has this listener or rule. The empty name stands for all.
+/// Returns whether an object has a listener or rule with this name. The empty name stands for the
+/// whole object, so it always matches.
 pub(crate) fn has_section(object: &Value, name: &str) -> bool {
     let mut sections =
         ["listeners", "rules"].into_iter().flat_map(|field| object["spec"][field].list());
@@ -129,7 +140,8 @@ pub(crate) fn has_section(object: &Value, name: &str) -> bool {
 }
 
 impl BackendTlsPlan {
-    /// The TLS settings for connections from a Gateway with the certificate `client`.
+    /// Builds the TLS settings for connections to the backend. `client` is the certificate that the
+    /// Gateway presents to the backend.
     pub(crate) fn build_client_tls(
         &self,
         client: Option<Certificate>,
@@ -153,9 +165,10 @@ impl BackendTlsPlan {
     }
 }
 
-/// The targets of a TrafficPolicy.
+/// Reads the targets of a TrafficPolicy from its `targetRefs`.
 fn traffic_targets(key: &Key, object: &Value) -> Vec<PolicyTarget> {
-    // The kind alone decides: a wrong group must not leave a route unprotected.
+    // Compare only the kind and ignore the API group, so that a wrong group does not leave a route
+    // unprotected.
     let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
         let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
         Some((
@@ -256,6 +269,7 @@ fn plan_backend_tls(reader: &Reader<'_>, key: &Key, object: &Value) -> BackendTl
     plan
 }
 
+/// Returns whether one of `targets` is the whole object `key`, or its section `section`.
 fn targets_include(targets: &[PolicyTarget], key: &Key, section: &str) -> bool {
     targets.iter().any(|(target, target_section)| {
         target == key && (target_section.is_empty() || target_section == section)

@@ -1,12 +1,13 @@
-//! Remembers which pods the Services of each TrafficPolicy selected last. Pure.
+//! Remembers the last selector of each Service that a TrafficPolicy targets. This module does no
+//! I/O.
 //!
 //! A policy finds its pods through the selector of a Service. The pods still run after that Service
 //! is deleted or loses its selector, so the policy continues to use the last selector.
 //!
-//! Each mesh process keeps the selectors in memory, so that the protection has no gap. The leading
-//! process also stores them in the policy's status, where a process finds them after its start.
-//! They are the message of a condition, because the API server would prune a new field if the
-//! cluster has the CRD of an earlier release.
+//! Each mesh process keeps the selectors in memory, so that the protection has no gap. The leader
+//! also stores them in the policy's status, where a process can find them after it starts. The
+//! selectors are stored as the message of a condition. A new field would not work, because the API
+//! server would prune that field if the cluster has the CRD of an earlier release.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -19,31 +20,34 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::objects::{CachedObject, Changes, Objects};
 
-/// The pods and ports that a Service leads to.
+/// The pod selector of a Service, and the pod ports to which the Service forwards.
 #[derive(Clone, Debug)]
 pub(super) struct ServiceSelection {
     pub(super) selector: Map<String, Value>,
     /// The `targetPort` of each port that has a name.
     pub(super) ports: Map<String, Value>,
-    /// The Service's `resourceVersion`. It tells which of two selections is newer.
+    /// The Service's `resourceVersion`, which shows which of two selections is newer.
     revision: u64,
 }
 
-/// The selections of one policy, by the name of the Service.
+/// The selections of the Services that one policy targets, by Service name.
 type SelectionsByService = BTreeMap<String, ServiceSelection>;
 
-/// The last selections of all policies.
+/// For each TrafficPolicy, the last known selectors and ports of the Services that it targets.
 #[derive(Default)]
 pub(crate) struct LastSelections(HashMap<Key, PolicySelections>);
 
 struct PolicySelections {
-    /// A new policy with the same name must not inherit the selections.
+    /// The policy's UID. It prevents a new policy with the same name from inheriting the
+    /// selections.
     uid: String,
     selections: SelectionsByService,
 }
 
 impl LastSelections {
-    /// Follows the changes. A policy counts as edited if its selections have changed.
+    /// Updates the selections after policies or Services have changed. If the selections of a
+    /// policy are now different, the policy is added to `changes.edited`, so that it is translated
+    /// again.
     pub(crate) fn update(&mut self, objects: &Objects, changes: &mut Changes) {
         let touched_policies = changes.touched.iter().filter(|key| key.kind == Kind::TrafficPolicy);
         let mut policies: BTreeSet<Key> = touched_policies.cloned().collect();
@@ -64,18 +68,20 @@ impl LastSelections {
         }
     }
 
-    /// The last selection of a Service that is a target of `policy`.
+    /// Returns the last known selection of a Service that `policy` targets.
     pub(super) fn get(&self, policy: &Key, service: &str) -> Option<&ServiceSelection> {
         self.0.get(policy)?.selections.get(service)
     }
 
-    /// The message of the policy's condition [`LAST_SELECTORS`], if there is something to store.
+    /// Encodes the policy's selections as the message of its condition [`LAST_SELECTORS`]. Returns
+    /// `None` if there are no selections to store.
     pub(crate) fn condition_message(&self, policy: &Key, status: &Value) -> Option<String> {
         let known = &self.0.get(policy)?.selections;
         if known.is_empty() {
             return None;
         }
-        // A newer revision alone is not worth a write.
+        // If only the revisions differ, keep the stored selections, so that the status is not
+        // written.
         let stored = read_stored_selections(status);
         let selections = if are_equal_ignoring_revisions(&stored, known) { &stored } else { known };
         let entries = selections.iter().map(|(service, selection)| (service, selection.to_json()));
@@ -97,7 +103,8 @@ impl PolicySelections {
             }
             let name = &*target.name;
             let current = objects.get(&target).and_then(ServiceSelection::from_service);
-            // This process may have missed the Service's last change, and so may the status.
+            // Use the newer of the selection in memory and the selection in the status, because
+            // either of them may have missed the Service's last change.
             let in_memory = before.and_then(|before| before.selections.get(name));
             let earlier = stored.get(name).into_iter().chain(in_memory);
             let newest = earlier.max_by_key(|selection| selection.revision);
@@ -110,7 +117,7 @@ impl PolicySelections {
 }
 
 impl ServiceSelection {
-    /// Reads a Service. The selector may be empty.
+    /// Reads the selector and the named ports of a Service. The selector may be empty.
     pub(super) fn new(service: &Value) -> Self {
         let spec = &service["spec"];
         let mut ports = Map::new();
@@ -127,13 +134,13 @@ impl ServiceSelection {
         Self { selector, ports, revision: 0 }
     }
 
-    /// The selector as kubectl writes it, such as `app=db,tier=data`.
+    /// Formats the selector as kubectl does, such as `app=db,tier=data`.
     pub(super) fn format_selector(&self) -> String {
         let pairs = self.selector.iter().map(|(key, value)| format!("{key}={}", value.text()));
         Vec::from_iter(pairs).join(",")
     }
 
-    /// Returns `None` for a Service without a selector.
+    /// Reads the selection of a Service. Returns `None` if the Service has no selector.
     fn from_service(service: &CachedObject) -> Option<Self> {
         let mut selection = Self::new(&service.value());
         selection.revision = service.revision.parse().unwrap_or_default();
@@ -141,7 +148,7 @@ impl ServiceSelection {
     }
 
     fn from_json(entry: &Value) -> Option<Self> {
-        // An empty selector would match all pods of the namespace.
+        // Reject an empty selector, because it would match all pods of the namespace.
         let selector =
             entry.get("selector")?.as_object().filter(|selector| !selector.is_empty())?;
         Some(Self {
@@ -156,7 +163,7 @@ impl ServiceSelection {
     }
 }
 
-/// The selections that are stored in a policy's status.
+/// Reads the selections that are stored in a policy's status.
 fn read_stored_selections(status: &Value) -> SelectionsByService {
     let condition = conditions::find(conditions::of(status), LAST_SELECTORS);
     let Some(message) = condition.and_then(|condition| condition.get("message")) else {

@@ -1,4 +1,4 @@
-//! Policies on Services and namespaces.
+//! Tests of TrafficPolicies that target Services and namespaces.
 
 use skiff_gateway::table::traffic::{Caller, Guards};
 
@@ -11,7 +11,8 @@ const PORT: &str = "{kind: Service, name: web, sectionName: stats}";
 const SERVICE_AND_GATEWAY: &str = "{kind: Service, name: web}, {kind: Gateway, name: edge}";
 const MISSING_PORT: &str = "{kind: Service, name: web, sectionName: old}";
 
-/// The Service comes after its policies.
+/// Creates a cluster with these policies and the Service `a/web`. The Service is created after the
+/// policies that target it.
 fn cluster_with_policies(policies: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::new();
     for (index, (targets, fields)) in policies.iter().enumerate() {
@@ -36,8 +37,9 @@ fn policies_at_pod_port(
     )
 }
 
-/// Marks with `x` where a plain client is refused: the named port, another port, another pod,
-/// another namespace.
+/// Tries four destinations with a client that has no mesh identity: the Service's named port,
+/// another port, another pod, and a pod in another namespace. Returns one character for each
+/// destination, which is `x` if the client is rejected and `.` if it is admitted.
 fn rejected_destinations(cluster: &Cluster) -> String {
     let caller = Caller { identity: None, address: [10, 0, 0, 1].into(), destination: None };
     let places = [("a", "web", 9090), ("a", "web", 80), ("a", "db", 9090), ("b", "web", 9090)];

@@ -1,8 +1,10 @@
-//! Remembers the holders of ports and hosts, so that neither changes hands by the age of objects.
+//! Remembers which frontend holds each port and host. Without this memory, an older object could
+//! take a port or host from the frontend that already serves it.
 //!
-//! Each pod remembers its last election. The leader also records ports and contested hosts on
-//! its EndpointSlices, which tenants cannot write. That record goes first, so all pods come to
-//! agree, and a new pod continues where the old one stopped.
+//! An *election* assigns all ports and hosts. Each gateway pod remembers the result of its last
+//! election. The leader also records the ports and the contested hosts on its EndpointSlices, which
+//! tenants cannot write. That record takes precedence, so all pods eventually agree, and a new pod
+//! continues with the holders of the old pod.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::BuildHasher as _;
@@ -16,19 +18,24 @@ use crate::kind::Key;
 use crate::objects::Objects;
 use crate::translation::{Frontend, UNAVAILABLE, frontend_service_key};
 
-/// Annotation of a frontend's slices, such as `tcp-80 @shop.test`. Only the leader's has a value.
+/// The annotation on a frontend's EndpointSlices that lists the ports and hosts which the frontend
+/// holds, such as `tcp-80 @shop.test`. It is empty on all slices except those of the leader.
 pub(crate) const HOLDS: &str = "skiff.dev/holds";
-/// All annotations of an object may have 256 KiB.
+/// The size limit of a record. It leaves room below the limit of 256 KiB that Kubernetes sets for
+/// all annotations of an object together.
 const MAX_RECORD_BYTES: usize = 200_000;
-/// Sets the hash of a reservation apart from that of a grant.
+/// A marker that is hashed with a reservation, so that the hash differs from the hash of a grant
+/// for the same host and namespace.
 const RESERVATION_MARKER: &str = "reserved";
 
 #[derive(Default)]
 struct ElectionResult {
-    /// A hash of each port or host with its holder. Every change elects all hosts anew, and
-    /// copies of their names would take most of its time.
+    /// A hash of each granted port or host together with its holder. Hashes are stored because
+    /// every change causes a new election of all hosts, and copying the names would take most of
+    /// its time.
     granted: HashSet<u64, RandomState>,
-    /// The part that the leader records.
+    /// For each frontend, the granted ports and hosts that the leader records on its
+    /// EndpointSlices.
     recorded: HashMap<Key, BTreeSet<String>>,
 }
 
@@ -38,20 +45,23 @@ pub(crate) struct PortAndHostHolders {
     last: ElectionResult,
     next: ElectionResult,
     hasher: RandomState,
-    /// The frontend that was alone on 80 and 443 in the last election, and so had all hosts.
+    /// The only frontend on ports 80 and 443 in the last election, if there was just one. That
+    /// frontend held all hosts.
     only_frontend: Option<Key>,
 }
 
+/// The ports and hosts that a frontend holds according to its EndpointSlices.
 #[derive(Default, PartialEq)]
 struct HolderRecord {
     held: BTreeSet<String>,
-    /// The ports that it has in pods of a version without records and without shared ports.
+    /// The ports that the frontend has in gateway pods of an older version, which neither writes
+    /// records nor shares ports.
     legacy_ports: BTreeSet<String>,
 }
 
 impl PortAndHostHolders {
-    /// Reads the records of new frontends, and of those whose Service is among `changed`.
-    /// Returns the frontends with another record than before.
+    /// Reads the records of new frontends, and of the frontends whose Service is in `changed`.
+    /// Returns the frontends whose record has changed.
     pub(crate) fn read_records(
         &mut self,
         objects: &Objects,
@@ -73,7 +83,7 @@ impl PortAndHostHolders {
         changed_frontends
     }
 
-    /// The value of [`HOLDS`] for a frontend.
+    /// Returns the value of the annotation [`HOLDS`] for a frontend.
     pub(crate) fn holds_annotation_value(&self, frontend: &Key) -> String {
         let sorted = self.last.recorded.get(frontend).into_iter().flatten().map(String::as_str);
         let mut bytes = 0;
@@ -84,7 +94,11 @@ impl PortAndHostHolders {
         Vec::from_iter(fitting).join(" ")
     }
 
-    /// Orders the frontends that ask for a port or host; the holder has the lowest rank.
+    /// Returns a sort key for a frontend that requests `item`, which is a port or a host. The
+    /// frontend with the lowest key becomes the holder.
+    ///
+    /// The leader's record counts most, then this pod's last election, and then the ports in pods
+    /// of an older version.
     pub(super) fn rank_frontend(&self, frontend: &Key, item: &str) -> [bool; 3] {
         let record = self.records.get(frontend);
         let is_host = item.starts_with('@');
@@ -107,6 +121,8 @@ impl PortAndHostHolders {
         self.rank_frontend(frontend, item).contains(&false)
     }
 
+    /// Makes `frontend` the holder of a port or host in the current election. If `should_record` is
+    /// true, the leader also records this on its EndpointSlices.
     pub(super) fn grant_to_frontend(&mut self, frontend: &Key, item: &str, should_record: bool) {
         self.next.granted.insert(self.hasher.hash_one((frontend, item)));
         if should_record {
@@ -114,7 +130,8 @@ impl PortAndHostHolders {
         }
     }
 
-    /// Orders the namespaces whose Ingresses ask for a host; the owner has the lowest rank.
+    /// Returns a sort key for a namespace whose Ingresses request `host`. The namespace with the
+    /// lowest key becomes the host's owner.
     pub(crate) fn rank_namespace(&self, host: &str, namespace: &str) -> impl Ord + use<> {
         let [by_record, ..] =
             self.rank_frontend(&Frontend::ingress_key(), &format!("+{namespace}/{host}"));
@@ -137,12 +154,15 @@ impl PortAndHostHolders {
         }
     }
 
-    /// Lets a namespace that holds a host in a Gateway go before the Ingresses that wait for it.
+    /// Reserves `host` for the namespace that currently serves it through a Gateway. If the host
+    /// later moves to the Ingresses, that namespace takes precedence over the other waiting
+    /// Ingresses.
     pub(super) fn reserve_host_for_namespace(&mut self, host: &str, namespace: &str) {
         self.next.granted.insert(self.hasher.hash_one((RESERVATION_MARKER, host, namespace)));
     }
 
-    /// Ends an election. Anything that it has not granted is free.
+    /// Finishes the current election. Every port or host that was not granted in this election
+    /// becomes free.
     pub(super) fn finish_election(&mut self, only_frontend: Option<&Key>) {
         std::mem::swap(&mut self.last, &mut self.next);
         self.next.granted.clear();

@@ -1,9 +1,11 @@
-//! Divides the hosts of ports 80 and 443 among frontends.
+//! Divides the hosts of ports 80 and 443 among the frontends that share these ports.
 //!
-//! A frontend claims the hosts of its routes and listeners. A host has one holder for both
-//! ports, and the most specific pattern decides. A listener's claim yields to a route's, so a
-//! Gateway can be set up beside the Ingresses before any host moves. A host that a namespace
-//! gives up in one frontend goes to that namespace in another, not to a guest.
+//! A frontend claims the hosts of its routes and listeners. Each host has one holder for both
+//! ports. If several host patterns match a request, the most specific pattern decides.
+//!
+//! A route's claim takes precedence over a listener's claim. A Gateway can therefore be set up next
+//! to the Ingresses before any host is moved to it. If a namespace gives up a host in one frontend,
+//! the host goes to the same namespace in another frontend, and not to a different namespace.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -16,18 +18,21 @@ use crate::objects::Objects;
 use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
-/// The claims to each pattern of [`host_patterns`] by frontend and namespace, the holder's first.
+/// The claims for each host pattern, in the form of [`host_patterns`]. There is one claim for each
+/// frontend and namespace, and the holder's claim comes first.
 pub(super) struct HostClaims<'a>(BTreeMap<&'a str, Vec<HostClaim<'a>>>);
 
 struct HostClaim<'a> {
     frontend: &'a Key,
-    /// The Ingress or route; for a listener, the frontend.
+    /// The Ingress or route that claims the host. For a listener's claim, this is the frontend
+    /// itself.
     object: Key,
-    /// A wildcard that covers one label.
+    /// Whether the pattern is a wildcard that matches exactly one DNS label, as in an Ingress.
     is_single_label_wildcard: bool,
 }
 
 impl<'a> HostClaims<'a> {
+    /// Collects the claims of all `members`, and chooses the holder of each host pattern.
     pub(super) fn elect_host_holders(
         objects: &Objects,
         gateways: &GatewayApi,
@@ -92,7 +97,7 @@ impl<'a> HostClaims<'a> {
         hosts
     }
 
-    /// The receivers of all patterns among the members of one port.
+    /// For each host pattern, decides which of the `members` of one port receives the requests.
     pub(super) fn receivers_by_pattern(
         &self,
         members: &[PortRequest<'_>],
@@ -109,7 +114,8 @@ impl<'a> HostClaims<'a> {
         self.0.iter().map(|(&pattern, claims)| (pattern, share(pattern, &claims[0]))).collect()
     }
 
-    /// The holder of a host for which `frontend` has a route in vain.
+    /// Finds a host for which `frontend` has a route, but which another frontend holds. Returns the
+    /// object that holds this host.
     pub(super) fn competing_holder(&self, frontend: &Key) -> Option<&Key> {
         let has_waiting_route = |claims: &&Vec<HostClaim<'a>>| {
             waiting_route_claims(claims).any(|claim| claim.frontend == frontend)
@@ -118,7 +124,8 @@ impl<'a> HostClaims<'a> {
         Some(&claims[0].object)
     }
 
-    /// Tells both sides of a contested host, and of a host within another namespace's wildcard.
+    /// Adds warnings to both objects if two frontends claim the same host, or if a host lies within
+    /// a wildcard of another frontend and namespace.
     pub(super) fn warn_about_conflicts(&self, warnings: &mut Warnings) {
         let mut notify = |affected: &[&HostClaim<'_>], message: String| {
             for claim in affected {
@@ -147,7 +154,8 @@ impl<'a> HostClaims<'a> {
             {
                 let outcome =
                     format!("{} for {} does not apply", other.object, describe_host(wider));
-                // One rule without a host must not bring an Event to every site.
+                // If the wider claim is a rule without a host, warn only that rule's object.
+                // Otherwise, a single such rule would cause an Event for every other host.
                 let affected = &[holder, other][usize::from(wider.is_empty())..];
                 notify(affected, format!("{}; {outcome}", describe_holder()));
             }
@@ -157,7 +165,8 @@ impl<'a> HostClaims<'a> {
     fn add_listener_claims(&mut self, member: PortRequest<'a>, listener: &'a Listener) {
         let listener_host = listener.hostname.trim_start_matches('*');
         let mut add = |host: &'a str, source: Option<&Source>, single_label: bool| {
-            // One of the two covers the other.
+            // One of the two host patterns covers the other, so the longer pattern is the more
+            // specific.
             let pattern = if host.len() > listener_host.len() { host } else { listener_host };
             let object = source.and_then(key_of_source).unwrap_or_else(|| member.key.clone());
             let claims = self.0.entry(pattern).or_default();
@@ -188,8 +197,12 @@ impl<'a> HostClaims<'a> {
         }
     }
 
-    /// The member that serves a pattern. If the holder does not listen for it on this port, only
-    /// a frontend of its namespace, or one with only that namespace's routes, may stand in.
+    /// Returns the index of the member that receives the requests for `pattern`. With `is_deep`,
+    /// these are the requests for hosts that are more than one label below a wildcard.
+    ///
+    /// If the holder does not listen for the pattern on this port, another frontend may serve it
+    /// instead. That frontend must be in the holder's namespace, or have only routes of the
+    /// holder's namespace for the pattern.
     fn find_receiver(
         &self,
         members: &[PortRequest<'_>],
@@ -197,7 +210,8 @@ impl<'a> HostClaims<'a> {
         is_deep: bool,
     ) -> Option<usize> {
         let (held, holder) = self.covering_claims(pattern, is_deep).next()?;
-        // A frontend would serve it by its most specific claim.
+        // Consider only the most specific claim of each frontend, because the frontend would serve
+        // the request with that claim.
         let mut seen = HashSet::new();
         let is_in_holder_namespace =
             |claim: &HostClaim<'_>| claim.object.namespace == holder.object.namespace;
@@ -214,7 +228,8 @@ impl<'a> HostClaims<'a> {
         substitutes.find_map(|(_, claim)| listening_member_index(members, claim.frontend, pattern))
     }
 
-    /// The claims that cover the hosts of a pattern, the most specific first.
+    /// Returns the claims that match the hosts of `pattern`, each with its own pattern. The most
+    /// specific claim comes first.
     fn covering_claims<'b>(
         &'b self,
         pattern: &'b str,
@@ -236,7 +251,7 @@ impl HostClaim<'_> {
     }
 }
 
-/// The member of a frontend, if it listens for the pattern.
+/// Returns the index of `frontend` in `members`, if the frontend has a listener for `pattern`.
 fn listening_member_index(
     members: &[PortRequest<'_>],
     frontend: &Key,
@@ -247,7 +262,7 @@ fn listening_member_index(
         .position(|member| member.key == frontend && member.port.listener(pattern).is_some())
 }
 
-/// The routes of other frontends than the holder.
+/// Returns the claims of routes that wait for the host, because their frontend is not its holder.
 fn waiting_route_claims<'b, 'a>(
     claims: &'b [HostClaim<'a>],
 ) -> impl Iterator<Item = &'b HostClaim<'a>> {

@@ -1,10 +1,15 @@
-//! Decides which frontends get the ports of the nodes. Pure.
+//! Decides which frontends get the ports of the nodes. Here, a frontend is a Gateway, or all
+//! Ingresses together. This module does no I/O.
 //!
-//! A port has one holder. On 80 and 443 the holder only sets the protocol: all frontends with
-//! that protocol share the port, and each host has a holder (`hosts`). A holder keeps a port or
-//! host for as long as it asks for it (`holders`); a free one goes to the oldest.
+//! Each port is assigned to one frontend, which is called its *holder*. On ports 80 and 443, the
+//! holder only determines the protocol. All frontends with that protocol share the port, and the
+//! module `hosts` assigns each host to one of them.
 //!
-//! With the setting `share-ingress-address`, the Ingresses' Service leads to the shared ports too.
+//! A holder keeps its port or host as long as it requests it, which the module `holders` ensures. A
+//! free port or host goes to the oldest object that requests it.
+//!
+//! With the setting `share-ingress-address`, the Service of the Ingresses also forwards to the
+//! shared ports.
 
 mod holders;
 mod hosts;
@@ -24,8 +29,9 @@ use crate::kind::{Key, Kind};
 use crate::objects::Objects;
 use crate::translation::{Frontend, Warnings};
 
-/// The reason why a Gateway leaves a shared port of the nodes. It is no cause for a warning.
-/// The leader reads it as text, from the annotations of other pods' EndpointSlices.
+/// The reason why a Gateway does not listen on a shared port of the nodes if the load balancer of
+/// the Ingresses serves that port. This reason causes no warning. The leader recognizes it by its
+/// text, which it reads from the annotations of other gateway pods' EndpointSlices.
 pub(crate) const BALANCED: &str = "the load balancer of the Ingresses serves it";
 
 /// The reason why a frontend does not get a port of the node.
@@ -49,29 +55,34 @@ pub(crate) enum PortUnavailable {
     HostsHeld(Key),
 }
 
-/// The ports that every node offers, unless the node needs them otherwise.
+/// The assignment of the nodes' ports to frontends. Every node opens these ports, unless it needs a
+/// port for another purpose.
 #[derive(Default)]
 pub(crate) struct NodePortAssignments {
     pub(crate) holders: PortAndHostHolders,
-    /// By frontend and port name: the node's port, or the reason why it leads elsewhere.
+    /// For each frontend and port name, the port that the nodes open for the frontend, or the
+    /// reason why the frontend does not get that port.
     outcomes: HashMap<(Key, String), Result<Arc<Port>, PortUnavailable>>,
 }
 
-/// A frontend that asks for a port.
+/// A frontend's request for one port of the nodes.
 #[derive(Clone, Copy)]
 struct PortRequest<'a> {
     key: &'a Key,
     port: &'a Arc<Port>,
-    /// Without a valid listener it serves nothing, but keeps others from getting its requests.
+    /// Whether the port has no valid listener. Such a port serves nothing, but prevents other
+    /// frontends from receiving its requests.
     is_closed: bool,
-    /// Its Service has the type ClusterIP, so it is not published beside a port's holder.
+    /// Whether the frontend's Service has the type ClusterIP. Such a frontend is internal, so it is
+    /// not published on a port that another frontend holds.
     is_internal: bool,
-    /// Its Service leads to the other members, too.
+    /// Whether the frontend's Service also forwards to the other frontends that share the port.
     is_shared_address: bool,
 }
 
 impl NodePortAssignments {
-    /// The node's port for a port of a frontend, or the reason against it.
+    /// Returns the port that the nodes open for a port of a frontend, or the reason why the
+    /// frontend does not get it.
     pub(crate) fn assigned_port(
         &self,
         frontend: &Key,
@@ -81,7 +92,8 @@ impl NodePortAssignments {
         outcome.unwrap_or(Err(PortUnavailable::NotAsked))
     }
 
-    /// The shared port with this number, if the Ingresses' Service leads to it.
+    /// Returns the shared port that has the same number as `port`, if the Service of the Ingresses
+    /// forwards to the shared ports.
     pub(crate) fn port_at_shared_address(
         &self,
         objects: &Objects,
@@ -92,7 +104,8 @@ impl NodePortAssignments {
             .filter(|_| is_ingress_address_shared(objects))
     }
 
-    /// Elects the holders among `frontends`, which come oldest first.
+    /// Assigns the nodes' ports and their hosts to `frontends`, which must be sorted from oldest to
+    /// newest.
     pub(crate) fn assign_ports(
         &mut self,
         objects: &Objects,
@@ -134,7 +147,8 @@ impl NodePortAssignments {
         self.holders.finish_election(only_frontend);
     }
 
-    /// Elects the holder of a port. Returns the members that share it by host, if any.
+    /// Chooses the holder of the port `name`. Returns the requests of the frontends that share this
+    /// port by host. The result is empty if the port cannot be shared.
     fn elect_port_holder<'a>(
         &mut self,
         name: &str,
@@ -166,10 +180,12 @@ impl NodePortAssignments {
         requests.iter().copied().filter(shares).collect()
     }
 
-    /// Replaces the members' ports by a joint one.
+    /// Combines the ports of the frontends in `members` into one port, which selects the frontend
+    /// by the request's host.
     fn build_shared_port(&mut self, hosts: &HostClaims<'_>, members: &[PortRequest<'_>]) {
-        // One Gateway may redirect on port 80 for others on 443. Tenants can write Ingresses,
-        // so those do not get a Gateway's hosts even on a port that they have alone.
+        // A Gateway that is alone on a port keeps the whole port, so that it can, for example,
+        // redirect on port 80 for other frontends on port 443. The Ingresses never get a Gateway's
+        // hosts, even if they are alone on a port, because tenants can create Ingresses.
         let first = match members {
             [] => return,
             [only] if only.key.kind == Kind::Gateway => return,
@@ -190,12 +206,13 @@ impl NodePortAssignments {
     }
 }
 
-/// `TCP` or `UDP`.
+/// Returns the transport protocol of a port, which is `TCP` or `UDP`.
 pub(crate) fn transport_protocol(port: &Port) -> &'static str {
     if matches!(port.protocol, Protocol::Udp(_)) { "UDP" } else { "TCP" }
 }
 
-/// For example `tcp-80`.
+/// Returns the name of a port, which consists of its transport protocol and number, such as
+/// `tcp-80`.
 pub(crate) fn port_name(port: &Port) -> String {
     format!("{}-{}", transport_protocol(port).to_lowercase(), port.number)
 }

@@ -1,4 +1,5 @@
-//! Tests of shared ports and of closed listeners and rules, from objects to a request's route.
+//! Tests of shared ports, and of invalid listeners and rules. The tests create objects, and then
+//! check which route a request reaches.
 
 use base64::prelude::*;
 use serde_json::json;
@@ -16,7 +17,7 @@ const HTTP_LISTENER: &str =
     "{name: h, protocol: HTTP, port: 80, allowedRoutes: {namespaces: {from: All}}}";
 const WEB_BACKEND: &str = "backendRefs: [{name: web, port: 80}]";
 
-/// A cluster whose Gateway `a/gw` has these listeners, and the Secret `a/tls`.
+/// Creates a cluster that has the Secret `a/tls`, and the Gateway `a/gw` with these listeners.
 fn cluster_with_listeners(listeners: &str) -> Cluster {
     let mut cluster = Cluster::new();
     let generated = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
@@ -60,7 +61,8 @@ fn delete_object(cluster: &mut Cluster, kind: Kind, path: &str) {
     cluster.apply_event(kind, Change::Delete(object));
 }
 
-/// The object whose backend a request to the node's port reaches, or `-`.
+/// Sends a request to the node's port, and returns the Ingress or route that forwards it. Returns
+/// `-` if the request is not forwarded, or has to pass an access rule.
 fn reached_route(cluster: &Cluster, url: &str) -> String {
     reached_route_in_table(&cluster.node_table(), url)
 }
@@ -78,7 +80,8 @@ pub(crate) fn restart_gateway(cluster: &mut Cluster) {
     cluster.model.update(&cluster.objects, &Changes { edited, ..Changes::default() }, 0);
 }
 
-/// Applies the leader's Services, and then its slices.
+/// Applies the objects that the leader would write: first its Services, and then its
+/// EndpointSlices.
 fn apply_leader_writes(cluster: &mut Cluster) {
     for (kind, path) in [(Kind::Gateway, "a/gw"), (Kind::IngressClass, "/skiff")].repeat(2) {
         for write in cluster.planned_writes(kind, path) {
@@ -286,7 +289,8 @@ fn a_broken_listener_keeps_its_host() {
 #[test]
 fn an_invalid_rule_does_not_expose_its_requests() {
     let broken = "matches: [{path: {type: RegularExpression, value: '/admin/('}}]";
-    // The neighbour, its hosts, whether the rule has a policy, and the routes of two paths.
+    // Each case has another route, that route's hosts, whether the invalid rule has a policy, and
+    // the routes that two paths are expected to reach.
     for (neighbour, hosts, is_guarded, expected) in [
         ("a/open", "a.test", true, ["-", "a/open"]),
         ("a/open", "a.test", false, ["a/open", "a/open"]),
@@ -342,8 +346,9 @@ fn only_the_same_namespace_stands_in_on_the_other_port() {
 
 #[test]
 fn a_gateway_is_published_only_where_it_was_meant_to_be() {
-    // The Service types of the Ingresses and of the Gateway, and `share-ingress-address`; then
-    // the route at the nodes' port and at the Ingresses' Service.
+    // Each case has the Service type of the Ingresses, the Service type of the Gateway, and the
+    // setting `share-ingress-address`. The last value says whether the Gateway's route is reachable
+    // at the node's port, and at the Service of the Ingresses.
     for (class, gateway, shares, expected) in [
         ("NodePort", "NodePort", false, [true, false]),
         ("NodePort", "ClusterIP", false, [false, false]),

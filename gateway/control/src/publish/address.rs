@@ -1,8 +1,8 @@
-//! Gives each frontend an address of its own, so that several can use the same port.
+//! Gives each frontend its own address, so that several frontends can use the same port.
 //!
-//! The address is that of a Service without a selector. Each pod listens on ports that the
-//! kernel picks, and announces them in an EndpointSlice of that Service. The slice also
-//! tells the leader which of the node's own ports the pod could not take.
+//! The address belongs to a Service without a selector. Each gateway pod listens on ports that the
+//! kernel picks, and publishes these ports in an EndpointSlice of that Service. The slice also
+//! tells the leader on which of the node's ports the pod could not listen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -23,36 +23,43 @@ use crate::ports::{BALANCED, HOLDS, port_name, transport_protocol};
 use crate::problem::Problem;
 use crate::translation::{Frontend, UNAVAILABLE, frontend_service_key};
 
-/// Annotation with a hash of the applied object, which shows that a field has to go.
+/// The annotation that contains a hash of the applied object. If a field is no longer desired, the
+/// hash changes, so the gateway notices that it must apply the object again.
 const APPLIED_HASH_ANNOTATION: &str = "skiff.dev/applied";
-/// Start of the reason for a port that a Service holds.
+/// The first words of the explanation that is given when a LoadBalancer Service uses a port of the
+/// node.
 pub(crate) const BALANCER_REASON_PREFIX: &str = "the LoadBalancer";
-/// A Gateway's status has room for 16 addresses.
+/// The maximum number of node addresses to publish. A Gateway's status has room for only 16
+/// addresses in total.
 const MAX_NODE_ADDRESSES: usize = 12;
 
-/// The sockets of a frontend's port in this pod.
+/// The sockets that this pod has opened for one port of a frontend.
 pub(crate) struct BoundPort {
     pub(crate) frontend: Key,
     pub(crate) port: Arc<Port>,
+    /// The addresses with kernel-picked ports, to which the frontend's Service sends its traffic.
     pub(crate) private: Vec<SocketAddr>,
     /// The reason why the pod does not listen on the node's port.
     pub(crate) unavailable: Option<String>,
 }
 
-/// The addresses at which a frontend answers.
+/// The addresses at which clients can reach a frontend, and the problems that prevent this.
 #[derive(Default, PartialEq)]
 pub(crate) struct Reachability {
     pub(super) balancer: Vec<String>,
     pub(super) cluster: Vec<String>,
-    /// Nodes that serve all its ports.
+    /// The addresses of the nodes on which the gateway serves all ports of the frontend.
     pub(super) nodes: Vec<String>,
     pub(super) has_pods: bool,
-    /// Set until a pod serves all its ports.
+    /// The reason why the frontend is not reachable yet. It is `None` once a pod serves all ports
+    /// of the frontend.
     pub(super) pending: Option<Problem>,
     pub(super) warnings: Vec<Problem>,
 }
 
 impl Reachability {
+    /// Works out the addresses of a frontend from its Service and from the EndpointSlices of the
+    /// gateway's pods.
     pub(crate) fn for_frontend(
         objects: &Objects,
         pods: &[GatewayPod],
@@ -122,6 +129,8 @@ impl Reachability {
         if !frontend.wants_node_ports(objects) {
             return reach;
         }
+        // Warn about each unavailable port of the nodes, and suggest the Service's addresses
+        // instead.
         for ((number, reason), nodes) in unavailable {
             if reason == BALANCED {
                 reach.balancer = load_balancer_addresses(
@@ -149,8 +158,9 @@ impl Reachability {
     }
 }
 
-/// Names the holder of a port that the kernel refuses at a node's `addresses`. The agent reserves
-/// the ports of LoadBalancer Services with sockets that `ss` does not show.
+/// Says who uses a port that the gateway cannot open at the node's `addresses`. It looks for a
+/// LoadBalancer Service, because the agent reserves the ports of such Services with sockets that
+/// the `ss` command does not show.
 pub(crate) fn explain_port_in_use(objects: &Objects, addresses: &[IpAddr], port: &Port) -> String {
     let is_here =
         |entry: &Value| entry["ip"].text().parse().is_ok_and(|ip| addresses.contains(&ip));
@@ -168,8 +178,8 @@ pub(crate) fn explain_port_in_use(objects: &Objects, addresses: &[IpAddr], port:
 }
 
 impl WritePlanner<'_> {
-    /// The writes for the Service and the EndpointSlices of a frontend. Only objects that the
-    /// gateway manages are deleted.
+    /// Returns the writes for the Service and the EndpointSlices of a frontend. It deletes only
+    /// objects that the gateway manages.
     pub(super) fn plan_service_and_slices(&self, frontend: &Key) -> Vec<PlannedWrite> {
         let key = frontend_service_key(frontend);
         let service = self.objects.get(&key).map(|service| service.value());
@@ -184,7 +194,8 @@ impl WritePlanner<'_> {
                 Some(frontend) => writes.extend(
                     self.plan_apply_if_changed(key.clone(), self.desired_service(frontend)),
                 ),
-                // A Gateway keeps its address while it is invalid.
+                // Do not delete the Service of an invalid Gateway, so that the Gateway keeps its
+                // address.
                 None if is_skiff_gateway || service.is_none() => {}
                 None => {
                     writes.extend(self.plan_ownership_record_deletions(&key));
@@ -192,6 +203,7 @@ impl WritePlanner<'_> {
                     return writes;
                 }
             }
+            // Delete the EndpointSlices of gateway pods that are no longer ready.
             let mut live = Vec::from_iter(self.pods.iter().flat_map(|pod| {
                 pod.addresses.iter().map(|address| slice_key(&key, pod, *address))
             }));
@@ -212,8 +224,9 @@ impl WritePlanner<'_> {
         writes
     }
 
-    /// The slices of old pods on nodes whose ready pod has not yet written its own slice. They
-    /// are kept, because a node port leads only to the gateway on the same node.
+    /// Returns the EndpointSlices of terminating pods on nodes whose new pod has not yet written
+    /// its slice. These slices must be kept, because a node port leads only to the gateway pod on
+    /// the same node.
     fn slices_of_predecessors(&self, service: &Key) -> Vec<Key> {
         let lacks_slice = |pod: &&GatewayPod| {
             let mut slices = pod.addresses.iter().map(|address| slice_key(service, pod, *address));
@@ -233,8 +246,12 @@ impl WritePlanner<'_> {
         slices
     }
 
-    /// Deletes the slices with a record of holders that the leader cannot keep current. A tenant
-    /// can relabel or orphan its Service, and an outdated record would take hosts back from others.
+    /// Returns the deletions of the EndpointSlices that contain an ownership record, which lists
+    /// the ports and hosts that a frontend owns.
+    ///
+    /// Use this if the leader can no longer update the record, for example because a tenant has
+    /// relabelled or orphaned the Service. An outdated record would take hosts away from their new
+    /// owners.
     fn plan_ownership_record_deletions(&self, service: &Key) -> Vec<PlannedWrite> {
         let mut slices = self.objects.endpoint_slices_of(service);
         slices.retain(|slice| {
@@ -257,7 +274,8 @@ impl WritePlanner<'_> {
             "ports": Value::from_iter(ports), "externalIPs": frontend.addresses,
         }});
         if service_type != "ClusterIP" || !frontend.addresses.is_empty() {
-            // Keeps the client's address, which allow-lists and rate limits need.
+            // The policy `Local` preserves the client's address, which allow-lists and rate limits
+            // need.
             service.put(&["spec", "externalTrafficPolicy"], json!("Local"));
         }
         for field in ["labels", "annotations"] {
@@ -307,7 +325,8 @@ impl WritePlanner<'_> {
         })
     }
 
-    /// Applies an object unless it is as desired.
+    /// Returns a server-side apply of `desired`, or `None` if the object already has the desired
+    /// fields.
     fn plan_apply_if_changed(&self, key: Key, mut desired: Value) -> Option<PlannedWrite> {
         desired.put(&["metadata", "name"], json!(key.name));
         desired.put(
@@ -337,7 +356,8 @@ fn is_managed_by_gateway(service: &Value) -> bool {
     meta::label(service, MANAGED_BY) == Some(NAME)
 }
 
-/// Whether the Service of any frontend still has an EndpointSlice of this pod.
+/// Returns whether the Service of any frontend still has an EndpointSlice of the gateway pod
+/// `pod_name`.
 pub(crate) fn pod_has_endpoint_slices(
     objects: &Objects,
     frontends: &[Frontend],
@@ -349,7 +369,7 @@ pub(crate) fn pod_has_endpoint_slices(
     })
 }
 
-/// The keys of a pod's slices for both IP families.
+/// Returns the keys that a gateway pod's EndpointSlices have for IPv4 and for IPv6.
 fn slice_keys(service: &Key, pod_name: &str) -> [Key; 2] {
     [true, false].map(|is_ipv4| slice_key_of_family(service, pod_name, is_ipv4))
 }

@@ -9,6 +9,7 @@ use crate::kind::Key;
 use crate::problem::Problem;
 
 pub(crate) struct Condition {
+    /// The condition's `type`, such as `Accepted`.
     name: &'static str,
     is_true: bool,
     reason: &'static str,
@@ -25,7 +26,7 @@ impl Condition {
         Self { name, is_true, reason, message: format!("{message:.1000}") }
     }
 
-    /// A condition that holds unless there is a problem.
+    /// Creates a condition that is `True` unless there is a problem.
     pub(super) fn true_unless_problem(name: &'static str, problem: Option<&Problem>) -> Self {
         match problem {
             Some(problem) => Self::new(name, false, problem.reason, &problem.message),
@@ -33,30 +34,33 @@ impl Condition {
         }
     }
 
-    /// A condition whose message is read by a program, and therefore is never shortened.
+    /// Creates a condition whose message contains data that other processes parse. Such a message
+    /// is never truncated.
     pub(super) fn with_data(name: &'static str, data: String) -> Self {
         Self { name, is_true: true, reason: "Recorded", message: data }
     }
 
-    /// A condition that holds because of a problem.
+    /// Creates a condition that is `True` because of a problem, such as `Conflicted`.
     pub(super) fn true_because_of(name: &'static str, problem: &Problem) -> Self {
         Self::new(name, true, problem.reason, &problem.message)
     }
 }
 
-/// An object that gets a new status, and the time of that status.
+/// An object whose status is being planned, together with the current time.
 #[derive(Clone, Copy)]
 pub(crate) struct StatusSubject<'a> {
     pub(crate) key: &'a Key,
     pub(crate) object: &'a Value,
-    /// The present status.
+    /// The status that the object has now.
     pub(crate) observed: &'a Value,
     pub(crate) now: &'a str,
 }
 
 impl StatusSubject<'_> {
-    /// The new `conditions` of `observed`. A condition keeps its time while its status
-    /// stays. Those of other controllers, which have a domain in their type, are kept.
+    /// Returns the list that replaces the `conditions` of `observed`.
+    ///
+    /// A condition keeps its `lastTransitionTime` as long as its status does not change. The
+    /// conditions of other controllers, which have a domain in their type, are kept.
     pub(super) fn merged_conditions(self, observed: &Value, desired: Vec<Condition>) -> Value {
         let observed = conditions::of(observed);
         let updated = desired.into_iter().map(|new| {

@@ -1,4 +1,4 @@
-//! Status of Gateways and ListenerSets.
+//! Plans the statuses of Gateways and ListenerSets.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,8 @@ impl WritePlanner<'_> {
             Ok(requested) if !requested.is_empty() => {
                 requested.iter().map(ToString::to_string).collect()
             }
-            // The cluster IP goes before the nodes: it stays when another Gateway gets their ports.
+            // List the cluster IP before the node addresses, because the cluster IP remains valid
+            // when another Gateway takes over the ports of the nodes.
             _ => [&*reach.balancer, &reach.cluster, &reach.nodes].concat(),
         };
         let serving = gateway
@@ -107,7 +108,8 @@ impl WritePlanner<'_> {
         }
     }
 
-    /// The listeners of `owner` in a Gateway, each with its number of routes.
+    /// Returns the listeners of a Gateway that `owner` defines, each with its number of attached
+    /// routes. The owner is the Gateway itself or a ListenerSet.
     fn listeners_with_route_counts<'a>(
         &self,
         key: &Key,

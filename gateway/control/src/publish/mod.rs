@@ -1,8 +1,9 @@
-//! Plans the gateway's writes: Services, EndpointSlices, statuses and Events. Pure.
+//! Plans the gateway's writes: Services, EndpointSlices, statuses and Events. This module does no
+//! I/O.
 //!
-//! Every pod writes its own EndpointSlices. The oldest ready pod, the leader, writes the
-//! rest. All pods would write the same, so two leaders for a moment do no harm, and no
-//! lease has to be renewed.
+//! Every gateway pod writes its own EndpointSlices. The oldest ready pod is the leader, and writes
+//! everything else. All pods would write the same content, so it does no harm if two pods act as
+//! the leader for a moment. That is why the gateway needs no Lease.
 
 pub(super) mod address;
 pub(super) mod conditions;
@@ -27,7 +28,7 @@ use crate::objects::{CachedObject, Objects};
 use crate::problem::Problem;
 use crate::translation::Frontend;
 
-/// Events of one object at a time.
+/// The maximum number of Events that are written for one object at a time.
 const MAX_EVENTS: usize = 50;
 
 /// One request to the API server.
@@ -35,9 +36,10 @@ const MAX_EVENTS: usize = 50;
 pub(super) enum PlannedWrite {
     Apply(Key, Value),
     Delete(Key),
-    /// A merge patch.
+    /// An update of the object's status, as a JSON merge patch.
     Status(Key, Value),
-    /// Its name is derived from its content, so a repeated one exists already.
+    /// The creation of an Event. The Event's name is derived from its content, so the API server
+    /// rejects a duplicate.
     Event(Value),
 }
 
@@ -45,14 +47,14 @@ pub(super) enum PlannedWrite {
 #[derive(PartialEq)]
 pub(super) struct GatewayPod {
     pub(super) name: String,
-    /// Those of its node, one for each family.
+    /// The addresses of the pod's node, one for each IP family.
     pub(super) addresses: Vec<IpAddr>,
     node: String,
-    /// Reference to the DaemonSet.
+    /// The pod's owner reference, which refers to the gateway's DaemonSet.
     owner: Value,
 }
 
-/// The ready pods, oldest first.
+/// Returns the gateway's ready pods, oldest first.
 pub(super) fn ready_pods(objects: &Objects) -> Vec<GatewayPod> {
     let mut objects_by_age = Vec::from_iter(objects.list(Kind::Pod, ""));
     objects_by_age.sort_by_key(|(_, object)| object.created);
@@ -73,7 +75,8 @@ pub(super) fn ready_pods(objects: &Objects) -> Vec<GatewayPod> {
     pods.collect()
 }
 
-/// The ports that other pods use on the node of the gateway's pod `name`, if that pod exists.
+/// Returns the host ports that other pods use on the node of the gateway pod `name`. Returns `None`
+/// if that pod does not exist.
 pub(super) fn host_ports_of(objects: &Objects, name: &str) -> Option<HostPorts> {
     let pod = objects.get(&Key::new(Kind::Pod, skiff_api::gateway::NAMESPACE, name))?;
     let pod = pod.value();
@@ -81,12 +84,12 @@ pub(super) fn host_ports_of(objects: &Objects, name: &str) -> Option<HostPorts> 
     Some(serde_json::from_str(annotation).unwrap_or_default())
 }
 
-/// The name of a pod's node. It is empty until the pod is scheduled.
+/// Returns the name of a pod's node. The name is empty until the pod is scheduled.
 pub(super) fn node_of(pod: &Value) -> &str {
     pod["spec"]["nodeName"].text()
 }
 
-/// The state from which writes are planned.
+/// Plans the gateway's writes from a read-only view of the gateway's current state.
 pub(super) struct WritePlanner<'a> {
     pub(super) objects: &'a Objects,
     pub(super) model: &'a GatewayModel,
@@ -99,7 +102,7 @@ pub(super) struct WritePlanner<'a> {
 }
 
 impl WritePlanner<'_> {
-    /// The writes that one object or frontend needs.
+    /// Returns the writes that one object or frontend needs.
     pub(super) fn plan_writes(&self, key: &Key) -> Vec<PlannedWrite> {
         let is_frontend = key.kind == Kind::Gateway || *key == Frontend::ingress_key();
         let mut writes = if is_frontend { self.plan_service_and_slices(key) } else { Vec::new() };
@@ -154,7 +157,8 @@ impl WritePlanner<'_> {
     }
 }
 
-/// The write of a status, unless the object has it.
+/// Returns the write that sets the `desired` status, or `None` if the object already has that
+/// status.
 pub(super) fn plan_status_write(
     key: &Key,
     stored: &CachedObject,
@@ -165,7 +169,7 @@ pub(super) fn plan_status_write(
     Some(PlannedWrite::Status(key.clone(), patch))
 }
 
-/// One Event for each warning about an object.
+/// Returns the writes that create one Event for each warning about an object.
 pub(super) fn plan_warning_events(
     component: &'static str,
     key: &Key,
@@ -192,7 +196,8 @@ pub(super) fn plan_warning_events(
     warnings.iter().take(MAX_EVENTS).map(event).collect()
 }
 
-/// Whether a field of `desired` has another value. An empty list equals a missing one.
+/// Returns whether any field of `desired` has a different value in `observed`. An empty list is
+/// equal to a missing list.
 fn status_differs(observed: &Value, desired: &Value) -> bool {
     desired.entries().any(|(field, value)| match value {
         Value::Array(items) => observed[field].list() != items,

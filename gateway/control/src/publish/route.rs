@@ -1,4 +1,4 @@
-//! Status of routes and policies.
+//! Plans the statuses of routes and policies.
 
 use serde_json::{Value, json};
 use skiff_api::gateway::{CONTROLLER, GROUP};
@@ -14,7 +14,7 @@ use crate::objects::Objects;
 use crate::policies::{TrafficPolicyPlan, has_section};
 use crate::problem::Problem;
 
-/// The API's limit of ancestors in a policy's status.
+/// The maximum number of ancestors that the Gateway API allows in a policy's status.
 const MAX_ANCESTORS: usize = 16;
 
 impl WritePlanner<'_> {
@@ -51,7 +51,7 @@ impl WritePlanner<'_> {
     }
 }
 
-/// The conditions of a route under one parent.
+/// Returns the status conditions of a route for one of its parents.
 pub(crate) fn route_conditions(refused: Option<&Problem>, rules: &RouteRules) -> Vec<Condition> {
     let mut conditions = vec![
         Condition::true_unless_problem("Accepted", refused),
@@ -63,8 +63,10 @@ pub(crate) fn route_conditions(refused: Option<&Problem>, rules: &RouteRules) ->
     conditions
 }
 
-/// Whether a policy's status is the mesh's to write. Only the gateway reads Secrets, so the two
-/// may disagree, and would overwrite each other forever.
+/// Returns whether the mesh writes the status of this policy, instead of the gateway.
+///
+/// Only one of them may write the status. They can disagree, because only the gateway reads
+/// Secrets, and they would then overwrite each other forever.
 pub(crate) fn mesh_writes_status(objects: &Objects, plan: &TrafficPolicyPlan) -> bool {
     let has_only_services = |route: Value| {
         let parents = route["spec"]["parentRefs"].list();
@@ -76,7 +78,8 @@ pub(crate) fn mesh_writes_status(objects: &Objects, plan: &TrafficPolicyPlan) ->
             && targets.all(|target| target.is_some_and(|route| has_only_services(route.value()))))
 }
 
-/// The status of a TrafficPolicy. `last_selectors` is the message of [`LAST_SELECTORS`].
+/// Returns the desired status of a TrafficPolicy. `last_selectors` becomes the message of the
+/// condition [`LAST_SELECTORS`].
 pub(crate) fn traffic_policy_status(
     objects: &Objects,
     plan: &TrafficPolicyPlan,
@@ -122,8 +125,8 @@ fn traffic_policy_problem(objects: &Objects, plan: &TrafficPolicyPlan) -> Option
     invalid.or(missing.map(|message| Problem::new("TargetNotFound", message)))
 }
 
-/// Replaces one controller's entries in a list that controllers share. The order stays, or two
-/// controllers would take turns at changing it.
+/// Replaces one controller's entries in a status list that several controllers share. The order of
+/// the entries is kept, because otherwise two controllers would keep reordering the list.
 pub(crate) fn merge_status_entries(
     controller: &str,
     subject: StatusSubject<'_>,

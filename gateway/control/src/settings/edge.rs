@@ -1,4 +1,4 @@
-//! The settings for proxies in front of the gateway.
+//! The settings that describe other proxies in front of the gateway, such as a load balancer.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -9,12 +9,14 @@ use skiff_gateway::server::Edge;
 use super::Settings;
 
 const TRUSTED_PROXIES_KEY: &str = "proxy-real-ip-cidr";
-/// ingress-nginx trusts every address by default, so that any client can pass an address list.
+/// The proxies that are trusted by default. Unlike Skiff, ingress-nginx trusts every address by
+/// default, which lets any client forge its address to pass an allow-list.
 const DEFAULT_TRUSTED_PROXIES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 impl Settings {
-    /// The proxy's share of the settings, and a warning if they do less than they seem to.
+    /// Returns the data plane's settings for proxies in front of the gateway. Also returns a
+    /// warning if these settings have less effect than the user probably expects.
     pub(crate) fn front_proxy_settings(&self) -> (Edge, Option<String>) {
         let is_on = |name| self.flag(name) == Some(true);
         let mut edge = Edge::default();

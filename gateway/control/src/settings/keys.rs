@@ -1,19 +1,19 @@
-//! The keys of the settings, and the forms of their values.
+//! The supported keys of the settings, and the formats of their values.
 
 use super::{parse_flag, parse_ip_ranges};
 
-/// The form of a value.
+/// The format that the value of a setting must have.
 #[derive(Clone, Copy)]
 pub(super) enum Form {
     Flag,
     Number,
     Size,
     Ranges,
-    /// The code that obeys the key checks it.
+    /// Any text. The code that uses the setting validates the value.
     Text,
 }
 
-/// The keys that Skiff obeys, separated by spaces.
+/// The keys that Skiff supports, grouped by the format of their values and separated by spaces.
 pub(super) const OBEYED: [(Form, &str); 5] = [
     (
         Form::Flag,
@@ -50,14 +50,16 @@ pub(super) const OBEYED: [(Form, &str); 5] = [
     ),
 ];
 
-/// Beginnings of keys that tune nginx's processes and buffers. They pass in silence.
+/// The prefixes of keys that only tune nginx's processes and buffers. Skiff ignores these keys
+/// without a warning.
 const HARMLESS: &str = "worker- max-worker- map-hash- server-name-hash- proxy-headers-hash- \
     variables-hash- proxy-buffer proxy-busy-buffers- proxy-max-temp- client-body-buffer- \
     client-header-buffer- grpc-buffer- ssl-buffer- upstream-keepalive- lua-shared-dicts \
     reuse-port enable-multi-accept enable-aio-write enable-serial-reloads server-tokens \
     service-upstream";
 
-/// Keys that pass in silence with the value that describes the gateway.
+/// Keys that Skiff accepts without a warning only with the listed value, because that value
+/// describes what the gateway does anyway.
 const FIXED: [(&str, &str); 7] = [
     ("annotations-risk-level", "Critical"),
     ("strict-validate-path-type", "false"),
@@ -68,26 +70,29 @@ const FIXED: [(&str, &str); 7] = [
     ("enable-ocsp", "false"),
 ];
 
-/// Keys without which requests would pass that should be refused. Behind a proxy, address
-/// lists would judge the proxy instead of the client. If the gateway ignored `bind-address`, it
-/// would listen on other addresses too.
+/// The keys that affect access control. If Skiff ignored one of them, it could accept requests that
+/// should be rejected.
+///
+/// For example, behind a proxy, allow-lists would check the proxy's address instead of the client's
+/// address. If the gateway ignored `bind-address`, it would listen on other addresses too.
 const GUARDS: &str = "whitelist-source-range allowlist-source-range denylist-source-range \
     block-cidrs block-user-agents block-referers enable-modsecurity enable-owasp-modsecurity-crs \
     proxy-real-ip-cidr use-forwarded-headers enable-real-ip allow-snippet-annotations bind-address";
 
-/// Beginnings of nginx's directives that can refuse a request.
+/// The prefixes of the nginx directives that can reject a request.
 const REJECTING_DIRECTIVES: &str =
     "deny return auth_ internal limit_except ssl_verify access_by rewrite_by modsecurity include";
 
 impl Form {
-    /// The form of a key; `None` for one that is not supported.
+    /// Returns the format of a setting's value, or `None` if the setting is not supported.
     pub(super) fn for_setting(name: &str, value: &str) -> Option<Self> {
         let obeyed = OBEYED.iter().find(|(_, keys)| keys.split(' ').any(|key| key == name));
         let is_harmless = starts_with_any(name, HARMLESS) || FIXED.contains(&(name, value));
         obeyed.map(|(form, _)| *form).or(is_harmless.then_some(Self::Text))
     }
 
-    /// Describes a valid value, if this one is not valid.
+    /// If `value` does not have this format, returns a description of a valid value. An empty value
+    /// is always valid.
     pub(super) fn expected_if_invalid(self, value: &str) -> Option<&'static str> {
         let (is_valid, expected) = match self {
             Self::Flag => (parse_flag(value).is_some(), "true or false"),
@@ -106,7 +111,8 @@ impl Form {
     }
 }
 
-/// Whether ignoring this setting could admit a request that it refuses.
+/// Returns whether this setting affects access control, so that ignoring it could let in a request
+/// that should be rejected.
 pub(super) fn affects_access_control(name: &str, value: &str) -> bool {
     if name == "http-snippet" {
         let mut directives = value.split([';', '{', '}', '\n']).map(str::trim_start);

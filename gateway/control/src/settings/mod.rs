@@ -1,8 +1,8 @@
-//! The gateway's settings: the ConfigMap `kube-system/skiff-gateway`, with the keys of
-//! ingress-nginx. Pure.
+//! Reads the gateway's settings from the ConfigMap `kube-system/skiff-gateway`, which has the same
+//! keys as the ConfigMap of ingress-nginx. This module does no I/O.
 //!
-//! This module checks the form of each value; the code that obeys a key gives it its meaning
-//! and its default. A change translates every object again.
+//! This module only checks the format of each value. The code that uses a key defines its meaning
+//! and its default. When the settings change, every object is translated again.
 
 mod edge;
 mod keys;
@@ -24,7 +24,8 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::problem::{Effect, Problem};
 
-/// The defaults of an Ingress, where those of Skiff and of ingress-nginx differ.
+/// Selects whether an Ingress gets the defaults of Skiff or those of ingress-nginx, where the two
+/// differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dialect {
     #[default]
@@ -32,23 +33,25 @@ pub(crate) enum Dialect {
     Nginx,
 }
 
-/// The valid settings, and the problems of the others.
+/// The gateway's valid settings, and the warnings about the invalid or unsupported settings.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Settings {
     values: BTreeMap<String, String>,
-    /// Whether the cluster was created with ingress-nginx's defaults for the class `nginx`.
+    /// Whether the class `nginx` gets the defaults of ingress-nginx. An annotation on the namespace
+    /// records this when the cluster is created.
     has_nginx_defaults_annotation: bool,
     rejection_reason: Option<String>,
     pub(crate) warnings: Vec<Problem>,
 }
 
 impl Settings {
-    /// The key of the ConfigMap.
+    /// Returns the key of the ConfigMap that contains the settings.
     pub(crate) fn key() -> Key {
         Key::new(Kind::ConfigMap, NAMESPACE, NAME)
     }
 
-    /// Reads the ConfigMap and its namespace; a missing one is `null`.
+    /// Reads the settings from the ConfigMap and from its Namespace object. Pass `null` for an
+    /// object that does not exist.
     pub(crate) fn new(config_map: &Value, namespace: &Value) -> Self {
         let has_nginx_defaults_annotation =
             meta::annotation(namespace, NGINX_DEFAULTS) == Some("true");
@@ -57,7 +60,8 @@ impl Settings {
             settings.add_or_warn(name, value.text().trim());
         }
         let (edge, problem) = settings.front_proxy_settings();
-        // Address lists would judge the proxy instead of the client.
+        // If no proxy is trusted, allow-lists and deny-lists would check the proxy's address
+        // instead of the client's address. So reject all requests in that case.
         if edge.forwarded_address && edge.trusted.is_empty() && settings.rejection_reason.is_none()
         {
             settings.rejection_reason =
@@ -67,7 +71,7 @@ impl Settings {
         settings
     }
 
-    /// The dialect of an Ingress of `class`.
+    /// Returns which defaults apply to an Ingress of `class`.
     pub(crate) fn defaults_for_class(&self, class: Option<&str>) -> Dialect {
         let default = self.has_nginx_defaults_annotation && class == Some("nginx");
         match self.flag("ingress-nginx-defaults").unwrap_or(default) {
@@ -76,17 +80,20 @@ impl Settings {
         }
     }
 
-    /// The reason for which all Ingresses answer 503: a guard that cannot be enforced.
+    /// Returns the reason why all Ingresses respond with 503, if they do. They do so if the
+    /// settings contain an access rule that cannot be enforced.
     pub(crate) fn rejection_reason(&self) -> Option<&str> {
         self.rejection_reason.as_deref()
     }
 
-    /// A trimmed value; `None` if it is unset, empty, invalid, or its key is not in `keys`.
+    /// Returns the trimmed value of a setting. Returns `None` if the setting is unset, empty,
+    /// invalid or unsupported.
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.text_or_empty(name).filter(|text| !text.is_empty())
     }
 
-    /// As [`Self::text`], for a key whose empty value turns a default off.
+    /// Like [`Self::text`], but also returns an empty value. Use it for settings whose empty value
+    /// turns a default off.
     pub(crate) fn text_or_empty(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(String::as_str)
     }
@@ -99,18 +106,20 @@ impl Settings {
         self.text(name)?.parse().ok()
     }
 
-    /// The addresses and ranges of a list with commas.
+    /// Parses a setting that is a comma-separated list of IP addresses and ranges.
     pub(crate) fn ip_ranges(&self, name: &str) -> Option<Vec<IpNet>> {
         parse_ip_ranges(self.text(name)?)
     }
 
-    /// The Secret or ConfigMap that a value names as `NAMESPACE/NAME`, or `NAME` in kube-system.
+    /// Returns the key of the Secret or ConfigMap that a setting refers to. The value has the form
+    /// `NAMESPACE/NAME`, or `NAME` for an object in `kube-system`.
     pub(crate) fn referenced_object(&self, name: &str, kind: Kind) -> Option<Key> {
         let text = self.text(name)?;
         let (namespace, name) = text.split_once('/').unwrap_or((NAMESPACE, text));
         Some(Key::new(kind, namespace, name))
     }
 
+    /// Stores a valid setting, or adds a warning about an invalid or unsupported setting.
     fn add_or_warn(&mut self, name: &str, value: &str) {
         let (reason, problem) =
             match Form::for_setting(name, value).map(|form| form.expected_if_invalid(value)) {
@@ -135,13 +144,13 @@ impl Settings {
     }
 }
 
-/// The items of a list with commas.
+/// Splits a comma-separated list into its trimmed items, and skips the empty items.
 pub(crate) fn comma_separated_items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Reads a Boolean. ingress-nginx takes `on` and `off` for some keys, and the spellings of Go's
-/// `ParseBool` for the others. Skiff takes both for every key, in any case.
+/// Parses a Boolean. ingress-nginx accepts `on` and `off` for some keys, and the spellings of Go's
+/// `ParseBool` for the other keys. Skiff accepts both forms for every key, in upper or lower case.
 pub(crate) fn parse_flag(text: &str) -> Option<bool> {
     match &*text.to_lowercase() {
         "true" | "t" | "on" | "1" => Some(true),
@@ -150,8 +159,10 @@ pub(crate) fn parse_flag(text: &str) -> Option<bool> {
     }
 }
 
-/// Whether a value clearly means no. This is for keys that are off by default in ingress-nginx,
-/// and that Skiff turns on for an unknown value so that a typing error removes no check.
+/// Returns whether a value clearly means "no".
+///
+/// Use this for keys that are off by default in ingress-nginx. Skiff turns such a key on for any
+/// unknown value, so that a typing error does not disable a check.
 pub(crate) fn means_no(text: &str) -> bool {
     parse_flag(text) == Some(false)
         || matches!(&*text.to_lowercase(), "no" | "n" | "none" | "disabled")

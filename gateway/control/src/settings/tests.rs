@@ -1,4 +1,4 @@
-//! Tests of the settings, from the ConfigMap to translations and Events.
+//! Tests of the settings, from the ConfigMap to the resulting translations and Events.
 
 use serde_json::json;
 

@@ -1,12 +1,16 @@
-//! Property test: the gateway fails closed.
+//! A property test that checks that the gateway fails closed.
 //!
-//! Generates Ingresses and routes of two namespaces on shared ports, and makes each object
-//! invalid in turn. That never opens a request, and never gives one to another namespace's
-//! route or backend. Valid or not, a named host never falls to a namespace that does not name it.
-//! `PROPTEST_CASES` and `PROPTEST_RNG_SEED` widen the search.
+//! The test generates Ingresses and routes of two namespaces on shared ports, and makes each object
+//! invalid in turn. An invalid object must never remove the protection from a request. It must also
+//! never send a request to another namespace's route or backend. Whether the objects are valid or
+//! not, the requests for a host that one namespace specifies must never reach a namespace that does
+//! not specify the host.
 //!
-//! Left out: a guest's broken expression without a literal start, such as `/(a`. Closing it would
-//! close the owner's site.
+//! Set `PROPTEST_CASES` and `PROPTEST_RNG_SEED` to try more cases.
+//!
+//! Left out: an invalid regular expression without a literal start, such as `/(a`, in a namespace
+//! that does not own the host. Rejecting its requests would also reject all requests for the
+//! owner's site.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +26,10 @@ use super::Cluster;
 use crate::kind::Kind;
 use crate::ports::tests::restart_gateway;
 
-/// The fate of a request without credentials.
+/// The outcome of a request that has no credentials.
 #[derive(Debug, PartialEq)]
 pub(crate) enum RequestOutcome {
-    /// The gateway's own answer; 0 without a listener.
+    /// The gateway itself responds with this status. The status is 0 if there is no listener.
     Status(u16),
     Forwarded {
         route: String,
@@ -35,7 +39,7 @@ pub(crate) enum RequestOutcome {
 }
 
 impl Cluster {
-    /// The table of the node's ports.
+    /// Returns the routing table with only the sockets on the node's ports.
     pub(crate) fn node_table(&self) -> Table {
         let (mut table, _) =
             self.model.plan_table(&self.objects, &[[192, 0, 2, 1].into()], &[].into());
@@ -44,7 +48,8 @@ impl Cluster {
     }
 }
 
-/// Follows a request through a table whose backends are all named `web`.
+/// Simulates a GET request for `url`, and returns its outcome. All backends in `table` must be
+/// named `web`.
 pub(crate) fn simulate_request(table: &Table, url: &str) -> RequestOutcome {
     let question = Question { method: "GET".into(), url: url.into(), headers: Vec::new() };
     let explanation = explain(table, &question).unwrap().remove(0);
@@ -65,16 +70,17 @@ pub(crate) fn simulate_request(table: &Table, url: &str) -> RequestOutcome {
     }
 }
 
-/// An Ingress or HTTPRoute with one rule.
+/// The description of a generated Ingress or HTTPRoute that has one rule.
 #[derive(Clone, Debug)]
 struct GeneratedRule {
-    /// The class of an Ingress, or the namespace of a route's Gateway.
+    /// For an Ingress, its class. For an HTTPRoute, the namespace of its Gateway.
     parent: &'static str,
     namespace: &'static str,
     host: &'static str,
     path: &'static str,
     path_type: &'static str,
-    /// Annotations, or `policy`, `fixed`, `default`, `tls` and `foreign`.
+    /// Additional features of the object. Each is an annotation, or one of the words `policy`,
+    /// `fixed`, `default`, `tls` and `foreign`.
     traits: Vec<&'static str>,
 }
 
@@ -96,7 +102,8 @@ const TRAITS: &[&str] = &[
     "rewrite-target=/new",
 ];
 
-/// Replacements in an object's JSON that make it invalid.
+/// Pairs of a text and its replacement. Applying a pair to an object's JSON makes the object
+/// invalid.
 const FAULTS: &[(&str, &str)] = &[
     (".*", ".*("),
     (r#""web""#, r#""missing""#),
@@ -198,7 +205,8 @@ fn basic_auth_policy(path: &str, target: &Value) -> TestObject {
     (Kind::TrafficPolicy, path.to_owned(), json!({"spec": spec}))
 }
 
-/// A Gateway for all hosts, with a guarded listener for one.
+/// Returns a Gateway that listens for all hosts, and a TrafficPolicy that protects the Gateway's
+/// additional listener for `host` with a password.
 fn gateway_with_policy(namespace: &str, host: &str) -> [TestObject; 2] {
     let listener = |name: &str, host: &str, protocol: &str, port: u16| {
         json!({
@@ -218,7 +226,7 @@ fn gateway_with_policy(namespace: &str, host: &str) -> [TestObject; 2] {
     [basic_auth_policy(&path, &target), (Kind::Gateway, path, json!({"spec": spec}))]
 }
 
-/// The objects, oldest first.
+/// Returns all objects of a test case, sorted from oldest to newest.
 fn build_all_objects(rules: &[GeneratedRule], inner_host: &str) -> Vec<TestObject> {
     let generated = rcgen::generate_simple_self_signed(["*.x".to_owned()]).unwrap();
     let [chain, key, users] =
@@ -269,7 +277,8 @@ fn build_all_objects(rules: &[GeneratedRule], inner_host: &str) -> Vec<TestObjec
     objects
 }
 
-/// The answers by URL, for a client that follows redirects to HTTPS.
+/// Requests a fixed set of URLs as a client that follows redirects to HTTPS. Returns the outcome
+/// for each URL.
 fn outcomes_by_url(cluster: &mut Cluster, restarts: bool) -> BTreeMap<String, RequestOutcome> {
     if restarts {
         restart_gateway(cluster);
@@ -292,7 +301,8 @@ fn stays_protected(
 ) -> bool {
     let RequestOutcome::Forwarded { route, namespace, is_guarded } = after else { return true };
     match &before[url] {
-        // An ambiguous path is also refused for a body limit, which goes with its route.
+        // A route with a body limit also rejects an ambiguous path. That limit disappears together
+        // with the route, so compare with the outcome for the unambiguous path.
         RequestOutcome::Status(400) => matches!(
             &before[&url.replace("%2F", "/")],
             RequestOutcome::Forwarded { is_guarded: was_guarded, .. } if is_guarded >= was_guarded
@@ -304,13 +314,14 @@ fn stays_protected(
     }
 }
 
-/// Finds a request for `h.x` that a namespace gets although only the other one names that host.
+/// Finds a request for `h.x` that reaches one namespace, although only the other namespace
+/// specifies that host.
 fn find_misrouted_request<'a>(
     rules: &[GeneratedRule],
     inner_host: &str,
     answers: &'a BTreeMap<String, RequestOutcome>,
 ) -> Option<(&'a String, &'a RequestOutcome)> {
-    // A route also has the name of its listener.
+    // A route also specifies a host if its listener has that host name.
     let inherits = |rule: &GeneratedRule| inner_host == "h.x" && matches!(rule.parent, "a" | "b");
     let specifies_host = |rule: &&GeneratedRule| rule.host == "h.x" || inherits(rule);
     rules.iter().find(|rule| rule.host == "h.x")?;

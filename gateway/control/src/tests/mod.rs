@@ -1,4 +1,5 @@
-//! Tests of translation and statuses, from watch events to planned writes.
+//! Tests of the translation of objects, and of their statuses. The tests deliver watch events, and
+//! then check the planned writes.
 
 pub(crate) mod closed;
 mod nginx;
@@ -37,7 +38,8 @@ pub(crate) fn named_object(path: &str, yaml: &str) -> Value {
 }
 
 impl Cluster {
-    /// Has a ready pod, the Gateway `a/gw` and the Services `a/web` and `b/web`.
+    /// Creates a cluster with a ready gateway pod, the Gateway `a/gw`, and the Services `a/web` and
+    /// `b/web`.
     pub(crate) fn new() -> Self {
         let mut cluster = Self::default();
         cluster.put(
@@ -72,6 +74,7 @@ impl Cluster {
         );
     }
 
+    /// Writes an Ingress with one rule for the path `url`, and returns the text of its warnings.
     pub(crate) fn put_ingress(&mut self, path: &str, annotations: &str, url: &str) -> String {
         let pairs = annotations.split(' ').filter_map(|pair| pair.split_once('='));
         let annotations: Value = pairs
@@ -142,7 +145,7 @@ fn a_change_translates_only_its_readers() {
         ),
         []
     );
-    // The grant was deleted while the watch was interrupted.
+    // Simulate that the ReferenceGrant was deleted while the watch was interrupted.
     assert_eq!(cluster.apply_event(Kind::ReferenceGrant, Change::Listed([].into())), route);
     assert_eq!(cluster.route_reasons("a/r"), "Accepted RefNotPermitted");
 }

@@ -1,4 +1,5 @@
-//! The order of a policy's authentication methods, and API keys.
+//! Runs the authentication methods of a policy in their fixed order. This file also checks API
+//! keys.
 
 use std::net::IpAddr;
 
@@ -64,7 +65,8 @@ async fn check_basic_auth(
     Ok(())
 }
 
-/// nginx's `satisfy any`: the address, the password and the service are tried in this order.
+/// Implements nginx's `satisfy any`, with which one successful check is enough. The client's
+/// address is checked first, then the password, and then the external authentication service.
 async fn satisfy_any_method(
     state: &FilterState,
     policy: &Policy,
@@ -80,7 +82,8 @@ async fn satisfy_any_method(
     };
     let Some(external) = external else { return local_result };
     let Err(local_refusal) = local_result else {
-        // The backend takes these headers for the service's, although it was not asked.
+        // The request passed without a call to the authentication service. The backend would trust
+        // these headers as coming from that service, so remove any that the client sent.
         for name in &external.service.response_headers {
             headers::remove_all_spellings(&mut request.head.headers, name);
         }
@@ -89,7 +92,8 @@ async fn satisfy_any_method(
     let auth = (&external.service, &external.options);
     let remote_check =
         Box::pin(external_auth::authenticate(&state.auth_responses, 0, auth, request, grant));
-    // The browser should still prompt for the password.
+    // If the password check returned 401 and the service also rejects the request, send that 401,
+    // so that the browser still prompts for the password.
     let prompts_for_password = local_refusal.status == StatusCode::UNAUTHORIZED;
     remote_check.await.map_err(|remote_refusal| match remote_refusal.status.as_u16() {
         401 | 403 if prompts_for_password => local_refusal,

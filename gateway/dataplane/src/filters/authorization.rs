@@ -1,4 +1,4 @@
-//! Applies the guards of a pod's port to a request.
+//! Checks a request against the access rules of a pod's port in the mesh.
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -8,7 +8,8 @@ use crate::message::Refusal;
 use crate::request::Request;
 use crate::table::traffic::Guards;
 
-/// Checks the mode and the rules. Every refusal has Envoy's body, which tutorials look for.
+/// Checks a request against the mutual TLS mode and the authorization rules. A rejected request
+/// always gets the same response body as in Envoy, because tutorials look for that text.
 pub(crate) fn check_access_rules(guards: Guards<'_>, request: &Request) -> Result<(), Refusal> {
     let caller = request.peer.caller();
     let verdict = guards

@@ -1,7 +1,8 @@
 //! HTTP basic authentication against htpasswd hashes.
 //!
-//! Hashes are slow by design. They are computed off the workers, two at a time,
-//! and correct passwords are remembered: guessing cannot stall other requests.
+//! Password hashes are slow to compute by design. They are therefore computed outside the async
+//! worker threads, at most two at a time, and correct passwords are cached. So a client that
+//! guesses passwords cannot stall other requests.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use crate::table::BasicAuth;
 
 const MAX_CREDENTIAL_BYTES: usize = 1024;
 
-/// Digests of hashes together with their correct passwords.
+/// The cache of correct credentials. Each key is a digest of a stored password hash and the
+/// credentials that matched it.
 #[derive(Default)]
 pub(super) struct VerifiedPasswords(ResultCache<()>);
 
@@ -35,13 +37,16 @@ impl VerifiedPasswords {
         })
     }
 
+    /// Returns the user's name if the `Authorization` header contains a known user and the correct
+    /// password.
     async fn authenticated_user(&self, auth: &BasicAuth, headers: &HeaderMap) -> Option<String> {
         static HASHING: Semaphore = Semaphore::const_new(2);
         let encoded = message::authorization_credentials(headers, "Basic")
             .filter(|text| text.len() <= MAX_CREDENTIAL_BYTES)?;
         let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
         let (user, password) = decoded.split_once(':')?;
-        // An unknown user takes as long as a wrong password.
+        // For an unknown user, check the password against the first user's hash. An unknown user
+        // then takes as long as a wrong password, so timing does not reveal which users exist.
         let (name, hash) =
             auth.users.iter().find(|(name, _)| name == user).or(auth.users.first())?;
         let key = truncated_sha256(format!("{hash}:{decoded}").as_bytes());
@@ -89,7 +94,7 @@ fn salted_sha1(password: &str, salt: &[u8]) -> String {
     BASE64_STANDARD.encode([sum.as_ref(), salt].concat())
 }
 
-/// MD5-crypt, the default of `htpasswd`.
+/// Hashes a password with MD5-crypt, which is the default algorithm of `htpasswd`.
 fn md5_crypt(password: &[u8], prefix: &str, salt: &str) -> String {
     const ALPHABET: &[u8] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     const BYTE_ORDER: [usize; 16] = [11, 4, 10, 5, 3, 9, 15, 2, 8, 14, 1, 7, 13, 0, 6, 12];

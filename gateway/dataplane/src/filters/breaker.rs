@@ -1,4 +1,7 @@
-//! Circuit breakers. An open circuit lets one trial request through in each period.
+//! Circuit breakers, which stop sending requests to a backend that keeps failing.
+//!
+//! After too many failures in a row, the circuit is *open* and rejects requests. It lets one trial
+//! request through in each period, and closes again when a request succeeds.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -7,7 +10,8 @@ use parking_lot::Mutex;
 
 use crate::table::traffic::CircuitBreaker;
 
-/// Holds only the circuits whose last request failed.
+/// The state of the circuit breakers by name. A circuit has an entry only if its last request
+/// failed.
 #[derive(Default)]
 pub(crate) struct Circuits(Mutex<HashMap<String, Circuit>>);
 
@@ -17,6 +21,8 @@ struct Circuit {
 }
 
 impl Circuits {
+    /// Returns `true` if the circuit is closed, or if it is open and this request is the trial
+    /// request of the current period.
     pub(super) fn allows_request(
         &self,
         name: &str,
@@ -47,7 +53,8 @@ impl Circuits {
             circuits.remove(&name).map_or(1, |circuit| circuit.failures.saturating_add(1));
         if failed {
             if failures == 1 {
-                // Forgets the circuits of deleted routes.
+                // Forget circuits whose trial has been due for an hour, such as those of deleted
+                // routes.
                 circuits
                     .retain(|_, circuit| now.duration_since(circuit.next_trial).as_secs() < 3600);
             }

@@ -1,8 +1,10 @@
-//! Authentication by TLS client certificates, with the statuses and headers of ingress-nginx.
+//! Authenticates clients by their TLS certificates. The status codes and headers are those of
+//! ingress-nginx.
 //!
-//! The handshake only asks for a certificate and proves that the client has its key. Each
-//! request is judged by the authorities of its own route. So another server name gains a
-//! client nothing, and a revocation also reaches open connections.
+//! The TLS handshake only requests a certificate, and proves that the client has the private key.
+//! The certificate is verified for each request, against the certificate authorities of that
+//! request's route. A client therefore gains nothing by sending another server name (SNI), and a
+//! revocation also affects connections that are already open.
 
 use std::sync::Arc;
 
@@ -15,20 +17,22 @@ use crate::request::certificate::{CertificateVerdict, certificate_checks, verify
 use crate::table::Route;
 use crate::table::traffic::ClientCertificate;
 
-/// Withholds an early answer, such as a snippet's, from a client whose certificate fails.
+/// Replaces a response that is sent before authentication, such as a snippet's, by a rejection if
+/// the client's certificate is not accepted.
 pub(super) fn reject_unless_certificate_passes(
     route: &Route,
     request: &Request,
     early_response: Refusal,
 ) -> Refusal {
-    // Plain HTTP may still lead to HTTPS.
+    // A plain HTTP request has no certificate, but it may still be redirected to HTTPS.
     if !request.tls && early_response.status.is_redirection() {
         return early_response;
     }
     certificate_refusal(route, request).unwrap_or(early_response)
 }
 
-/// Returns the answer for a client whose certificate fails.
+/// Returns the response that rejects the client, or `None` if the client passes all of the route's
+/// certificate checks.
 pub(super) fn certificate_refusal(route: &Route, request: &Request) -> Option<Refusal> {
     certificate_checks(route).find_map(|(policy, check)| {
         policy
@@ -60,7 +64,8 @@ impl ClientCertificate {
         if verdict.verified.is_ok() {
             request.user = Some(verdict.subject.clone());
         } else if !chain.is_empty() {
-            // The response may be personal.
+            // The client sent a certificate that was not verified, so the response may still be
+            // personal. Mark the request as authenticated, with an empty user name.
             request.user.get_or_insert_default();
         }
         Ok(())
@@ -69,7 +74,8 @@ impl ClientCertificate {
     fn check_certificate(&self, request: &Request) -> Result<Arc<CertificateVerdict>, Refusal> {
         let peer = &request.peer;
         if !peer.server_name.is_empty() && peer.server_name != request.host {
-            // Browsers share a connection among the hosts of a certificate. This makes them stop.
+            // Browsers reuse one connection for all hosts in the server's certificate. Status 421
+            // makes the browser open a separate connection for this host.
             let reason = "client certificates need a connection with the host as SNI";
             return Err(Refusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
         }

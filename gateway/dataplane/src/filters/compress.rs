@@ -1,6 +1,4 @@
-//! Compresses responses with gzip as they stream.
-//!
-//! The encoder is flushed whenever the backend pauses, so it delays no data.
+//! The encoder is flushed whenever the backend pauses, so that compression never delays data.
 
 use std::io::Write as _;
 use std::pin::Pin;
@@ -19,18 +17,22 @@ use crate::message;
 use crate::message::body::{Body, BodyError, PolledFrame};
 use crate::table::traffic::Compression;
 
-/// Each encoder takes about 400 KiB. Further responses pass uncompressed.
+/// Limits the number of gzip encoders, because each one needs about 400 KiB. While all encoders are
+/// in use, further responses are sent uncompressed.
 static ENCODER_PERMITS: Semaphore = Semaphore::const_new(128);
-/// The input after which the worker's other connections get a turn.
+/// After compressing this many bytes, the task yields, so that other connections of the worker
+/// thread can make progress.
 const YIELD_AFTER_BYTES: usize = 64 << 10;
 
-/// The settings for one request, and the client's wish before filters edit its headers.
+/// The compression settings for one request, and whether the client accepts gzip. The client's
+/// headers are read before filters can edit them.
 pub(crate) struct Compressor {
     settings: Arc<Compression>,
     client_accepts_gzip: bool,
 }
 
 impl Compressor {
+    /// Returns `None` if no policy turns compression on.
     pub(crate) fn for_request(policies: Policies<'_>, head: &http::request::Parts) -> Option<Self> {
         let (_, settings) =
             policies.most_specific_setting(|traffic| traffic.compression.as_ref()).or_else(
@@ -108,10 +110,10 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 }
 
 struct GzipBody {
-    /// `None` after its end.
+    /// The uncompressed body, or `None` after that body has ended.
     body: Option<Body>,
     encoder: GzEncoder<Vec<u8>>,
-    /// The rest of the last frame.
+    /// The part of the last data frame that has not been compressed yet.
     input: Bytes,
     is_flushed: bool,
     bytes_since_yield: usize,
@@ -146,7 +148,8 @@ impl HttpBody for GzipBody {
                 Poll::Pending if this.is_flushed => return Poll::Pending,
                 Poll::Pending => {
                     this.encoder.flush().map_err(broken)?;
-                    // A flush that fills the encoder's buffer of 32 KiB is incomplete.
+                    // If a flush fills the encoder's buffer of 32 KiB, the flush is incomplete and
+                    // must be repeated. So only a small output counts as flushed.
                     this.is_flushed = this.encoder.get_ref().len() < 16 << 10;
                 }
                 Poll::Ready(Some(frame)) if frame.is_data() => {

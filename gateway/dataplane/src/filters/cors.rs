@@ -1,4 +1,5 @@
-//! Cross-origin resource sharing.
+//! Cross-origin resource sharing (CORS): recognizes preflight requests, and sets the CORS headers
+//! of responses.
 
 use http::Method;
 use http::header::*;
@@ -13,7 +14,8 @@ pub(super) fn is_preflight(request: &Parts) -> bool {
         && request.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-/// Replaces the backend's CORS headers with those that the route allows.
+/// Replaces the CORS headers in the backend's response by the headers that the route's settings
+/// allow.
 pub(super) fn add_headers(cors: &Cors, request: &Parts, response: &mut HeaderMap) {
     response.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
     response.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
@@ -24,7 +26,8 @@ pub(super) fn add_headers(cors: &Cors, request: &Parts, response: &mut HeaderMap
         return;
     };
     let is_wildcard = |list: &[String]| list.iter().any(|item| item == "*");
-    // Browsers take `*` literally in requests with credentials, so wildcards are spelled out.
+    // In a request with credentials, browsers do not treat `*` as a wildcard. So the actual names
+    // are listed instead of `*`.
     let exposed = if cors.credentials && is_wildcard(&cors.expose) {
         response.keys().map(HeaderName::as_str).collect::<Vec<_>>().join(", ")
     } else {

@@ -1,4 +1,5 @@
-//! Gathers the settings for a request's way to its backend from its route and policies.
+//! Collects the settings for sending a request to its backend, such as load balancing, retries and
+//! timeouts. They come from the request's route and policies.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::upstream::balance::{self, BalancingAlgorithm, EndpointPicker};
 use crate::upstream::retry::{RetryBudget, RetryRules};
 use crate::upstream::{RequestBuffering, UpstreamCall};
 
-/// Gives the request its policies' dialler, which also serves its mirrors and subrequests.
+/// Makes the request use the dialler that its policies specify, if there is one. Mirrored requests
+/// and authentication subrequests then use the same dialler.
 pub(crate) fn choose_dialler(policies: Policies<'_>, request: &mut Request) {
     if let Some(dialler) = policy_setting(policies, |traffic| traffic.delivery.dialler.as_ref()) {
         request.dialler = dialler.clone();

@@ -1,4 +1,4 @@
-//! The filters that need no I/O: headers, rewrites and redirects.
+//! Applies the route filters that need no I/O: header edits, rewrites and redirects.
 
 use http::header::{HOST, STRICT_TRANSPORT_SECURITY};
 use http::{HeaderMap, StatusCode};
@@ -9,7 +9,8 @@ use crate::message::headers::is_editable;
 use crate::request::Request;
 use crate::table::{Filter, HeaderEdits, Match, PathRewrite, Redirect, Route};
 
-/// Answers the requests that must not be asked for credentials.
+/// Responds to requests that need no credentials, such as CORS preflights and requests that are
+/// redirected to HTTPS. The response is returned as the error.
 pub(crate) fn respond_before_policies(route: &Route, request: &Request) -> Result<(), Refusal> {
     check_early_response(route, request).map_err(|response| {
         client_certificate::reject_unless_certificate_passes(route, request, response)
@@ -20,7 +21,8 @@ fn check_early_response(route: &Route, request: &Request) -> Result<(), Refusal>
     request.check_snippet_response()?;
     for filter in &route.filters {
         match filter {
-            // ACME validates over HTTP, before the certificate exists.
+            // ACME challenges are not redirected to HTTPS, because they are validated over plain
+            // HTTP before the certificate exists.
             Filter::RequireHttps
                 if !request.tls
                     && !request.target.path().starts_with("/.well-known/acme-challenge/") =>
@@ -72,14 +74,16 @@ pub(crate) fn apply_request_filter(
     Ok(())
 }
 
-/// Edits any response of a route, also one of the gateway's own.
+/// Applies the route's header edits to a response. This also applies to responses that the gateway
+/// generates itself.
 pub(crate) fn finish_response_headers(
     route: &Route,
     request: &mut Request,
     status: StatusCode,
     headers: &mut HeaderMap,
 ) {
-    // A proxy that ends TLS decides about HSTS itself.
+    // Add HSTS only if the gateway itself terminated TLS. If a proxy in front of the gateway
+    // terminates TLS, that proxy decides about HSTS.
     if request.peer.tls
         && let Some(hsts) = route.edit_settings().find_map(|edits| edits.hsts.as_ref())
     {

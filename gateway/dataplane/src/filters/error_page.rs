@@ -1,4 +1,5 @@
-//! Error pages and the default backend of an Ingress, with the headers that ingress-nginx sends them.
+//! Serves error pages from the default backend of an Ingress. The default backend gets the same
+//! request headers as with ingress-nginx.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -21,7 +22,9 @@ const ERROR_PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type ResponseOrRefusal = Result<Response<Body>, Refusal>;
 
-/// Returns the default backend while it has endpoints and `route_upstream` has none, and else `route_upstream`.
+/// Chooses the upstream of a request. This is the default backend if that has endpoints,
+/// `route_upstream` has none, and no policy makes the request wait for an endpoint. Otherwise it is
+/// `route_upstream`.
 pub(crate) fn upstream_or_default_backend<'a>(
     route: &'a Arc<Route>,
     route_upstream: &'a Upstream,
@@ -45,7 +48,8 @@ pub(crate) fn upstream_or_default_backend<'a>(
     default
 }
 
-/// Finds the settings that replace an outcome.
+/// Returns the route's error-page settings if they replace this response or refusal, and otherwise
+/// `None`.
 pub(crate) fn find_error_page_settings<'a>(
     route: &'a Route,
     outcome: &ResponseOrRefusal,
@@ -58,7 +62,8 @@ pub(crate) fn find_error_page_settings<'a>(
     })
 }
 
-/// Answers with the default backend's page and status, or else with the gateway's plain page.
+/// Replaces an error response by the page and the status that the default backend returns. If that
+/// page is not available, the gateway's plain error page is used.
 pub(crate) async fn replace_with_error_page(
     edits: &Edits,
     route: &Arc<Route>,
@@ -95,7 +100,8 @@ pub(crate) async fn replace_with_error_page(
     error
 }
 
-/// The request may have been refused, so neither its path nor its credentials are sent.
+/// Requests the error page from the default backend. The client's request may have been rejected,
+/// so the page is always requested as `/`, and without the client's credentials.
 async fn fetch_error_page(
     default: &Upstream,
     route: &Arc<Route>,
@@ -120,7 +126,8 @@ async fn fetch_error_page(
     .await
 }
 
-/// The headers that describe the request to the default backend, each with its variable.
+/// The headers that describe the request to the default backend. Each header is paired with the
+/// nginx variable that provides its value.
 static DESCRIBING_HEADERS: LazyLock<[(&str, TemplateVariable); 7]> = LazyLock::new(|| {
     [
         ("x-format", "http_accept"),

@@ -1,4 +1,5 @@
-//! Authentication by another HTTP service. If it fails, the request is refused.
+//! External authentication: a subrequest to another HTTP service decides whether a request may
+//! pass. If the subrequest fails, the request is rejected.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,14 +19,17 @@ use crate::upstream;
 
 const SUBREQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Counts the subrequests that have led to a request, since the service may be behind this
-/// gateway. A client that sends it only gets itself refused.
+/// The header that counts how many nested subrequests have led to a request. It detects loops,
+/// which are possible because the authentication service may be behind this gateway. A client that
+/// sends this header can only cause its own request to be rejected.
 const DEPTH_HEADER: HeaderName = HeaderName::from_static("x-skiff-auth-depth");
 const MAX_DEPTH: u16 = 3;
 
 pub(super) type AuthResponseCache = ResultCache<Arc<Response<Bytes>>>;
 
-/// Asks the service, unless the request or the cache has its answer. `policy_digest` is a digest, or 0.
+/// Authenticates a request with the external service. The service is not called if its response is
+/// in the cache, or is known from an earlier check of the same request. `policy_digest` is 0 if the
+/// settings have no digest.
 pub(super) async fn authenticate(
     response_cache: &AuthResponseCache,
     policy_digest: u128,
@@ -87,6 +91,8 @@ fn next_subrequest_depth(request: &Request) -> Result<u16, Refusal> {
     Ok(depth + 1)
 }
 
+/// Acts on the authentication service's response: rejects the request, or copies headers from the
+/// response into the request.
 fn apply_auth_response(
     auth: &ExternalAuth,
     options: &SubrequestOptions,
@@ -99,13 +105,14 @@ fn apply_auth_response(
     if !response.status().is_success() {
         return Err(refusal_from_auth_response(auth, options, request, response));
     }
-    // In the Gateway API's filter an empty list stands for all.
+    // In the Gateway API's ExternalAuth filter, an empty list of response headers means that all
+    // headers are copied.
     let copies_all =
         auth.response_headers.is_empty() && matches!(auth.target, AuthTarget::Prefix(_));
     let all_names =
         response.headers().keys().filter(|name| copies_all && is_for_backend(name.as_str()));
     for name in auth.response_headers.iter().chain(all_names) {
-        // The backend trusts these headers, so the client's own never pass.
+        // The backend trusts these headers, so any values that the client sent are removed.
         headers::remove_all_spellings(&mut request.head.headers, name);
         for value in response.headers().get_all(name) {
             request.head.headers.append(name, value.clone());
@@ -116,7 +123,8 @@ fn apply_auth_response(
     Ok(())
 }
 
-/// Tests for a header that does not describe the service's own response.
+/// Returns whether a header of the authentication service's response may be copied to the backend
+/// request. Headers that describe the response itself, such as `Date`, are not copied.
 fn is_for_backend(name: &str) -> bool {
     !(matches!(name, "host" | "date" | "server" | "set-cookie" | "trailer")
         || name.starts_with("content-")
@@ -154,11 +162,13 @@ fn build_subrequest(
             head.headers.append(name, value.clone());
         }
     }
-    // Services choose their rules by it, and a trusted proxy may pass on its client's.
+    // Authentication services choose their rules by `X-Forwarded-Host`. A trusted proxy may have
+    // passed on a value from its client, so overwrite the header with the request's real host.
     if let Some(host) = head.headers.get_mut("x-forwarded-host") {
         *host = request.authority.clone();
     }
-    // Services differ in the names that they read. Setting all leaves none to the client.
+    // Authentication services read the original URL and method from different headers. Set all of
+    // these headers, so that the client cannot forge any of them.
     for (names, value) in [
         (&["x-original-url"][..], request.original_url()),
         (&["x-original-method", "x-forwarded-method"], request.head.method.to_string()),
@@ -190,6 +200,7 @@ fn build_subrequest(
     Ok(head)
 }
 
+/// Builds the response for a client whose request the authentication service did not accept.
 fn refusal_from_auth_response(
     auth: &ExternalAuth,
     options: &SubrequestOptions,
@@ -224,10 +235,13 @@ fn refusal_from_auth_response(
 }
 
 impl AuthCache {
-    /// Always includes the host, the service's URL and `Authorization`.
+    /// Returns the cache key for a subrequest, or `None` if the response must not be cached.
+    /// Besides the configured variables, the key always includes the host, the service's URL and
+    /// the `Authorization` header.
     fn cache_key(&self, subrequest: &Parts, request: &Request) -> Option<u128> {
         let headers = &request.head.headers;
-        // Variables cannot tell values apart that are not text.
+        // Variables contain text, so two different header values that are not UTF-8 could get the
+        // same key. Do not use the cache for such a request.
         if headers.values().any(|value| str::from_utf8(value.as_bytes()).is_err()) {
             return None;
         }
@@ -235,7 +249,8 @@ impl AuthCache {
         let values = Vec::from_iter(
             self.key_variables.iter().map(|name| variables.variable_value(request, name, None)),
         );
-        // Many services take `api_key` for `api-key`, which alone is in `$http_api_key`.
+        // Many services treat the header `api_key` like `api-key`, but the variable `$http_api_key`
+        // contains only `api-key`. So the key includes every header with an underscore in its name.
         let is_part_of_key =
             |name: &HeaderName| name == AUTHORIZATION || name.as_str().contains('_');
         let credentials = headers.iter().filter(|(name, _)| is_part_of_key(name));
@@ -244,7 +259,8 @@ impl AuthCache {
         Some(truncated_sha256(format!("{key_parts:?}").as_bytes()))
     }
 
-    /// As in nginx, the response's own headers go before the settings.
+    /// Returns how long a response may be cached, or `None` if it must not be cached. As in nginx,
+    /// the response's cache headers take precedence over the configured lifetimes.
     fn cache_lifetime(&self, response: &Response<Bytes>) -> Option<Duration> {
         let headers = response.headers();
         let cache_control = message::joined_header_values(headers, &CACHE_CONTROL)
@@ -267,9 +283,11 @@ impl AuthCache {
     }
 }
 
-/// Copies a response out of its connection's buffer, and returns its size.
+/// Copies a response, so that it no longer keeps the connection's read buffer alive. Returns the
+/// copy and its estimated size in bytes.
 fn copy_response(response: &Response<Bytes>) -> (Arc<Response<Bytes>>, usize) {
-    // Only the body of a refusal reaches the client.
+    // The client sees the service's response body only if the request is rejected, so the body of a
+    // successful response is not kept.
     let body = if response.status().is_success() { &[][..] } else { response.body() };
     let mut copy = Response::new(Bytes::copy_from_slice(body));
     let mut size_bytes = body.len();

@@ -1,4 +1,7 @@
-//! Injected delays and errors. They precede the route's time-out and retries, so the client sees them.
+//! Fault injection: delays requests, or fails them on purpose.
+//!
+//! Faults are injected before the route's timeout and retries apply, so the client always sees
+//! them.
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
@@ -16,7 +19,7 @@ pub(crate) async fn inject_fault(policy: &Policy, fault: &FaultInjection) -> Res
         return Ok(());
     };
     let mut refusal = Refusal::new(abort.status, format!("fault injected by {}", policy.name));
-    // Tutorials look for Envoy's text.
+    // The body is the same as in Envoy, because tutorials look for this text.
     refusal.body = Some(Bytes::from_static(b"fault filter abort"));
     refusal.headers.extend(abort.grpc_status.map(|code| (GRPC_STATUS, code.into())));
     Err(refusal.with_header(CONTENT_TYPE, "text/plain".into()))

@@ -1,4 +1,5 @@
-//! gRPC-Web: gRPC for browsers, with the trailers at the end of the body.
+//! Converts between gRPC and gRPC-Web. gRPC-Web is the variant of gRPC for browsers, which sends
+//! the trailers at the end of the response body.
 
 use base64::prelude::*;
 use bytes::Bytes;
@@ -14,13 +15,14 @@ use crate::message::{self, Refusal};
 const TRAILERS_FLAG: u8 = 0x80;
 
 pub(crate) struct GrpcWebCall {
-    /// Both bodies are in base64.
+    /// Whether the request body and the response body are encoded in base64.
     is_base64: bool,
-    /// For example `+proto`.
+    /// The suffix of the content type that specifies the message format, for example `+proto`.
     format: String,
 }
 
 impl GrpcWebCall {
+    /// Returns `None` if the request's content type is not gRPC-Web.
     pub(crate) fn from_request(head: &Parts) -> Option<Self> {
         let suffix = message::header_text(&head.headers, CONTENT_TYPE)?
             .strip_prefix("application/grpc-web")?;
@@ -39,7 +41,8 @@ impl GrpcWebCall {
         if !self.is_base64 {
             return Ok(body);
         }
-        // Padding may follow each message, so every group of four is decoded alone.
+        // Base64 padding may follow each message, not only the last. So each group of four
+        // characters is decoded separately.
         let mut decoded = Vec::new();
         for group in body.read_to_end().await?.0.chunks(4) {
             BASE64_STANDARD.decode_vec(group, &mut decoded).map_err(Refusal::bad_request)?;
@@ -72,7 +75,8 @@ impl GrpcWebCall {
             });
             Frame::data(if is_base64 { BASE64_STANDARD.encode(data).into() } else { data })
         };
-        // The detour through a stream forgets the original length.
+        // The converted body has a different length. Wrapping the body in a stream discards the
+        // size hint of the original body.
         response.map(|body| {
             Body::Stream(Box::pin(StreamBody::new(BodyStream::new(body)).map_frame(convert)))
         })
@@ -85,7 +89,7 @@ pub(super) fn set_grpc_headers(headers: &mut HeaderMap, format: &str) {
     headers.insert(TE, HeaderValue::from_static("trailers"));
 }
 
-/// Adds gRPC's prefix of flags and length.
+/// Builds a gRPC frame: one byte of flags, four bytes with the payload's length, and the payload.
 pub(super) fn grpc_frame(flags: u8, payload: &[u8]) -> Bytes {
     [&[flags][..], &(payload.len() as u32).to_be_bytes(), payload].concat().into()
 }

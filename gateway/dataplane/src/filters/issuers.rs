@@ -1,4 +1,5 @@
-//! Optional tokens: a request may come without one, but not with one that no issuer has signed.
+//! Verifies optional JSON Web Tokens. A request without a token may pass. If a request has a token,
+//! one of the configured issuers must have signed it.
 
 use http::StatusCode;
 use http::header::AUTHORIZATION;

@@ -1,4 +1,5 @@
-//! JSON Web Tokens: authentication by signature, authorization by claims.
+//! Checks JSON Web Tokens (JWT). A token's signature authenticates the client, and its claims
+//! decide whether the request is authorized.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,23 +20,26 @@ use crate::upstream;
 
 const CLOCK_SKEW_SECONDS: f64 = 5.0;
 const REFRESH_PERIOD: Duration = Duration::from_secs(300);
-/// Tokens with unknown keys cause at most one download in this time.
+/// The minimum time between two downloads of a key set. It limits the downloads that tokens with
+/// unknown keys can cause.
 const MIN_REFRESH_PERIOD: Duration = Duration::from_secs(5);
 
-/// Downloaded keys by the id of their source.
+/// The downloaded JWT key sets, by the id of the source from which they were downloaded.
 #[derive(Default)]
 pub(super) struct KeySets(Mutex<HashMap<u128, Arc<KeySet>>>);
 
 #[derive(Default)]
 struct KeySet {
-    /// The last good download, or the cause of the failure if there was none.
+    /// The keys of the last successful download, or the error if no download has succeeded yet. It
+    /// is `None` until the first attempt has ended.
     keys: Mutex<Option<Result<Arc<[VerificationKey]>, Refusal>>>,
-    /// The time of the last attempt; locked during a download.
+    /// The time of the last download attempt. The mutex is locked while a download is running.
     last_attempt: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
 impl JwtSettings {
-    /// `policy_digest` is the digest of the policy.
+    /// Verifies the request's token, and sets the request's user and claims from it. If the request
+    /// was already checked under the same `policy_digest`, the earlier claims are reused.
     pub(super) async fn authenticate(
         &self,
         policy_digest: u128,
@@ -77,7 +81,7 @@ impl JwtSettings {
     }
 
     fn check_standard_claims(&self, claims: &Value, now: f64) -> Result<(), Refusal> {
-        // A time that is not a number fails its test.
+        // A missing time claim is accepted, but a time claim that is not a number is rejected.
         let fails = |claim, test: &dyn Fn(f64) -> bool| {
             claims.get(claim).is_some_and(|time: &Value| time.as_f64().is_none_or(test))
         };
@@ -98,8 +102,11 @@ impl JwtSettings {
 }
 
 impl ClaimRequirement {
+    /// Returns `true` if the claim has one of the required values, or if the requirement does not
+    /// apply to `method`.
     fn is_met(&self, claims: &Value, method: &str) -> bool {
-        // Backends answer HEAD with their GET handler, and some ignore the method's case.
+        // A requirement for GET also covers HEAD, because backends serve HEAD with their GET
+        // handler. Case is ignored, because some backends ignore the case of the method.
         let covers = |listed: &String| {
             listed.eq_ignore_ascii_case(method)
                 || listed == "GET" && method.eq_ignore_ascii_case("HEAD")
@@ -128,6 +135,8 @@ fn claim_has_any_value(claim: &Value, wanted: &[String]) -> bool {
 }
 
 impl KeySets {
+    /// Returns the token's claims, or `None` if no key from `source` verifies the token. Fails if
+    /// the keys cannot be downloaded.
     async fn verify_with_downloaded_keys(
         &self,
         source: &JwksSource,
@@ -144,7 +153,8 @@ impl KeySets {
         if claims.is_some() {
             return Ok(claims);
         }
-        // The issuer may have a new key. Wait for the download, if one is running.
+        // The issuer may have signed the token with a new key. If a download of the keys is
+        // running, wait for it.
         drop(key_set.last_attempt.lock().await);
         let keys = key_set.current_keys().map_err(|cause| {
             Refusal::unavailable(format!("cannot get keys from {}: {}", source.url, cause.reason))
@@ -162,7 +172,9 @@ impl KeySet {
         self.keys.lock().clone().unwrap_or_else(|| Err(Refusal::unavailable("not downloaded yet")))
     }
 
-    /// Downloads in a task of its own, which a departing client cannot cancel.
+    /// Starts a download of the keys, unless one is running or the last attempt was less than
+    /// `period` ago. The download runs in a separate task, so that it is not cancelled when the
+    /// client disconnects.
     fn refresh_if_due(self: &Arc<Self>, source: &JwksSource, dialler: &Dialler, period: Duration) {
         let Ok(mut attempted) = self.last_attempt.clone().try_lock_owned() else { return };
         if attempted.is_none_or(|time| time.elapsed() >= period) {

@@ -1,4 +1,6 @@
-//! Copies of requests. A slow mirror loses requests and delays none.
+//! Request mirroring: sends copies of requests to another server, and discards its responses.
+//!
+//! If a mirror is slow, copies are dropped. The original requests are never delayed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +16,12 @@ use crate::request::Request;
 use crate::table::{Filter, Route, Upstream};
 use crate::upstream;
 
-/// Marks a copy for a URL, which may lead back to this gateway.
+/// The header that marks a copy which is sent to a mirror URL. That URL may lead back to this
+/// gateway, so a request with this header is not sent to a mirror URL again.
 const MIRRORED_HEADER: &str = "x-skiff-mirrored";
 
-/// Sends a copy to each mirror once the body has passed.
+/// Wraps the request body, so that each mirror gets a copy of the request after the whole body has
+/// been read.
 pub(crate) fn mirror_request(
     route: &Arc<Route>,
     backend_filters: &[Filter],
@@ -35,7 +39,7 @@ pub(crate) fn mirror_request(
             }
             let mut upstream = upstream.clone();
             if request.origin.is_some() {
-                // A hop keeps the client's version.
+                // The mesh proxy sends the copy with the HTTP version that the client used.
                 upstream.http2 = head.version == http::Version::HTTP_2;
             }
             body = body.tee(mirror_sender(request, upstream, head));
@@ -63,7 +67,7 @@ pub(crate) fn mirror_request(
     body.tee(mirror_sender(request, mirror.upstream.clone(), head))
 }
 
-/// Turns `web:80` into `web-shadow:80`.
+/// Adds `-shadow` to the name in the `Host` header, so that `web:80` becomes `web-shadow:80`.
 fn add_shadow_suffix(head: &mut Parts) {
     if let Some(host) =
         message::header_text(&head.headers, HOST).filter(|host| !host.starts_with('['))
@@ -73,6 +77,8 @@ fn add_shadow_suffix(head: &mut Parts) {
     }
 }
 
+/// Returns a callback that takes the request body and sends the copy in the background. The copy is
+/// dropped if too many copies are in flight.
 fn mirror_sender(
     request: &Request,
     upstream: Upstream,

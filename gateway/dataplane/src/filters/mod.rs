@@ -1,7 +1,8 @@
-//! The steps between a request's route and its backend: policies and the route's filters.
+//! Applies policies and route filters to a request, after routing and before the backend is called.
 //!
-//! Settings live in the route table. Counters, cached responses and keys live in
-//! one state for the process, by name, so that a new table resets none of them.
+//! The settings of policies and filters are part of the routing table. Their state, such as
+//! rate-limit counters, cached responses and JWT keys, is kept once for the whole process. The
+//! state is looked up by name, so that a new routing table does not reset it.
 
 mod authentication;
 mod authorization;
@@ -44,6 +45,7 @@ use crate::request::Request;
 use crate::table::traffic::{Attribute, CircuitBreaker, Guards, Traffic};
 use crate::table::{Filter, Match, Policy, RateLimit, Upstream, Variable};
 
+/// The state of all policies and filters of the process. It is kept when the routing table changes.
 #[derive(Default)]
 pub(crate) struct FilterState {
     pub(crate) peers: Peers,
@@ -58,28 +60,33 @@ pub(crate) struct FilterState {
     auth_responses: external_auth::AuthResponseCache,
 }
 
-/// The policies of one request.
+/// The policies that apply to one request: those of its Gateway, its backend and its route.
 #[derive(Clone, Copy)]
 pub(crate) struct Policies<'a> {
     pub(crate) gateway: &'a [Arc<Policy>],
-    /// Those of the chosen upstream.
+    /// The policies that apply only to requests for the chosen upstream.
     backend: &'a [Arc<Policy>],
     pub(crate) route: &'a [Arc<Policy>],
 }
 
-/// The resources that a request holds until its response ends, and headers for that response.
+/// The resources that a request occupies until its response ends, such as concurrency slots. It
+/// also contains the rate-limit headers and the cookies to add to that response.
 #[derive(Default)]
 pub(crate) struct GrantedResources {
     slots: Vec<slots::ConcurrencySlot>,
     awake: Option<scale::OpenRequestGuard>,
-    /// The rate limit with the fewest requests left.
+    /// The result of the rate limit that has the fewest requests left.
     quota: Option<rate_limit::Verdict>,
-    /// Cookies of authentication services; `true` leaves one out of an error response.
+    /// The cookies that authentication services have set. If the `bool` is `true`, the cookie is
+    /// left out of error responses.
     cookies: Vec<(HeaderValue, bool)>,
 }
 
-/// Judges a request by its policies and filters: at its start, and with each new table while it
-/// is open. Only the first judgement counts against limits.
+/// Checks a request against its policies and applies its filters. An error is the response that the
+/// gateway sends instead of forwarding the request.
+///
+/// This function runs when the request arrives. If the request stays open, the function runs again
+/// for each new routing table. Only the first run counts against rate and concurrency limits.
 pub(crate) async fn apply_policies_and_filters(
     state: &FilterState,
     policies: Policies<'_>,
@@ -89,8 +96,8 @@ pub(crate) async fn apply_policies_and_filters(
     grant: &mut GrantedResources,
 ) -> Result<(), Refusal> {
     snippet::edit_client_headers(request);
-    // Rules judge the authenticated request. If authentication cannot change their verdict, they
-    // give it at once, so that refused clients use up no limits.
+    // Authorization rules apply to the authenticated request. If authentication cannot change their
+    // result, the rules are checked first, so that rejected clients do not use up any limit.
     let guards = Guards(policies.gateway);
     let authenticates_first =
         guards.uses_attribute(|attribute| policies.authentication_sets(attribute));
@@ -130,7 +137,7 @@ pub(crate) async fn apply_policies_and_filters(
     Ok(())
 }
 
-/// Applies a policy's limits and authentication.
+/// Enforces a policy's concurrency and rate limits, and authenticates the client.
 async fn enforce_limits_and_authenticate(
     state: &FilterState,
     policy: &Policy,
@@ -143,7 +150,8 @@ async fn enforce_limits_and_authenticate(
         let slot = state.slots.try_acquire(format!("{} {}", policy.name, request.client), limit);
         grant.slots.push(slot.ok_or_else(|| policy.over_limit_refusal("concurrency"))?);
     }
-    // Limits that need no identity go first, so that they also slow down password guessing.
+    // Rate limits that do not depend on the user are enforced before authentication, so that they
+    // also slow down password guessing.
     let needs_identity = |limit: &RateLimit| {
         limit
             .key
@@ -158,6 +166,7 @@ async fn enforce_limits_and_authenticate(
 }
 
 impl Policy {
+    /// Rejects the request with status 500 if the policy is invalid and so cannot be enforced.
     pub(crate) fn check_valid(&self) -> Result<(), Refusal> {
         match &self.invalid {
             Some(cause) => Err(Refusal::internal(format!("{}: {cause}", self.name))),
@@ -165,6 +174,8 @@ impl Policy {
         }
     }
 
+    /// Rejects the client if the policy is invalid, or if its `allow` and `deny` lists exclude the
+    /// client's address.
     pub(crate) fn check_client_address(&self, client: IpAddr) -> Result<(), Refusal> {
         self.check_valid()?;
         let is_listed_in =
@@ -185,7 +196,8 @@ impl Policy {
                 .any(|traffic| traffic.authenticates() || !traffic.access.issuers.is_empty())
     }
 
-    /// Lists the settings in use, for explanations.
+    /// Lists the features that the policy uses, separated by commas, for the explanation of a
+    /// route.
     pub(crate) fn describe_features(&self) -> String {
         let has = |setting: fn(&Traffic) -> bool| self.traffic.as_deref().is_some_and(setting);
         let settings = [
@@ -252,7 +264,7 @@ impl<'a> Policies<'a> {
         Self { gateway, backend: &[], route }
     }
 
-    /// Adds the policies that apply only on the way to this upstream.
+    /// Adds the policies that apply only to requests for `upstream`.
     pub(crate) fn with_upstream_policies(self, upstream: &Upstream) -> Self {
         let mut per_upstream =
             self.traffic_settings().filter_map(|traffic| traffic.upstream_policies.as_ref());
@@ -270,7 +282,8 @@ impl<'a> Policies<'a> {
         self.iter().filter_map(|policy| policy.traffic.as_deref())
     }
 
-    /// Whether authentication sets an attribute: a claim, or a header of a service's response.
+    /// Returns whether authentication sets the attribute. Authentication sets the claims of a
+    /// token, and the headers that are copied from the response of an authentication service.
     fn authentication_sets(self, attribute: &Attribute) -> bool {
         let Attribute::Header(name) = attribute else { return attribute.needs_token() };
         let services = self.traffic_settings().flat_map(|traffic| &traffic.access.external);
@@ -280,12 +293,13 @@ impl<'a> Policies<'a> {
         })
     }
 
-    /// See `Delivery::serves_pods`.
+    /// Returns whether the clients are pods of the mesh. See `Delivery::serves_pods`.
     pub(crate) fn serve_mesh_pods(self) -> bool {
         self.traffic_settings().any(|traffic| traffic.delivery.serves_pods)
     }
 
-    /// Finds a setting that can apply only once. The route's goes before the Gateway's.
+    /// Finds a setting of which only one can apply, together with the policy that contains it. The
+    /// route's policies take precedence over the backend's, and the backend's over the Gateway's.
     pub(crate) fn most_specific_setting<T>(
         self,
         setting: fn(&Traffic) -> Option<&T>,
@@ -303,6 +317,8 @@ impl FilterState {
         Arc::new(Self { scale_tx, ..Self::default() })
     }
 
+    /// Rejects the request with status 503 if the circuit has too many concurrent requests, or if
+    /// it is open.
     pub(crate) fn pass_circuit_breaker(
         &self,
         circuit: &str,

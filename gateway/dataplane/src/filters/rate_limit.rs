@@ -1,8 +1,8 @@
-//! Rate limits for the whole cluster.
+//! Rate limits that apply across all gateways of the cluster.
 //!
-//! Each counter lives on exactly one gateway, and the others ask that one for
-//! every request. The count is therefore exact, for one round trip. When the
-//! owner changes or cannot be reached, the next gateway starts the counter anew.
+//! Each counter is kept by exactly one gateway, its *owner*. The other gateways call the owner for
+//! every request. The count is therefore exact, at the cost of one round trip. If the owner changes
+//! or cannot be reached, the next gateway starts the counter from zero.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -16,11 +16,13 @@ use crate::message::{Refusal, truncated_sha256};
 use crate::request::Request;
 use crate::table::{Policy, RateLimit};
 
-/// Beyond this, the least used counters are forgotten.
+/// The maximum number of counters. When it is reached, the counters with the lowest counts are
+/// removed.
 const MAX_COUNTERS: usize = 200_000;
 const MAX_PERIOD: Duration = Duration::from_secs(366 * 86_400);
 
-/// Asks a counter for one request.
+/// A message that asks the owner of a counter to count one request, and to say whether the request
+/// is allowed.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Take {
     key: u128,
@@ -29,12 +31,13 @@ pub(crate) struct Take {
     burst: Option<u32>,
 }
 
+/// The result of counting one request against a rate limit.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Verdict {
     allowed: bool,
     limit: u32,
     remaining: u32,
-    /// The time until more requests are allowed.
+    /// The number of seconds until the limit allows more requests.
     reset_seconds: u64,
 }
 
@@ -42,7 +45,8 @@ pub(crate) struct Verdict {
 pub(crate) struct Counters(Mutex<HashMap<u128, Counter>>);
 
 struct Counter {
-    /// The end of the window, or the time at which the bucket is full again.
+    /// For a fixed window, the end of the window. For a token bucket, the time at which the bucket
+    /// is full again.
     expires: Instant,
     used: u32,
 }
@@ -76,6 +80,8 @@ pub(super) async fn enforce_rate_limits(
     Ok(())
 }
 
+/// Counts a request on the gateway that owns the counter. If this gateway is the owner, or if two
+/// calls fail, the request is counted locally.
 async fn count_at_owner(state: &FilterState, count_request: &Take) -> Verdict {
     for _ in 0..2 {
         if let Some(owner) = state.peers.remote_owner_of_key(count_request.key)
@@ -119,7 +125,9 @@ impl Counters {
     }
 }
 
-/// Leaves half of the map free, so that sweeps cost constant time for each request.
+/// Removes expired counters, and then the least used ones if there are still too many. It leaves
+/// half of the map free, so that this clean-up is rare and its average cost per request is
+/// constant.
 fn evict_counters(counters: &mut HashMap<u128, Counter>, now: Instant) {
     counters.retain(|_, counter| counter.expires > now);
     let mut max_evicted_count = 1_u64;

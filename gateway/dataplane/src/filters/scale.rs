@@ -1,10 +1,11 @@
-//! Scale to zero: stops an idle Deployment, and starts it for the next request.
+//! Scale to zero: stops an idle Deployment, and starts it again for the next request.
 //!
-//! Each gateway knows only its own requests, so it asks all others before it
-//! scales down. A peer that does not answer counts as busy.
+//! Each gateway knows only its own requests, so it asks all other gateways before it scales a
+//! Deployment down. A gateway that does not respond counts as busy.
 //!
-//! A Deployment that a user scales up from zero stays up until a request, the start of a gateway
-//! or a change of `idleAfter` starts the idle timer again.
+//! If a user scales a Deployment up from zero, the Deployment keeps running until its idle timer
+//! starts again. The timer starts with a request, with the start of a gateway, or with a change of
+//! `idleAfter`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use crate::message::Refusal;
 use crate::table::traffic::ScaleToZero;
 use crate::table::{Port, Serves, Table, Upstream};
 
-/// Waiting requests repeat the wake-up, which may have failed or crossed a scale-down.
+/// While requests are waiting, the scale-up is repeated at this interval. An earlier scale-up may
+/// have failed, or may have raced with a scale-down.
 const WAKE_PERIOD: Duration = Duration::from_secs(1);
 const MAX_WAITING_REQUESTS: usize = 4096;
 
@@ -33,13 +35,14 @@ pub struct Scale {
     pub namespace: String,
     /// The Deployment's name.
     pub deployment: String,
-    /// Asks for at least one replica, or else for none.
+    /// `true` requests at least one replica, and `false` requests zero replicas.
     pub awake: bool,
 }
 
-/// Namespace and name of a Deployment.
+/// The namespace and the name of a Deployment.
 type DeploymentKey = (String, String);
 
+/// The idle timers of all Deployments that are scaled to zero when they get no requests.
 #[derive(Default)]
 pub(crate) struct IdleTimers(Mutex<HashMap<DeploymentKey, IdleTimer>>);
 
@@ -61,11 +64,13 @@ struct UsageRecord {
     last_scale_down: Option<Instant>,
 }
 
-/// Keeps a Deployment awake until it is dropped.
+/// Counts as one open request until it is dropped. A Deployment with an open request is not scaled
+/// to zero.
 pub(super) struct OpenRequestGuard(Arc<DeploymentActivity>);
 
 impl IdleTimers {
-    /// Keeps one idle timer for each Deployment that the table names.
+    /// Ensures that exactly the Deployments for which the routing table configures `scaleToZero`
+    /// have an idle timer.
     pub(crate) fn ensure_timers(&self, state: &Arc<FilterState>, runtime: &Handle, table: &Table) {
         let mut desired: HashMap<&DeploymentKey, Duration> = HashMap::new();
         for listener in table.ports().flat_map(Port::listeners) {
@@ -105,7 +110,8 @@ impl IdleTimers {
         }
     }
 
-    /// Counts a request, and waits for a ready endpoint if there is none.
+    /// Records a request for the Deployment. If the Deployment has no ready endpoint, this scales
+    /// it up and waits for one.
     pub(crate) async fn wake_deployment(
         &self,
         state: &FilterState,
@@ -124,7 +130,8 @@ impl IdleTimers {
         };
         grant.awake = Some(OpenRequestGuard(activity.clone()));
         activity.requested.notify_waiters();
-        // Right after a scale-down, the listed endpoints are about to stop.
+        // Right after a scale-down, the pods are still listed as ready, but they are about to stop.
+        // So wait a moment before using the list.
         if let Some(time) = last_scale_down
             .filter(|time| time.elapsed() < WAKE_PERIOD && upstream.endpoints.has_ready())
         {
@@ -134,7 +141,8 @@ impl IdleTimers {
             let ready = timeout(settings.wait, upstream.endpoints.ready());
             let _ = self.keep_awake_during(state, settings, upstream, ready).await;
         }
-        // A terminating pod is the last resort.
+        // Reject the request only if there is no endpoint at all. A terminating pod is better than
+        // none.
         if upstream.endpoints.get().is_empty() {
             let reason = format!("Deployment {}/{} has no ready pod yet", name.0, name.1);
             return Err(Refusal::unavailable(reason));
@@ -142,7 +150,8 @@ impl IdleTimers {
         Ok(())
     }
 
-    /// Runs `work`, and meanwhile wakes the Deployment whenever it has no ready endpoint.
+    /// Runs `work`. While `work` is running, this scales the Deployment up whenever it has no ready
+    /// endpoint.
     pub(crate) async fn keep_awake_during<T>(
         &self,
         state: &FilterState,
@@ -218,6 +227,8 @@ impl DeploymentActivity {
         if usage.open_requests > 0 { Duration::ZERO } else { usage.last_request.elapsed() }
     }
 
+    /// Returns whether the next scale-up is due. If it is due, this also records the current time
+    /// as the time of the last scale-up.
     fn start_scale_up_if_due(&self) -> bool {
         let mut usage = self.usage.lock();
         let due = usage.last_scale_up.is_none_or(|time| time.elapsed() >= WAKE_PERIOD);

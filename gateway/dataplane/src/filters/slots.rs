@@ -1,4 +1,5 @@
-//! Limits on concurrent requests, by key.
+//! Limits the number of concurrent requests. Each key, such as a client's address, has its own
+//! count.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,10 +9,11 @@ use parking_lot::Mutex;
 #[derive(Clone, Default)]
 pub(super) struct ConcurrencySlots(Arc<Mutex<HashMap<String, u32>>>);
 
-/// Counts as one request until it is dropped.
+/// Counts as one concurrent request for its key until it is dropped.
 pub(super) struct ConcurrencySlot(ConcurrencySlots, String);
 
 impl ConcurrencySlots {
+    /// Takes a slot for `key`, or returns `None` if `limit` slots are already in use.
     pub(super) fn try_acquire(&self, key: String, limit: u32) -> Option<ConcurrencySlot> {
         let mut counts = self.0.lock();
         let count = counts.get(&key).copied().unwrap_or(0);

@@ -1,4 +1,5 @@
-//! Applies the header lines of the snippets that a request has entered.
+//! Edits request and response headers as the directives in nginx snippets specify. Only the blocks
+//! that the request entered during routing apply.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,7 +20,8 @@ struct HeaderEditor<'a> {
     lines: &'a [Arc<BlockSettings>],
 }
 
-/// Sets the variables of `auth_request_set` from the response of external authentication.
+/// Sets the variables that `auth_request_set` directives define, from the response of the external
+/// authentication service.
 pub(crate) fn set_auth_variables(request: &mut Request, response: &HeaderMap) {
     with_header_editor(request, |HeaderEditor { request, variables, lines }| {
         for (name, text) in lines.iter().flat_map(|lines| &lines.from_auth) {
@@ -29,22 +31,24 @@ pub(crate) fn set_auth_variables(request: &mut Request, response: &HeaderMap) {
     });
 }
 
-/// Edits the client's headers, before authentication reads them and adds its own.
+/// Edits the headers that the client sent. This runs before authentication reads the headers and
+/// adds further ones.
 pub(crate) fn edit_client_headers(request: &mut Request) {
     edit_request_headers(request, true);
 }
 
-/// Edits the headers for the backend.
+/// Edits the request headers that are sent to the backend.
 pub(crate) fn edit_backend_request_headers(request: &mut Request) {
     edit_request_headers(request, false);
 }
 
-/// Hides and rewrites headers of the backend.
+/// Removes the hidden headers from the backend's response, and rewrites its redirects and cookies.
 pub(crate) fn edit_backend_response_headers(request: &mut Request, headers: &mut HeaderMap) {
     with_header_editor(request, |mut editor| {
         let hidden = editor.lines.iter().flat_map(|lines| &lines.hidden);
         for name in hidden.filter(|name| is_editable(name.as_str())) {
-            // A line may still refer to the hidden value.
+            // Save the value in a variable, because another directive may still refer to the hidden
+            // header.
             let variable = format!("upstream_http_{}", name.as_str().replace('-', "_"));
             if let Some(value) = headers.remove(name) {
                 editor.variables.set(&variable, String::from_utf8_lossy(value.as_bytes()).into());
@@ -60,7 +64,8 @@ pub(crate) fn edit_backend_response_headers(request: &mut Request, headers: &mut
     });
 }
 
-/// Edits the headers of any response, also one of the gateway's own.
+/// Edits the headers of a response. This also applies to responses that the gateway generates
+/// itself.
 pub(crate) fn edit_response_headers(
     request: &mut Request,
     status: StatusCode,
@@ -72,7 +77,8 @@ pub(crate) fn edit_response_headers(
         };
         let added = || all_edits().filter(|(_, header)| header.verb == HeaderAction::Add);
         let innermost = added().map(|(depth, _)| depth).max();
-        // In nginx, the module headers-more runs before `add_header`.
+        // In nginx, the directives of the headers-more module run before `add_header`, so they come
+        // first here too.
         let others = all_edits().filter(|(_, header)| header.verb != HeaderAction::Add);
         for (_, header) in others.chain(added().filter(|(depth, _)| Some(*depth) == innermost)) {
             if header.statuses.is_empty() || header.statuses.contains(&status.as_u16()) {
@@ -83,6 +89,7 @@ pub(crate) fn edit_response_headers(
     });
 }
 
+/// Runs `action` with the request's snippet state. Does nothing if the request has no such state.
 fn with_header_editor(request: &mut Request, action: impl FnOnce(HeaderEditor<'_>)) {
     if let Some(mut run) = request.snippets.take() {
         action(HeaderEditor { request, variables: &mut run.variables, lines: &run.lines });
@@ -97,8 +104,9 @@ fn edit_request_headers(request: &mut Request, is_input: bool) {
         {
             let value = variables.render(request, &header.value, None);
             let client_value = message::joined_header_values(&variables.headers, &header.name);
-            // Backends trust the values of the gateway and of authentication. As in
-            // ingress-nginx, they stay first if a variable is empty or repeats the client's.
+            // Backends trust the header values that the gateway or authentication has set. If a
+            // variable is empty or repeats the client's value, the trusted value is kept as the
+            // first value, as in ingress-nginx.
             let keeps_trusted_value = header.name != HOST
                 && !header.value.0.is_literal()
                 && request.head.headers.contains_key(&header.name)
@@ -108,7 +116,8 @@ fn edit_request_headers(request: &mut Request, is_input: bool) {
             if header.name != HOST || !value.is_empty() {
                 let verb = if keeps_trusted_value { HeaderAction::Append } else { header.verb };
                 if is_input {
-                    // `$http_NAME` must agree with the header, above all in `auth-cache-key`.
+                    // Also edit the headers from which variables are read. `$http_NAME` must have
+                    // the same value as the header, especially in `auth-cache-key`.
                     apply_header_edit(header, header.verb, value.clone(), &mut variables.headers);
                 }
                 apply_header_edit(header, verb, value, &mut request.head.headers);
@@ -158,6 +167,8 @@ fn set_expiry_headers(seconds: i32, headers: &mut HeaderMap) {
 }
 
 impl HeaderEditor<'_> {
+    /// Returns the new value of a `Location`, `Refresh` or `Set-Cookie` header, or `None` if the
+    /// header is left as it is.
     fn rewritten_header(&mut self, name: &HeaderName, text: &str) -> Option<String> {
         if name == LOCATION {
             self.apply_first_replacement(|lines| &lines.redirects, text, false)
@@ -205,7 +216,8 @@ impl HeaderEditor<'_> {
         parts.join(";")
     }
 
-    /// Applies the first rule that matches.
+    /// Rewrites `text` by the first matching rule, starting with the innermost block. Returns
+    /// `None` if no rule matches.
     fn apply_first_replacement(
         &mut self,
         rules: fn(&BlockSettings) -> &[ReplacementRule],
@@ -219,7 +231,9 @@ impl HeaderEditor<'_> {
         Some([dot, &self.variables.render(self.request, to, None), rest].concat())
     }
 
-    /// Returns the text after a match. A name or an expression leaves none.
+    /// Returns the part of `text` after the match, or `None` if `search` does not match. The
+    /// remainder is empty for a regular expression, and for a name (`is_name`), which must match as
+    /// a whole.
     fn text_after_match<'t>(
         &mut self,
         search: &SearchPattern,
@@ -243,7 +257,7 @@ impl HeaderEditor<'_> {
     }
 }
 
-/// The name in `NAME=VALUE`.
+/// Returns `NAME` from a cookie or cookie attribute of the form `NAME=VALUE`.
 fn name_of_pair(pair: &str) -> &str {
     pair.split('=').next().unwrap_or_default().trim()
 }

@@ -1,7 +1,8 @@
-//! REST to gRPC, by the `google.api.http` options in a descriptor set.
+//! Transcodes REST requests into gRPC calls, and the gRPC responses into JSON. The
+//! `google.api.http` options in a protobuf descriptor set define the mapping.
 //!
-//! Every method is also served as `POST /package.Service/Method`. A server stream
-//! becomes a JSON array. Left out: client streams and `google.api.HttpBody`.
+//! Every method is also served as `POST /package.Service/Method`. A server stream becomes a JSON
+//! array. Client streams and `google.api.HttpBody` are not supported.
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -24,7 +25,8 @@ const UNKNOWN: usize = 2;
 const NOT_FOUND: usize = 5;
 
 impl Transcoder {
-    /// Turns the request into a gRPC call.
+    /// Converts a REST request into a gRPC call. Returns the binding that matched the request, and
+    /// the new body.
     pub(crate) async fn transcode_request(
         &self,
         head: &mut Parts,

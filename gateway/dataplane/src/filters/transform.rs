@@ -1,4 +1,5 @@
-//! Applies templates to requests and responses, and answers with fixed responses.
+//! Rewrites the headers and bodies of requests and responses by templates. This file also builds
+//! fixed responses, which need no backend.
 
 use std::borrow::Cow;
 use std::io::Read as _;
@@ -16,7 +17,8 @@ use crate::table::Variable;
 use crate::table::template::TemplateVariable;
 use crate::table::traffic::{BodyTemplate, FixedResponse, MessageTransform};
 
-/// Parsed JSON takes many times the memory of its text.
+/// The largest body that is parsed as JSON. The limit is small, because parsed JSON needs many
+/// times the memory of its text.
 pub(super) const MAX_JSON_BYTES: usize = 1 << 20;
 
 impl Policies<'_> {
@@ -47,7 +49,8 @@ impl Policies<'_> {
 }
 
 impl FixedResponse {
-    /// Answers in the place of a backend, so the policies' templates apply.
+    /// Builds the fixed response. It takes the place of a backend's response, so the request and
+    /// response templates of the policies apply as usual.
     pub(crate) async fn build_response(
         &self,
         policies: Policies<'_>,
@@ -75,7 +78,7 @@ impl MessageTransform {
         self.headers.is_empty() && self.body.is_none() && self.method.is_none()
     }
 
-    /// Asks the backend for a response that this template can read.
+    /// Edits the request headers, so that the backend sends a response that this template can read.
     fn request_readable_response(&self, request: &mut HeaderMap) {
         if self.body.is_some() {
             request.remove(ACCEPT_ENCODING);
@@ -148,7 +151,7 @@ impl MessageTransform {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Returns the value of `$body`.
+    /// Parses the original body into the value of the template variable `$body`.
     fn parse_body(&self, bytes: &[u8], headers: &HeaderMap) -> Result<Value, MalformedMessage> {
         if self.ignores_body {
             return Ok(Value::Null);
@@ -195,7 +198,8 @@ impl MessageTransform {
     }
 }
 
-/// Undoes `Content-Encoding`. Some senders compress without being asked.
+/// Decompresses a body according to its `Content-Encoding`. This is needed because some senders
+/// compress a body even if nobody requested compression.
 fn decompress<'a>(bytes: &'a [u8], headers: &HeaderMap) -> Result<Cow<'a, [u8]>, MalformedMessage> {
     let coding = message::header_text(headers, CONTENT_ENCODING).unwrap_or_default();
     match coding.to_ascii_lowercase().as_str() {
@@ -213,7 +217,8 @@ fn decompress<'a>(bytes: &'a [u8], headers: &HeaderMap) -> Result<Cow<'a, [u8]>,
     }
 }
 
-/// SOAP 1.1 sends every fault with 500, and some servers with 200.
+/// Chooses the HTTP status for a SOAP fault. SOAP 1.1 sends every fault with status 500, and some
+/// servers send faults with 200. In these cases, the fault code decides between 400 and 500.
 fn fault_status(status: StatusCode, fault: &Value) -> StatusCode {
     match fault["code"].as_str().and_then(|code| code.split('.').next()) {
         _ if !status.is_success() && status != StatusCode::INTERNAL_SERVER_ERROR => status,
@@ -235,7 +240,7 @@ fn set_headers(headers: &mut HeaderMap, values: Vec<(&HeaderName, HeaderValue)>)
     }
 }
 
-/// Replaces the headers that described the previous body.
+/// Sets the content type of a new body, and removes the headers that described the previous body.
 pub(super) fn describe_new_body(headers: &mut HeaderMap, content_type: &'static str) {
     for name in [CONTENT_LENGTH, CONTENT_ENCODING, ETAG, TRAILER] {
         headers.remove(name);

@@ -1,7 +1,8 @@
-//! The headers that describe a client to an authentication service.
+//! Provides trustworthy headers that describe the client to an authentication service.
 //!
-//! Such services choose their rules by `X-Forwarded-For` and its kin. The gateway sets these in
-//! every request. A hop leaves requests as they were sent, so it sets them in a copy.
+//! Authentication services choose their rules by `X-Forwarded-For` and similar headers, so a client
+//! must not be able to forge them. The gateway sets these headers in every request. The mesh proxy
+//! forwards requests unchanged, so it sets the headers only in a copy.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,11 +15,13 @@ use crate::request::Request;
 
 const GATEWAY_SPIFFE_ID: &str = "spiffe://cluster.local/ns/kube-system/sa/skiff-gateway";
 
-/// A request's headers, without the client's claims about its connection.
+/// Returns the request's headers for an authentication service. Forwarding headers that the client
+/// could have forged are replaced by the real values of its connection.
 pub(super) fn trusted_headers(request: &Request) -> Cow<'_, HeaderMap> {
     let mut headers = Cow::Borrowed(&request.head.headers);
     let Some(origin) = &request.origin else { return headers };
-    // The gateway's other connections may be those of TCP routes, which it does not read.
+    // Trust the gateway's headers only on a trunk. The gateway's other connections may belong to
+    // TCP routes, whose bytes it forwards without reading them.
     if origin.is_trunk.load(Relaxed) && request.peer.identity.as_deref() == Some(GATEWAY_SPIFFE_ID)
     {
         return headers;

@@ -1,4 +1,7 @@
-//! Message bodies: streaming with limits, and copying.
+//! The body of an HTTP request or response.
+//!
+//! A body is either complete in memory, or a stream of frames. Wrappers enforce size and time
+//! limits on a stream, or copy the stream while it is forwarded.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -14,6 +17,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::buffer::CountedBuffer;
 
+/// The result of polling a body for its next frame. `Ready(None)` is the end of the body.
 pub(crate) type PolledFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
 
 pub(crate) enum Body {
@@ -33,28 +37,31 @@ pub(crate) enum BodyError {
     Reset(h2::Reason),
 }
 
-/// Limits of a body that comes from the network.
+/// The size and time limits for a body that is received from the network.
 #[derive(Default)]
 pub(crate) struct BodyLimits {
     pub(crate) max_bytes: Option<u64>,
+    /// The longest time to wait for the next frame.
     pub(crate) idle: Option<Duration>,
     pub(crate) deadline: Option<Instant>,
     pub(crate) progress: Option<Arc<UploadProgress>>,
-    /// Yields once before an error, so that the frames before it are flushed and not discarded.
+    /// If true, the body returns `Pending` once before it returns an error. The server can then
+    /// flush the earlier frames, which the error would otherwise discard.
     pub(crate) defers_error: bool,
 }
 
-/// The state of an upload, which distinguishes a client's fault from a backend's.
+/// The progress of a request body that is being uploaded. If the request fails, the progress shows
+/// whether the client or the backend is at fault.
 #[derive(Default)]
 pub(crate) struct UploadProgress {
-    /// With the time of the last frame.
+    /// The current phase of the upload, and the time at which its last frame arrived.
     pub(crate) state: Mutex<(UploadPhase, Option<Instant>)>,
     pub(crate) error: OnceLock<BodyError>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) enum UploadPhase {
-    /// The backend has yet to take the last frame.
+    /// The upload waits for the backend to accept the latest frame.
     #[default]
     Sending,
     AwaitingClient,
@@ -68,7 +75,7 @@ impl UploadProgress {
 }
 
 impl BodyError {
-    /// An error of another type is a broken body.
+    /// Returns `err` itself if it is a `BodyError`, and `Broken` for an error of any other type.
     fn from_dyn_error(err: &(dyn Error + 'static)) -> Self {
         err.downcast_ref::<Self>().copied().unwrap_or(Self::Broken)
     }
@@ -79,6 +86,7 @@ impl Body {
         Self::Full(Bytes::new())
     }
 
+    /// Returns a body that fails with `err` as soon as it is read.
     pub(crate) fn failing_with(err: BodyError) -> Self {
         let frames = futures::stream::iter([Err::<Frame<Bytes>, _>(err)]);
         Self::Stream(Box::pin(StreamBody::new(frames)))
@@ -114,15 +122,18 @@ impl Body {
         Ok((buffer.take(), trailers))
     }
 
-    /// Streams the body unchanged, and calls `done` with a copy if it completes and fits in memory.
+    /// Returns the same body, but copies its data while it is read. Calls `done` with the copy if
+    /// the body completes and fits in memory.
     pub(crate) fn tee(self, done: Box<dyn FnOnce(Bytes) + Send>) -> Self {
         self.tee_up_to(usize::MAX, done)
     }
 
-    /// As [`Self::tee`], but gives up on a stream that exceeds `max_bytes`.
+    /// Works like [`Self::tee`], but never calls `done` for a streamed body that is larger than
+    /// `max_bytes`.
     pub(crate) fn tee_up_to(self, max_bytes: usize, done: Box<dyn FnOnce(Bytes) + Send>) -> Self {
         if let Self::Full(bytes) = &self {
-            // A clone would keep a connection's whole read buffer alive.
+            // Copy the bytes, because a clone would share the connection's whole read buffer, and
+            // keep that buffer allocated.
             done(Bytes::copy_from_slice(bytes));
             return self;
         }
@@ -163,11 +174,13 @@ impl HttpBody for Body {
     }
 }
 
+/// A body that fails as soon as it exceeds one of its limits.
 struct LimitedBody<B> {
     incoming: B,
     limits: BodyLimits,
     received_bytes: u64,
-    /// Counts only while the sender keeps us waiting. Moving it is cheaper than a new one.
+    /// The timer for the time limits. It counts only while the body waits for the sender. The timer
+    /// is reused, because resetting it is cheaper than creating a new timer.
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
     deferred_error: Option<BodyError>,
@@ -176,7 +189,8 @@ struct LimitedBody<B> {
 impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> LimitedBody<B> {
     fn poll_within_limits(&mut self, cx: &mut Context<'_>) -> PolledFrame {
         let BodyLimits { max_bytes, idle, deadline, .. } = self.limits;
-        // A fast sender never keeps us waiting.
+        // Check the deadline first, because the timer below never runs if the sender always has a
+        // frame ready.
         if deadline.is_some_and(|end| end <= Instant::now()) && !self.incoming.is_end_stream() {
             return Poll::Ready(Some(Err(BodyError::TimedOut)));
         }
@@ -203,7 +217,8 @@ impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> LimitedBody<B> {
     }
 }
 
-/// Returns the earlier of a deadline and the end of a period that starts now.
+/// Returns `deadline` or the time `period` from now, whichever is earlier. Returns `None` if both
+/// are `None`.
 pub(crate) fn earliest_deadline(
     deadline: Option<Instant>,
     period: Option<Duration>,
@@ -253,6 +268,7 @@ impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> HttpBody for Lim
     }
 }
 
+/// A body that copies its data while it is read, and passes the complete copy to `done`.
 struct TeeBody {
     body: Body,
     buffer: CountedBuffer,

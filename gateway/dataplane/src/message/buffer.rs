@@ -1,4 +1,5 @@
-//! Bodies in memory, within a limit for each and a limit for all.
+//! Buffers bodies in memory. One limit applies to the size of each body, and another to the total
+//! size of all buffered bodies.
 
 use std::pin::Pin;
 use std::sync::atomic::AtomicUsize;
@@ -14,24 +15,27 @@ use tokio::time::{Instant, timeout};
 
 use super::body::{Body, BodyError, PolledFrame};
 
-/// The limit for a body that is held in memory.
+/// The maximum size of one body that is buffered in memory.
 const MAX_BUFFER_BYTES: usize = 4 << 20;
-/// The limit for all bodies that are being read into memory.
+/// The maximum total size of all bodies that are being read into memory.
 const MAX_TOTAL_BYTES: usize = 128 << 20;
-/// Bodies up to this size pass even when large ones have used up the total.
+/// A body up to this size can be buffered even if larger bodies have used up `MAX_TOTAL_BYTES`.
 const SMALL_BYTES: usize = 64 << 10;
-/// A body that pauses or lasts this long is taken for a stream, whose reader waits for it.
+/// A body that pauses for this long is treated as a live stream. Buffering then stops, because the
+/// receiver is waiting for the data.
 const STREAM_PAUSE: Duration = Duration::from_secs(1);
+/// A body that is still incomplete after this time is also treated as a live stream.
 const STREAM_DURATION: Duration = Duration::from_secs(3);
 
-/// A copy of the frames that were taken from a body.
+/// A copy of the frames that have been read from a body so far.
 #[derive(Default)]
 pub(crate) struct BodyPrefix {
     data: CountedBuffer,
     trailers: Option<HeaderMap>,
 }
 
-/// A body whose start comes from memory.
+/// A body that first returns its buffered frames from memory, and then the frames that were not
+/// read yet.
 struct ResumedBody {
     data: Bytes,
     trailers: Option<HeaderMap>,
@@ -39,8 +43,10 @@ struct ResumedBody {
 }
 
 impl Body {
-    /// Collects the body, which gives it a length. One that is too large streams on, and
-    /// without `waits_for_slow_body` also one that is slow.
+    /// Reads the body into memory, so that its length becomes known.
+    ///
+    /// If the body is too large, the result is a stream that starts with the buffered part. The
+    /// same happens if the body arrives slowly, unless `waits_for_slow_body` is true.
     pub(crate) async fn buffer_in_memory(
         mut self,
         waits_for_slow_body: bool,
@@ -75,14 +81,16 @@ impl BodyPrefix {
         }
     }
 
-    /// Requests can do without a copy, so copies leave half of the total to other uses.
+    /// Returns whether the copy has reached its size limit. A request also works without a copy, so
+    /// the limit drops to `SMALL_BYTES` as soon as half of the memory for all bodies is in use.
     pub(crate) fn is_full(&self) -> bool {
         let is_memory_low = TOTAL_BYTES.load(Relaxed) > MAX_TOTAL_BYTES / 2;
         let limit = if is_memory_low { SMALL_BYTES } else { MAX_BUFFER_BYTES };
         self.data.0.len() > limit
     }
 
-    /// Restores the body. The copy counts against the total until it is sent.
+    /// Returns the whole body again: the copied frames, and then `rest`. The copy counts toward
+    /// `MAX_TOTAL_BYTES` until it has been sent.
     pub(crate) fn followed_by(self, rest: Body) -> Body {
         let data = Bytes::from_owner(self.data);
         let trailers = self.trailers;
@@ -122,7 +130,8 @@ impl HttpBody for ResumedBody {
     }
 }
 
-/// Bytes that count against both memory limits.
+/// A buffer whose bytes count toward the size limit for one body, and toward the total limit for
+/// all bodies.
 #[derive(Default)]
 pub(super) struct CountedBuffer(Vec<u8>);
 

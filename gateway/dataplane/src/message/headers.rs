@@ -1,4 +1,7 @@
-//! Hop-by-hop headers, request ids, and the spellings of a name.
+//! Cleans up the headers of a message before the message is forwarded.
+//!
+//! This file removes hop-by-hop headers, which apply to one connection only, and creates request
+//! ids. It also removes a header in all spellings of its name.
 
 use http::header::*;
 
@@ -6,7 +9,8 @@ use crate::message::{self, MalformedMessage};
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// Removes the headers that concern one connection only. Fails on framing that cannot be forwarded.
+/// Removes the hop-by-hop headers, which apply to one connection only. Fails if the message has a
+/// `Transfer-Encoding` other than `chunked`, because such a body cannot be forwarded.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Result<(), MalformedMessage> {
     if !headers.keys().any(|name| is_hop_by_hop(name.as_str())) {
         return Ok(());
@@ -41,19 +45,24 @@ pub(crate) fn is_hop_by_hop(name: &str) -> bool {
     )
 }
 
-/// Routes share connections, so none may change the framing.
+/// Returns whether a route may edit this header. Routes share their backend connections, so no
+/// route may edit `Content-Length` or a hop-by-hop header. Such an edit could change where a
+/// message ends.
 pub(crate) fn is_editable(name: &str) -> bool {
     name != "content-length" && !is_hop_by_hop(name)
 }
 
-/// Removes a header in all spellings that CGI-style servers confuse, such as `X_User` for `X-User`.
+/// Removes a header, and also every header whose name differs only in `_` and `-`. CGI-style
+/// servers treat such names as equal, for example `X_User` and `X-User`.
 pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
     remove_where(headers, |other| {
         underscores_to_dashes(other).eq(underscores_to_dashes(name.as_str()))
     });
 }
 
-/// Cleans a client's headers. Keeps an upgrade, and `TE: trailers`.
+/// Prepares the headers of a client's request for forwarding. Removes the hop-by-hop headers,
+/// except for `TE: trailers` and for upgrades to protocols that do not carry HTTP. Joins all
+/// cookies into one header, and rejects a request with several `Authorization` headers.
 pub(crate) fn sanitize_request_headers(headers: &mut HeaderMap) -> Result<(), MalformedMessage> {
     let has_repeated_names = headers.len() > headers.keys_len();
     if !has_repeated_names && !headers.keys().any(|name| is_hop_by_hop(name.as_str())) {
@@ -76,7 +85,8 @@ pub(crate) fn sanitize_request_headers(headers: &mut HeaderMap) -> Result<(), Ma
     if headers.get_all(AUTHORIZATION).iter().nth(1).is_some() {
         return Err("several Authorization headers".into());
     }
-    // HTTP/2 may split the cookies, while HTTP/1 allows one header.
+    // HTTP/2 may split the cookies into several headers, but HTTP/1 allows only one `Cookie`
+    // header.
     if headers.get_all(COOKIE).iter().nth(1).is_some() {
         let cookies: Vec<_> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
         let joined = cookies.join(&b"; "[..]).try_into().map_err(|_| "invalid cookies")?;
@@ -85,16 +95,19 @@ pub(crate) fn sanitize_request_headers(headers: &mut HeaderMap) -> Result<(), Ma
     Ok(())
 }
 
-/// After such an upgrade, the client could send requests that no route has checked.
+/// Returns whether a protocol from the `Upgrade` header can carry HTTP requests. After an upgrade
+/// to such a protocol, the client could send requests that no route has checked.
 pub(crate) fn protocol_carries_http(protocol: &str) -> bool {
-    // By words, since a lenient server also finds `h2c` in `"h2c"` or `h2c-14`.
+    // Compare each word of the value, because a lenient server also accepts `"h2c"` with quotes, or
+    // `h2c-14`, as `h2c`.
     let mut words = protocol.split(|character: char| !character.is_ascii_alphanumeric());
     let name = protocol.split('/').next().unwrap_or_default();
     words.any(|word| word.eq_ignore_ascii_case("h2c"))
         || ["h2", "http", "tls"].iter().any(|known| name.eq_ignore_ascii_case(known))
 }
 
-/// Keeps the client's request id if it is plausible, or makes one.
+/// Returns the client's request id if it consists of 1 to 128 visible ASCII characters. Otherwise
+/// generates a random id.
 pub(crate) fn request_id(headers: &HeaderMap) -> HeaderValue {
     let plausible = |id: &&HeaderValue| {
         (1..=128).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic)
@@ -105,7 +118,8 @@ pub(crate) fn request_id(headers: &HeaderMap) -> HeaderValue {
             std::array::from_fn(|place| b"0123456789abcdef"[(random >> (4 * place)) as usize & 15]);
         HeaderValue::from_bytes(&digits).expect("hexadecimal digits are valid in a header")
     });
-    // Keeps it out of HPACK's table, where it would displace the values that do repeat.
+    // A sensitive value is not added to the table of HTTP/2's header compression (HPACK). There,
+    // each unique id would push out values that do repeat.
     id.set_sensitive(true);
     id
 }

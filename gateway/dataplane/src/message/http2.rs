@@ -1,4 +1,5 @@
-//! Bodies on HTTP/2 streams, with flow control and reset codes.
+//! Sends and receives bodies on HTTP/2 streams. Respects flow control, and preserves the error code
+//! when a stream is reset.
 
 use std::future::poll_fn;
 use std::mem::replace;
@@ -19,35 +20,42 @@ use tokio::time::timeout;
 use super::body::{Body, BodyError, PolledFrame};
 use super::buffer::BodyPrefix;
 
-/// The start of a body is queued behind its head at once, which saves small ones a wake-up.
+/// This many bytes at the start of a body are queued directly after the headers, without waiting
+/// for flow control. This saves a small body one wake-up of its task.
 const EAGER_BYTES: usize = 16 << 10;
-/// A stream that gets no window for this long may have used up that of the connection.
+/// A stream counts as stuck if flow control lets it send nothing for this long. Such a stream may
+/// have used up the window of the whole connection.
 const STUCK_AFTER: Duration = Duration::from_millis(50);
-/// h2 limits the number of queued frames below this size.
+/// A frame below this size counts as small. The `h2` crate limits the number of small frames in its
+/// queue.
 const SMALL_FRAME_BYTES: usize = 256;
-/// After this many small frames in a row, a body without a length gets a task that joins them.
+/// If a body of unknown length sends this many small frames in a row, a separate task starts to
+/// join its frames into larger frames.
 const JOIN_AFTER_FRAMES: u32 = 32;
 
-/// A frame, or a body's end.
+/// The result of reading a body: the next frame, an error, or `None` at the end of the body.
 type NextFrame = Option<Result<Frame<Bytes>, BodyError>>;
 
-/// A body on its way into a stream.
+/// Sends a body on an HTTP/2 stream.
 pub(crate) struct BodySender<B> {
-    /// If set, gets all that is taken from the body, while that is small.
+    /// If present, receives a copy of each frame that is read from the body. The copy is dropped
+    /// when it grows too large.
     pub(crate) copy: Option<BodyPrefix>,
-    /// If set, has one more reference while the stream is stuck in flow control.
+    /// A reference counter of stalls. While flow control blocks this stream, the sender keeps one
+    /// strong reference to it. By default, this field refers to nothing.
     pub(crate) stalls: Weak<()>,
+    /// Whether sending has ended, because the body is complete or the stream is closed.
     pub(crate) is_over: bool,
     stream: SendStream<Bytes>,
     body: B,
     is_exhausted: bool,
-    /// Taken from the body, and not sent yet.
+    /// The data that has been read from the body, but has not been sent yet.
     data: Bytes,
     eager_bytes: usize,
     abort_code: Reason,
 }
 
-/// A body that arrives on a stream.
+/// A body that is being received on an HTTP/2 stream.
 pub(crate) struct Http2Body {
     source: FrameSource,
     remaining_bytes: Option<u64>,
@@ -56,13 +64,16 @@ pub(crate) struct Http2Body {
 
 enum FrameSource {
     Direct(RecvStream),
+    /// The frames come from the task that runs `join_frames`.
     Joined(mpsc::Receiver<NextFrame>),
     Ended,
 }
 
 impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> BodySender<B> {
-    /// Follows a head that ended the stream if `body.is_end_stream()`. A body that fails
-    /// without a code of its own resets the stream with `abort_code`.
+    /// Creates a sender for a stream whose headers have already been sent. If
+    /// `body.is_end_stream()` is true, those headers must have ended the stream.
+    ///
+    /// If the body fails and its error has no reset code, the stream is reset with `abort_code`.
     pub(crate) fn new(stream: SendStream<Bytes>, body: B, abort_code: Reason) -> Self {
         Self {
             copy: None,
@@ -77,13 +88,15 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> BodySender<B> {
         }
     }
 
-    /// Sends the body; cancel-safe. A closed stream is no error.
+    /// Sends the whole body. If the stream is closed early, this stops without an error. This
+    /// method is cancel-safe.
     pub(crate) async fn run(&mut self) -> Result<(), BodyError> {
         while !self.is_over {
             if self.data.is_empty() {
                 poll_fn(|cx| self.poll_body(cx)).await.inspect_err(|err| {
                     self.stream.send_reset(match *err {
-                        // Peers take `NO_ERROR` for the end of a complete body.
+                        // Do not forward the code `NO_ERROR`, because peers treat it as the end of
+                        // a complete body.
                         BodyError::Reset(code) if code != Reason::NO_ERROR => code,
                         _ => self.abort_code,
                     });
@@ -99,7 +112,8 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> BodySender<B> {
         Ok(())
     }
 
-    /// Takes the body's next data, or sends its end.
+    /// Reads the body's next data into `self.data`. At the end of the body, sends the trailers or
+    /// an empty last frame instead.
     fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         if self.stream.poll_reset(cx).is_ready() {
             self.is_over = true;
@@ -127,7 +141,8 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> BodySender<B> {
         Poll::Ready(ended.map_err(|_| BodyError::Broken))
     }
 
-    /// Waits until flow control allows some bytes. Returns `None` if the stream is closed.
+    /// Waits until flow control allows sending, and returns the number of bytes that may be sent.
+    /// Returns `None` if the stream is closed.
     async fn wait_for_capacity(&mut self) -> Option<usize> {
         if let Some(left) = self.eager_bytes.checked_sub(self.data.len()) {
             self.eager_bytes = left;
@@ -148,7 +163,8 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> BodySender<B> {
 }
 
 impl BodySender<Body> {
-    /// Returns the whole body, if the copy is complete.
+    /// Returns the whole body from its start, so that it can be sent again. Returns `None` if there
+    /// is no complete copy of the frames that were already read.
     pub(crate) fn into_whole_body(self) -> Option<Body> {
         let copy = self.copy?;
         let unread = if self.is_exhausted { Body::empty() } else { self.body };
@@ -157,7 +173,8 @@ impl BodySender<Body> {
 }
 
 impl Http2Body {
-    /// h2 enforces the length in `headers`.
+    /// Creates a body whose length is the `Content-Length` in `headers`, if present. The `h2` crate
+    /// checks that the stream really has this length.
     pub(crate) fn new(stream: RecvStream, headers: &HeaderMap) -> Self {
         let left_bytes =
             super::header_text(headers, CONTENT_LENGTH).and_then(|text| text.parse().ok());
@@ -168,6 +185,8 @@ impl Http2Body {
         }
     }
 
+    /// Counts a received data frame. After too many small frames in a row, starts the task that
+    /// joins them.
     fn count_received_frame(&mut self, bytes: usize) {
         self.remaining_bytes = self.remaining_bytes.map(|left| left.saturating_sub(bytes as u64));
         let is_small = bytes < SMALL_FRAME_BYTES && self.remaining_bytes.is_none();
@@ -184,8 +203,9 @@ impl Http2Body {
     }
 }
 
-/// Joins the frames that wait for a slow reader. In h2's queue each takes hundreds of bytes,
-/// and too many of them end the whole connection.
+/// Reads a stream, and joins the frames that wait for a slow reader into one frame. In the queue of
+/// the `h2` crate, each frame needs hundreds of bytes, and too many queued frames close the whole
+/// connection.
 async fn join_frames(mut stream: RecvStream, frame_tx: mpsc::Sender<NextFrame>) {
     let mut joined = BytesMut::new();
     let last = loop {
@@ -208,7 +228,8 @@ async fn join_frames(mut stream: RecvStream, frame_tx: mpsc::Sender<NextFrame>) 
     let _ = frame_tx.send(last).await;
 }
 
-/// Keeps the code of a peer's reset. Every other error is a broken body.
+/// Polls the stream for its next data or trailers. If the peer resets the stream, the error
+/// contains the peer's reset code. Every other error becomes `BodyError::Broken`.
 fn poll_next_frame(stream: &mut RecvStream, cx: &mut Context<'_>) -> Poll<NextFrame> {
     let frame = match ready!(stream.poll_data(cx)) {
         Some(data) => data.map(|data| Some(Frame::data(data))),
@@ -249,7 +270,8 @@ impl HttpBody for Http2Body {
             FrameSource::Ended => None,
         };
         Poll::Ready(match next {
-            // The peer has sent all that it declared, and declines the other direction.
+            // The peer has sent its whole declared length, so the body is complete. The reset only
+            // tells this side to stop sending.
             Some(Err(BodyError::Reset(Reason::NO_ERROR))) if self.remaining_bytes == Some(0) => {
                 None
             }
@@ -290,7 +312,7 @@ mod tests {
             let (request, _respond) = server.accept().await.unwrap().unwrap();
             tokio::spawn(async move { server.accept().await.is_some() });
             let mut body = Http2Body::new(request.into_body(), &HeaderMap::new());
-            // By default h2 holds 128 such frames.
+            // By default, the `h2` crate queues at most 128 small frames.
             for sent in 0..JOIN_AFTER_FRAMES + 500 {
                 upload.send_data("x".into(), false).unwrap();
                 pings.ping(h2::Ping::opaque()).await.unwrap();

@@ -1,7 +1,8 @@
-//! Interim responses, such as 103 Early Hints, on their way from a backend to a client.
+//! A queue for interim (1xx) responses, such as 103 Early Hints, which the gateway forwards from a
+//! backend to a client.
 //!
-//! Python's `http.client` mistakes them for the final response, so backends should send them only
-//! to browsers.
+//! Python's `http.client` mistakes an interim response for the final response, so backends should
+//! send interim responses only to browsers.
 
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, Response, StatusCode};
@@ -9,10 +10,12 @@ use parking_lot::Mutex;
 
 use super::headers::remove_hop_by_hop;
 
-/// Further ones are dropped while the client does not read.
+/// The maximum number of queued interim responses. If the client does not read them, additional
+/// interim responses are dropped.
 const MAX_WAITING: usize = 8;
 
-/// A queue without a waker: the task of the request fills it, and empties it before it sleeps.
+/// A queue of the interim (1xx) responses for one request. The queue needs no waker, because the
+/// request's task both fills it and empties it before that task sleeps.
 #[derive(Default)]
 pub(crate) struct InterimResponseQueue {
     waiting: Mutex<Vec<Response<()>>>,
@@ -20,7 +23,8 @@ pub(crate) struct InterimResponseQueue {
 }
 
 impl InterimResponseQueue {
-    /// A queue that also takes 100 Continue, for a server that does not send its own.
+    /// Creates a queue that also accepts `100 Continue`. Use it in a server that does not send
+    /// `100 Continue` itself.
     pub(crate) fn with_continue() -> Self {
         Self { accepts_100_continue: true, ..Self::default() }
     }

@@ -1,4 +1,8 @@
-//! HTTP messages: accessors for their parts, bodies, and the gateway's own responses.
+//! Helpers for HTTP requests and responses. This file reads headers, cookies, query parameters and
+//! JSON values.
+//!
+//! The submodules handle bodies, paths, the wire formats, and the responses that the gateway
+//! creates itself.
 
 pub(crate) mod body;
 pub(crate) mod buffer;
@@ -20,17 +24,17 @@ pub(crate) use interim::InterimResponseQueue;
 pub(crate) use refusal::{CLIENT_CLOSED, MalformedMessage, Refusal, ResponseLoss};
 use sha2::{Digest, Sha256};
 
-/// Limits the head of a request.
+/// The maximum size of a request's head, which consists of the request line and the headers.
 pub(crate) const MAX_HEAD_BYTES: usize = 64 << 10;
 
 pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// Returns the first value of a header.
+/// Returns the first value of a header, or `None` if the header is missing or is not UTF-8.
 pub(crate) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     str::from_utf8(headers.get(name)?.as_bytes()).ok()
 }
 
-/// Returns all values of a header, separated by commas.
+/// Returns all values of a header joined by commas, or `None` if the header is missing.
 pub(crate) fn joined_header_values<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -51,36 +55,37 @@ pub(crate) fn comma_separated_items(
     split_header_values(headers, name, b',')
 }
 
-/// Returns the first cookie of that name.
+/// Returns the value of the first cookie that is called `name`.
 pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     split_header_values(headers, COOKIE, b';')
         .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Returns the first query parameter of that name, decoded.
+/// Returns the decoded value of the first query parameter that is called `name`.
 pub(crate) fn query_parameter<'a>(uri: &'a Uri, name: &str) -> Option<Cow<'a, str>> {
     form_urlencoded::parse(uri.query()?.as_bytes())
         .find(|(key, _)| key == name)
         .map(|(_, value)| value)
 }
 
-/// Returns path and query.
+/// Returns the request target, which is the path and the query of `uri`. The default is `/`.
 pub(crate) fn request_target(uri: &Uri) -> &str {
     uri.path_and_query().map_or("/", |target| target.as_str())
 }
 
-/// Converts text to a header value. Control characters make it empty.
+/// Converts text to a header value. Returns an empty value if the text contains control characters
+/// that a header cannot have.
 pub(crate) fn header_value_or_empty(text: String) -> HeaderValue {
     text.try_into().unwrap_or(HeaderValue::from_static(""))
 }
 
-/// Tests that `chunked` is the only transfer coding.
+/// Returns whether the header `Transfer-Encoding` contains `chunked` and no other coding.
 pub(crate) fn is_chunked(headers: &HeaderMap) -> bool {
     joined_header_values(headers, &TRANSFER_ENCODING)
         .is_some_and(|coding| coding.eq_ignore_ascii_case("chunked"))
 }
 
-/// Tests for gRPC, but not gRPC-Web.
+/// Returns whether the header `Content-Type` specifies gRPC. gRPC-Web does not count as gRPC.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let suffix = headers
         .get(CONTENT_TYPE)
@@ -88,7 +93,8 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     suffix.is_some_and(|suffix| !suffix.starts_with(b"-"))
 }
 
-/// Returns the credentials of an `Authorization` header with that scheme.
+/// Returns the credentials from the `Authorization` header, if the header uses `scheme`, such as
+/// `Basic` or `Bearer`.
 pub(crate) fn authorization_credentials<'a>(
     headers: &'a HeaderMap,
     scheme: &str,
@@ -98,7 +104,9 @@ pub(crate) fn authorization_credentials<'a>(
     sent_scheme.eq_ignore_ascii_case(scheme).then(|| credentials.trim())
 }
 
-/// Follows a dotted path into JSON. A key that contains dots goes first.
+/// Returns the JSON value at a dotted path such as `items.0.name`, or null if there is no such
+/// value. If `value` has a key that equals the whole path, including its dots, that key is used
+/// instead.
 pub(crate) fn json_value_at_path<'a>(
     value: &'a serde_json::Value,
     path: &str,
@@ -110,7 +118,8 @@ pub(crate) fn json_value_at_path<'a>(
     value.get(path).unwrap_or_else(|| path.split_terminator('.').fold(value, step))
 }
 
-/// Formats JSON as text: a string without quotes, null as nothing.
+/// Formats a JSON value as plain text. A string loses its quotes, and null becomes the empty
+/// string.
 pub(crate) fn json_to_plain_text(value: &serde_json::Value) -> String {
     match value {
         serde_json::Value::Null => String::new(),
@@ -119,12 +128,13 @@ pub(crate) fn json_to_plain_text(value: &serde_json::Value) -> String {
     }
 }
 
-/// Returns half of a SHA-256 hash.
+/// Returns the first 128 bits of the SHA-256 hash of `bytes`.
 pub(crate) fn truncated_sha256(bytes: &[u8]) -> u128 {
     Sha256::digest(bytes)[..16].iter().fold(0, |digest, &byte| digest << 8 | u128::from(byte))
 }
 
-/// Returns the HTTP status for a gRPC code that reports trouble of the server.
+/// Returns the equivalent HTTP status if the gRPC status code reports a problem of the server.
+/// Returns `None` for all other codes.
 pub(crate) fn http_status_for_grpc_failure(code: u16) -> Option<http::StatusCode> {
     match code {
         2 | 13 | 15 => Some(http::StatusCode::INTERNAL_SERVER_ERROR), // UNKNOWN, INTERNAL, DATA_LOSS
@@ -135,6 +145,8 @@ pub(crate) fn http_status_for_grpc_failure(code: u16) -> Option<http::StatusCode
     }
 }
 
+/// Splits all values of a header at `separator`, and trims the items. Skips items that are empty or
+/// are not UTF-8.
 fn split_header_values(
     headers: &HeaderMap,
     name: HeaderName,

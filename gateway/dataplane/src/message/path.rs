@@ -1,4 +1,5 @@
-//! The normal form of a path, and the other ways in which backends read it.
+//! Normalizes the path of a request, and lists the other ways in which a backend may interpret that
+//! path. Each such interpretation is called a *reading*.
 
 use std::borrow::Cow;
 
@@ -6,10 +7,12 @@ use percent_encoding::percent_decode_str;
 
 use super::MalformedMessage;
 
-/// Bounds the work for one request. Only a path with most oddities at once has more.
+/// The maximum number of interpretations of one path, which limits the work for one request. A path
+/// exceeds this number only if it combines most kinds of ambiguous syntax.
 const MAX_READINGS: usize = 48;
 
-/// Decodes unreserved characters, resolves dot segments and merges slashes.
+/// Returns the normal form of a path. Decodes the percent escapes of unreserved characters,
+/// resolves `.` and `..` segments, and merges repeated slashes.
 pub(crate) fn normalize(path: &str) -> Result<Cow<'_, str>, MalformedMessage> {
     if !path.starts_with('/') {
         return Err("the path does not start with a slash".into());
@@ -21,17 +24,21 @@ pub(crate) fn normalize(path: &str) -> Result<Cow<'_, str>, MalformedMessage> {
     Ok(resolve_dot_segments(&merge_slashes(&decoded)).ok_or("the path leaves the root")?.into())
 }
 
-/// Tests that all servers agree about a path.
+/// Returns whether all servers interpret the path in the same way. Such a path contains none of
+/// `//`, `/.`, `%`, `\` and `;`.
 pub(crate) fn is_unambiguous(path: &str) -> bool {
     let is_ambiguous = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [_, b'%' | b'\\' | b';']);
     !path.as_bytes().windows(2).any(is_ambiguous)
 }
 
-/// Lists the path, and the results of every choice among the steps that servers take.
-/// Returns `None` if one leaves the root, or if they are too many.
+/// Lists the ways in which servers may interpret a path: the path itself, and the result of every
+/// combination of the decoding steps that servers use.
+///
+/// Returns `None` if a step fails, for example because `..` leaves the root, or if there are more
+/// than `MAX_READINGS` results.
 pub(crate) fn possible_interpretations(path: &str) -> Option<Vec<String>> {
     type Step = fn(&str) -> Option<String>;
-    // Each with the text that it acts on.
+    // Each entry is a piece of text, and the step that is tried on paths that contain this text.
     const STEPS: [(&str, Step); 11] = [
         ("\\", |path| Some(path.replace('\\', "/"))),
         (";", strip_parameters),
@@ -60,7 +67,7 @@ pub(crate) fn possible_interpretations(path: &str) -> Option<Vec<String>> {
     Some(all)
 }
 
-/// Tests whether any reading of the path has a `..` segment.
+/// Returns whether any server could find a `..` segment in the path, for example after decoding it.
 pub(crate) fn has_dot_dot_segment(path: &str) -> bool {
     let decoded = percent_decode_str(path).decode_utf8_lossy();
     decoded.split(['/', '\\']).any(|segment| segment.split(';').next() == Some(".."))
@@ -73,6 +80,7 @@ fn merge_slashes(path: &str) -> String {
         .collect()
 }
 
+/// Resolves the segments `.` and `..`. Returns `None` if a `..` segment leaves the root.
 fn resolve_dot_segments(path: &str) -> Option<String> {
     let mut resolved = String::with_capacity(path.len());
     for segment in path.split('/').skip(1) {
@@ -88,18 +96,22 @@ fn resolve_dot_segments(path: &str) -> Option<String> {
     Some(resolved)
 }
 
-/// Servlet containers ignore the rest of a segment after a semicolon.
+/// Removes everything from a semicolon to the end of its path segment, because Java servlet
+/// containers ignore that part.
 fn strip_parameters(path: &str) -> Option<String> {
     let segments = path.split('/').map(|segment| segment.split(';').next());
     Some(segments.collect::<Option<Vec<_>>>()?.join("/"))
 }
 
-/// URL parsers take `//a/b` for the path `/b` on the host `a`.
+/// Removes the part of the path that looks like a host name. URL parsers read `//a/b` as the path
+/// `/b` on the host `a`.
 fn strip_authority(path: &str) -> Option<String> {
     let rest = if path.starts_with("//") { path.trim_start_matches('/') } else { path };
     Some(rest.find('/').map_or("/", |start| &rest[start..]).to_owned())
 }
 
+/// Decodes the percent escapes of letters, digits and `-._~`, and keeps all other escapes. Returns
+/// `None` for an invalid escape, and for `%00`.
 fn decode_unreserved(path: &str) -> Option<String> {
     let mut pieces = path.split('%');
     let mut decoded = pieces.next()?.to_owned();

@@ -1,14 +1,16 @@
-//! Request targets with bytes that `http::Uri` cannot hold, such as `?query=up{job="api"}`.
+//! Supports request targets with bytes that `http::Uri` does not accept, such as the quotes in
+//! `?query=up{job="api"}`.
 //!
-//! Before hyper parses a request line, `mask` replaces each such byte by a private-use
-//! character. Afterwards `unmask` turns these into percent escapes for routes and filters,
-//! and keeps the original for an HTTP/1 backend.
+//! Before hyper parses a request line, `mask_request_line` replaces each such byte by a Unicode
+//! private-use character. After parsing, `unmask_target` turns these characters into percent
+//! escapes, which routes and filters see. It also keeps the original bytes for an HTTP/1 backend.
 
 use http::Uri;
 use http::request::Parts;
 use percent_encoding::percent_encode_byte;
 
-/// The character that stands for the byte zero.
+/// The private-use character that replaces the byte 0. The byte `n` is replaced by the character
+/// `MASK + n`.
 const MASK: u32 = 0x10_FE00;
 
 #[derive(Clone)]
@@ -17,7 +19,9 @@ struct RawTarget {
     raw: Vec<u8>,
 }
 
-/// Includes all bytes beyond ASCII, since they may not be UTF-8, or may spell a mask.
+/// Returns whether a byte must be replaced before hyper parses the request line. This includes all
+/// non-ASCII bytes, because they may be invalid UTF-8, or may encode one of the replacement
+/// characters.
 pub(crate) fn needs_mask(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | 0x80..)
 }
@@ -65,14 +69,16 @@ pub(crate) fn unmask_target(head: &mut Parts) {
     }
 }
 
-/// Python and Node.js trim the spaces of Latin-1, so `/admin\xa0` would pass a guard of `/admin`.
+/// Returns whether the path or the whole target ends in a Latin-1 whitespace byte. Python and
+/// Node.js trim such bytes, so a request for `/admin\xa0` could bypass an access rule for `/admin`.
 fn ends_in_latin1_whitespace(target: &[u8]) -> bool {
     let path = target.split(|&byte| byte == b'?').next().unwrap_or_default();
     let last = |part: &[u8]| part.utf8_chunks().last()?.invalid().first().copied();
     [path, target].into_iter().any(|part| matches!(last(part), Some(0x85 | 0xA0)))
 }
 
-/// Returns the target for a request line: the client's own bytes, unless a filter changed it.
+/// Returns the target to write into the request line for a backend. These are the original bytes
+/// from the client, unless a filter has changed the target.
 pub(crate) fn target_for_request_line(head: &Parts) -> &[u8] {
     let target = super::request_target(&head.uri);
     match head.extensions.get::<RawTarget>() {

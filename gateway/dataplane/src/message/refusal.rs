@@ -1,4 +1,5 @@
-//! Responses of the gateway's own: errors and redirects.
+//! Errors and redirects, which are the responses that the gateway creates itself instead of
+//! forwarding them from a backend.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -10,38 +11,44 @@ use http::{HeaderName, HeaderValue, Response, StatusCode};
 use crate::message;
 use crate::message::body::{Body, BodyError};
 
-/// nginx's status for a client that left before the response.
+/// The status 499, with which nginx logs that the client closed the connection before the response
+/// was sent.
 pub(crate) const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
     Ok(status) => status,
     Err(_) => unreachable!(),
 };
 
-/// Ends a request without a backend's response.
+/// A response that the gateway creates itself, such as an error or a redirect. The client receives
+/// it instead of a response from a backend.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     pub(crate) status: StatusCode,
-    /// Goes to the access log. Clients never see it, since it names objects and addresses.
+    /// The explanation for the access log. Clients never see this text, because it contains object
+    /// names and addresses.
     pub(crate) reason: String,
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     pub(crate) body: Option<Bytes>,
-    /// Set in a hop. It travels on in the response's extensions.
+    /// The reason why the server's response is missing. Only a mesh hop sets this field. The value
+    /// is later copied into the extensions of the response.
     pub(crate) loss: Option<ResponseLoss>,
 }
 
-/// The reason why a server's response is missing. A hop passes it on to the client, since
-/// clients try again after a failed connection, but take a 502 for the server's answer.
+/// The reason why a mesh hop has no response from the server. The hop reproduces this failure on
+/// the client's connection instead of sending a 502. Clients retry after a failed connection, but
+/// they would treat a 502 as the server's own response.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum ResponseLoss {
-    /// No server has seen the request.
+    /// The request has not reached any server.
     Unsent,
     Closed,
     Reset,
-    /// The server has answered with bytes that the hop cannot parse.
+    /// The server has responded with bytes that the hop cannot parse.
     Unreadable,
 }
 
-/// The reason why a head or body cannot be read or forwarded. With `?` it refuses a request with
-/// 400, so the code that reads a response has to map it.
+/// The reason why the head or body of a message cannot be read or forwarded. The `?` operator
+/// converts this error into a 400 response, which is right only for requests. Code that reads a
+/// response must convert the error explicitly.
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct MalformedMessage(pub(crate) Cow<'static, str>);
@@ -99,7 +106,8 @@ impl Refusal {
         response
     }
 
-    /// gRPC reports errors in headers, with status 200.
+    /// Builds the response for a gRPC client. In gRPC, an error has the HTTP status 200, and the
+    /// header `grpc-status` contains the error code.
     pub(crate) fn to_grpc_response(&self) -> Response<Body> {
         let code: u16 = match self.status.as_u16() {
             400 => 13,      // INTERNAL
@@ -122,7 +130,7 @@ impl Refusal {
     }
 }
 
-/// For errors in the body of a request.
+/// Converts an error in the request body into the response that rejects the request.
 impl From<BodyError> for Refusal {
     fn from(err: BodyError) -> Self {
         let status = match err {

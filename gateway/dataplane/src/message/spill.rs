@@ -1,6 +1,8 @@
-//! Uploads that are too large for memory, and wait in a file until their length is known.
+//! Buffers an upload in a temporary file if it is too large for memory. The upload waits there
+//! until it is complete, so that its length is known.
 //!
-//! The files have no name, so they go with their request or their process.
+//! The files have no name, so the kernel deletes each file when its request ends or the process
+//! exits.
 
 use std::fs::File;
 use std::io;
@@ -20,16 +22,17 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::body::{Body, BodyError, PolledFrame};
 use super::buffer::BodyPrefix;
 
-/// The limit for all files together.
+/// The maximum total size of all temporary files.
 const MAX_TOTAL_BYTES: u64 = if cfg!(test) { 16 << 20 } else { 4 << 30 };
-/// The lesser of these stays free on the disk: a little more than the default for evictions.
+/// Uploads must leave this percentage of the disk free, or `RESERVE_BYTES` if that is less. The
+/// reserve is a little larger than the default threshold at which pods are evicted.
 const RESERVE_PERCENT: u64 = 12;
 const RESERVE_BYTES: u64 = 6 << 30;
 const READ_BYTES: u64 = 256 << 10;
 
 static TOTAL_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// A body whose start comes from a file.
+/// A body whose first part is read from a temporary file.
 struct FileBackedBody {
     file: Option<Arc<File>>,
     length: u64,
@@ -39,7 +42,8 @@ struct FileBackedBody {
 }
 
 impl Body {
-    /// Collects the body in a file, which gives it a length. One that does not fit streams on.
+    /// Writes the body to a temporary file, so that its length becomes known. If the body does not
+    /// fit, the result is a stream of unknown length that starts with the part in the file.
     pub(crate) async fn buffer_in_file(mut self, backend: &str) -> Result<Self, BodyError> {
         let mut spilled = FileBackedBody {
             file: None,
@@ -138,7 +142,8 @@ impl HttpBody for FileBackedBody {
 impl Drop for FileBackedBody {
     fn drop(&mut self) {
         TOTAL_BYTES.fetch_sub(self.length, Relaxed);
-        // The close frees the file's blocks, which takes long on a slow disk.
+        // Close the file on a blocking thread, because closing frees the file's blocks, which takes
+        // a long time on a slow disk.
         if let (Some(file), Ok(runtime)) = (self.file.take(), Handle::try_current()) {
             runtime.spawn_blocking(move || drop(file));
         }

@@ -1,6 +1,7 @@
-//! XML: bounded parsing, escaping, and the conversion to JSON.
+//! Parses XML, converts it to JSON, and escapes text for use in XML.
 //!
-//! Documents with a DTD are refused, so there are no entities to expand or fetch.
+//! The parser limits the complexity of a document. It rejects documents with a document type
+//! definition (DTD), so it never has to expand or download entities.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -10,14 +11,17 @@ use serde_json::{Map, Value, json};
 
 use super::MalformedMessage;
 
-/// Limits the depth, and with it recursion. Also limits prefixes and an element's attributes,
-/// for which the parser takes quadratic time.
+/// The maximum depth of an XML document, which also limits recursion. The same number limits the
+/// namespace prefixes of a document and the attributes of an element, because the parser needs
+/// quadratic time for both.
 const LIMIT: usize = 100;
-/// The bytes 0x80 to 0x9f. All others are those of Latin-1.
+/// The characters that Windows-1252 assigns to the bytes 0x80 to 0x9f. All other bytes mean the
+/// same as in Latin-1.
 const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
 const SCHEMA_INSTANCE: &str = "http://www.w3.org/2001/XMLSchema-instance";
 
-/// The names of elements and `@attributes` that are not single strings. XML does not say.
+/// Lists the XML elements and attributes that become JSON lists, numbers or booleans instead of
+/// strings. XML itself does not contain this information. The name of an attribute starts with `@`.
 #[derive(Default)]
 pub(crate) struct JsonTypeHints {
     pub(crate) lists: Vec<String>,
@@ -41,7 +45,8 @@ pub(crate) fn parse(text: &str) -> Result<Document<'_>, MalformedMessage> {
     Ok(document)
 }
 
-/// Escapes text for content and attributes of XML and HTML.
+/// Escapes text so that it can be used as element content or as an attribute value, in both XML and
+/// HTML.
 pub(crate) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
@@ -58,13 +63,14 @@ pub(crate) fn escape(text: &str) -> String {
     escaped
 }
 
-/// Tests whether XML 1.0 has any notation for a character.
+/// Returns whether XML 1.0 can represent a character, either directly or as an escape.
 pub(crate) fn is_valid_xml_char(character: char) -> bool {
     matches!(character, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
 impl JsonTypeHints {
-    /// Converts a document to JSON. Names lose their namespace.
+    /// Converts an XML document to JSON. The JSON keys are the names of the elements and attributes
+    /// without their namespaces.
     pub(crate) fn xml_to_json(
         &self,
         bytes: &[u8],
@@ -122,7 +128,8 @@ impl JsonTypeHints {
             number if contains_name(&self.numbers, name) => {
                 match (number.parse::<i64>(), number.parse::<f64>()) {
                     (Ok(whole), _) => whole.into(),
-                    // A longer integer would lose digits.
+                    // Convert only real fractions and exponents to `f64`. An integer that is too
+                    // large for `i64` would lose digits, so it remains a string.
                     (_, Ok(real)) if real.is_finite() && number.contains(['.', 'e', 'E']) => {
                         real.into()
                     }
@@ -134,14 +141,15 @@ impl JsonTypeHints {
     }
 }
 
-/// Finds a fault of SOAP 1.1 or 1.2 in a converted document: its code, message and detail.
+/// Looks for a SOAP 1.1 or 1.2 fault in a document that was converted to JSON. Returns an object
+/// with the fault's `code`, `message` and `detail`, or `None` if there is no fault.
 pub(crate) fn soap_fault(document: &Value) -> Option<Value> {
     let fault = document.pointer("/Envelope/Body/Fault")?;
     let field = |soap11_name: &str, soap12_pointer: &str| {
         fault.get(soap11_name).or(fault.pointer(soap12_pointer)).unwrap_or(&Value::Null)
     };
     let text = |value: &Value| {
-        // There may be a text for each language.
+        // A fault may have one text for each language. Use the first text.
         let first = value.get(0).unwrap_or(value);
         super::json_to_plain_text(first.get("#text").unwrap_or(first)).trim().to_owned()
     };
@@ -157,7 +165,8 @@ fn contains_name(names: &[String], name: &str) -> bool {
     names.iter().any(|candidate| candidate == name)
 }
 
-/// Counts the quoted values in the text after a `<`, up to the tag's end.
+/// Counts the attributes of a tag by counting its quoted values. `tag` is the text after a `<`, and
+/// counting stops at the end of the tag.
 fn count_attributes(tag: &str) -> usize {
     let mut count = 0;
     let mut quote = None;
@@ -175,6 +184,8 @@ fn count_attributes(tag: &str) -> usize {
     count
 }
 
+/// Decodes a document to text. The encoding comes from a UTF-16 byte order mark, from
+/// `content_type`, or from the XML declaration. The default is UTF-8.
 fn decode_charset<'a>(bytes: &'a [u8], content_type: &str) -> Option<Cow<'a, str>> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = Vec::from_iter(rest.as_chunks::<2>().0.iter().copied().map(unit));

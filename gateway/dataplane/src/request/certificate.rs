@@ -1,4 +1,5 @@
-//! The validity of a client's certificate, and its values in nginx's formats.
+//! Verifies a client's TLS certificate, and formats its fields for nginx's `$ssl_client_*`
+//! variables.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::message::truncated_sha256;
 use crate::table::traffic::ClientCertificate;
 use crate::table::{Authorities, Policy, Route};
 
-/// A certificate may pass for this long after it has expired.
+/// The time for which the result of a certificate check is cached. A certificate may therefore
+/// still be accepted for this long after it has expired.
 const VERDICT_LIFETIME: Duration = Duration::from_secs(10);
 
 pub(crate) struct CertificateVerdict {
@@ -100,7 +102,8 @@ fn der_to_pem(der: &[u8]) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{lines}\n-----END CERTIFICATE-----\n")
 }
 
-/// Formats a name by RFC 2253, as OpenSSL does: `CN=ann,O=Shop\, Inc.`.
+/// Formats a distinguished name according to RFC 2253, as OpenSSL does. An example is
+/// `CN=ann,O=Shop\, Inc.`.
 fn format_distinguished_name(name: &X509Name<'_>) -> String {
     let reversed = |mut parts: Vec<String>, separator: &str| {
         parts.reverse();
@@ -134,7 +137,8 @@ fn format_name_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     format!("{label}={}", String::from_iter(escaped))
 }
 
-/// Older authorities write names in Latin-1 or UTF-16, even for a mere `_`.
+/// Decodes an ASN.1 string of a certificate. Older certificate authorities encode names in Latin-1
+/// or UTF-16, even if the only special character is `_`.
 fn decode_asn1_string(value: &Any<'_>) -> Option<String> {
     match value.tag() {
         Tag::Utf8String => String::from_utf8(value.data.to_vec()).ok(),

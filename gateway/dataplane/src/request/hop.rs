@@ -1,4 +1,5 @@
-//! A request in a hop. It stays as it was sent, unless that form could pass a route or a guard.
+//! Normalizes and routes a request in the mesh proxy. The request is forwarded as the client sent
+//! it, unless that form could bypass a route or an access rule.
 
 use http::Method;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, UPGRADE};
@@ -9,7 +10,8 @@ use crate::table::traffic::Guards;
 use crate::table::{Destination, Found};
 
 impl Request {
-    /// The counterpart of [`Self::normalize_head`].
+    /// Normalizes the request's head only as far as the destination's routes and access rules
+    /// require. The mesh proxy calls this instead of [`Self::normalize_head`].
     pub(crate) fn normalize_for_destination(
         &mut self,
         destination: &Destination,
@@ -30,14 +32,17 @@ impl Request {
         self.strip_authority()
     }
 
-    /// The counterpart of [`Self::route`].
+    /// Finds the request's route among the routes of `destination`. The mesh proxy calls this
+    /// instead of [`Self::route_and_run_snippets`].
     pub(crate) fn route_to_destination<'a>(
         &mut self,
         destination: &'a Destination,
     ) -> Result<Found<'a>, Refusal> {
         let guards = Guards(&destination.policies);
         let normalized = self.normalize_path();
-        // Authorization tries every reading of a path, but an external service sees only one.
+        // Authorization rules test every possible interpretation of a path, but an external
+        // authentication service sees only one. So a path with `..` or a leading `//` is forwarded
+        // in its normalized form.
         if guards.asks_for_credentials() {
             normalized?;
             if path::has_dot_dot_segment(self.sent_target.path())
@@ -65,7 +70,7 @@ impl Request {
             .any(headers::protocol_carries_http)
     }
 
-    /// Tests whether the application could see other headers than a guard does.
+    /// Returns whether the application could see different headers than the access rules see.
     fn has_ambiguous_headers(&self) -> bool {
         let is_header_name = |option: &str| {
             !["close", "keep-alive", "te"]

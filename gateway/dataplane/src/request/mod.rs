@@ -1,4 +1,5 @@
-//! A request's validated head, its route, and its template variables.
+//! Defines `Request`, the gateway's view of one HTTP request. A `Request` validates its head (the
+//! request line and headers), finds its route, and provides the variables for templates.
 
 pub(crate) mod certificate;
 mod hop;
@@ -29,31 +30,39 @@ const MAX_TARGET_BYTES: usize = 16 << 10;
 
 #[derive(Clone)]
 pub(crate) struct Request {
-    /// The head for the backend. Filters edit it.
+    /// The request line and headers that are sent to the backend. Filters edit them.
     pub(crate) head: Parts,
-    /// Normalized path and query, after a snippet's rewrites and before a filter's.
+    /// The normalized path and query. They include the rewrites of nginx snippets, but not the
+    /// rewrites of filters.
     pub(crate) target: Uri,
-    /// Path and query as the client sent them, unless that form could pass a guard.
+    /// The path and query as the client sent them. If that form could bypass an access rule, this
+    /// field contains the normalized form instead.
     pub(crate) sent_target: Uri,
     /// The host as the client sent it.
     pub(crate) authority: HeaderValue,
-    /// The host in lower case, without port and final dot.
+    /// The host name in lower case, without the port and without a trailing dot.
     pub(crate) host: String,
-    /// The host that a trusted proxy was asked for. It selects no route.
+    /// The host that the client requested from a trusted proxy in front of the gateway. This host
+    /// is not used for routing.
     pub(crate) forwarded_host: Option<HeaderValue>,
     pub(crate) peer: Arc<Peer>,
-    /// That of the client's socket. A policy's goes first.
+    /// Opens the connections to backends. This is the dialler of the client's connection, unless a
+    /// policy specifies another dialler.
     pub(crate) dialler: Dialler,
-    /// Present if the client can take interim responses.
+    /// The queue for interim (1xx) responses, or `None` if the client cannot receive such
+    /// responses.
     pub(crate) interim: Option<Arc<InterimResponseQueue>>,
-    /// Present in a hop.
+    /// The state that this request shares with the client's connection in the mesh proxy. It is
+    /// `None` in the gateway.
     pub(crate) origin: Option<Arc<HopClientState>>,
-    /// Address, scheme and port are those of the connection, or those that a trusted proxy names.
+    /// The client's address. It comes from the connection, or from the headers of a trusted proxy.
+    /// The same is true for the fields `tls` and `port`.
     pub(crate) client: IpAddr,
     pub(crate) tls: bool,
     pub(crate) port: u16,
     pub(crate) id: HeaderValue,
-    /// Set by authentication, and empty if that yields no name.
+    /// The name of the authenticated user, or `None` before authentication. The name is empty if
+    /// the authentication method provides no name.
     pub(crate) user: Option<String>,
     pub(crate) claims: Value,
     pub(crate) auth_results: proofs::AuthResults,
@@ -93,7 +102,8 @@ impl Request {
         }
     }
 
-    /// Gives the request one host, one path and one framing, or refuses it.
+    /// Normalizes the request so that its host, path and body framing are unambiguous. Rejects the
+    /// request if that is not possible.
     pub(crate) fn normalize(&mut self) -> Result<(), Refusal> {
         self.normalize_head()?;
         self.normalize_path()
@@ -110,7 +120,8 @@ impl Request {
 
     fn strip_authority(&mut self) -> Result<(), Refusal> {
         if self.sent_target.authority().is_some() {
-            // Only path and query go on. The path of `http://a?b` is implied.
+            // Only the path and query are forwarded. A URL such as `http://a?b` has no explicit
+            // path, so `/` is added.
             self.sent_target = match self.sent_target.path_and_query() {
                 Some(target) if target.as_str().starts_with('/') => target.clone().into(),
                 _ => self.target_with_path(self.sent_target.path())?,
@@ -160,13 +171,14 @@ impl Request {
         Ok(())
     }
 
-    /// Replaces the path for the backend and keeps the query. `path` may bring parameters of its own.
+    /// Replaces the path that is sent to the backend, and keeps the query. If `path` contains query
+    /// parameters itself, the request's query is appended to them.
     pub(crate) fn set_path(&mut self, mut path: String) -> Result<(), Refusal> {
         if !path.starts_with('/') {
             path.insert(0, '/');
         }
         if path.ends_with('?') {
-            // As in nginx, a final question mark drops the query.
+            // As in nginx, a question mark at the end of the new path removes the request's query.
             path.pop();
         } else if let Some(query) = self.head.uri.query() {
             path.extend([if path.contains('?') { "&" } else { "?" }, query]);
@@ -187,12 +199,12 @@ impl Request {
         forwarded.unwrap_or(&self.host)
     }
 
-    /// Returns the normalized path and query that the client asked for.
+    /// Returns the normalized path and query that the client requested, before any rewrite.
     pub(crate) fn original_target(&self) -> &Uri {
         self.snippets.as_ref().map_or(&self.target, |run| &run.variables.original_target)
     }
 
-    /// Returns the URL that the client asked for.
+    /// Returns the complete URL that the client requested, before any rewrite.
     pub(crate) fn original_url(&self) -> String {
         format!(
             "{}://{}{}",
@@ -203,14 +215,14 @@ impl Request {
     }
 }
 
-/// Percent-encodes all but unreserved characters.
+/// Percent-encodes every character except ASCII letters, digits and `-._~`.
 pub(crate) fn percent_encode_all(text: &str) -> String {
     const RESERVED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// Returns the host of an authority if it is valid.
+/// Returns the host part of `host[:port]` without a trailing dot, or `None` if the host is invalid.
 pub(crate) fn host_of_authority(authority: &str) -> Option<&str> {
     let with_port = authority
         .rsplit_once(':')

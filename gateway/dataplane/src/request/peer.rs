@@ -1,4 +1,4 @@
-//! The other end of a client's connection.
+//! Defines `Peer`, which describes the client of a connection.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,22 +6,27 @@ use rustls_pki_types::CertificateDer;
 
 use crate::table::traffic::Caller;
 
-/// The facts about a connection that all its requests share. No HTTP header changes them.
+/// Describes the client of a connection. All requests on the connection share this information, and
+/// no HTTP header can change it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Peer {
-    /// The source of the connection, or the one in its PROXY header.
+    /// The source address of the connection, or the client's address from the PROXY protocol
+    /// header.
     pub address: IpAddr,
-    /// The address that the client dialled, before a PROXY hop or a redirection.
+    /// The address to which the client originally connected, before a TCP proxy forwarded the
+    /// connection or netfilter redirected it.
     pub destination: Option<SocketAddr>,
-    /// The proxy terminates TLS on this connection.
+    /// Whether this proxy terminates TLS on the connection.
     pub tls: bool,
-    /// The name in the TLS handshake in lower case, or empty.
+    /// The server name (SNI) from the TLS handshake, in lower case. It is empty if the client sent
+    /// none.
     pub server_name: String,
-    /// The client's chain, leaf first. The client has the leaf's key, but a listener with
-    /// optional validation has not checked the issuer.
+    /// The client's certificate chain, with the leaf certificate first. The client has proved that
+    /// it has the private key of the leaf. But if the listener's validation is optional, the issuer
+    /// has not been checked.
     pub certificates: Vec<CertificateDer<'static>>,
-    /// The SPIFFE id in the client's verified certificate of the mesh.
+    /// The client's SPIFFE ID, which is taken from its verified mesh certificate.
     pub identity: Option<std::sync::Arc<str>>,
 }
 
@@ -31,7 +36,7 @@ impl Peer {
         Caller { identity, address: self.address, destination: self.destination }
     }
 
-    /// Describes a connection without TLS.
+    /// Creates a `Peer` for a client that connects from `address` without TLS.
     pub fn new(address: IpAddr) -> Self {
         Self {
             address,

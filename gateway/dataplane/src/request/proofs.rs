@@ -1,23 +1,25 @@
-//! The results of a request's authentication, kept for as long as the request is open.
+//! Keeps the results of a request's authentication for as long as the request is open.
 //!
-//! Tokens and certificates expire, and a service may change its answer. So a request that is
-//! judged again reuses each result, unless the settings that led to it have changed.
+//! An open request is checked again when the configuration changes. By then its token or
+//! certificate may have expired, or an authentication service may respond differently. So the new
+//! check reuses each earlier result, unless the settings that produced the result have changed.
 
 use std::any::Any;
 use std::sync::Arc;
 
-/// A result, with the digest of its settings.
+/// The digest of some authentication settings, and the result that these settings produced.
 type AuthResult = (u128, Arc<dyn Any + Send + Sync>);
 
 #[derive(Clone, Default)]
 pub(crate) struct AuthResults {
-    /// Those of the last judgement; `None` during the first.
+    /// The results from the previous check of the request, or `None` during the first check.
     earlier: Option<Vec<AuthResult>>,
     current: Vec<AuthResult>,
 }
 
 impl AuthResults {
-    /// Begins the next judgement. It forgets the results that the last one has not used.
+    /// Returns the state for the next check of the request. Only the results that the current check
+    /// has used are carried over.
     pub(crate) fn for_next_check(&self) -> Self {
         Self { earlier: Some(self.current.clone()), current: Vec::new() }
     }

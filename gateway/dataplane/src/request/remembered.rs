@@ -1,11 +1,12 @@
-//! Results of slow checks, kept for a time under a digest of their input.
+//! Caches the results of slow checks for a limited time. The key of a result is a digest of the
+//! check's input.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// After this many bytes have been added, all results are forgotten.
+/// The whole cache is cleared after this many bytes have been added to it.
 const MAX_BYTES: usize = 4 << 20;
 const ENTRY_BYTES: usize = 256;
 

@@ -1,9 +1,12 @@
-//! Finds a request's route, and the form of its path that is safe to forward.
+//! Finds a request's route, and chooses the form of its path that is safe to forward.
 //!
-//! Routes match the normalized path, and the backend gets the path as sent. But backends
-//! disagree about paths: one takes `/admin/../a` for a page below `/admin`, another
-//! `/a/..%2Fadmin` for `/admin` itself. If any reading would pass a guard, the backend gets
-//! the normalized path. If that has such a reading too, the request is refused.
+//! Routes are matched against the normalized path, but the backend normally gets the path as the
+//! client sent it. Backends interpret unusual paths differently. One backend treats `/admin/../a`
+//! as a page below `/admin`, and another treats `/a/..%2Fadmin` as `/admin` itself. The code calls
+//! each possible interpretation a *reading*.
+//!
+//! If any reading of the sent path would bypass an access rule, the backend gets the normalized
+//! path. If a reading of the normalized path would also bypass a rule, the request is rejected.
 
 use http::{Method, StatusCode};
 
@@ -35,18 +38,23 @@ impl Request {
         Ok(found)
     }
 
-    /// Tests whether the expression of the request's path has a group with this number.
+    /// Returns whether the regular expression that matched the request's path has a capture group
+    /// with this number.
     pub(crate) fn has_capture_group(&self, number: usize) -> bool {
         (1..self.captures.len()).contains(&number)
     }
 
-    /// Lists the paths that a backend may take the normalized one for, and that one first.
+    /// Lists all ways in which a backend may interpret the normalized path. The first entry is the
+    /// normalized path itself.
     pub(crate) fn path_readings(&self) -> Vec<String> {
-        // `choose_path` has refused a path without readings.
+        // `path::readings` does not fail here, because `choose_forwarded_path` has already rejected
+        // the paths for which it fails.
         path::possible_interpretations(self.target.path()).unwrap_or_default()
     }
 
-    /// Takes the request's route, and the expression that its path matched.
+    /// Decides whether the backend gets the path as it was sent or in its normalized form. Rejects
+    /// the request if the normalized path is not safe. `pattern` is the regular expression of
+    /// `route` that the path matched, if there is one.
     fn choose_forwarded_path(
         &mut self,
         listener: &Listener,
@@ -68,6 +76,8 @@ impl Request {
         Ok(())
     }
 
+    /// Returns whether `path` can be forwarded on `matched_route` without a risk that the backend
+    /// interprets it as a path that is better protected or not exposed.
     fn is_safe_to_forward(
         &self,
         path: &str,
@@ -78,7 +88,8 @@ impl Request {
         let Serves::Http(routes) = &listener.serves else { return true };
         let Some(readings) = path::possible_interpretations(path) else { return false };
         let climbs = path::has_dot_dot_segment(path);
-        // A guard within the route sees only the normalized path.
+        // The route's own access rules see only the normalized path. They would miss what a backend
+        // makes of `..` or of a leading `//`.
         let checks_paths = route_and_backend_filters(matched_route).any(is_access_filter)
             || listener
                 .policies
@@ -91,7 +102,8 @@ impl Request {
         readings.iter().all(|reading| match routes.find(&self.host, reading, &self.head) {
             Some(other) if std::ptr::eq(&**other.route, matched_route) => true,
             _ if pattern.is_some_and(|pattern| pattern.excludes_path(reading)) => false,
-            // With `..`, the backend may reach a path that no route exposes.
+            // With `..` in the path, the request may reach a path of this backend that no route
+            // exposes.
             Some(other) if climbs && !forwards_to_same_backends(other.route, matched_route) => {
                 false
             }
@@ -121,7 +133,7 @@ fn may_depend_on_path(policy: &Policy) -> bool {
     })
 }
 
-/// Tests whether `route` takes requests unchanged to the backends of `other`.
+/// Returns whether `route` forwards requests unchanged, and to the same backends as `other`.
 fn forwards_to_same_backends(route: &Route, other: &Route) -> bool {
     let [upstream_names, other_upstream_names] = [route, other].map(|route| {
         let upstreams = route.backends.iter().flat_map(|backend| &backend.upstream);
@@ -134,7 +146,7 @@ fn forwards_to_same_backends(route: &Route, other: &Route) -> bool {
         && upstream_names.eq(other_upstream_names)
 }
 
-/// Tests whether `route` may refuse a request that `other` lets pass.
+/// Returns whether `route` may reject a request that the route `other` accepts.
 fn is_stricter_route(route: &Route, other: &Route) -> bool {
     let other_has_policy = |name: &str| other.policies.iter().any(|policy| policy.name == name);
     route.backends.iter().all(|backend| backend.upstream.is_err())
@@ -151,7 +163,9 @@ fn is_stricter_route(route: &Route, other: &Route) -> bool {
         || max_body_bytes(route) < max_body_bytes(other)
 }
 
-/// Defaults give most Ingresses policies that only tune the way to their backends.
+/// Returns whether a policy restricts, hides or limits access to a backend. Because of the
+/// defaults, most Ingresses also have policies that only tune the connection to their backends.
+/// Such policies do not count.
 fn protects_backend(policy: &Policy) -> bool {
     let restricts = policy.invalid.is_some() || !policy.allow.is_empty() || !policy.deny.is_empty();
     let hides = policy.traffic.as_ref().is_some_and(|traffic| {

@@ -1,6 +1,7 @@
-//! Runs the steps of snippets while a request is routed, in the order of nginx: those of the
-//! server, then those of the location. A rewritten path is routed again, so it meets the
-//! guards of its new route.
+//! Runs the steps of nginx snippets, such as `rewrite` and `return`, while a request is routed.
+//!
+//! As in nginx, the steps of the `server` block run before the steps of the `location` block. A
+//! rewritten path is routed again, so that the access rules of its new route apply.
 
 use std::sync::Arc;
 
@@ -23,22 +24,24 @@ pub(super) const URL: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'
 pub(super) const PATH: &AsciiSet = &URL.add(b'%').add(b'?').add(b'#').add(b'\\');
 const PARAMETER: &AsciiSet = &PATH.add(b'&').add(b'+').add(b';');
 
-/// The state of a request's snippets.
+/// The state that the nginx snippets build up while they run for one request.
 #[derive(Clone)]
 pub(crate) struct SnippetRun {
     pub(crate) variables: SnippetVariables,
-    /// The lines of the blocks that the request has entered.
+    /// The directives, other than steps, of each snippet block that the request has entered.
     pub(crate) lines: Vec<Arc<BlockSettings>>,
-    /// After `break`, nothing else rewrites the path.
+    /// Whether a snippet has run nginx's `break`. After `break`, nothing else rewrites the path.
     pub(crate) is_final: bool,
-    /// The steps of a server run once.
+    /// The IDs of the `server` snippets that have already run. Each runs only once for a request.
     finished_servers: Vec<u128>,
     response: Option<Refusal>,
 }
 
 impl Request {
-    /// Finds the route and runs its snippets. Their answer waits for `check_answer`, so that it
-    /// counts for that route.
+    /// Finds the request's route, and runs the route's nginx snippets.
+    ///
+    /// If a snippet produces a response, the response is stored until `check_snippet_response`
+    /// returns it. In this way the response is counted for the route.
     pub(crate) fn route_and_run_snippets<'a>(
         &mut self,
         listener: &'a Listener,
@@ -55,7 +58,8 @@ impl Request {
         found
     }
 
-    /// Fails with the answer of a snippet.
+    /// If a snippet has produced a response (for example with `return`), returns that response as
+    /// the error.
     pub(crate) fn check_snippet_response(&self) -> Result<(), Refusal> {
         match self.snippets.as_ref().and_then(|run| run.response.clone()) {
             Some(response) => Err(response),
@@ -113,14 +117,16 @@ impl Request {
         self.sent_target = sent_target;
         self.target = target;
         self.head.uri = self.sent_target.clone();
-        // Locations see the path that routes see.
+        // A snippet's `location` blocks must match against the same normalized path as routes do.
         variables.path = percent_decoded(self.target.path());
         Ok(())
     }
 }
 
 impl SnippetRun {
-    /// `/metrics;x` must not reach a backend if a snippet keeps `/metrics` from it.
+    /// Runs the route's snippets, and rejects the request if they would stop another interpretation
+    /// of its path. For example, `/metrics;x` must not reach a backend if a snippet blocks
+    /// `/metrics`.
     fn run_for_all_path_readings(
         &mut self,
         request: &Request,
@@ -135,7 +141,8 @@ impl SnippetRun {
         if is_bypass { Err(Refusal::bad_request("the path is ambiguous")) } else { Ok(()) }
     }
 
-    /// Runs the snippets of one route, until one gives the request another path to route.
+    /// Runs the snippets of one route. Returns early if a `server` snippet rewrites the path,
+    /// because the new path must be routed again.
     fn run_route_snippets(&mut self, request: &Request, found: &Found<'_>) -> Result<(), Refusal> {
         let path = self.variables.path.clone();
         let servers = || snippets_of_route(found).filter(|snippet| snippet.is_server_level());
@@ -166,7 +173,8 @@ impl SnippetRun {
             if !snippet.is_server_level()
                 && let Err(response) = self.enter_block(request, snippet)
             {
-                // In nginx they are one location, whose headers all apply to an answer.
+                // In nginx, all these snippets form one `location` block. So the headers of the
+                // later snippets also apply to this response.
                 let later = snippets_of_route(found)
                     .skip(position + 1)
                     .filter(|snippet| !snippet.is_server_level());
@@ -176,14 +184,16 @@ impl SnippetRun {
             if let Some(location) = self.choose_location(snippet, &path, &found.matched.path)? {
                 self.enter_block(request, location)?;
             }
-            // The address list of a block replaces that of the block around it.
+            // The `allow` and `deny` list of an inner block replaces the list of the block around
+            // it.
             let is_replaced =
                 snippet.is_server_level() && is_acme_challenge_with_allow_list(found, &path);
             let outer_block = (!is_replaced).then_some(&snippet.lines);
             let mut blocks = self.lines[start..].iter().rev().chain(outer_block);
             is_denied |= blocks.find_map(access) == Some(AllowOrDeny::Deny);
         }
-        // `rewrite-target` is the last expression that nginx matches.
+        // nginx matches the regular expression for `rewrite-target` last, so the route's capture
+        // groups are the ones that remain.
         if found.route.filters.iter().any(|filter| matches!(filter, Filter::RewritePath(_))) {
             self.use_route_capture_groups(request);
         }
@@ -197,7 +207,9 @@ impl SnippetRun {
         }
     }
 
-    /// Chooses among the locations of a snippet; those of a server compete with the route's path.
+    /// Chooses the `location` block of `snippet` that matches `path`, as nginx does. The locations
+    /// of a `server` snippet compete with the route's own path, `rival`. Returns `None` if no
+    /// location wins.
     fn choose_location<'a>(
         &mut self,
         snippet: &'a Snippet,
@@ -207,7 +219,7 @@ impl SnippetRun {
         let rival = Some(rival).filter(|_| snippet.is_server_level());
         let min_length =
             rival.map_or(0, |rival| rival.required_prefix().trim_end_matches('/').len());
-        // `^~` goes before an expression of any length.
+        // In nginx, a `^~` prefix takes precedence over a regular expression of any length.
         let min_final_length =
             if rival.is_some_and(PathMatch::is_regex_in_nginx) { 0 } else { min_length };
         let mut longest = None;
@@ -248,7 +260,8 @@ impl SnippetRun {
         self.run_steps(request, block)
     }
 
-    /// Returns whether the steps after the block are to run.
+    /// Runs the steps of one block. Returns `true` if the steps that follow the block should run
+    /// too.
     fn run_steps(&mut self, request: &Request, block: &Snippet) -> Result<bool, Refusal> {
         let has_dead_end = matches!(block.steps.last(), Some(RoutingStep::DeadEnd(_)));
         let first_path = has_dead_end.then(|| self.variables.path.clone());
@@ -306,6 +319,7 @@ impl SnippetRun {
         })
     }
 
+    /// Applies a `rewrite` directive. Returns `true` if the following steps should run too.
     fn apply_rewrite(
         &mut self,
         request: &Request,
@@ -354,8 +368,11 @@ fn snippets_of_route<'a>(found: &Found<'a>) -> impl Iterator<Item = &'a Arc<Snip
     found.route.edit_settings().flat_map(|edits| &edits.snippets)
 }
 
-/// Tests for a rule like that of cert-manager's solver, whose own address list replaces that of
-/// the server. Otherwise a host for the home network would lose its certificate.
+/// Returns whether the request is an ACME challenge on a route that has its own list of allowed
+/// addresses, such as the route of cert-manager's solver.
+///
+/// That list replaces the list of the `server` snippet. Otherwise a host that allows only the home
+/// network could not renew its certificate.
 fn is_acme_challenge_with_allow_list(found: &Found<'_>, path: &str) -> bool {
     const CHALLENGES: &str = "/.well-known/acme-challenge/";
     path.starts_with(CHALLENGES)
@@ -367,7 +384,8 @@ fn denied_address_refusal() -> Refusal {
     Refusal::new(StatusCode::FORBIDDEN, "a snippet excludes the client's address")
 }
 
-/// A path gets the request's host, so that `//other.test` leads nowhere else.
+/// Builds a redirect to `url`. If `url` starts with a slash, the request's scheme and host are put
+/// before it, so that `//other.test` cannot lead to another host.
 fn redirect_response(request: &Request, status: StatusCode, url: &str) -> Refusal {
     let host = request.forwarded_host.as_ref().unwrap_or(&request.authority);
     let origin = [request.scheme(), "://", host.to_str().unwrap_or_default()].concat();

@@ -1,17 +1,18 @@
-//! Evaluates the variables of templates and snippets for one request.
+//! Evaluates the variables in templates and nginx snippets for one request.
 //!
-//! The request has the values of templates. `Variables` adds the state of snippets, nginx's own
-//! variables, and nginx's reading of the common ones where it differs:
+//! `Request` provides the values for templates. `SnippetVariables` adds the state of the snippets
+//! and the variables that only nginx has. Some variables exist in both syntaxes, but have another
+//! meaning in nginx:
 //!
 //! | Variable | In a template | In a snippet |
 //! |---|---|---|
-//! | `$uri`, `$1` | with escapes | decoded, after the steps so far |
-//! | `$args` | the routed query | after the steps so far |
-//! | `$is_args` | `?` also for an empty query | empty for an empty query |
+//! | `$uri`, `$1` | percent-encoded | decoded, after the steps so far |
+//! | `$args` | the query that was routed | the query after the steps so far |
+//! | `$is_args` | `?` even for an empty query | empty for an empty query |
 //! | `$request_uri` | normalized, except in redirects and rewrites | as the client sent it |
-//! | `$http_NAME` | the first line, with the gateway's edits | all lines of the client |
-//! | `$arg_NAME` | decoded; the name has a case | not decoded; the name has no case |
-//! | `$cookie_NAME` | the name has a case | the name has no case |
+//! | `$http_NAME` | the first value, with the gateway's edits | all values that the client sent |
+//! | `$arg_NAME` | decoded; the name is case-sensitive | not decoded; the name is case-insensitive |
+//! | `$cookie_NAME` | the name is case-sensitive | the name is case-insensitive |
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ use crate::table::snippet::{CapturingRegex, Text};
 use crate::table::template::TemplateVariable;
 use crate::table::{Route, Template, Variable};
 
-/// Bounds the values that one request uses, since `set $a $a$a` doubles them.
+/// The maximum total size of the variable values that one request may use. A limit is needed
+/// because each `set $a $a$a` in a snippet doubles a value.
 const MAX_BYTES: usize = 1 << 20;
 
 type VariableReader = fn(&Request, &Variable) -> String;
@@ -36,22 +38,24 @@ type VariableReader = fn(&Request, &Variable) -> String;
 #[derive(Clone)]
 pub(crate) struct SnippetVariables {
     pub(super) route: Arc<Route>,
-    /// `$uri`: decoded, and after the rewrites so far.
+    /// The value of nginx's `$uri`: the percent-decoded path after the rewrites that have run so
+    /// far.
     pub(super) path: String,
     pub(super) query: String,
-    /// `$0` to `$9`.
+    /// The capture groups `$0` to `$9` of the regular expression that matched last.
     pub(super) groups: Vec<String>,
     sent_target: Uri,
-    /// The normalized target before any rewrite.
+    /// The normalized path and query before any rewrite.
     pub(super) original_target: Uri,
-    /// The client's headers with the edits of input lines, and without the gateway's own.
+    /// The client's request headers. They include the edits of a snippet's input header directives,
+    /// but not the headers that the gateway adds.
     pub(crate) headers: HeaderMap,
     assigned: HashMap<String, String>,
     used_bytes: usize,
 }
 
 impl Request {
-    /// Returns a copy of the snippets' variables, or new ones on a route without snippets.
+    /// Returns a copy of the snippet variables, or new variables if the route has no snippets.
     pub(crate) fn snippet_variables_or_new(&self, route: &Arc<Route>) -> SnippetVariables {
         self.snippet_variables()
             .cloned()
@@ -70,8 +74,11 @@ impl Request {
         self.render_url_with(template, Self::variable_value)
     }
 
-    /// Renders a URL. Free text is percent-encoded, so that it cannot add segments or parameters.
-    /// A snippet's variable may hold any part of a URL.
+    /// Renders a URL template, and reads the common variables with `read`.
+    ///
+    /// Values that contain free text, such as headers, are percent-encoded, so that they cannot add
+    /// path segments or query parameters. A snippet's variable may contain any part of a URL, so
+    /// its separators are not encoded.
     pub(crate) fn render_url_with(&self, template: &Template, read: VariableReader) -> String {
         template.render_with_preceding_text(&mut |before, name| {
             let value = self.evaluate_variable(name, read, self.snippet_variables(), None);
@@ -79,7 +86,8 @@ impl Request {
                 return utf8_percent_encode(&value, URL).to_string();
             };
             match variable {
-                // A plus of the path would be a space in the query.
+                // A `+` that was captured from the path would mean a space in the query, so it is
+                // encoded.
                 Variable::Capture(_) if before.contains('?') => value.replace('+', "%2B"),
                 Variable::Header(name) if name == HOST => value,
                 Variable::Header(_)
@@ -102,8 +110,10 @@ impl Request {
         )
     }
 
-    /// Evaluates a variable of either syntax. A snippet's variable has the value that a step has
-    /// assigned, or else nginx's reading, or else that of templates.
+    /// Returns the value of a template variable or a snippet variable.
+    ///
+    /// For a snippet variable, a value that a step has assigned takes precedence. Otherwise the
+    /// variable has its meaning in nginx, and otherwise its meaning in templates.
     fn evaluate_variable(
         &self,
         name: &TemplateVariable,
@@ -124,7 +134,9 @@ impl Request {
         value.unwrap_or_default()
     }
 
-    /// A value for policies and guards, which must recognize `/%61dmin` as `/admin`.
+    /// Returns the value of a variable, but uses the normalized form of the request's path.
+    /// Policies and access rules need this form, because they must recognize `/%61dmin` as
+    /// `/admin`.
     pub(crate) fn normalized_variable_value(&self, variable: &Variable) -> String {
         match variable {
             Variable::Target => self.original_target().to_string(),
@@ -193,14 +205,15 @@ impl SnippetVariables {
         }
     }
 
-    /// Tests a text, and keeps the groups of a match.
+    /// Returns whether `text` matches the regular expression. If it matches, the capture groups are
+    /// stored as variables.
     pub(crate) fn match_and_capture(
         &mut self,
         expression: &CapturingRegex,
         text: &str,
     ) -> Result<bool, Refusal> {
         let groups = match (expression.pattern.search_groups(text), text.strip_suffix('\n')) {
-            // In nginx, `$` also matches before a final line feed.
+            // In nginx, the anchor `$` also matches before a line feed at the end of the text.
             (Ok(groups), Some(line)) if groups.is_empty() => expression.pattern.search_groups(line),
             (groups, _) => groups,
         };
@@ -223,7 +236,8 @@ impl SnippetVariables {
         fits.then_some(()).ok_or_else(|| Refusal::internal("a snippet's values exceed 1 MiB"))
     }
 
-    /// Renders a text. `response` has the values of `$upstream_http_*`.
+    /// Replaces the variables in `text` with their values. `response` provides the headers for
+    /// `$upstream_http_*`.
     pub(crate) fn render(
         &mut self,
         request: &Request,
@@ -235,12 +249,13 @@ impl SnippetVariables {
         })
     }
 
-    /// Renders a path with its query.
+    /// Replaces the variables in a path and query with their percent-encoded values.
     pub(crate) fn render_target(&mut self, request: &Request, text: &Text) -> String {
         self.render_url(request, text, PATH)
     }
 
-    /// Renders a part of a URL. The parts of the decoded path get the escapes of `path_escapes`.
+    /// Replaces the variables in a part of a URL with their percent-encoded values. In values that
+    /// come from the decoded path, the characters in `path_escapes` are encoded.
     pub(super) fn render_url(
         &mut self,
         request: &Request,
@@ -258,7 +273,8 @@ impl SnippetVariables {
         })
     }
 
-    /// Leaves out the values beyond `MAX_BYTES`.
+    /// Renders `text`, and counts the size of each inserted value. After the request has used
+    /// `MAX_BYTES`, further values are left out.
     fn render_within_limit(
         &mut self,
         text: &Text,
@@ -280,8 +296,9 @@ impl SnippetVariables {
         request.evaluate_variable(name, Request::variable_value, Some(self), response)
     }
 
-    /// Reads a variable that templates also have. Only nginx's spelling gets nginx's reading:
-    /// `$best_http_host` and `${http.host}` are the same in both syntaxes.
+    /// Returns the value of a variable that exists in both snippets and templates. The variable has
+    /// nginx's meaning only if it is written with nginx's name. For example, `$best_http_host` and
+    /// `${http.host}` have the same value in both syntaxes.
     fn common_variable_value(
         &self,
         request: &Request,
@@ -307,14 +324,14 @@ impl SnippetVariables {
         }
     }
 
-    /// Reads a variable that templates lack.
+    /// Returns the value of an nginx variable that does not exist in templates.
     fn nginx_only_variable_value(
         &self,
         request: &Request,
         name: &str,
         response: Option<&HeaderMap>,
     ) -> Option<String> {
-        // The name of a Service's upstream is `NAMESPACE/NAME:PORT`.
+        // If the backend is a Service, the name of its upstream has the form `NAMESPACE/NAME:PORT`.
         let upstream = self.route.backends.first().and_then(|first| first.upstream.as_ref().ok());
         let upstream = upstream.map_or("", |upstream| &upstream.name);
 
@@ -355,7 +372,8 @@ impl SnippetVariables {
     }
 }
 
-/// Reads `$upstream_http_NAME`, `$sent_http_NAME` or `$upstream_cookie_NAME`.
+/// Returns the value of `$upstream_http_NAME`, `$sent_http_NAME` or `$upstream_cookie_NAME` from
+/// the response's headers.
 fn response_variable_value(name: &str, response: &HeaderMap) -> Option<String> {
     let mut cookies = response.get_all(SET_COOKIE).iter().filter_map(|value| value.to_str().ok());
     match name.strip_prefix("upstream_").or(name.strip_prefix("sent_"))?.split_once('_')? {
@@ -370,7 +388,8 @@ fn joined_header_value(headers: &HeaderMap, name: &str) -> Option<String> {
     message::joined_header_values(headers, &name.replace('_', "-").parse().ok()?).map(String::from)
 }
 
-/// Finds a value in a list of `NAME=VALUE`. As in nginx, names have no case and nothing is decoded.
+/// Finds the value for `name` in a list of `NAME=VALUE` pairs. As in nginx, names are
+/// case-insensitive, and nothing is percent-decoded.
 fn find_pair_value(list: &str, separator: char, name: &str) -> Option<String> {
     let mut pairs = list.split(separator).filter_map(|pair| pair.trim().split_once('='));
     pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_owned())

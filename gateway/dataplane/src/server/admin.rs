@@ -1,4 +1,5 @@
-//! The admin port: metrics, explanations, and calls between gateways.
+//! Serves the gateway's admin port, which provides metrics, routing explanations and the calls
+//! between gateways.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -99,7 +100,8 @@ fn render_metrics(shared: &SharedState, has_token: bool) -> Option<String> {
     Some([page, shared.tunnels.render()].concat())
 }
 
-/// Renders off the worker. Thousands of routes take megabytes, so few reports exist at a time.
+/// Runs `render` on a thread for blocking work, so that it does not block the worker thread. A
+/// report on thousands of routes takes megabytes, so only a few reports may be in memory at a time.
 async fn render_report(
     shared: &Arc<SharedState>,
     render: impl FnOnce(&SharedState) -> Option<String> + Send + 'static,

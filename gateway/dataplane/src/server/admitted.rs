@@ -1,4 +1,4 @@
-//! Requests that are still open, such as WebSockets. A changed guard judges them again.
+//! Checks requests that are still open, such as WebSockets, again when the access rules change.
 
 use http::StatusCode;
 
@@ -12,18 +12,20 @@ use crate::request::Request;
 use crate::table::traffic::Guards;
 use crate::upstream::balance;
 
-/// A request as it was before routing, and its route.
+/// An open request that has passed its access rules. It contains the request as it was before
+/// routing, and the chosen route, so that the request can be checked again.
 pub(crate) struct AdmittedRequest {
     pub(super) request: Request,
     pub(super) routed: MatchedRoute,
-    /// The name of its backend, if the route has several.
+    /// The name of the chosen backend, or `None` if the route does not have several backends.
     pub(super) upstream: Option<String>,
-    /// A hop's server has accepted its upgrade.
+    /// Whether the server behind the mesh proxy has accepted the request's protocol upgrade.
     pub(super) is_tunnel: bool,
 }
 
 impl AdmittedRequest {
-    /// Fails if the newest table would refuse the request.
+    /// Routes and checks the request again with the newest routing table. Returns an error if that
+    /// table would reject the request.
     pub(super) async fn check_against_newest_table(
         &mut self,
         connection: &Connection,

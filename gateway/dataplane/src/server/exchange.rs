@@ -1,6 +1,7 @@
-//! One HTTP exchange, from the request's head to the last byte of the response.
+//! Handles one HTTP exchange, from the request's head to the last byte of the response.
 //!
-//! This file validates and routes; `forward` has the steps from route to backend.
+//! This file validates and routes the request. The module `forward` contains the steps from the
+//! route to the backend.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,10 +28,12 @@ use crate::telemetry::consumers::ConsumerNaming;
 use crate::telemetry::observer::{Flow, Notes, Outcome};
 use crate::upstream::balance::ChosenEndpoint;
 
-/// The record of a request. Dropping it updates the metrics and writes the access log.
+/// The state of one request and its response. When it is dropped, it updates the metrics and writes
+/// the access log.
 pub(super) struct Exchange {
     pub(super) request: Request,
-    /// The client's method, which transcoding replaces in the request.
+    /// The HTTP method that the client sent. It is saved here because gRPC transcoding replaces the
+    /// method in `request`.
     method: http::Method,
     pub(super) route: Option<Arc<Route>>,
     pub(super) endpoint: Option<ChosenEndpoint>,
@@ -39,7 +42,8 @@ pub(super) struct Exchange {
     status: StatusCode,
     pub(super) reason: Option<String>,
     pub(super) sent_bytes: u64,
-    /// Kept for an upgrade, and for every request that enters a pod.
+    /// The data that is needed to check the request again after a configuration change. It is kept
+    /// for protocol upgrades, and for every request that enters a pod through the mesh.
     pub(super) admitted: Option<Box<AdmittedRequest>>,
     pub(super) in_flight: Option<Arc<InFlightTraffic>>,
     started: Instant,
@@ -48,7 +52,8 @@ pub(super) struct Exchange {
     active_request: ActiveRequest,
 }
 
-/// The body of a response to a client, which keeps its exchange open.
+/// The body of a response to a client. It owns the `Exchange`, so that the request is recorded only
+/// after the body has been sent.
 pub(super) struct ReplyBody {
     body: Body,
     exchange: Option<Box<Exchange>>,
@@ -106,7 +111,8 @@ pub(super) async fn serve_request(
         return response.map(|body| ReplyBody { body, exchange: None });
     }
     let is_malformed = exchange.status == StatusCode::BAD_REQUEST && exchange.reason.is_some();
-    // The bytes after a declined upgrade may belong to the other protocol.
+    // If a protocol upgrade was declined, the client's next bytes may already belong to the other
+    // protocol. So the connection cannot be reused.
     let is_upgrade_declined = exchange.request.head.headers.contains_key(UPGRADE);
     let is_gateway_http1 = version < Version::HTTP_2 && connection.hop_session().is_none();
     if is_gateway_http1 && (is_malformed || is_upgrade_declined || connection.is_closing()) {
@@ -117,7 +123,8 @@ pub(super) async fn serve_request(
 }
 
 impl Exchange {
-    /// A panic in either step is answered with 500.
+    /// Finds the request's route, and forwards the request. If either step panics, the client gets
+    /// status 500.
     async fn route_and_forward(
         &mut self,
         connection: &Connection,
@@ -147,7 +154,8 @@ impl Exchange {
         .await)
     }
 
-    /// Consumes the configuration, so that a slow request does not keep an old table in memory.
+    /// Normalizes the request and finds its route. This function takes ownership of `config`, so
+    /// that a slow request does not keep an old routing table in memory.
     fn find_route(
         &mut self,
         connection: &Connection,
@@ -156,7 +164,8 @@ impl Exchange {
         let request = &mut self.request;
         let edge = connection.hop_session().is_none().then(|| connection.shared.edge.read());
         if let Some(port) = connection.proxied_port {
-            // As in ingress-nginx, a proxy that was dialled on 443 has terminated TLS.
+            // As in ingress-nginx, assume that the proxy in front has terminated TLS if the client
+            // connected to its port 443.
             request.port = port;
             request.tls |= port == 443;
         }
@@ -189,7 +198,8 @@ impl Exchange {
         Ok(routed)
     }
 
-    /// Notes that the request has passed its guards. From now on, a hop ends it if they change.
+    /// Records that the request has passed its access rules. From now on, the mesh proxy aborts the
+    /// request if changed access rules reject it.
     pub(super) fn mark_admitted(&mut self, backend: Option<&Backend>) {
         let Some(admitted) = &mut self.admitted else { return };
         admitted.request.dialler = self.request.dialler.clone();
@@ -221,9 +231,10 @@ impl Exchange {
             self.reason = Some(refusal.reason);
             response
         });
-        // The response may come from an HTTP/2 backend.
+        // The response may come from an HTTP/2 backend, so its version is reset.
         *response.version_mut() = Version::HTTP_11;
-        // HTTP/2 clients take any sign of a body in these responses for a protocol error.
+        // A 204 or 304 response, or a response to HEAD, must have no body. HTTP/2 clients treat any
+        // sign of a body as a protocol error.
         if response.status() == StatusCode::NO_CONTENT {
             response.headers_mut().remove(CONTENT_LENGTH);
         }
@@ -251,8 +262,10 @@ impl Exchange {
         response
     }
 
-    /// Ends a hop's gRPC stream whose server is lost or late. A reset would mean `INTERNAL`,
-    /// after which clients do not reconnect.
+    /// Returns trailers with a gRPC status, which end a gRPC stream in the mesh after its server
+    /// was lost or timed out. Returns `None` for other requests and other errors.
+    ///
+    /// A stream reset would mean the status `INTERNAL`, after which gRPC clients do not reconnect.
     fn grpc_error_trailers(&mut self, error: BodyError) -> Option<http::HeaderMap> {
         let Request { origin, head, .. } = &self.request;
         let is_grpc = head.version == Version::HTTP_2 && message::is_grpc(&head.headers);
@@ -271,7 +284,7 @@ impl Exchange {
     }
 }
 
-/// Finds the route of a request with a normalized head.
+/// Finds the route of a request. The request's head must already be normalized.
 pub(super) fn route_request(
     connection: &Connection,
     config: &ConnectionConfig,
@@ -292,7 +305,8 @@ pub(super) fn route_request(
     Ok(forward::MatchedRoute { route, position, gateway_policies: policies.clone() })
 }
 
-/// Finds the host's listener, and checks that the connection was made for it.
+/// Finds the listener for `host`, and checks that the connection's TLS handshake matches this
+/// listener.
 fn find_listener<'a>(
     connection: &Connection,
     port: &'a Port,
@@ -371,8 +385,9 @@ impl Drop for Exchange {
 }
 
 impl ReplyBody {
-    /// Returns the body. With one that is at hand it also returns the exchange, so that the
-    /// client need not wait for the bookkeeping.
+    /// Returns the body. If the whole body is already in memory, the exchange is returned
+    /// separately. The caller can then send the body first, so that the client does not wait for
+    /// the metrics and the access log.
     pub(super) fn into_body_and_exchange(self) -> (Body, Option<Box<Exchange>>) {
         match self {
             Self { body: Body::Full(bytes), exchange: Some(mut exchange) } => {

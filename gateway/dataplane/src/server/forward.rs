@@ -1,6 +1,7 @@
-//! The steps from a route to a backend's response, in their order.
+//! Passes a routed request through its policies and filters to a backend, and returns the response.
 //!
-//! Rare steps are boxed, so that they do not enlarge the future of every request.
+//! The futures of rarely used steps are boxed, so that they do not enlarge the future of every
+//! request.
 
 use std::sync::Arc;
 
@@ -19,16 +20,17 @@ use crate::table::{Policy, Route, Upstream};
 use crate::telemetry::consumers::ConsumerNaming;
 use crate::upstream::{UpstreamCall, balance};
 
-/// The part of the table that a request needs.
+/// The result of routing a request: the only part of the routing table that the request still
+/// needs.
 #[derive(Clone)]
 pub(super) struct MatchedRoute {
     pub(super) route: Arc<Route>,
-    /// The position of the match that the request satisfies.
+    /// The index of the entry in `route.matches` that matched the request.
     pub(super) position: usize,
     pub(super) gateway_policies: Vec<Arc<Policy>>,
 }
 
-/// The stretch of a request after its backend is chosen.
+/// The data for the remaining steps of a request after its backend has been chosen.
 struct BackendForwarder<'a> {
     shared: &'a SharedState,
     route: &'a Route,
@@ -76,7 +78,8 @@ pub(super) async fn forward_request(
     {
         Box::pin(filters::fault::inject_fault(policy, fault)).await?;
     }
-    // Mirrors get the request as the backend does, and none that was refused.
+    // Mirror the request only now, so that mirrors get the same request as the backend, and never
+    // get a rejected request.
     let body = mirror::mirror_request(&routed.route, backend_filters, request, body);
     if let Some((_, fixed)) =
         policies.most_specific_setting(|traffic| traffic.fixed_response.as_ref())
@@ -102,7 +105,8 @@ pub(super) async fn forward_request(
     Ok(response)
 }
 
-/// Tests whether [`Leg::transformed`] would do more than send the request.
+/// Returns whether the settings require more than a plain send, such as a transformation or a
+/// cache. [`BackendForwarder::send_with_templates`] runs these extra steps.
 fn needs_extra_steps(traffic: &Traffic) -> bool {
     !(traffic.request.is_empty() && traffic.response.is_empty())
         || traffic.cache.is_some()
@@ -113,7 +117,9 @@ fn needs_extra_steps(traffic: &Traffic) -> bool {
 }
 
 impl BackendForwarder<'_> {
-    /// Applies templates around everything else, so that the cache holds nothing of one user.
+    /// Transforms the request with its templates, sends it, and transforms the response. The
+    /// templates are applied outside the cache, so that the cache contains no data of an individual
+    /// user.
     async fn send_with_templates(
         &self,
         exchange: &mut Exchange,
@@ -129,7 +135,8 @@ impl BackendForwarder<'_> {
         exchange: &mut Exchange,
         body: Body,
     ) -> Result<Response<Body>, Refusal> {
-        // A pod would get answers that the server's guards allow only to its neighbour.
+        // Requests of mesh pods do not use the cache. Otherwise one pod could get a cached response
+        // that the server's access rules allow only for another pod.
         let cache = self.policies.most_specific_setting(|traffic| traffic.cache.as_ref());
         let Some((_, settings)) = cache.filter(|_| !self.policies.serve_mesh_pods()) else {
             return self.send_with_grpc_conversion(exchange, body).await;
@@ -239,6 +246,8 @@ impl BackendForwarder<'_> {
     }
 }
 
+/// Applies the size limit and the idle timeout to a request body that is still arriving. Also
+/// returns the progress of such an upload.
 fn limit_request_body(
     shared: &SharedState,
     policies: Policies<'_>,
@@ -253,7 +262,8 @@ fn limit_request_body(
         return (body, None);
     }
     let is_http2 = request.head.version == http::Version::HTTP_2;
-    // A gRPC stream may be silent for as long as it likes, and a hop sets no limits.
+    // No idle timeout applies to a gRPC stream, which may be silent for any time, or to a request
+    // in the mesh proxy.
     let may_stay_idle =
         request.origin.is_some() || (is_http2 && message::is_grpc(&request.head.headers));
     let idle = (!may_stay_idle).then_some(shared.options.client_timeout);

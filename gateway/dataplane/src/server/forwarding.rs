@@ -1,4 +1,5 @@
-//! The client behind trusted proxies, and the headers that describe it to a backend.
+//! Identifies the real client behind trusted proxies, and sets the `X-Forwarded-*` headers that
+//! describe this client to a backend.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,7 +17,8 @@ const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// Headers that backends believe, so that no client may supply them.
+/// Headers whose values backends trust. The gateway removes them from each request, so that a
+/// client cannot forge them.
 const RESERVED_HEADERS: [&str; 17] = [
     "forwarded",
     "proxy",
@@ -37,31 +39,37 @@ const RESERVED_HEADERS: [&str; 17] = [
     "x-scheme",
 ];
 
-/// Settings for traffic from outside. The default trusts no proxy.
+/// The gateway's settings for traffic from outside the cluster, such as the proxies that it trusts.
+/// By default, no proxy is trusted.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Edge {
-    /// The addresses of proxies in front of the gateway.
+    /// The address ranges of the trusted proxies in front of the gateway.
     pub trusted: Vec<IpNet>,
-    /// Trusted proxies begin connections to HTTP and TLS ports with a PROXY header.
+    /// Whether trusted proxies begin their connections to HTTP and TLS ports with a PROXY protocol
+    /// header.
     pub proxy_protocol: bool,
-    /// The headers of trusted proxies name the client's address.
+    /// Whether the client's address is taken from the headers of trusted proxies.
     pub forwarded_address: bool,
-    /// They name the scheme, host and port that the client asked for.
+    /// Whether the scheme, host and port that the client requested are taken from the headers of
+    /// trusted proxies.
     pub forwarded_origin: bool,
-    /// The only header that names addresses; by default `X-Forwarded-For`, or else `Forwarded`.
+    /// If set, the client's address is read only from this header. By default it is read from
+    /// `X-Forwarded-For`, or else from `Forwarded`.
     pub address_header: Option<HeaderName>,
-    /// Replaces `X-Forwarded-Host` as the source of the host.
+    /// If set, the requested host is read from this header instead of `X-Forwarded-Host`.
     pub host_header: Option<HeaderName>,
-    /// Backends get a trusted proxy's whole `X-Forwarded-For`, and the proxy's address after it.
+    /// Whether backends get the whole `X-Forwarded-For` list of a trusted proxy, with the proxy's
+    /// own address appended.
     pub full_chain: bool,
-    /// Backends get the target as sent in `X-Original-URI`.
+    /// Whether backends get the header `X-Original-URI`, which contains the path and query as the
+    /// client sent them.
     pub original_uri: bool,
-    /// Removes request headers that have an underscore in their name.
+    /// Whether request headers with an underscore in their name are removed.
     pub drop_underscores: bool,
 }
 
-/// A proxy's statement about the URL that its client asked for.
+/// The scheme, host and port that the client requested, as a proxy reports them in its headers.
 #[derive(Default)]
 struct ForwardedOrigin<'a> {
     scheme: Option<&'a str>,
@@ -74,7 +82,8 @@ impl Edge {
         self.trusted.iter().any(|range| range.contains(&address))
     }
 
-    /// Takes the client's address, scheme, host and port from the headers of a trusted proxy.
+    /// If the request comes from a trusted proxy, takes the client's address and the requested
+    /// scheme, host and port from the proxy's headers.
     pub(super) fn identify_client(&self, request: &mut Request) {
         if !self.is_trusted_proxy(request.client) {
             return;
@@ -104,7 +113,9 @@ impl Edge {
         request.forwarded_host = host.and_then(|host| host.parse().ok());
     }
 
-    /// Reads one family of headers, since a proxy passes the other one on from its client.
+    /// Returns the client's address and the requested origin from either `Forwarded` or the
+    /// `X-Forwarded-*` headers, never from both. A proxy sets only one of these kinds, and passes
+    /// the other kind on from its client unchecked.
     fn read_forwarded_headers<'a>(
         &self,
         headers: &'a HeaderMap,
@@ -121,7 +132,8 @@ impl Edge {
             let host = first(self.host_header.clone().unwrap_or(HOST));
             origin = ForwardedOrigin { scheme: first(PROTO), host, port: first(PORT) };
         }
-        // Each proxy appends its client, so all hops before an untrusted one are hearsay.
+        // Each proxy appends the address of its client. So read the list from the end, and stop at
+        // the first untrusted address, because the entries before it could be forged.
         let values = headers.get_all(&name).into_iter();
         for hop in values.flat_map(|value| value.as_bytes().split(|&byte| byte == b',')).rev() {
             let mut hop = str::from_utf8(hop).unwrap_or_default().trim();
@@ -139,7 +151,8 @@ impl Edge {
         (client, origin)
     }
 
-    /// Describes the client to the backend, in place of what the client claims.
+    /// Sets the headers that describe the client to the backend. They replace any such headers that
+    /// the client sent.
     pub(super) fn add_forwarding_headers(&self, request: &mut Request, connection: &Connection) {
         let scheme = HeaderValue::from_static(request.scheme());
         let peer = request.peer.address;
@@ -180,7 +193,8 @@ impl Edge {
         }
     }
 
-    /// Removes reserved headers in all spellings, and keeps two of them under other names.
+    /// Removes the reserved headers, including their spellings with underscores. The forwarded
+    /// address and host that the client sent are kept in `X-Original-Forwarded-*` headers.
     fn remove_untrusted_headers(&self, headers: &mut HeaderMap) {
         let originals = [
             ("x-original-forwarded-for", self.address_header.clone().unwrap_or(FOR)),
@@ -195,7 +209,7 @@ impl Edge {
             ))
         });
         remove_where(headers, |name| {
-            // The gateway itself answers `Expect`.
+            // The gateway responds to the `Expect` header itself, so the backend must not get it.
             name == "expect"
                 || self.drop_underscores && name.contains('_')
                 || RESERVED_HEADERS.iter().any(|reserved| {
@@ -208,14 +222,15 @@ impl Edge {
     }
 }
 
-/// Returns a parameter of one element of `Forwarded` (RFC 7239), unless it is repeated.
+/// Returns the value of a parameter in one element of the `Forwarded` header (RFC 7239). Returns
+/// `None` if the parameter is missing or occurs more than once.
 fn forwarded_parameter<'a>(element: &'a str, name: &str) -> Option<&'a str> {
     let pairs = element.split(';').filter_map(|pair| pair.trim().split_once('='));
     let mut named = pairs.filter(|(key, _)| key.eq_ignore_ascii_case(name));
     named.next().xor(named.next()).map(|(_, value)| value.trim_matches('"'))
 }
 
-/// Parses an address with or without brackets and a port.
+/// Parses an IP address. The address may be in brackets, and may be followed by a port.
 fn parse_ip_address(text: &str) -> Option<IpAddr> {
     let address = match text.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) => address,

@@ -1,11 +1,11 @@
-//! The server: listens on the sockets of a route table, and answers requests.
+//! The proxy's server, which listens on the sockets of a routing table and responds to requests.
 //!
-//! `listen` accepts connections, `exchange` takes a request to its route, and `forward`
-//! takes it from there through the filters to a backend.
+//! `listen` accepts connections, and `exchange` finds the route of each request. Then `forward`
+//! passes the request through the filters to a backend.
 //!
-//! Each worker thread has a runtime and a connection pool of its own, so a
-//! request never crosses threads. Every request reads the newest table; a swap
-//! closes only the sockets that the new table lacks.
+//! Each worker thread has its own Tokio runtime and connection pool, so a request never moves
+//! between threads. Every request reads the newest table. When the table is replaced, only the
+//! sockets that are missing from the new table are closed.
 
 mod admin;
 mod admitted;
@@ -41,24 +41,29 @@ use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::tunnels::TunnelMetrics;
 
-/// Settings of the process.
+/// The settings of a proxy that are fixed when it starts.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Worker threads; by default one for every two CPUs, up to 16.
+    /// The number of worker threads. The default is one for every two CPUs, up to 16.
     pub workers: usize,
-    /// Writes a JSON line for each request to standard output; off by default.
+    /// Whether to write a line of JSON to standard output for each request. The default is `false`.
     pub access_log: bool,
-    /// Client connections and UDP flows; 16,384 by default, fewer if file descriptors are short.
+    /// The maximum number of client connections and UDP flows. The default is 16,384. The limit is
+    /// lowered if the process may not open enough file descriptors.
     pub max_connections: usize,
-    /// For the TLS handshake, and for the head of the first request; 10 s by default.
+    /// The time that a client has for the TLS handshake, and for sending the head of its first
+    /// request. The default is 10 s.
     pub first_request_timeout: Duration,
-    /// For a client that neither sends nor reads; 75 s by default.
+    /// The time after which a client that neither sends nor reads is disconnected. The default is
+    /// 75 s.
     pub client_timeout: Duration,
-    /// Lets host names and URLs lead to the loopback interface; off by default.
+    /// Whether the host names and URLs of backends may resolve to a loopback address. The default
+    /// is `false`.
     pub allow_loopback_names: bool,
-    /// Proxies with the same secret share the sockets of fixed ports; none by default.
+    /// Proxies with the same secret share their listening sockets on fixed ports, so that a new
+    /// proxy can take over from an old one. By default there is no secret.
     pub handover_secret: Option<String>,
-    /// Receives requests to scale Deployments.
+    /// The channel on which the proxy sends requests to scale Deployments.
     pub scale_tx: Option<mpsc::Sender<Scale>>,
 }
 
@@ -69,7 +74,7 @@ pub struct Proxy {
     _workers: DropGuard,
 }
 
-/// The state that outlives a table.
+/// The state that all worker threads share. It is kept when the routing table is replaced.
 pub(crate) struct SharedState {
     options: Options,
     workers: Vec<Handle>,
@@ -81,7 +86,8 @@ pub(crate) struct SharedState {
     tunnels: TunnelMetrics,
     metrics: Metrics,
     access_log: Option<AccessLog>,
-    /// Sockets, client connections and tunnels, which a drain waits for.
+    /// The tasks of listening sockets, client connections and tunnels. A graceful shutdown waits
+    /// for these tasks.
     tasks: TaskTracker,
 }
 
@@ -102,7 +108,7 @@ impl Default for Options {
 }
 
 impl Proxy {
-    /// Starts the worker threads, with an empty table.
+    /// Starts the proxy's worker threads. The routing table is empty at first.
     pub fn start(options: Options) -> io::Result<Self> {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
@@ -124,8 +130,8 @@ impl Proxy {
         Ok(Self { shared, sockets: Default::default(), _workers: guard })
     }
 
-    /// Serves a table, and returns the address or error of each of its sockets.
-    /// The next call tries failed sockets again.
+    /// Replaces the routing table. For each socket in the table, returns the bound address or the
+    /// error that occurred. The next call tries again to open the sockets that failed.
     pub fn apply(&self, table: &Table) -> Vec<io::Result<SocketAddr>> {
         let mut sockets = self.sockets.lock();
         let SharedState { filters, workers, .. } = &*self.shared;
@@ -136,17 +142,20 @@ impl Proxy {
         addresses
     }
 
-    /// Applies settings to all further connections and requests.
+    /// Replaces the settings for traffic from outside the cluster. They apply to all later
+    /// connections and requests.
     pub fn configure(&self, edge: Edge) {
         *self.shared.edge.write() = edge;
     }
 
-    /// Sets the origin of further connections to the backends of the table.
+    /// Sets the dialler that opens all later connections to the backends in the routing table.
     pub fn set_dialler(&self, dialler: Dialler) {
         *self.shared.dialler.write() = dialler;
     }
 
-    /// Serves a socket of redirected connections. They ask `hop` again after each of `changes`.
+    /// Accepts the connections that netfilter redirects to `socket`, and serves them as a hop of
+    /// the mesh. After each signal on `changes`, the open connections request their routes and
+    /// access rules from `hop` again.
     pub fn serve(
         &self,
         socket: std::net::TcpListener,
@@ -161,7 +170,7 @@ impl Proxy {
         )
     }
 
-    /// Closes the idle connections of a dialler.
+    /// Closes the idle pooled connections that `dialler` has opened.
     pub fn forget(&self, dialler: &Dialler) {
         for worker in &self.shared.workers {
             let dialler = dialler.clone();
@@ -169,23 +178,28 @@ impl Proxy {
         }
     }
 
-    /// Serves metrics to everyone, and explanations and shared counters to holders of the token.
+    /// Opens the admin port, and returns its address. Everyone can read the metrics there. Routing
+    /// explanations and shared counters require `token`.
     pub fn serve_admin(&self, bind: SocketAddr, token: String) -> io::Result<SocketAddr> {
         self.shared.filters.peers.set_token(&token)?;
         listen::open_admin_port(&self.shared, bind)
     }
 
-    /// Sets the admin addresses of this gateway and of all that are ready.
+    /// Sets the admin address of this gateway, and the admin addresses of all gateways that are
+    /// ready.
     pub fn set_peers(&self, own_address: SocketAddr, all: Vec<SocketAddr>) {
         self.shared.filters.peers.set_addresses(own_address, all);
     }
 
-    /// Sets the origin of calls to peers. Its identity takes the place of the token.
+    /// Sets the dialler that opens connections to peers. The dialler's TLS identity authenticates
+    /// the calls instead of the admin token.
     pub fn set_peer_dialler(&self, dialler: Dialler) {
         self.shared.filters.peers.set_dialler(dialler);
     }
 
-    /// Answers a peer's call to a shared rate limit, for an admin port that has authenticated it.
+    /// Handles a peer's request to count against a shared rate limit, and returns the JSON
+    /// response. The caller must have authenticated the peer. Returns `None` if `path` is unknown
+    /// or `body` is invalid.
     pub fn answer_peer(&self, path: &str, body: &[u8]) -> Option<Vec<u8>> {
         let take = serde_json::from_slice(body).ok().filter(|_| path == "/peer/take")?;
         let verdict =

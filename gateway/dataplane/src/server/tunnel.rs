@@ -1,5 +1,6 @@
-//! Tunnels for upgrades and for TCP and TLS routes. They count their bytes, and end when a new
-//! table would not open them.
+//! Tunnels, which copy bytes between a client and a backend for upgraded connections and for TCP
+//! and TLS routes. A tunnel counts its bytes. It is closed if a new routing table no longer allows
+//! it.
 
 use std::io;
 use std::sync::atomic::AtomicU64;
@@ -14,19 +15,24 @@ use crate::socket::Io;
 use crate::table::{Backend, Fence, Source, Upstream};
 use crate::telemetry::tunnels::Totals;
 
-/// The size of a read grows between these limits, so that an idle tunnel holds little memory.
+/// The smallest buffer for one read. The buffer grows with the traffic up to `MAX_READ_BYTES`, so
+/// that an idle tunnel uses little memory.
 const MIN_READ_BYTES: usize = 4 << 10;
 const MAX_READ_BYTES: usize = 128 << 10;
-/// The rest of a tunnel's life after its socket has left the table: no policy reaches it then.
+/// The time for which a tunnel stays open after its listening socket was removed from the routing
+/// table. The time is limited because policy changes no longer reach such a tunnel.
 const ORPHAN_GRACE: Duration = Duration::from_secs(30);
-/// Time for the other direction to deliver what a peer sent before it closed.
+/// The delay between a failed write and closing the tunnel. During this delay, the other direction
+/// can still deliver the bytes that the peer sent before it closed the connection.
 const DELAY_AFTER_WRITE_ERROR: Duration = Duration::from_millis(100);
 
-/// A stream, and the bytes that were already read from it.
+/// One end of a tunnel: a stream, and the bytes that were already read from the stream.
 pub(super) type TunnelEnd = (Box<dyn Io>, Vec<u8>);
 
-/// Copies both ways until both have ended, or `revoked` returns. Adds to `sent_bytes` what the
-/// client gets. Returns `true` if it was revoked.
+/// Copies bytes between the client and the backend until both directions have ended, or until the
+/// future `revoked` completes. Adds the number of bytes sent to the client to `sent_bytes`.
+///
+/// Returns `true` if `revoked` closed the tunnel.
 pub(super) async fn relay_both_directions(
     totals: &Totals,
     [client, backend]: [TunnelEnd; 2],
@@ -50,21 +56,25 @@ pub(super) async fn relay_both_directions(
     }
 }
 
-/// Waits for the next table. Returns `false` when the tunnel has to end without one.
+/// Waits for the next routing table, and then returns `true`. Returns `false` if the tunnel must
+/// close because its listening socket was removed.
 pub(super) async fn wait_for_next_table(connection: &Connection, changes: &mut PortRx) -> bool {
     if changes.changed().await.is_ok() {
         return true;
     }
     tokio::time::sleep(ORPHAN_GRACE).await;
     if connection.shared.tasks.is_closed() {
-        // A drain has a grace period of its own.
+        // The proxy is shutting down. The shutdown has its own grace period, so do not close the
+        // tunnel here.
         std::future::pending::<()>().await;
     }
     false
 }
 
-/// Tests whether a route can stand for an earlier one. Moving traffic to other backends ends no
-/// tunnel, but another owner does, and so does a backend that became invalid or has other grants.
+/// Returns whether a tunnel that was opened on the `old` route may stay open on the `new` route.
+///
+/// Moving traffic to other backends does not close a tunnel. The tunnel must close if the route now
+/// belongs to another namespace, or if a backend became invalid or has other grants.
 pub(super) fn may_stay_open(old: (&Source, &[Backend]), new: (&Source, &[Backend])) -> bool {
     let (old_source, old_backends) = old;
     let (new_source, new_backends) = new;
@@ -112,7 +122,8 @@ async fn copy_one_direction(
         }
         buffer.clear();
         last_read = from.read_buf(&mut buffer).await;
-        // TLS yields one record at a time. Those that are at hand share a write.
+        // A read from a TLS stream returns only one record. Also read the records that have already
+        // arrived, so that one write sends them all.
         while matches!(last_read, Ok(1..))
             && (MIN_READ_BYTES..buffer.capacity()).contains(&buffer.len())
             && let Some(read) = from.read_buf(&mut buffer).now_or_never()

@@ -1,4 +1,4 @@
-//! Upgraded connections, such as WebSockets.
+//! Serves connections after an HTTP protocol upgrade, such as WebSockets.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use super::tunnel::{self, TunnelEnd};
 use crate::upstream::OpenedStream;
 use crate::upstream::http1::UpgradedConnection;
 
-/// Serves a tunnel at the edge, until it ends or a new table refuses its request.
+/// Relays an upgraded connection in the gateway until the connection ends, or until a new routing
+/// table rejects the request that opened it.
 pub(super) async fn serve_upgraded_connection(
     connection: Arc<Connection>,
     mut exchange: Box<Exchange>,
@@ -37,7 +38,9 @@ pub(super) async fn serve_upgraded_connection(
     Some(())
 }
 
-/// As [`tunnel::relay`], with the bytes counted for the exchange and its route.
+/// Relays an upgraded connection with [`tunnel::relay_both_directions`], and counts the bytes for
+/// the exchange and its route. Returns `Some(true)` if `revoked` closed the tunnel, and `None` if
+/// the exchange has no route.
 pub(super) async fn relay_and_count(
     connection: &Connection,
     exchange: &mut Exchange,

@@ -1,4 +1,5 @@
-//! Worker threads, each with a runtime and a connection pool of its own.
+//! Starts the worker threads. Each thread has its own Tokio runtime and its own pool of backend
+//! connections.
 
 use std::io;
 
@@ -8,7 +9,8 @@ use tokio_util::sync::CancellationToken;
 use super::Options;
 use crate::upstream;
 
-/// Starts a thread that runs until `stop` is cancelled.
+/// Starts a worker thread that runs until `stop` is cancelled. Returns the handle of the thread's
+/// runtime.
 pub(super) fn start_worker_thread(
     options: &Options,
     stop: CancellationToken,

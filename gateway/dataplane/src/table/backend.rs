@@ -1,40 +1,43 @@
-//! Backends and their endpoints.
+//! The backends of a route, and the addresses of the endpoints that serve them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::{ClientTls, Endpoints, Filter};
 
-/// One weighted destination of a route.
+/// One of the destinations among which a route splits its requests by weight.
 #[derive(Clone)]
 pub struct Backend {
-    /// The share of requests, relative to the other backends.
+    /// This backend's share of the requests, relative to the weights of the route's other backends.
     pub weight: u32,
-    /// The destination, or the reason why the reference is invalid: its share gets a 500.
+    /// The destination, or the reason why the backend reference is invalid. Requests for an invalid
+    /// backend get status 500.
     pub upstream: Result<Upstream, String>,
-    /// Applied after the filters of the route.
+    /// The filters for requests to this backend. They are applied after the route's filters.
     pub filters: Vec<Filter>,
 }
 
-/// A port of a Service, or a host outside the cluster.
+/// A destination to which requests are forwarded: a port of a Service, or a host outside the
+/// cluster.
 #[derive(Clone, Default)]
 pub struct Upstream {
-    /// For logs and explanations: `default/shop:80`.
+    /// The name that is shown in logs and route explanations, such as `default/shop:80`.
     pub name: String,
-    /// Without any, the answer is 503.
+    /// The servers of this upstream. If there are none, requests get status 503.
     pub endpoints: Arc<Endpoints>,
-    /// Speaks HTTP/2 instead of HTTP/1.1. gRPC requests try it in any case.
+    /// Whether the proxy uses HTTP/2 instead of HTTP/1.1 for this upstream. gRPC requests try
+    /// HTTP/2 even if this is `false`.
     pub http2: bool,
-    /// Encrypts connections.
+    /// The TLS settings for connections to this upstream, or `None` for unencrypted connections.
     pub tls: Option<Arc<ClientTls>>,
 }
 
-/// One server.
+/// One server of an upstream, usually a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// The address to connect to.
     pub address: Address,
-    /// The pod's name, or empty.
+    /// The name of the pod, or an empty string if the endpoint is not a pod.
     pub pod: String,
 }
 
@@ -43,12 +46,13 @@ pub struct Endpoint {
 pub enum Address {
     /// An IP address and port.
     Ip(SocketAddr),
-    /// A host name and port, resolved for each new connection.
+    /// A host name and a port. The name is resolved again for each new connection.
     Name(Arc<str>, u16),
 }
 
 impl Upstream {
-    /// Splits an `http` or `https` URL into its server, named by its authority, and its path and query.
+    /// Splits an `http` or `https` URL into an upstream for its server, and a string with its path
+    /// and query. The upstream's name is the URL's host and port.
     pub fn from_url(url: &str) -> Result<(Self, String), String> {
         let invalid = || format!("{url:?} is not an http or https URL");
         let uri: http::Uri = url.parse().map_err(|_| invalid())?;

@@ -1,4 +1,5 @@
-//! The configuration of one original destination of a transparent hop.
+//! The configuration with which the mesh proxy handles connections to one original destination,
+//! which is the address and port that the client dialled.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,40 +7,46 @@ use std::sync::Arc;
 use super::traffic::Guards;
 use super::{Address, Backend, Endpoints, Match, Policy, Route, Routes, StreamRoute, Upstream};
 
-/// A port of a Service or of a pod.
+/// The routes and policies that the mesh proxy applies to one port of a Service or of a pod.
 #[derive(Clone, Default)]
 pub struct Destination {
     /// The application protocol that the port declares.
     pub speaks: AppProtocol,
-    /// Routes for the empty host. Without them, all requests take `route`.
+    /// The HTTP routes, indexed under the empty host name, which matches every host. If this is
+    /// `None`, all requests use `route`.
     pub routes: Option<Arc<Routes>>,
-    /// The default route, with one match. Its backends also take opaque TCP.
+    /// The default route, which has exactly one match. Its backends also receive TCP traffic that
+    /// is not HTTP.
     pub route: Arc<Route>,
-    /// Takes opaque TCP instead of `route`.
+    /// A separate route for TCP traffic that is not HTTP. If it is set, such traffic does not use
+    /// `route`.
     pub stream: Option<Arc<StreamRoute>>,
-    /// The guards of a pod, or the settings of a Service's clients.
+    /// For a pod, the policies with its access rules. For a Service, the policies that its clients
+    /// apply.
     pub policies: Vec<Arc<Policy>>,
 }
 
 /// The application protocol of a port, from its `appProtocol` or its name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AppProtocol {
-    /// It is detected for each connection.
+    /// The port declares no protocol, so the protocol is detected for each connection.
     #[default]
     Unknown,
     /// HTTP/1 or HTTP/2.
     Http,
-    /// Bytes that the hop does not read.
+    /// Opaque traffic, which the mesh proxy copies without reading it.
     Opaque,
 }
 
 impl Destination {
-    /// Whether requests may fare differently, so that none may pass unread.
+    /// Returns whether routes or access rules may treat the requests of one connection differently.
+    /// If so, the mesh proxy must parse every request.
     pub(crate) fn must_parse_requests(&self) -> bool {
         self.routes.is_some() || Guards(&self.policies).judges_requests()
     }
 
-    /// Returns the servers, unless a route or policy could answer a request without them.
+    /// Returns the upstream that all traffic depends on. Returns `None` if a route or policy could
+    /// handle a request even while that upstream has no endpoints.
     pub(crate) fn required_upstream(&self) -> Option<&Upstream> {
         let mut settings = self.policies.iter().flat_map(|policy| &policy.traffic);
         let works_without_endpoints = self.routes.is_some()
@@ -54,7 +61,7 @@ impl Destination {
         self.route.backends.first()?.upstream.as_ref().ok()
     }
 
-    /// Forwards everything to one address.
+    /// Creates a destination that forwards all traffic to the address `to`.
     pub fn direct(to: SocketAddr) -> Self {
         let endpoints = Endpoints::single(Address::Ip(to));
         let upstream = Ok(Upstream { name: to.to_string(), endpoints, ..Upstream::default() });

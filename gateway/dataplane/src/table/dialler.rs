@@ -1,4 +1,5 @@
-//! Diallers: the origin of connections to backends.
+//! Diallers create the sockets for connections to backends. They decide from which network
+//! namespace, and with which identity, the proxy connects.
 
 use std::hash::{Hash, Hasher};
 use std::io;
@@ -11,7 +12,8 @@ use tokio::net::TcpSocket;
 
 use super::ClientTls;
 
-/// Chooses the network namespace, the source address and the identity of connections.
+/// Chooses the network namespace, the source address and the TLS identity for connections to
+/// backends.
 pub trait Dial: Send + Sync {
     /// Creates a socket that is not connected yet.
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket>;
@@ -21,39 +23,45 @@ pub trait Dial: Send + Sync {
         to
     }
 
-    /// Whether the connection stays inside one pod, so that no outage can part its ends.
+    /// Returns whether the connection stays inside one pod, so that no network outage can interrupt
+    /// it.
     fn is_local(&self, _to: SocketAddr) -> bool {
         false
     }
 
-    /// Waits before a new connection, until [`Self::identity`] knows its answer.
+    /// Waits until [`Self::identity`] can return the TLS settings for the address. It is called
+    /// before each new connection.
     fn ready(&self, _to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Returns TLS settings with the caller's identity, or `None` for plain text. A route's own
-    /// TLS runs inside of them. A pooled connection is used only while the answer stays the same.
+    /// Returns the TLS settings that contain the caller's identity, or `None` for an unencrypted
+    /// connection. If the route has TLS settings too, the route's TLS runs inside this TLS
+    /// connection. A pooled connection is reused only while this method returns the same settings.
     fn identity(&self, _to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
         Ok(None)
     }
 }
 
-/// A shared [`Dial`]; by default that of the process itself.
+/// A shared handle to a [`Dial`]. The default dialler connects from the network namespace of the
+/// process.
 ///
-/// Only clones are equal, and only they share connections and the record of failures.
+/// A dialler is equal only to its clones. Only equal diallers share pooled connections and the
+/// record of failed endpoints.
 #[derive(Clone, Default)]
 pub struct Dialler(pub(super) Option<Arc<dyn Dial>>);
 
 impl Dialler {
-    /// Connects from the network namespace of the process, without an identity.
+    /// The dialler that connects from the network namespace of the process, without a TLS identity.
     pub const PROCESS: &'static Self = &Self(None);
 
-    /// Creates a dialler that differs from all others.
+    /// Creates a new dialler, which is not equal to any existing dialler.
     pub fn new(dial: impl Dial + 'static) -> Self {
         Self(Some(Arc::new(dial)))
     }
 
-    /// Sets the hop limit by which NetworkPolicies tell the gateway from forwarded clients.
+    /// Sets the socket's TTL (hop limit) to 255. NetworkPolicies use this value to distinguish the
+    /// gateway's packets from the forwarded packets of other clients.
     pub(crate) fn mark_with_max_ttl(socket: &SockRef<'_>, to: SocketAddr) -> io::Result<()> {
         const MAX_TTL: u32 = 255;
         if to.ip().to_canonical().is_ipv4() {

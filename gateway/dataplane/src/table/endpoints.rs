@@ -1,6 +1,7 @@
-//! The endpoints of a backend, with the load and the failures of each.
+//! The list of a backend's endpoints, with the open requests and the failures of each endpoint.
 //!
-//! The list changes in place. An endpoint keeps its state while it stays in the list.
+//! The list is updated in place, without a new routing table. An endpoint keeps its state for as
+//! long as it is in the list.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -14,31 +15,34 @@ use super::load::LoadsByClient;
 use super::per_client::PerClient;
 use super::{Address, Endpoint, Fence, Policy};
 
-/// The endpoints of a Service port, shared by all its routes.
+/// The endpoints of one Service port. All routes to that port share this list.
 #[derive(Default)]
 pub struct Endpoints {
     members: watch::Sender<Arc<EndpointSnapshot>>,
     round_robin_counter: AtomicUsize,
     address_check: OnceLock<Fence>,
-    /// See `StreamRoute::guarded`.
+    /// The policies of a TCP or UDP route, which are stored here in a placeholder backend. See
+    /// `StreamRoute::guarded`.
     pub(super) stream_policies: Vec<Arc<Policy>>,
     pub(crate) retry_debts: PerClient<RetryDebt>,
-    /// The token of each client's endpoint, for `Balance::Client`.
+    /// For each client, the token of the endpoint that the client last used. Only `Balance::Client`
+    /// needs this.
     pub(crate) sessions: PerClient<Option<u64>>,
     pub(crate) loads: LoadsByClient,
 }
 
-/// One version of the list.
+/// A snapshot of the endpoint list. Each update of the list creates a new snapshot.
 #[derive(Default)]
 pub(crate) struct EndpointSnapshot {
     pub(crate) list: Arc<[Endpoint]>,
-    /// One for each endpoint.
+    /// The state of each endpoint, in the same order as `list`.
     pub(crate) states: Vec<Arc<EndpointState>>,
-    /// The positions of each pod's first address and of its last. A dual-stack pod has two
-    /// neighbouring endpoints, but one turn.
+    /// For each pod, the indexes of its first and its last address in `list`. A dual-stack pod has
+    /// two neighbouring endpoints, but it counts only once in load balancing.
     pub(crate) pods: Vec<(usize, usize)>,
     has_ready: bool,
-    /// The endpoints that exist, while none of them is ready or serving.
+    /// The endpoints that exist but are not ready. This list is filled only while no endpoint is
+    /// ready or serving.
     unready: Vec<Endpoint>,
 }
 
@@ -51,21 +55,25 @@ pub(crate) struct EndpointState {
 
 #[derive(Default)]
 pub(crate) struct EndpointHealth {
-    /// Of requests, and of streams. An endpoint that fails all requests still accepts connections.
+    /// The number of failures in a row: first for HTTP requests, then for TCP streams. They are
+    /// counted separately, because an endpoint that fails all requests may still accept
+    /// connections.
     pub(crate) consecutive_failures: [u32; 2],
     pub(crate) ejected_until: Option<Instant>,
 }
 
+/// The part of a retry budget that one client has used up.
 #[derive(Default)]
 pub(crate) struct RetryDebt {
-    /// Hundredths of retries that later requests have not paid for yet.
+    /// The used part of the retry budget, in hundredths of a retry. Each retry adds 100, and each
+    /// later request subtracts the budget's percentage.
     pub(crate) hundredths: u32,
-    /// The time at which the allowance of free retries is whole again.
+    /// The time at which the allowance of free retries will be completely refilled.
     pub(crate) allowance_refilled_at: Option<Instant>,
 }
 
 impl Endpoints {
-    /// Creates a shared list.
+    /// Creates an endpoint list that several routes can share.
     pub fn new(list: Vec<Endpoint>) -> Arc<Self> {
         let endpoints = Self::default();
         endpoints.set(list);
@@ -82,32 +90,35 @@ impl Endpoints {
         self.replace_snapshot(!list.is_empty(), list, Vec::new());
     }
 
-    /// Replaces the list with endpoints that are not ready, but serve while they terminate.
+    /// Replaces the list with terminating endpoints, which are no longer ready but still serve
+    /// requests.
     pub fn set_terminating(&self, list: Vec<Endpoint>) {
         self.replace_snapshot(false, list, Vec::new());
     }
 
-    /// Empties the list. A hop's open connections keep their endpoint if it is among `unready`.
+    /// Empties the list, because no endpoint is ready. An open connection through the mesh proxy
+    /// keeps using its endpoint if that endpoint is in `unready`.
     pub fn set_unready(&self, unready: Vec<Endpoint>) {
         self.replace_snapshot(false, Vec::new(), unready);
     }
 
-    /// Puts a fence around a new list. The first one stays.
+    /// Sets the backend address check of a newly created list. If the list already has a check, the
+    /// call has no effect.
     pub fn restrict(&self, fence: Fence) {
         let _ = self.address_check.set(fence);
     }
 
-    /// Returns the fence that each connection has to pass.
+    /// Returns the backend address check that each new connection must pass, if there is one.
     pub fn fence(&self) -> Option<&Fence> {
         self.address_check.get()
     }
 
-    /// Returns the current list.
+    /// Returns the current list of endpoints.
     pub fn get(&self) -> Arc<[Endpoint]> {
         self.members.borrow().list.clone()
     }
 
-    /// Tests for an endpoint that is not terminating.
+    /// Returns whether the list has a ready endpoint. Terminating endpoints do not count.
     pub fn has_ready(&self) -> bool {
         self.members.borrow().has_ready
     }
@@ -117,12 +128,12 @@ impl Endpoints {
         self.wait_for(|members| members.has_ready).await;
     }
 
-    /// Advances the round-robin counter.
+    /// Increments the round-robin counter, and returns its previous value.
     pub fn next_turn(&self) -> usize {
         self.round_robin_counter.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns the next turn without taking it.
+    /// Returns the value of the round-robin counter without incrementing it.
     pub(crate) fn peek_round_robin_counter(&self) -> usize {
         self.round_robin_counter.load(Ordering::Relaxed)
     }
@@ -132,17 +143,19 @@ impl Endpoints {
         self.wait_for(|members| !members.has_ready).await;
     }
 
-    /// Waits for any endpoint, ready or terminating.
+    /// Waits until the list has any endpoint, whether it is ready or terminating.
     pub(crate) async fn wait_until_serving(&self) {
         self.wait_for(|members| !members.list.is_empty()).await;
     }
 
-    /// Returns the endpoint with this token, if it exists while none is ready.
+    /// Finds the endpoint with this token among the endpoints that are not ready. Such endpoints
+    /// are recorded only while no endpoint is ready or serving.
     pub(crate) fn find_unready_by_token(&self, token: u64) -> Option<Endpoint> {
         self.members.borrow().unready.iter().find(|endpoint| endpoint.token() == token).cloned()
     }
 
-    /// Waits until nothing is left for a client whose last endpoint has this token.
+    /// Waits until a client has no endpoint left to use: the list is empty, and the client's last
+    /// endpoint, which `token` identifies, no longer exists.
     pub(crate) async fn wait_until_none_usable(&self, token: &AtomicU64) {
         let is_other = |endpoint: &Endpoint| endpoint.token() != token.load(Ordering::Relaxed);
         self.wait_for(|members| members.list.is_empty() && members.unready.iter().all(is_other))
@@ -188,11 +201,14 @@ impl Endpoints {
 }
 
 impl Endpoint {
-    /// Returns a hash on which all gateways agree. Clients keep it in their session cookies.
+    /// Returns a hash that identifies the endpoint, and that is the same on all gateways. Clients
+    /// store this token in their session cookies.
     pub(crate) fn token(&self) -> u64 {
         BuildHasherDefault::<DefaultHasher>::new().hash_one((&self.address, &self.pod))
     }
 
+    /// Returns whether `self` and `next` are the IPv4 and the IPv6 address of the same pod, in this
+    /// order.
     fn is_dual_stack_pair(&self, next: &Self) -> bool {
         let Address::Ip(first) = &self.address else { return false };
         let Address::Ip(second) = &next.address else { return false };

@@ -1,4 +1,5 @@
-//! The error for configuration that cannot become part of a table.
+//! The error type for invalid configuration, which cannot be turned into a part of the routing
+//! table.
 
 use std::fmt::Display;
 
@@ -7,22 +8,23 @@ use super::Source;
 /// The result of reading configuration.
 pub type ConfigResult<T> = Result<T, ConfigError>;
 
-/// A mistake in an object, annotation or snippet. Its message ends in an Event, a status or the
-/// access log. Callers that treat a mistake specially read the other fields.
+/// A mistake in an object, an annotation or a snippet. The message is shown in an Event, in an
+/// object's status or in the access log. The other fields let callers recognize particular kinds of
+/// mistakes.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{message}")]
 #[non_exhaustive]
 pub struct ConfigError {
     /// The text for the user.
     pub message: String,
-    /// The object that is referred to, if the mistake is that it does not exist. It is not set
-    /// for the references of a TrafficPolicy.
+    /// If the mistake is a reference to an object that does not exist, this is the missing object.
+    /// It is not set for references in a TrafficPolicy.
     pub missing: Option<Box<Source>>,
-    /// Whether a TrafficPolicy needs a Secret that it does not have.
+    /// Whether the mistake is that a TrafficPolicy needs a Secret, but no such Secret is available.
     pub needs_secret: bool,
 }
 
-/// Formats a [`ConfigError`].
+/// Creates a [`ConfigError`] from a format string and its arguments, like `format!`.
 #[macro_export]
 #[doc(hidden)]
 macro_rules! invalid {
@@ -31,7 +33,8 @@ macro_rules! invalid {
 
 /// Adds context to the error of a result.
 pub trait Within<T> {
-    /// Puts the field or object that has the mistake before the message.
+    /// Prefixes the error message with `place`, which is the field or object that contains the
+    /// mistake.
     fn within(self, place: impl Display) -> ConfigResult<T>;
 }
 
@@ -42,12 +45,13 @@ impl<T, E: Into<ConfigError>> Within<T> for Result<T, E> {
 }
 
 impl ConfigError {
-    /// Puts the consequence of the mistake after the message.
+    /// Appends the consequence of the mistake to the message, after a semicolon.
     pub fn followed_by(self, consequence: &str) -> Self {
         Self { message: format!("{}; {consequence}", self.message), ..self }
     }
 
-    /// Is not generic, so that all callers of `within` share its code.
+    /// Prefixes the message with `place`. This function is not generic, so that it is compiled only
+    /// once for all callers of `within`.
     fn with_prefix(self, place: &dyn Display) -> Self {
         Self { message: format!("{place}: {}", self.message), ..self }
     }
@@ -65,7 +69,8 @@ impl From<&str> for ConfigError {
     }
 }
 
-/// Released functions and fields have a `String` as their error.
+/// This conversion exists because functions and fields of the released API use `String` as their
+/// error type.
 impl From<ConfigError> for String {
     fn from(error: ConfigError) -> Self {
         error.message

@@ -1,14 +1,16 @@
-//! Limits the addresses that a backend may have, so that a route stays in its namespace.
+//! The backend address check. It limits the addresses that a backend may have, so that a route
+//! cannot reach pods of another namespace.
 //!
-//! The proxy asks before each new connection, after it has resolved the name. Pools and caches
-//! have its id in their keys: neither another namespace nor a withdrawn grant reuses an entry.
+//! The proxy runs the check before each new connection, after it has resolved the backend's name.
+//! Connection pools and caches include the check's id in their keys. So an entry is not reused by
+//! another namespace, or after a ReferenceGrant has been withdrawn.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 type AddressCheckFn = dyn Fn(SocketAddr) -> Result<(), String> + Send + Sync;
 
-/// A test of backend addresses.
+/// A backend address check, which decides whether a route may connect to an address.
 #[derive(Clone)]
 pub struct Fence {
     id: u128,
@@ -16,7 +18,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Takes a text that differs whenever the rights differ, and their test.
+    /// Creates a backend address check from the function `check`. `rights` describes what the
+    /// function permits, and must differ whenever the permitted addresses differ.
     pub fn new(
         rights: &str,
         check: impl Fn(SocketAddr) -> Result<(), String> + Send + Sync + 'static,
@@ -24,12 +27,12 @@ impl Fence {
         Self { id: crate::message::truncated_sha256(rights.as_bytes()), check: Arc::new(check) }
     }
 
-    /// The same for fences with the same rights.
+    /// Returns an id that is equal for all checks which were created with the same `rights`.
     pub fn id(&self) -> u128 {
         self.id
     }
 
-    /// Fails with the reason if the address is out of bounds.
+    /// Returns an error with the reason if the route must not connect to `address`.
     pub fn check(&self, address: SocketAddr) -> Result<(), String> {
         (self.check)(SocketAddr::new(address.ip().to_canonical(), address.port()))
     }

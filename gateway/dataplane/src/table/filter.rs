@@ -1,77 +1,84 @@
-//! Filters: edits of a request or its response.
+//! The filters of a route, which edit a request or its response, or respond to the request
+//! directly.
 
 use http::{HeaderName, HeaderValue, StatusCode};
 
 use super::{Template, Upstream};
 
-/// One step of a route or backend.
+/// One processing step that a route or a backend applies to its requests or responses.
 #[derive(Clone)]
 pub enum Filter {
     /// Edits the request's headers.
     RequestHeaders(HeaderEdits),
     /// Edits the response's headers.
     ResponseHeaders(HeaderEdits),
-    /// Redirects to a variation of the request's URL.
+    /// Redirects to the request's URL, with some parts of the URL replaced.
     Redirect(Redirect),
-    /// Redirects to a URL.
+    /// Redirects with the given status to the URL that the template produces.
     RedirectTo(StatusCode, Template),
-    /// Redirects plain HTTP to HTTPS with a 308, before any policy.
+    /// Redirects plain HTTP requests to HTTPS, by default with status 308. This happens before any
+    /// policy is checked.
     RequireHttps,
     /// Replaces the `Host` header.
     RewriteHost(HeaderValue),
     /// Replaces the path.
     RewritePath(PathRewrite),
-    /// Copies a fraction of the requests, from 0 to 1, and discards the responses.
+    /// Sends copies of a fraction of the requests to the upstream, and discards its responses. The
+    /// fraction is between 0 and 1.
     Mirror(Upstream, f64),
-    /// Answers preflight requests before any policy, and adds CORS headers to responses.
+    /// Responds to CORS preflight requests before any policy is checked, and adds CORS headers to
+    /// responses.
     Cors(Box<Cors>),
     /// Asks another service whether the request may pass.
     ExternalAuth(Box<ExternalAuth>),
-    /// Answers with a status. The reason is for logs and explanations only.
+    /// Rejects the request with the given status. The string is the reason, which appears only in
+    /// logs and route explanations.
     Refuse(StatusCode, String),
 }
 
-/// Edits of headers.
+/// The headers to set, add and remove in a request or a response.
 #[derive(Clone, Debug, Default)]
 pub struct HeaderEdits {
-    /// Replaces all values.
+    /// The headers to set. The new value replaces all existing values of the header.
     pub set: Vec<(HeaderName, HeaderValue)>,
-    /// Appends a value.
+    /// The headers to add. The new value is appended to the existing values of the header.
     pub add: Vec<(HeaderName, HeaderValue)>,
-    /// Removes all values.
+    /// The headers to remove, with all their values.
     pub remove: Vec<HeaderName>,
 }
 
-/// A Gateway API redirect. Missing parts come from the request.
+/// A redirect as the Gateway API defines it. Each part of the URL that is `None` is taken from the
+/// request.
 #[derive(Clone, Debug)]
 pub struct Redirect {
-    /// The status code.
+    /// The HTTP status code of the redirect.
     pub status: StatusCode,
-    /// `http` or `https`.
+    /// The new scheme, `http` or `https`.
     pub scheme: Option<String>,
-    /// The host name.
+    /// The new host name.
     pub hostname: Option<String>,
-    /// Defaults to the port of `scheme` if that is set, and otherwise to the listener's.
+    /// The new port. If it is `None`, the default port of `scheme` is used. If `scheme` is `None`
+    /// too, the listener's port is used.
     pub port: Option<u16>,
-    /// The path.
+    /// The change to make to the path.
     pub path: Option<PathRewrite>,
 }
 
-/// A new path. The query is kept.
+/// A change to a request's path. The query string is kept.
 #[derive(Clone, Debug)]
 pub enum PathRewrite {
     /// Replaces the whole path.
     Full(String),
     /// Replaces the matched prefix.
     Prefix(String),
-    /// Replaces the whole path, and may add query parameters.
+    /// Replaces the whole path by the result of the template, which may also add query parameters.
     Template(Template),
 }
 
-/// Cross-origin resource sharing. `*` in a list allows everything.
+/// The settings for cross-origin resource sharing (CORS). In each list, `*` allows every value.
 #[derive(Clone, Debug, Default)]
 pub struct Cors {
-    /// For example `https://shop.test` or `https://*.shop.test`.
+    /// The allowed origins, such as `https://shop.test` or `https://*.shop.test`.
     pub origins: Vec<String>,
     /// Allowed methods.
     pub methods: Vec<String>,
@@ -79,32 +86,36 @@ pub struct Cors {
     pub headers: Vec<String>,
     /// Response headers that scripts may read.
     pub expose: Vec<String>,
-    /// Allows cookies and other credentials.
+    /// Whether cross-origin requests may include cookies and other credentials.
     pub credentials: bool,
-    /// The lifetime of a preflight response.
+    /// The number of seconds for which browsers may cache a preflight response.
     pub max_age_seconds: u32,
 }
 
-/// Authentication by an HTTP service. A 2xx response lets the request pass.
+/// The settings for authentication by an external HTTP service. If the service responds with a 2xx
+/// status, the request may pass.
 #[derive(Clone)]
 pub struct ExternalAuth {
-    /// The service.
+    /// The authentication service.
     pub upstream: Upstream,
-    /// The request to send.
+    /// The method, host and path of the subrequest to the authentication service.
     pub target: AuthTarget,
-    /// Headers to send besides `Authorization`; `None` sends all.
+    /// The request headers to send to the service, in addition to `Authorization`. If this is
+    /// `None`, all headers are sent.
     pub request_headers: Option<Vec<HeaderName>>,
     /// Headers to copy from the service's response to the request.
     pub response_headers: Vec<HeaderName>,
-    /// Redirects here after a 401, with the original URL in `rd` unless it has that parameter.
+    /// The sign-in URL, to which the client is redirected if the service responds with 401. The
+    /// original URL is added as the query parameter `rd`, unless the sign-in URL already has that
+    /// parameter.
     pub signin: Option<Template>,
 }
 
-/// The request to an authentication service.
+/// The method, host and path of a subrequest to an authentication service.
 #[derive(Clone, Debug)]
 pub enum AuthTarget {
-    /// A GET of this path and query, with the upstream's name as the host.
+    /// Sends a GET request for this path and query. The `Host` header is the upstream's name.
     Fixed(Template),
-    /// The original method and host, and the original path after this prefix.
+    /// Keeps the original method and host, and puts this prefix before the original path.
     Prefix(String),
 }

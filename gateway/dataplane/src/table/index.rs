@@ -1,12 +1,13 @@
 //! The index that finds a request's route by host and path.
 //!
-//! All matches of a listener lie in one array, sorted by a hash of host and path.
-//! A lookup probes the path's prefixes, longest first, so its cost depends on the
-//! depth of the path and hardly on the number of routes. Only the regular
-//! expressions of a host are tried one by one.
+//! All matches of a listener are stored in one array, which is sorted by a hash of host and path. A
+//! lookup tries the prefixes of the request's path, longest first. So its cost depends on the depth
+//! of the path, and hardly on the number of routes. Only the regular expressions of a host are
+//! tried one by one.
 //!
-//! A host may have owners. Then its requests reach no other namespace through a wider host,
-//! and a newer namespace's expression does not swallow the paths of an older one.
+//! Namespaces can *own* a host, which has two effects. First, a request for that host cannot fall
+//! through to another namespace's route for a wider (wildcard) host. Second, a regular expression
+//! of a newer namespace cannot take over the paths of an older namespace.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -26,71 +27,81 @@ use crate::message;
 pub struct Routes {
     pub(super) issuers: super::tls::ClientAuthoritiesByHost,
     entries: Vec<IndexEntry>,
-    /// The host pattern and the decoded path of all entries, end to end.
+    /// The host patterns and decoded paths of all entries, concatenated in one buffer.
     key_bytes: Vec<u8>,
-    /// The lengths and kinds of the prefixes, sorted. Only these are probed.
+    /// The sorted lengths and kinds of all path prefixes in the index. A lookup tries only prefixes
+    /// with these lengths.
     prefixes: Vec<(usize, PathKind)>,
-    /// The namespaces of host patterns, oldest first.
+    /// For each host pattern, the namespaces that own it, oldest first.
     owners: HashMap<Box<str>, Vec<Arc<str>>, RandomState>,
-    /// The routes are of Ingresses, so the owner of a wildcard has only one label.
+    /// Whether the routes come from Ingresses, where a wildcard matches only one DNS label. The
+    /// owner of a wildcard then owns only the names one label below it.
     has_single_labels: bool,
-    /// Takes the requests for which an expression is undecided.
+    /// The route that rejects a request if matching a regular expression exceeded the backtracking
+    /// limits. It is created on first use.
     rejecting_route: OnceLock<Arc<Route>>,
     hasher: RandomState,
     pub(super) frontend_index: Option<Box<super::shared::FrontendIndex>>,
 }
 
-/// The route that takes a request.
+/// The result of a route lookup: the route for a request, and the match that selected the route.
 #[derive(Clone, Copy)]
 pub struct Found<'a> {
-    /// The route.
+    /// The route that handles the request.
     pub route: &'a Arc<Route>,
     /// The match that the request satisfies.
     pub matched: &'a Match,
-    /// The position of that match in the route.
+    /// The index of `matched` in the route's list of matches.
     pub position: usize,
-    /// The match's regular expression for the path.
+    /// The regular expression that matched the path, if the match has one.
     pub pattern: Option<&'a Pattern>,
 }
 
-/// Decides the common case without reading its route, which is a cache miss in a large table.
+/// One match of a route in the index. The entry contains enough to decide most lookups without
+/// reading the route, because in a large table that read would miss the CPU cache.
 struct IndexEntry {
     hash: u64,
     route: Arc<Route>,
     position: u32,
-    /// The place of host and path in `Routes::text`.
+    /// The offset in `Routes::key_bytes` at which the entry's host begins. The path follows the
+    /// host.
     start: u32,
     host_bytes: u16,
     path_bytes: u32,
     kind: PathKind,
-    /// The match tests more than its key.
+    /// Whether the match has conditions besides host and path prefix: a regular expression, a
+    /// method, headers, query parameters or cookies.
     is_conditional: bool,
-    /// See [`Routes::with_reserves`].
+    /// Whether this is a reserve route, which gets only requests that fall through from a narrower
+    /// host. See [`Routes::with_reserves`].
     is_reserve: bool,
 }
 
 #[derive(Clone, Copy, Hash, PartialEq, Eq, PartialOrd, Ord)]
 enum PathKind {
     Exact,
-    /// A prefix that may end within a segment.
+    /// A path prefix that may end in the middle of a segment, so that `/doc` matches `/docs`.
     TextPrefix,
     Prefix,
     Regex,
     Any,
 }
 
-/// The indexed part of a match. `Regex` and `Any` have no path.
+/// The kind and the path by which a match is indexed. The path is empty for the kinds `Regex` and
+/// `Any`.
 type PathKey<'a> = (PathKind, &'a [u8]);
 
-/// A search among the routes of one host pattern.
+/// The parameters for looking up a request among the routes of one host pattern.
 #[derive(Clone, Copy)]
 struct RouteSearch<'a> {
     host: &'a str,
-    /// The pattern's wildcard stands for several labels.
+    /// Whether the wildcard of the host pattern has to match more than one label of the request's
+    /// host.
     is_deep: bool,
-    /// If not empty, the routes of other namespaces do not count.
+    /// The namespaces whose routes may match. An empty list allows all namespaces.
     namespaces: &'a [Arc<str>],
-    /// The request comes from a narrower host that has an owner.
+    /// Whether reserve routes may match. They may if the request has fallen through from a narrower
+    /// host that has an owner.
     takes_reserves: bool,
     path: &'a str,
     decoded: &'a [u8],
@@ -98,13 +109,15 @@ struct RouteSearch<'a> {
 }
 
 impl Routes {
-    /// Indexes routes by host: a name, `*.` and a domain, or empty. Of equal matches the first wins.
+    /// Builds the index from pairs of host and route. A host is an exact name, a wildcard such as
+    /// `*.shop.test`, or empty for every host. If two matches are equal, the earlier route wins.
     pub fn new<'a>(routes: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>) -> Self {
         Self::with_reserves(routes, [])
     }
 
-    /// As [`Self::new`], with further routes that get only the requests which fall to them from a
-    /// narrower host that their namespace [owns](Self::owned).
+    /// Like [`Self::new`], but also indexes *reserve* routes. A reserve route gets a request only
+    /// if the request has fallen through from a narrower host that the route's namespace
+    /// [owns](Self::owned).
     pub fn with_reserves<'a>(
         routes: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>,
         reserves: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>,
@@ -115,8 +128,9 @@ impl Routes {
         Self::build_index(&all_routes, first_reserve)
     }
 
-    /// Gives hosts their namespaces, oldest first. A request that no route of such a host
-    /// matches can take only the first namespace's routes for wider hosts.
+    /// Sets the namespaces that own each host, oldest first. If no route of an owned host matches a
+    /// request, the request can fall through to wider hosts, but only to the routes of the oldest
+    /// owner.
     #[must_use]
     pub fn owned<'a>(mut self, hosts: impl IntoIterator<Item = (&'a str, Vec<Arc<str>>)>) -> Self {
         for (host, namespaces) in hosts {
@@ -125,7 +139,8 @@ impl Routes {
         self
     }
 
-    /// Not generic, so it is compiled in this crate, which is built for speed.
+    /// Builds the index. This function is not generic, so that it is compiled as part of this
+    /// crate, which is optimized for speed.
     fn build_index(routes: &[(&str, &Arc<Route>)], first_reserve: usize) -> Self {
         let mut index = Self { entries: Vec::with_capacity(routes.len()), ..Self::default() };
         for (nth, &(host, route)) in routes.iter().enumerate() {
@@ -179,7 +194,7 @@ impl Routes {
         self.key_bytes.extend(host.as_bytes().iter().chain(path));
     }
 
-    /// Finds the route for a host in lower case and a normalized path.
+    /// Finds the route for a request. `host` must be in lower case, and `path` must be normalized.
     pub fn find(&self, host: &str, path: &str, request: &Parts) -> Option<Found<'_>> {
         let decoded = &*decode_for_matching(path);
         let mut search = RouteSearch {
@@ -210,6 +225,7 @@ impl Routes {
         None
     }
 
+    /// Returns the matching entry of the searched host pattern that has the highest precedence.
     fn best_entry(&self, search: RouteSearch<'_>) -> Option<&IndexEntry> {
         let path = search.decoded;
         let probe = |kind, end: usize| {
@@ -232,7 +248,8 @@ impl Routes {
             .or_else(|| probe(PathKind::Any, 0))
     }
 
-    /// The owner of the searched host, as a list of at most one.
+    /// Returns the oldest namespace that owns the searched host, as a slice of one element. The
+    /// slice is empty if the host has no owner.
     fn oldest_owner(&self, search: RouteSearch<'_>) -> &[Arc<str>] {
         // A wildcard of an Ingress matches only one label, so its owner does not own deeper names.
         if search.is_deep && self.has_single_labels {
@@ -241,7 +258,8 @@ impl Routes {
         self.owners.get(search.host).and_then(|namespaces| namespaces.get(..1)).unwrap_or(&[])
     }
 
-    /// Checks an expression that has won by its length.
+    /// Double-checks an entry whose regular expression won the lookup because of its length. The
+    /// result may instead be a route of an older namespace, or the route that rejects the request.
     fn review_regex_match<'a>(
         &'a self,
         entry: &'a IndexEntry,
@@ -250,7 +268,8 @@ impl Routes {
         let found = entry.to_found();
         let Some(pattern) = found.pattern else { return found };
         let owners = self.owners.get(search.host).map(Vec::as_slice).unwrap_or_default();
-        // `/.*` is longer than an older namespace's `/`, but no more specific.
+        // A newer namespace must not take over the paths of an older one. Its `/.*` is longer than
+        // the older namespace's `/`, but it is not more specific.
         if let Some(rank @ 1..) =
             owners.iter().position(|owner| *owner == entry.route.source.namespace)
             && search.namespaces.is_empty()
@@ -274,12 +293,13 @@ impl Routes {
         found
     }
 
-    /// Iterates over the routes, once for each host and match.
+    /// Iterates over the routes. A route appears once for each of its hosts and matches.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Route>> {
         self.entries.iter().map(|entry| &entry.route)
     }
 
-    /// As [`Self::iter`] without reserves, with each host in the form of [`host_patterns`].
+    /// Like [`Self::iter`], but skips reserve routes, and also yields each route's host pattern in
+    /// the form that [`host_patterns`] uses.
     pub fn hosts(&self) -> impl Iterator<Item = (&str, &Arc<Route>)> {
         self.entries.iter().filter(|entry| !entry.is_reserve).map(|entry| {
             let host = &self.key_bytes[entry.start as usize..][..usize::from(entry.host_bytes)];
@@ -303,7 +323,8 @@ impl Routes {
     }
 }
 
-/// Lists the patterns that cover a host, most specific first and without `*`: `a.test`, `.test`, and the empty one.
+/// Lists the host patterns that match `host`, the most specific first. Wildcards are written
+/// without `*`. For `a.test`, the patterns are `a.test`, `.test` and the empty string.
 pub fn host_patterns(host: &str) -> impl Iterator<Item = &str> {
     let domains = host.match_indices('.').map(|(dot, _)| &host[dot..]);
     std::iter::once(host).chain(domains).chain([""])
@@ -318,7 +339,8 @@ impl RouteSearch<'_> {
             && (!entry.is_conditional || self.satisfies_conditions(entry.route_match()))
     }
 
-    /// Tests the parts of a match that its key leaves open.
+    /// Checks the parts of a match that the index key does not cover: the method, the conditions
+    /// and the regular expression.
     fn satisfies_conditions(&self, matched: &Match) -> bool {
         let fails =
             |pattern: &Pattern| pattern.try_match_path(self.path, self.decoded) == Ok(false);
@@ -344,7 +366,7 @@ impl IndexEntry {
 }
 
 impl Condition {
-    /// Tests the condition against a request.
+    /// Returns whether the request satisfies this condition.
     pub fn holds(&self, request: &Parts) -> bool {
         let (value, expected) = match self {
             Self::Header(name, expected) => {
@@ -376,7 +398,9 @@ fn path_kind_and_text(matched: &Match) -> (PathKind, &str) {
     }
 }
 
-/// Gateway API's order: path length, method, number of headers, number of query parameters.
+/// Returns a sort key by which the greater match wins. As the Gateway API specifies, it compares
+/// the path length, whether a method is required, the number of headers, and the number of query
+/// parameters.
 fn match_precedence(matched: &Match) -> (usize, bool, usize, usize) {
     let length = match &matched.path {
         PathMatch::Exact(path) | PathMatch::Prefix(path) => path.trim_end_matches('/').len().max(1),
@@ -391,7 +415,8 @@ fn match_precedence(matched: &Match) -> (usize, bool, usize, usize) {
     (length, matched.method.is_some(), matched.conditions.len() - queries, queries)
 }
 
-/// Tests whether an expression takes a whole prefix: its root, or a name that nobody would list.
+/// Returns whether a regular expression would take over a whole path prefix. This is assumed if it
+/// matches the prefix itself, or `PREFIX/~`, a path that nobody would list on purpose.
 fn captures_whole_prefix(pattern: &Pattern, prefix: &str) -> bool {
     pattern.is_match(prefix) || pattern.is_match(&format!("{}/~", prefix.trim_end_matches('/')))
 }

@@ -1,8 +1,9 @@
-//! Connection-pool limits: the load that one client may put on a backend.
+//! Enforces connection-pool limits, which restrict the load that one client may put on a backend.
 //!
-//! As in Envoy, a request is pending until it has a connection, whether it waits for a busy
-//! one or for a new one. One that finds a free connection is never pending. Each dialler counts
-//! alone, so one pod cannot use up another's share.
+//! As in Envoy, a request is *pending* until it has a connection. It may be waiting for a busy
+//! connection to become free, or for a new connection to open. A request that finds a free
+//! connection is never pending. Each dialler has its own counts, so one pod cannot use up the share
+//! of another pod.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -14,24 +15,27 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::Dialler;
 use super::traffic::ConnectionPool;
 
-/// The loads of one backend. The key is a hash, since a dialler keeps its pod's namespace open.
+/// The load that each client puts on one backend. The key is only a hash of the client's dialler
+/// and limits, because storing the dialler would keep its pod's network namespace alive.
 #[derive(Default)]
 pub(crate) struct LoadsByClient(Mutex<HashMap<u64, Weak<ClientLoad>>>);
 
+/// The permits that one client has left for one backend.
 pub(crate) struct ClientLoad {
     connections: Arc<Semaphore>,
     pending: Arc<Semaphore>,
     requests: Arc<Semaphore>,
 }
 
-/// A part of a load, until it is dropped.
+/// Counts one request or connection against a client's pool limits, until it is dropped.
 pub(crate) struct PoolPermit {
     load: Arc<ClientLoad>,
     _connection: Option<OwnedSemaphorePermit>,
     _request: Option<OwnedSemaphorePermit>,
 }
 
-/// The requests of which a client has too many.
+/// The connection-pool limit that a request has exceeded. It is displayed after the words "too
+/// many".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExceededLimit {
     #[error("pending requests")]
@@ -59,13 +63,15 @@ impl LoadsByClient {
 }
 
 impl ClientLoad {
-    /// Admits a connection without HTTP, if there is room.
+    /// Reserves a connection for a TCP stream without HTTP. Returns `None` if the client has
+    /// reached its connection limit.
     pub(crate) fn admit_stream(self: Arc<Self>) -> Option<PoolPermit> {
         let _connection = Some(try_acquire_permit(&self.connections)?);
         Some(PoolPermit { load: self, _connection, _request: None })
     }
 
-    /// Admits a request, or names the limit. With HTTP/1 it waits for a connection's turn.
+    /// Admits a request, or returns the limit that the request exceeds. An HTTP/1 request waits if
+    /// all of the client's connections are in use.
     pub(crate) async fn admit_request(
         self: Arc<Self>,
         is_http2: bool,
@@ -81,7 +87,8 @@ impl ClientLoad {
 }
 
 impl PoolPermit {
-    /// Counts the request as pending while its connection opens, if there is room.
+    /// Counts the request as pending while its connection is being opened. Returns `None` if too
+    /// many requests are already pending.
     pub(crate) fn try_count_as_pending(&self) -> Option<OwnedSemaphorePermit> {
         try_acquire_permit(&self.load.pending)
     }
@@ -118,7 +125,8 @@ mod tests {
         assert!(second.as_mut().now_or_never().is_none());
         assert_eq!(connect(process, false).err().unwrap().to_string(), "pending requests");
         drop(stream);
-        // A full queue refuses only those that need a new connection.
+        // When the limit of pending requests is reached, only requests that need a new connection
+        // are rejected.
         assert!(connect(process, true).unwrap().try_count_as_pending().is_none());
         assert!(connect(&pod, false).is_ok());
         drop(first);

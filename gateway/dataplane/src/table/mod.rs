@@ -1,8 +1,8 @@
-//! The route table: everything that the proxy knows about Ingresses, Gateways and routes.
+//! The routing table: everything that the proxy knows about Ingresses, Gateways and routes.
 //!
-//! A table is immutable and is swapped whole. Its parts are shared with the
-//! previous table, so a change builds one route and the index of its listener.
-//! Only [`Endpoints`] change in place: a rollout touches no route.
+//! A table is immutable, and a new table replaces it as a whole. The new table shares its unchanged
+//! parts with the previous one, so a change rebuilds only one route and the index of that route's
+//! listener. Only [`Endpoints`] change in place, so the rollout of a Deployment rebuilds no route.
 
 mod backend;
 mod destination;
@@ -29,7 +29,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use backend::*;
-/// The released name of [`AppProtocol`].
+/// Another name for [`AppProtocol`], which is kept because it is part of the released API.
 pub use destination::AppProtocol as Speaks;
 pub use destination::{AppProtocol, Destination};
 pub use dialler::{Dial, Dialler};
@@ -50,28 +50,30 @@ pub use tls::*;
 #[doc(inline)]
 pub use crate::invalid;
 
-/// All sockets of one gateway process.
+/// The routing table of one gateway process. It lists all sockets on which the process listens.
 #[derive(Clone, Default)]
 pub struct Table {
-    /// One entry for each address and transport.
+    /// The sockets, one for each combination of address and transport protocol.
     pub sockets: Vec<Socket>,
 }
 
 /// An address to listen on. Several sockets may serve one port.
 #[derive(Clone)]
 pub struct Socket {
-    /// Identifies the socket across tables, together with `bind` and the transport.
+    /// The socket's name. Together with `bind` and the transport protocol, it identifies the same
+    /// socket in the next table.
     pub name: String,
-    /// With port 0 the kernel picks one, which stays while the socket is in the table.
+    /// The local address. If its port is 0, the kernel picks a port, which is kept for as long as
+    /// the socket is in the table.
     pub bind: SocketAddr,
-    /// The configuration.
+    /// The protocol and the listeners that this socket serves.
     pub port: Arc<Port>,
 }
 
 /// The listeners that share a port number.
 #[derive(Clone)]
 pub struct Port {
-    /// The number that clients see, for redirects and `X-Forwarded-Port`.
+    /// The port number as clients see it. It is used in redirects and in `X-Forwarded-Port`.
     pub number: u16,
     /// The protocol and its listeners.
     pub protocol: Protocol,
@@ -80,28 +82,34 @@ pub struct Port {
 /// The protocol of a port.
 #[derive(Clone)]
 pub enum Protocol {
-    /// HTTP/1 and h2c. The `Host` header selects the listener.
+    /// HTTP/1, and HTTP/2 without TLS (h2c). The `Host` header selects the listener.
     Http(Vec<Listener>),
-    /// HTTPS and TLS. SNI selects the listener.
+    /// HTTPS and other TLS traffic. The server name in the TLS handshake (SNI) selects the
+    /// listener.
     Tls(Vec<Listener>),
-    /// Forwards connections. Without backends they are closed.
+    /// Forwards TCP connections. If the route has no backends, the connections are closed.
     Tcp(Arc<StreamRoute>),
-    /// Forwards datagrams.
+    /// Forwards UDP datagrams.
     Udp(Arc<StreamRoute>),
 }
 
-/// A listener. Only the one with the most specific host name sees a request.
+/// A listener, which serves one host name pattern on a port. If several listeners match a request's
+/// host, only the listener with the most specific pattern gets the request.
 #[derive(Clone)]
 pub struct Listener {
-    /// For explanations: `Gateway default/shop, listener https`.
+    /// The name that is shown when a route is explained, such as
+    /// `Gateway default/shop, listener https`.
     pub name: String,
-    /// `shop.test`, `*.shop.test`, or empty for every host; in lower case.
+    /// The host name in lower case, such as `shop.test` or `*.shop.test`. An empty name matches
+    /// every host.
     pub hostname: String,
-    /// Terminates TLS. On a TLS port, `None` passes it through.
+    /// The settings for terminating TLS. If a listener on a TLS port has `None`, it passes the
+    /// encrypted traffic through.
     pub tls: Option<Arc<ServerTls>>,
-    /// The attached routes.
+    /// The routes that are attached to this listener.
     pub serves: Serves,
-    /// Policies of the Gateway. A request passes these, then those of its route.
+    /// The policies of the Gateway. A request must pass these first, and then the policies of its
+    /// route.
     pub policies: Vec<Arc<Policy>>,
 }
 
@@ -110,12 +118,13 @@ pub struct Listener {
 pub enum Serves {
     /// HTTP and gRPC routes.
     Http(Arc<Routes>),
-    /// TLS routes by host name. The most specific name wins, then the first.
+    /// TLS routes, each with its host name. The most specific matching name wins. Among equal
+    /// names, the first route wins.
     Streams(Vec<(String, Arc<StreamRoute>)>),
 }
 
 impl Table {
-    /// Lists each port once, however many sockets serve it.
+    /// Iterates over the ports. A port appears only once, even if several sockets serve it.
     pub(crate) fn ports(&self) -> impl Iterator<Item = &Port> {
         let mut seen = std::collections::HashSet::new();
         self.sockets
@@ -134,13 +143,14 @@ impl Port {
         }
     }
 
-    /// Returns the listener with the most specific host name that covers `host`.
+    /// Returns the listener with the most specific host name that matches `host`.
     pub fn listener(&self, host: &str) -> Option<&Listener> {
         most_specific_for_host(self.listeners_for_host(host)?, host, |listener| &listener.hostname)
     }
 }
 
-/// Returns the first item among those whose host name covers `host` most closely.
+/// Returns the item with the most specific host name that matches `host`. If several items are
+/// equally specific, the first one is returned.
 pub(crate) fn most_specific_for_host<'a, T>(
     items: &'a [T],
     host: &str,

@@ -1,8 +1,8 @@
-//! Regular expressions with bounded size and time.
+//! Regular expressions whose compiled size and matching time are limited.
 //!
-//! Most expressions run in linear time. Only paths and snippets of an Ingress need backtracking,
-//! for look-around; then a match that exceeds its limits is undecided, and the index refuses
-//! the request.
+//! Most expressions are matched in linear time. Only the paths and snippets of an Ingress may use
+//! look-around, which needs backtracking. If such a match exceeds the backtracking limits, its
+//! result is *undecided*, and the route index rejects the request.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -14,26 +14,31 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use super::{ConfigResult, Within as _, invalid};
 
-/// Matching takes time in proportion to the compiled size.
+/// The maximum size of a compiled expression. It also limits the matching time, which grows with
+/// that size.
 const MAX_COMPILED_BYTES: usize = 32 << 10;
 const MAX_BACKTRACKS: usize = 10_000;
-/// Each backtrack may read the whole text again.
+/// The longest text that is matched with backtracking. The length is limited because each backtrack
+/// may read the whole text again.
 const MAX_BACKTRACKED_BYTES: usize = 2048;
 const METACHARACTERS: &str = r"\.+*?()|[{^$";
 
-/// A regular expression of bounded size.
+/// A compiled regular expression or literal prefix, whose size is limited.
 #[derive(Clone, Debug)]
 pub struct Pattern {
     pub(crate) regex: RegexEngine,
-    /// The text with which every matching path starts.
+    /// The literal text with which every matching path starts.
     pub(super) required_prefix: Box<str>,
-    /// The length as the user wrote it, which decides precedence.
+    /// The length of the expression as the user wrote it. If several paths match a request, the
+    /// longest one takes precedence.
     pub length: usize,
-    /// See `ValueMatch::unless`.
+    /// Whether a condition with this pattern is met if the value does *not* match. See
+    /// `ValueMatch::unless`.
     pub(super) is_negated: bool,
 }
 
-/// A match has exceeded the limits of backtracking. A guard must not take that for "no match".
+/// The error for a match that exceeded the backtracking limits, so that its result is unknown. An
+/// access rule must not treat this as "no match".
 #[derive(Debug, PartialEq)]
 pub(crate) struct MatchUndecided;
 
@@ -45,12 +50,13 @@ pub(crate) enum RegexEngine {
 }
 
 impl Pattern {
-    /// Matches the whole text, as in Gateway API.
+    /// Compiles an expression that must match the whole text, as in the Gateway API.
     pub fn whole(expression: &str) -> Result<Self, String> {
         Ok(Self::new(expression, compile_linear("^", expression, "$"))?)
     }
 
-    /// Matches the start of the text in either case, as paths do in ingress-nginx.
+    /// Compiles an expression that must match at the start of the text, ignoring case, like a path
+    /// in ingress-nginx.
     pub fn start(expression: &str) -> Result<Self, String> {
         if !expression.contains(|c: char| METACHARACTERS.contains(c)) {
             return Ok(Self::literal_prefix(expression));
@@ -60,12 +66,13 @@ impl Pattern {
         Ok(Self::new(expression, engine)?)
     }
 
-    /// Matches any part of the text.
+    /// Compiles an expression that may match any part of the text.
     pub fn anywhere(expression: &str) -> Result<Self, String> {
         Ok(Self::new(expression, compile_linear("", expression, ""))?)
     }
 
-    /// Matches what starts with `text`, also within a segment: `/admin` covers `/admin.php`.
+    /// Creates a pattern that matches everything which starts with `text`. The prefix may end
+    /// inside a path segment, so `/admin` matches `/admin.php`.
     pub fn prefix(text: &str) -> Self {
         let regex = RegexEngine::Prefix { text: text.into(), ignores_case: false };
         Self {
@@ -76,22 +83,26 @@ impl Pattern {
         }
     }
 
-    /// Matches the literal start of an expression, in either case. It has the expression's
-    /// precedence and takes all its matches, so a route whose expression is invalid fails closed.
+    /// Creates a pattern that matches only the literal start of `expression`, ignoring case. It has
+    /// the same precedence as the expression, and matches everything that the expression would
+    /// match. So if a route's expression is invalid, its requests do not fall through to another
+    /// route.
     pub fn literal_prefix(expression: &str) -> Self {
         let prefix = common_literal_prefix(expression);
         let regex = RegexEngine::Prefix { text: prefix.clone(), ignores_case: true };
         Self { regex, required_prefix: prefix, length: expression.len(), is_negated: false }
     }
 
-    /// Matches any part of the text, also with look-around.
+    /// Compiles an expression of a snippet. It may match any part of the text, and may use
+    /// look-around.
     pub(super) fn for_snippet(expression: &str) -> ConfigResult<Self> {
         let engine =
             compile_linear("", expression, "").or_else(|_| compile_backtracking("", expression));
         Ok(Self { required_prefix: "".into(), ..Self::new(expression, engine)? })
     }
 
-    /// Returns the whole match and each group, or nothing without a match.
+    /// Returns the whole match, followed by each capture group. The list is empty if the text does
+    /// not match.
     pub(crate) fn search_groups(&self, text: &str) -> Result<Vec<String>, MatchUndecided> {
         let text = text.as_bytes();
         let spans = if self.try_match(text)? {
@@ -102,12 +113,14 @@ impl Pattern {
         Ok(spans.into_iter().map(|span| String::from_utf8_lossy(&text[span]).into()).collect())
     }
 
-    /// Tests a text. An undecided match counts as one.
+    /// Returns whether the text matches. Also returns `true` if the backtracking limits were
+    /// exceeded, so that the result is unknown.
     pub fn is_match(&self, text: &str) -> bool {
         self.try_match(text.as_bytes()) != Ok(false)
     }
 
-    /// Tests a path, given with its [`decoded`] form.
+    /// Returns whether a path matches. `decoded` must be the result of [`decode_for_matching`] for
+    /// `path`.
     pub(super) fn try_match_path(
         &self,
         path: &str,
@@ -120,7 +133,8 @@ impl Pattern {
         Ok(self.is_match(path) || (path.len() != decoded.len() && self.try_match(decoded)?))
     }
 
-    /// Tests whether the expression has look-around, which may exclude paths, and fails on `path`.
+    /// Returns whether the expression uses look-around, with which it can exclude paths, and `path`
+    /// does not clearly match it.
     pub(crate) fn excludes_path(&self, path: &str) -> bool {
         self.uses_backtracking()
             && !self.matches_escaped_path()
@@ -131,8 +145,8 @@ impl Pattern {
         matches!(self.regex, RegexEngine::Backtracking(_))
     }
 
-    /// Returns the whole match and each group, with the escapes that they have in `path`. A
-    /// group that took no part is empty.
+    /// Returns the whole match, followed by each capture group. The texts keep the percent escapes
+    /// that they have in `path`. A group that did not take part in the match is empty.
     pub(crate) fn path_groups(&self, path: &str) -> Vec<String> {
         let escaped_spans =
             self.matches_escaped_path().then(|| self.group_ranges(path.as_bytes())).flatten();
@@ -149,7 +163,9 @@ impl Pattern {
             .collect()
     }
 
-    /// An escape must not lead past the exclusion in `(?!café)`.
+    /// Returns whether the expression is matched against the path with its percent escapes. A
+    /// look-around expression without `%` sees only the decoded path. Otherwise a client could
+    /// bypass the exclusion `(?!café)` by escaping a character.
     fn matches_escaped_path(&self) -> bool {
         !matches!(&self.regex, RegexEngine::Backtracking(regex) if !regex.as_str().contains('%'))
     }
@@ -222,8 +238,9 @@ impl fmt::Display for RegexEngine {
     }
 }
 
-/// Decodes a path for matching, so that `/caf%C3%A9` is `/café`. Slashes and control
-/// characters keep their escapes: one would add a segment, the other stop a `.*`.
+/// Decodes the percent escapes in a path, so that `/caf%C3%A9` matches `/café`. Slashes and control
+/// characters stay escaped, because a decoded slash would add a segment, and a control character
+/// could stop `.*` from matching.
 pub(super) fn decode_for_matching(path: &str) -> Cow<'_, [u8]> {
     if !path.contains('%') {
         return Cow::Borrowed(path.as_bytes());
@@ -231,7 +248,8 @@ pub(super) fn decode_for_matching(path: &str) -> Cow<'_, [u8]> {
     Cow::Owned(decoded_bytes_with_offsets(path).map(|(_, byte)| byte).collect())
 }
 
-/// Converts a position in the [`decoded`] path to one in `path`.
+/// Converts a byte position in the result of [`decode_for_matching`] to the corresponding position
+/// in the original `path`.
 pub(super) fn offset_in_escaped_path(path: &str, position: usize) -> usize {
     decoded_bytes_with_offsets(path).nth(position).map_or(path.len(), |(start, _)| start)
 }
@@ -252,7 +270,8 @@ fn decoded_bytes_with_offsets(path: &str) -> impl Iterator<Item = (usize, u8)> {
 }
 
 fn compile_linear(before: &str, expression: &str, after: &str) -> ConfigResult<RegexEngine> {
-    // Classes are ASCII, as in PCRE and RE2: a single Unicode `\w` would exceed the limit.
+    // Character classes such as `\w` match only ASCII, as in PCRE and RE2. A single Unicode `\w`
+    // would already exceed the size limit.
     let build = |text: &str| {
         RegexBuilder::new(text)
             .unicode(false)
@@ -260,7 +279,8 @@ fn compile_linear(before: &str, expression: &str, after: &str) -> ConfigResult<R
             .dfa_size_limit(4 * MAX_COMPILED_BYTES)
             .build()
     };
-    // Compiled alone first, because `a)|(b` would escape the anchors.
+    // Compile the expression alone first, to check that its parentheses are balanced. Otherwise
+    // `a)|(b` would break out of the group between the anchors.
     let built = build(expression).and_then(|_| build(&format!("{before}(?:{expression}){after}")));
     built.map(RegexEngine::Linear).map_err(|err| {
         err.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").into()
@@ -281,7 +301,8 @@ fn compile_backtracking(before: &str, expression: &str) -> ConfigResult<RegexEng
     built.map(|regex| RegexEngine::Backtracking(Arc::new(regex))).map_err(|err| invalid!("{err}"))
 }
 
-/// Finds the forms that take long without backtracking, which alone is counted.
+/// Returns whether a part of an expression can run for a long time without backtracking. The limit
+/// counts only backtracks, so it would not stop such a part.
 fn evades_backtrack_limit(part: &Expr) -> bool {
     let is_look_around = |inner: &Expr| matches!(inner, Expr::LookAround(..));
     let may_repeat = |inner: &Expr| matches!(inner, Expr::Repeat { hi: 2.., .. });
@@ -293,7 +314,8 @@ fn evades_backtrack_limit(part: &Expr) -> bool {
         || (must_repeat(part) && part.has_descendant(must_repeat))
 }
 
-/// The literal start that all alternatives of an expression share. It need not be valid.
+/// Returns the literal prefix that all alternatives of an expression share. This also works if the
+/// expression is invalid.
 fn common_literal_prefix(expression: &str) -> Box<str> {
     let mut depth = 0;
     let mut in_class = false;

@@ -1,7 +1,8 @@
-//! State that each client of a backend has for itself. A client is a pod or a gateway.
+//! State that is kept separately for each client of a backend. A client is a pod or a gateway.
 //!
-//! A pod's calls may fail for reasons of its own, such as a NetworkPolicy or a short time-out.
-//! That must not eject endpoints or use up retries for the other pods of its node.
+//! A pod's calls may fail for reasons that concern only that pod, such as a NetworkPolicy or a
+//! short timeout. Such failures must not eject endpoints, or use up retries, for the other pods on
+//! the node.
 
 use std::sync::{Arc, Weak};
 
@@ -9,14 +10,16 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::{Dial, Dialler};
 
-/// Weak, since a dialler keeps its pod's network namespace open. `None` is the process.
+/// Identifies a client by its dialler. The reference is weak, because a dialler keeps its pod's
+/// network namespace alive. `None` stands for the default dialler of the process.
 type ClientKey = Option<Weak<dyn Dial>>;
 
 #[derive(Default)]
 pub(crate) struct PerClient<T>(Mutex<Vec<(ClientKey, T)>>);
 
 impl<T: Default> PerClient<T> {
-    /// Locks the state of a client. A new client removes that of the departed ones.
+    /// Locks and returns the state of a client. If the client is new, this also removes the state
+    /// of clients that no longer exist.
     pub(crate) fn lock_for_client(&self, client: &Dialler) -> MappedMutexGuard<'_, T> {
         MutexGuard::map(self.0.lock(), |entries| {
             let is_this_client =

@@ -1,4 +1,5 @@
-//! Policies: access control and limits, from annotations or a TrafficPolicy.
+//! Policies, which control access to a route and limit its requests. They are built from
+//! annotations or from a TrafficPolicy.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -10,50 +11,58 @@ use ipnet::{AddrParseError, IpNet};
 use super::traffic::Traffic;
 use super::{ConfigResult, Template, invalid};
 
-/// The policies of one object.
+/// The access rules, limits and other settings that one object, such as an Ingress or a
+/// TrafficPolicy, defines.
 #[derive(Clone, Default)]
 pub struct Policy {
-    /// For example `Ingress default/shop`. Counters are kept by this name, so they outlive a table.
+    /// The object's kind and name, such as `Ingress default/shop`. Counters are stored under this
+    /// name, so they are kept when the routing table is replaced.
     pub name: String,
-    /// The reason why the policy cannot be enforced. Every request then gets a 500.
+    /// The reason why the policy cannot be enforced. If this is set, every request gets status 500.
     pub invalid: Option<String>,
-    /// If not empty, other clients get a 403.
+    /// The address ranges of the allowed clients. If the list is not empty, all other clients get
+    /// status 403.
     pub allow: Vec<IpNet>,
-    /// These clients get a 403.
+    /// The address ranges of the clients that are rejected with status 403.
     pub deny: Vec<IpNet>,
-    /// A larger request body gets a 413.
+    /// The maximum size of a request body. A request with a larger body gets status 413.
     pub max_body_bytes: Option<u64>,
-    /// Limits for the whole cluster.
+    /// The rate limits. Requests are counted across all gateways of the cluster.
     pub rate_limits: Vec<RateLimit>,
-    /// Concurrent requests of one client address on one gateway.
+    /// The maximum number of concurrent requests from one client address. Each gateway counts
+    /// separately.
     pub max_concurrent_per_client: Option<u32>,
     /// Clients that are exempt from rate and concurrency limits.
     pub unlimited: Vec<IpNet>,
-    /// The status for a request over a limit; 429 by default.
+    /// The HTTP status for a request that exceeds a rate or concurrency limit. The default is 429.
     pub limit_status: Option<http::StatusCode>,
     /// HTTP basic authentication.
     pub basic_auth: Option<BasicAuth>,
-    /// All further settings.
+    /// All other settings of the policy, such as JWT authentication, caching and retries.
     pub traffic: Option<Arc<Traffic>>,
 }
 
 impl Policy {
-    /// Returns the further settings of a policy that is being built.
+    /// Returns the policy's `traffic` settings for modification, and creates them if they are
+    /// missing. Use this only while the policy is being built.
     ///
     /// # Panics
-    /// If a clone of the policy shares them.
+    /// Panics if a clone of the policy shares these settings.
     pub fn traffic_mut(&mut self) -> &mut Traffic {
         Arc::get_mut(self.traffic.get_or_insert_default()).expect("the policy is not shared yet")
     }
 
-    /// Wraps policies for a route, so that they apply only on the way to the upstream of this
-    /// name. They yield to the route's own, and go before the listener's. Guards have no effect.
+    /// Wraps `policies` in one policy for a route, so that they apply only to requests for the
+    /// upstream called `name`. The route's own policies take precedence over them, and they take
+    /// precedence over the listener's. Access rules in the wrapped policies have no effect.
     pub fn for_upstream(name: &str, policies: Vec<Arc<Self>>) -> Arc<Self> {
         let mut wrapper = Self { name: format!("policies of {name}"), ..Self::default() };
         wrapper.traffic_mut().upstream_policies = Some((name.to_owned(), policies));
         Arc::new(wrapper)
     }
 
+    /// Returns whether the policy has an access rule, so that it can reject a client. Limits do not
+    /// count.
     pub(super) fn restricts_access(&self) -> bool {
         self.invalid.is_some()
             || self.basic_auth.is_some()
@@ -70,31 +79,33 @@ impl Policy {
     }
 }
 
-/// A limit of requests for each value of a key.
+/// A rate limit. Requests are counted separately for each value of the key.
 #[derive(Clone, Debug)]
 pub struct RateLimit {
-    /// The number of requests in each period.
+    /// The number of requests that are allowed in each period.
     pub requests: u32,
-    /// The period.
+    /// The length of the period in which requests are counted.
     pub per: Duration,
-    /// The size of a token bucket that refills steadily. `None` counts in fixed windows.
+    /// The size of a token bucket, which refills at a steady rate. If this is `None`, requests are
+    /// counted in fixed time windows instead.
     pub burst: Option<u32>,
-    /// For example `$remote_addr`. An empty template counts all requests together.
+    /// The template whose value selects the counter, such as `$remote_addr`. With an empty
+    /// template, all requests share one counter.
     pub key: Template,
 }
 
 /// Users for HTTP basic authentication.
 #[derive(Clone, Debug)]
 pub struct BasicAuth {
-    /// The text of the browser's prompt.
+    /// The realm, which is the text that the browser shows in its password prompt.
     pub realm: String,
-    /// Names and password hashes.
+    /// The name and the password hash of each user.
     pub users: Vec<(String, String)>,
 }
 
 impl BasicAuth {
-    /// Parses the `user:hash` lines of an htpasswd file. Unusable lines are logged and skipped;
-    /// they are an error if no user is left.
+    /// Parses the `user:hash` lines of an htpasswd file. Unusable lines are skipped, and the first
+    /// of them is logged. Returns an error if lines were skipped and no user is left.
     pub fn from_htpasswd(realm: &str, file: &str) -> Result<Self, String> {
         let (auth, skipped) = Self::with_skipped(realm, file)?;
         if let Some(cause) = skipped {
@@ -103,7 +114,8 @@ impl BasicAuth {
         Ok(auth)
     }
 
-    /// As [`Self::from_htpasswd`], but returns the problem of the first skipped line.
+    /// Like [`Self::from_htpasswd`], but returns the reason for the first skipped line instead of
+    /// logging it.
     pub fn with_skipped(realm: &str, file: &str) -> Result<(Self, Option<String>), String> {
         let mut users = Vec::new();
         let mut seen = HashSet::new();
@@ -112,7 +124,8 @@ impl BasicAuth {
             file.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
         {
             let problem = match line.split(':').collect::<Vec<_>>()[..] {
-                // A user's first line counts, even if it locks the account.
+                // Only a user's first line counts, even if its hash is unusable and so locks the
+                // account.
                 [user, _, ..] if !seen.insert(user) => None,
                 [user, hash, ..] => match check_password_hash(user, hash) {
                     Ok(()) => {
@@ -132,12 +145,13 @@ impl BasicAuth {
     }
 }
 
-/// Parses a CIDR range, or an address as the range of itself.
+/// Parses a CIDR range. A single IP address is parsed as a range that contains only that address.
 pub fn parse_range(text: &str) -> Result<IpNet, AddrParseError> {
     text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse())
 }
 
-/// Refuses unknown schemes, and costs that would keep other routes' users waiting.
+/// Rejects a password hash if its algorithm is unknown, or if it is so slow to compute that users
+/// of other routes would have to wait.
 fn check_password_hash(user: &str, hash: &str) -> ConfigResult<()> {
     let rounds = |field: &str| field.strip_prefix("rounds=")?.parse::<u32>().ok();
     match hash.split('$').collect::<Vec<_>>()[..] {

@@ -1,4 +1,4 @@
-//! HTTP routes and their matches.
+//! HTTP routes, and the conditions by which they match requests.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,10 +10,11 @@ use super::pattern::{Pattern, RegexEngine, decode_for_matching, offset_in_escape
 use super::{Backend, Filter, Policy};
 use crate::stats::Counters;
 
-/// The object that defines a route. Metrics are kept for each source.
+/// Identifies the Kubernetes object that defines a route. Metrics are recorded separately for each
+/// such object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Source {
-    /// `Ingress`, `HTTPRoute` and so on.
+    /// The object's kind, such as `Ingress` or `HTTPRoute`.
     pub kind: &'static str,
     /// The object's namespace.
     pub namespace: Arc<str>,
@@ -26,69 +27,74 @@ pub struct Source {
 pub struct Route {
     /// The object that defines the route.
     pub source: Source,
-    /// The rule's name or position, for explanations.
+    /// The name or position of the rule within its object. It is shown when a route is explained.
     pub rule: String,
-    /// The route takes a request that satisfies any of these.
+    /// The route handles a request if the request satisfies at least one of these matches.
     pub matches: Vec<Match>,
-    /// A wildcard host covers exactly one label, as in an Ingress.
+    /// Whether the wildcard in the route's host matches exactly one DNS label, as in an Ingress.
     pub single_label_wildcard: bool,
-    /// Applied in order.
+    /// The route's filters, in the order in which they are applied.
     pub filters: Vec<Filter>,
-    /// Chosen by weight. Without any, the answer is 500.
+    /// The backends, of which one is chosen by weight for each request. If there are none, requests
+    /// get status 500.
     pub backends: Vec<Backend>,
-    /// The first condition that holds selects the backend at its index, regardless of weights.
+    /// Conditions that select a backend regardless of the weights, each with an index into
+    /// `backends`. The first condition that the request satisfies is used.
     pub overrides: Vec<(Condition, usize)>,
-    /// The first backend takes the requests of one without endpoints.
+    /// Whether a request is sent to the first backend if the chosen backend has no endpoints.
     pub falls_back: bool,
-    /// Time limits.
+    /// The route's timeouts.
     pub timeouts: Timeouts,
-    /// Retries after a failed request. Failed connection attempts are always retried.
+    /// The settings for retrying a failed request. Failed connection attempts are retried even
+    /// without them.
     pub retry: Option<Retry>,
-    /// Keeps a client on one endpoint.
+    /// The session affinity, which sends all requests of a client to the same endpoint.
     pub affinity: Option<Box<Affinity>>,
-    /// A request must pass all of these.
+    /// The route's policies. A request must pass all of them.
     pub policies: Vec<Arc<Policy>>,
-    /// The proxy sets this with the first request.
+    /// A shortcut to the metrics counters of the route's source. The proxy sets it when the first
+    /// request arrives.
     pub counters: Counters,
 }
 
-/// Conditions that must all hold. The default matches every request.
+/// A set of conditions that a request must all satisfy. The default value matches every request.
 #[derive(Clone, Debug, Default)]
 pub struct Match {
-    /// The normalized path.
+    /// The condition on the request's normalized path.
     pub path: PathMatch,
-    /// The method.
+    /// The required HTTP method, or `None` for any method.
     pub method: Option<Method>,
-    /// Headers, query parameters and cookies.
+    /// The conditions on headers, query parameters and cookies.
     pub conditions: Vec<Condition>,
 }
 
-/// A condition on the path. Exact paths go first, then the longest prefix or expression.
+/// A condition on the request's path. An exact match takes precedence. After that, the longest
+/// prefix or regular expression wins.
 #[derive(Clone, Debug, Default)]
 pub enum PathMatch {
-    /// Every path, after all other matches: a default backend.
+    /// Matches every path, but only if no other match applies. It is used for a default backend.
     #[default]
     Any,
-    /// The whole path.
+    /// Matches only this exact path.
     Exact(String),
-    /// Whole segments. A trailing slash is ignored.
+    /// Matches a prefix of whole path segments. A trailing slash in the prefix is ignored.
     Prefix(String),
-    /// A regular expression, whose groups are `$1` to `$9` in templates.
+    /// Matches a regular expression. Templates can use its capture groups as `$1` to `$9`.
     Regex(Pattern),
 }
 
-/// A condition on a named part of the request.
+/// A condition on a header, a query parameter or a cookie of the request.
 #[derive(Clone, Debug)]
 pub enum Condition {
-    /// A header.
+    /// Checks the header with this name.
     Header(HeaderName, ValueMatch),
-    /// The first query parameter of that name.
+    /// Checks the first query parameter with this name.
     Query(String, ValueMatch),
-    /// A cookie.
+    /// Checks the cookie with this name.
     Cookie(String, ValueMatch),
 }
 
-/// A condition on a value.
+/// A condition on the value of a header, a query parameter or a cookie.
 #[derive(Clone, Debug)]
 pub enum ValueMatch {
     /// The value equals the text.
@@ -98,14 +104,15 @@ pub enum ValueMatch {
 }
 
 impl ValueMatch {
-    /// The value is absent, or does not match the expression.
+    /// Creates a condition that is met if the value is absent, or if it does not match `pattern`.
     pub fn unless(pattern: Pattern) -> Self {
         Self::Regex(Pattern { is_negated: true, ..pattern })
     }
 }
 
 impl Route {
-    /// Tests whether the route refuses some clients. Limits do not count.
+    /// Returns whether the route has an access rule that can reject clients. Rate and size limits
+    /// do not count as access rules.
     pub fn is_guarded(&self) -> bool {
         let can_reject =
             |filter: &Filter| matches!(filter, Filter::ExternalAuth(_) | Filter::Refuse(..));
@@ -115,7 +122,8 @@ impl Route {
 }
 
 impl PathMatch {
-    /// Returns the part of a matching path after the literal prefix.
+    /// Returns the part of `path` that follows the matched literal prefix. For a real regular
+    /// expression, this is the whole path. `path` must satisfy this match.
     pub(crate) fn path_after_prefix<'a>(&self, path: &'a str) -> &'a str {
         let prefix = decode_for_matching(self.required_prefix().trim_end_matches('/'));
         match self {
@@ -124,13 +132,14 @@ impl PathMatch {
         }
     }
 
-    /// Tests whether nginx would have the path as a regular expression.
+    /// Returns whether nginx would treat this path as a regular expression, rather than as a plain
+    /// prefix.
     pub(crate) fn is_regex_in_nginx(&self) -> bool {
         matches!(self, Self::Regex(pattern)
             if !matches!(pattern.regex, RegexEngine::Prefix { ignores_case: false, .. }))
     }
 
-    /// The text with which the matching paths start.
+    /// Returns the literal text with which every matching path starts.
     pub(crate) fn required_prefix(&self) -> &str {
         match self {
             Self::Any => "",
@@ -140,20 +149,21 @@ impl PathMatch {
     }
 }
 
-/// Time limits of a route. An exceeded limit is a 504.
+/// The timeouts of a route. If a timeout expires, the client gets status 504.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timeouts {
-    /// For the whole exchange, with all retries.
+    /// The timeout for the whole request, including all retries.
     pub request: Option<Duration>,
-    /// For one attempt.
+    /// The timeout for a single attempt to call the backend.
     pub backend_request: Option<Duration>,
-    /// For connecting; 5 s by default.
+    /// The timeout for connecting to the backend. The default is 5 seconds.
     pub connect: Option<Duration>,
-    /// For a backend that neither reads nor writes.
+    /// The longest time for which the backend may neither read nor write any data.
     pub idle: Option<Duration>,
 }
 
-/// Retries after errors, time-outs and the listed status codes.
+/// The settings for retrying a request after an error, a timeout, or a response with one of the
+/// listed status codes.
 #[derive(Clone, Debug, Default)]
 pub struct Retry {
     /// The number of retries after the first attempt.
@@ -164,17 +174,20 @@ pub struct Retry {
     pub backoff: Duration,
 }
 
-/// Session affinity. The token is a hash of the endpoint, so all gateways agree on it.
+/// Session affinity, which keeps a client on one endpoint. The client stores a token that
+/// identifies the endpoint. The token is a hash, so it is the same on all gateways.
 #[derive(Clone, Debug)]
 pub enum Affinity {
-    /// The token is in a cookie.
+    /// The client stores the endpoint's token in a cookie.
     Cookie {
         /// The cookie's name.
         name: String,
-        /// For example `Path=/; Max-Age=3600; HttpOnly`. HTTPS adds `Secure`.
+        /// The cookie's attributes, such as `Path=/; Max-Age=3600; HttpOnly`. `Secure` is added for
+        /// HTTPS requests.
         attributes: String,
     },
-    /// The token is in a header of responses and requests.
+    /// The endpoint's token is sent in this response header, and the client returns it in the
+    /// request header of the same name.
     Header(HeaderName),
 }
 

@@ -1,10 +1,13 @@
-//! A port that several frontends share by host name.
+//! Lets several frontends share one port. Here, a frontend is the set of ports of one Gateway, or
+//! of all Ingresses.
 //!
-//! The host selects a frontend, and then one of its listeners. So each frontend keeps its
-//! certificates and policies, and no request falls from one to another.
+//! The request's host first selects a frontend, and then one of that frontend's listeners. So each
+//! frontend keeps its own certificates and policies, and a request never falls through from one
+//! frontend to another.
 //!
-//! Programs build a [`Port`] by a literal, so it cannot get a field. The index of hosts travels
-//! in the empty routes of a first listener that serves nothing.
+//! Other crates build a [`Port`] with a struct literal, so a new field would break them. The index
+//! of hosts is therefore stored in a placeholder: the first listener, whose list of routes is
+//! empty.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -13,32 +16,37 @@ use std::sync::Arc;
 
 use super::{Listener, Port, Protocol, Routes, Serves, host_patterns, most_specific_for_host};
 
-/// The receivers of the hosts of one pattern, as positions among the parts of a shared port.
+/// The frontends that receive the requests for one host pattern on a shared port. Each is an index
+/// into the `parts` that are passed to `Port::shared`.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Share {
-    /// For the name itself, or one label below a wildcard. `None` refuses.
+    /// The frontend for the exact name, or for names one label below a wildcard. With `None`, such
+    /// requests are rejected.
     pub near: Option<usize>,
-    /// For names further below a wildcard. `None` refuses.
+    /// The frontend for names that are more than one label below a wildcard. With `None`, such
+    /// requests are rejected.
     pub deep: Option<usize>,
 }
 
 impl Share {
-    /// Takes the two receivers.
+    /// Creates a `Share` from the indexes of its two frontends.
     pub fn new(near: Option<usize>, deep: Option<usize>) -> Self {
         Self { near, deep }
     }
 }
 
+/// Maps the host patterns of a shared port to the listeners of the frontend that serves them.
 pub(super) struct FrontendIndex {
     hosts: HashMap<Box<str>, Share, foldhash::fast::RandomState>,
-    /// The listeners of each part.
+    /// For each frontend, the range that its listeners occupy in the port's list of listeners.
     parts: Vec<Range<usize>>,
 }
 
 impl Port {
-    /// Joins HTTP or TLS ports that have this port's number and protocol. The patterns are
-    /// those of [`host_patterns`].
+    /// Combines the HTTP or TLS ports in `parts` into one shared port, which has the number and the
+    /// protocol of `self`. The host patterns in `hosts` must have the form that [`host_patterns`]
+    /// returns.
     pub fn shared(&self, parts: &[&Self], hosts: &[(&str, Share)]) -> Self {
         let mut end = 1;
         let ranges = parts.iter().map(|part| {
@@ -64,10 +72,12 @@ impl Port {
         Self { number: self.number, protocol }
     }
 
-    /// Whether a TLS connection for `server_name` may carry requests for `listener`.
+    /// Returns whether a TLS connection with the SNI `server_name` may carry requests for
+    /// `listener`.
     ///
-    /// A load balancer sends one name for all hosts, or none. So the name chooses only among
-    /// the listeners of the same frontend, as it would if that frontend were alone.
+    /// A load balancer may send the same server name for all hosts, or no name at all. So the
+    /// server name selects only among the listeners of the same frontend, as if that frontend had
+    /// the port to itself.
     pub(crate) fn is_selected_by_sni(&self, server_name: &str, listener: &Listener) -> bool {
         let all_listeners = self.listeners();
         let ranges = self.frontend_index().into_iter().flat_map(|index| &index.parts);
@@ -85,7 +95,8 @@ impl Port {
         first.frontend_index.as_deref()
     }
 
-    /// The listeners of the frontend that has `host`.
+    /// Returns the listeners of the frontend that serves `host`, or `None` if no frontend serves
+    /// it. If the port is not shared, this returns all listeners.
     pub(super) fn listeners_for_host(&self, host: &str) -> Option<&[Listener]> {
         let all_listeners = self.listeners();
         let Some(index) = self.frontend_index() else { return Some(all_listeners) };

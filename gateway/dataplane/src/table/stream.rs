@@ -1,7 +1,8 @@
-//! Routes without HTTP, and the address lists of TCP and UDP listeners.
+//! Routes for TCP, UDP and TLS traffic, and the client address checks of TCP and UDP listeners.
 //!
-//! Programs build a [`StreamRoute`] by a literal, so it cannot get a field. Its policies travel
-//! in the empty endpoints of a last backend without weight.
+//! Other crates build a [`StreamRoute`] with a struct literal, so a new field would break them. Its
+//! policies are therefore stored in a placeholder: a last backend that has weight 0 and no
+//! endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,13 +14,13 @@ use super::{Backend, Endpoints, Policy, Source, Upstream};
 pub struct StreamRoute {
     /// The object that defines the route.
     pub source: Source,
-    /// Each connection goes to one of these.
+    /// The backends. Each connection is forwarded to one of them.
     pub backends: Vec<Backend>,
 }
 
 impl StreamRoute {
-    /// The route for a TCP or UDP port that obeys `allow` and `deny` of these policies. An
-    /// invalid one refuses every client.
+    /// Returns this route with `policies` attached, so that a TCP or UDP port enforces their
+    /// `allow` and `deny` lists. An invalid policy rejects every client.
     pub fn guarded(mut self: Arc<Self>, policies: &[Arc<Policy>]) -> Arc<Self> {
         if !policies.is_empty() && !self.backends.is_empty() {
             let endpoints = Endpoints::with_stream_policies(policies);
@@ -30,7 +31,8 @@ impl StreamRoute {
         self
     }
 
-    /// Whether a client passes the policies of [`Self::guarded`].
+    /// Returns whether the policies that [`Self::guarded`] attached allow a client with this
+    /// address.
     pub fn admits(&self, client: IpAddr) -> bool {
         let upstreams = self.backends.iter().flat_map(|backend| &backend.upstream);
         let mut policies = upstreams.flat_map(|upstream| &upstream.endpoints.stream_policies);

@@ -1,20 +1,22 @@
-//! Text with variables in nginx's notation: `$host`, `${http_x_tenant}`, `$1`.
+//! Templates: text with variables in nginx's notation, such as `$host`, `${http_x_tenant}` or `$1`.
 //!
-//! A [`Template`] is the one representation of such text. It has two parsers: the one here for
-//! policies and annotations, and `snippet::Text` for the arguments of nginx's directives. The
-//! parser decides which kind of `Name` a variable gets, and `request::variables` evaluates both.
+//! All such text is represented as a [`Template`], but there are two parsers. The parser in this
+//! file reads policies and annotations, and `snippet::Text` reads the arguments of nginx
+//! directives. The parser decides which kind of `TemplateVariable` each variable becomes, and
+//! `request::variables` evaluates both kinds.
 
 use http::HeaderName;
 
 use super::{ConfigResult, invalid};
 
-/// Bounds the size of the result.
+/// The maximum number of variables in a template. It limits the size of the rendered text.
 const MAX_VARIABLES: usize = 16;
 
-/// A parsed template. `$$` is a dollar sign.
+/// A parsed text with variables, such as `https://$host$request_uri`. `$$` stands for a literal
+/// dollar sign.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Template {
-    /// Each variable with the text before it.
+    /// The template's variables, each paired with the literal text that comes before it.
     parts: Vec<(String, TemplateVariable)>,
     /// The text after the last variable.
     pub(crate) tail: String,
@@ -24,8 +26,9 @@ pub struct Template {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum TemplateVariable {
     Common(Variable),
-    /// A variable as nginx reads it, which has a value only on a route with a snippet. `set` can
-    /// assign any name, so the name stays beside the property that it stands for otherwise.
+    /// A variable with nginx's semantics, which has a value only on routes with a snippet. The
+    /// `set` directive can assign to any name. So both the name and the request property that the
+    /// name normally stands for are stored.
     OfSnippet(String, Option<Variable>),
     /// `$client_identity`: the SPIFFE id of a client in the mesh.
     Identity,
@@ -34,13 +37,13 @@ pub(crate) enum TemplateVariable {
 /// A property of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Variable {
-    /// `$1` to `$9`: a group of the path's regular expression.
+    /// `$1` to `$9`: a capture group of the regular expression that matched the path.
     Capture(usize),
-    /// `$scheme`.
+    /// `$scheme`: `http` or `https`.
     Scheme,
-    /// `$host`, without the port.
+    /// `$host`: the request's host name, without the port.
     Host,
-    /// `$request_method`.
+    /// `$request_method`: the HTTP method.
     Method,
     /// `$uri`: the path.
     Path,
@@ -52,21 +55,23 @@ pub enum Variable {
     Target,
     /// `$escaped_request_uri`: path and query, percent-encoded.
     EscapedTarget,
-    /// `$remote_addr`.
+    /// `$remote_addr`: the client's IP address.
     ClientAddress,
-    /// `$remote_user`: the authenticated user, key name or token subject.
+    /// `$remote_user`: the name of the authenticated user, the name of the API key, or the subject
+    /// of the token.
     User,
-    /// `$request_id`.
+    /// `$request_id`: the id of the request.
     RequestId,
-    /// `$http_NAME`.
+    /// `$http_NAME`: the value of a request header.
     Header(HeaderName),
-    /// `$arg_NAME`.
+    /// `$arg_NAME`: the value of a query parameter.
     Parameter(String),
-    /// `$cookie_NAME`.
+    /// `$cookie_NAME`: the value of a cookie.
     Cookie(String),
     /// `${claim.PATH}`: a claim of the verified token.
     Claim(String),
-    /// `$body` or `${body.PATH}`, in body templates.
+    /// `$body` or `${body.PATH}`: the original body, or one of its fields. It is available only in
+    /// body templates.
     Body(String),
 }
 
@@ -76,7 +81,8 @@ impl Template {
         Ok(Self::parse_with_variables(text, &|_| false)?)
     }
 
-    /// Also accepts the variables of snippets that pass `is_known`.
+    /// Like [`Self::parse`], but also accepts the snippet variables for which `is_known` returns
+    /// `true`.
     pub(super) fn parse_with_variables(
         text: &str,
         is_known: &dyn Fn(&str) -> bool,
@@ -93,7 +99,8 @@ impl Template {
         Ok(template)
     }
 
-    /// Finds the variables in a text. A name for which `resolve` has no result is an error.
+    /// Splits a text into literal parts and variables. Returns an error if `resolve` does not know
+    /// the name of a variable.
     pub(super) fn split_at_variables(
         text: &str,
         resolve: &dyn Fn(&str) -> Option<TemplateVariable>,
@@ -123,14 +130,16 @@ impl Template {
         Ok(Self { parts, tail: tail + rest })
     }
 
-    /// Renders the template. Values are never searched for further variables.
+    /// Replaces each variable by the result of `value`. The inserted values are never searched for
+    /// further variables.
     pub fn render(&self, value: &dyn Fn(&Variable) -> String) -> String {
         self.render_with_preceding_text(&mut |_, name| {
             name.as_common_variable().map(value).unwrap_or_default()
         })
     }
 
-    /// As [`Self::render`], for values that depend on the text before them.
+    /// Like [`Self::render`], but `value` also gets the text that has been rendered so far, for
+    /// values that depend on it.
     pub(crate) fn render_with_preceding_text(
         &self,
         value: &mut dyn FnMut(&str, &TemplateVariable) -> String,
@@ -157,7 +166,7 @@ impl Template {
         self.parts.is_empty()
     }
 
-    /// Returns the variable if the template consists of nothing else.
+    /// Returns the variable if the template consists of exactly one variable and no other text.
     pub fn only_variable(&self) -> Option<&Variable> {
         self.only_template_variable()?.as_common_variable()
     }
@@ -171,7 +180,7 @@ impl Template {
 }
 
 impl TemplateVariable {
-    /// Takes a name in lower case.
+    /// Creates the snippet variable with this name. `name` must be in lower case.
     pub(crate) fn from_snippet_name(name: &str) -> Self {
         Self::OfSnippet(name.to_owned(), variable_by_name(name))
     }

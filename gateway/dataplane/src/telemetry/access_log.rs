@@ -1,8 +1,8 @@
-//! The access log: one JSON line for each request, on standard output.
+//! Writes the access log, which has one line of JSON for each request, to standard output.
 //!
-//! A request only appends a record. A thread formats and writes the records in batches,
-//! where that costs less, and where a slow reader delays no request. Queries are left
-//! out, because they often hold credentials.
+//! A request only appends a record to a buffer. A separate thread formats and writes the records in
+//! batches. This costs less, and a slow reader of the log delays no request. Query strings are left
+//! out, because they often contain credentials.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -19,11 +19,13 @@ use crate::request::Request;
 use crate::table::{Address, Endpoint, Source};
 
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
-/// Further records are dropped and counted.
+/// The maximum size of the records that wait to be written. Further records are dropped, and a
+/// metric counts them.
 const MAX_PENDING_BYTES: usize = 8 << 20;
-/// Each buffer keeps this much for the next batch, so that it need not grow during a request.
+/// The capacity that each buffer keeps for the next batch, so that the buffer rarely has to grow
+/// during a request.
 const KEPT_BYTES: usize = 64 << 10;
-/// Longer values are cut.
+/// The maximum length of one value in a log line. Longer values are truncated.
 const MAX_VALUE_BYTES: usize = 1024;
 
 pub(crate) struct AccessLog {
@@ -32,11 +34,11 @@ pub(crate) struct AccessLog {
     dropped: AtomicU64,
 }
 
-/// A finished request.
+/// The data of a finished request, from which its line in the access log is made.
 pub(crate) struct AccessLogEntry<'a> {
     pub(crate) request: &'a Request,
     pub(crate) method: &'a http::Method,
-    /// The address that the client dialled, if that is not the gateway's.
+    /// The address to which the client connected, if it is not the gateway's own address.
     pub(crate) destination: Option<SocketAddr>,
     pub(crate) source: Option<&'a Source>,
     pub(crate) endpoint: Option<&'a Endpoint>,
@@ -49,8 +51,8 @@ pub(crate) struct AccessLogEntry<'a> {
 #[derive(Default)]
 struct RecordBatch {
     records: Vec<LogRecord>,
-    /// The values of all records in a row. They are copies, since the originals would
-    /// keep read buffers and old tables alive.
+    /// The text values of all records, joined into one string. The values are copied, because
+    /// references to the originals would keep read buffers and old routing tables in memory.
     values: String,
 }
 
@@ -62,13 +64,15 @@ struct LogRecord {
     sent_bytes: u64,
     elapsed: Duration,
     route_kind: Option<&'static str>,
-    /// Only of an endpoint that is no pod.
+    /// The endpoint's address. It is set only if the endpoint is not a pod.
     address: Option<Address>,
-    /// In the order of `AccessLog::record`.
+    /// The lengths of this record's text values in `RecordBatch::values`, in the order in which
+    /// `AccessLog::record` lists the values.
     lengths: [u16; 10],
 }
 
-/// Formatted values of the previous line. Under load, the next one mostly has the same.
+/// The formatted time and client address of the previous log line. Under load, the next line
+/// usually has the same values and can reuse these strings.
 #[derive(Default)]
 struct PreviousLineCache {
     time: Option<(i64, String)>,
@@ -144,14 +148,16 @@ fn write_pending_records(pending: &Mutex<RecordBatch>, spare: &mut RecordBatch) 
 }
 
 impl RecordBatch {
-    /// Returns the length that was added.
+    /// Appends a value, which is truncated if it is too long. Returns the number of bytes that were
+    /// appended.
     fn add_value(&mut self, value: &str) -> u16 {
         let value = &value[..value.floor_char_boundary(MAX_VALUE_BYTES)];
         self.values.push_str(value);
         value.len() as u16
     }
 
-    /// Writes only whole lines, and loses those that `output` refuses.
+    /// Writes all records to `output`, and empties the batch. Each write contains only whole lines.
+    /// If a write fails, its lines are lost.
     fn drain_to(&mut self, output: &mut impl Write) {
         let mut lines = Vec::new();
         let mut values = &self.values[..];
@@ -171,7 +177,8 @@ impl RecordBatch {
 }
 
 impl LogRecord {
-    /// Takes this record's values from the start of `values`.
+    /// Appends this record to `line` as JSON. The record's text values are removed from the start
+    /// of `values`.
     fn write_line(&self, line: &mut Vec<u8>, values: &mut &str, previous: &mut PreviousLineCache) {
         let [id, method, host, path, namespace, name, pod, user, agent, reason] =
             self.lengths.map(|length| {

@@ -1,7 +1,8 @@
-//! Requests by consumer: the authenticated client of a route.
+//! Counts requests by consumer. A consumer is a client that the gateway has authenticated.
 //!
-//! The admin port has no login, and users' names are half of a credential or personal data.
-//! Without its token, reports show only names of API keys and those that a policy publishes.
+//! The admin port requires no login, but a user name is personal data or half of a credential. So a
+//! caller without the admin token sees only the names of API keys, and the names that a policy
+//! publishes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +20,15 @@ use crate::table::traffic::Traffic;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ConsumerStats {
-    /// A name; `<private>` for the hidden ones, or `<other>` for those beyond the limits.
+    /// The consumer's name. Hidden names are reported as `<private>`, and the consumers that exceed
+    /// the limits are reported as `<other>`.
     pub consumer: String,
     /// The route, with this consumer's counters.
     pub route: RouteStats,
 }
 
-/// The policy that publishes the name of a request's consumer, if there is one.
+/// The settings of the policy that publishes the name of a request's consumer, if such a policy
+/// exists.
 #[derive(Default)]
 pub(crate) struct ConsumerNaming(Option<Arc<Traffic>>);
 
@@ -38,7 +41,8 @@ impl ConsumerNaming {
         Self(policy.and_then(|policy| policy.traffic.clone()))
     }
 
-    /// Only an authenticated request has a consumer, so strangers cannot add series.
+    /// Returns the request's consumer. Only an authenticated request has a consumer, so that
+    /// anonymous clients cannot create new metric series.
     pub(crate) fn consumer_of_request(&self, request: &Request) -> Option<Consumer> {
         let user = request.user.as_ref()?;
         let (name, is_public) = match self.0.as_deref() {

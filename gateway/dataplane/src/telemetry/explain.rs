@@ -1,7 +1,8 @@
-//! Explains the routing of a request without sending it.
+//! Explains how a request would be routed, without sending the request.
 //!
-//! Uses the same table and functions as real requests. Policies are listed but
-//! not run, so an explanation uses up no rate limit and tests no password.
+//! An explanation uses the same routing table and functions as real requests. Policies are listed
+//! but not run, so an explanation does not count against a rate limit, and does not test a
+//! password.
 
 use std::net::Ipv4Addr;
 
@@ -13,27 +14,31 @@ use crate::request::Request;
 use crate::table::*;
 use crate::upstream::balance;
 
-/// A request to explain.
+/// The HTTP request whose routing should be explained.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Question {
-    /// The method.
+    /// The HTTP method, such as `GET`.
     pub method: String,
     /// An `http` or `https` URL.
     pub url: String,
-    /// Names and values of headers.
+    /// The request's headers, as pairs of name and value.
     pub headers: Vec<(String, String)>,
 }
 
-/// The way of a request through one listener.
+/// Describes how one listener would route and forward a request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Explanation {
-    /// Stages, such as `Route` and `Endpoint`, each with its description.
+    /// The steps of the request. Each is a pair of a stage, such as `Route` or `Endpoint`, and a
+    /// description.
     pub steps: Vec<(String, String)>,
-    /// The result.
+    /// A description of what finally happens to the request, such as the status with which it is
+    /// rejected.
     pub outcome: String,
 }
 
-/// Explains the request for each Gateway that has a route for it, or else for each that listens.
+/// Explains how the request would be routed, with one explanation for each Gateway that has a
+/// matching route. If no Gateway has one, there is an explanation for each Gateway that listens for
+/// the request.
 pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanation>> {
     let builder = http::Request::builder().method(question.method.as_str()).uri(&question.url);
     let builder = question
@@ -60,12 +65,14 @@ pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanati
                     refusal.headers.iter().filter_map(|(_, value)| value.to_str().ok()).next();
                 format!("{}: {}", refusal.status, location.unwrap_or(&refusal.reason))
             });
-        // A frontend has its own port, and a share of the node's.
+        // Skip duplicates. A frontend is in the table twice: with its own port, and as a part of
+        // the node's port.
         if !explanations.contains(&explanation) {
             explanations.push(explanation);
         }
     }
-    // The first two steps are the listener and the route.
+    // Keep only the explanations that got furthest. Only the first two steps count, which are the
+    // listener and the route.
     let furthest = explanations.iter().map(|explanation| explanation.steps.len().min(2)).max();
     explanations.retain(|explanation| Some(explanation.steps.len()) >= furthest);
     if explanations.is_empty() {
@@ -130,7 +137,8 @@ impl Explanation {
         })
     }
 
-    /// Lists the possible backends and endpoints, and fails if none can answer.
+    /// Adds a step for each backend and endpoint that could receive the request. Returns an error
+    /// if none of them can respond.
     fn add_backend_steps<'a>(
         &mut self,
         backends: &'a [Backend],

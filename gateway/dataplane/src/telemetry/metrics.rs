@@ -1,7 +1,7 @@
-//! Requests, errors and latencies by route.
+//! Measures the requests, errors and latencies of each route.
 //!
-//! Labels come from objects and credentials, so strangers cannot add series.
-//! A route takes memory only after its first request.
+//! Metric labels come only from API objects and credentials, so anonymous clients cannot create new
+//! series. A route's counters use memory only after the route's first request.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -23,17 +23,18 @@ pub(super) const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"]
 /// The counters of one route.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RouteStats {
-    /// The object's kind; empty for requests that matched no route.
+    /// The kind of the object that defines the route. It is empty for the requests that matched no
+    /// route.
     pub kind: String,
-    /// The object's namespace.
+    /// The namespace of the object that defines the route.
     pub namespace: String,
-    /// The object's name.
+    /// The name of the object that defines the route.
     pub name: String,
     /// The counters since the gateway started.
     pub stats: Stats,
 }
 
-/// An entry of `/routes`.
+/// One route in the response of the admin port's path `/routes`.
 #[derive(Serialize)]
 pub(crate) struct RouteReport {
     #[serde(flatten)]
@@ -41,7 +42,7 @@ pub(crate) struct RouteReport {
     recent: Vec<RecentResponse>,
 }
 
-/// The counters that belong to no route.
+/// The counters of the whole process, which do not belong to any route.
 pub(crate) struct ProcessStats {
     pub(crate) open_connections: u64,
     pub(crate) refused_connections: u64,
@@ -51,7 +52,7 @@ pub(crate) struct ProcessStats {
 #[derive(Default)]
 pub(crate) struct Metrics {
     routes: Mutex<HashMap<Source, Arc<Mutex<RouteCounters>>, foldhash::fast::RandomState>>,
-    /// The number of routes after the last pruning.
+    /// The number of routes that remained after the counters of deleted routes were last removed.
     routes_after_pruning: AtomicUsize,
 }
 
@@ -87,7 +88,8 @@ impl Metrics {
         self.routes.lock().entry(source.clone()).or_default().clone()
     }
 
-    /// Bounds the memory of deleted routes without a pass over the table at each change.
+    /// Removes the counters of deleted routes, but only if the number of counted routes has grown a
+    /// lot. This limits memory use without scanning the routing table after every change.
     pub(crate) fn prune_if_grown(&self, table: &Table) {
         if self.routes.lock().len() > 2 * self.routes_after_pruning.load(Relaxed) + 100 {
             self.prune_deleted_routes(table);
@@ -110,7 +112,8 @@ impl Metrics {
             }
         }
         let mut routes = self.routes.lock();
-        // A route that has lost a conflict may return to the table with its shortcut.
+        // Also keep the counters to which a route still has a cached pointer. A route that lost a
+        // conflict with another route may return to the table with that pointer.
         routes.retain(|source, stats| {
             source.kind.is_empty() || live.contains(source) || Arc::strong_count(stats) > 1
         });
@@ -148,12 +151,12 @@ impl RouteStats {
     }
 }
 
-/// The labels that identify a route in each of its series.
+/// Returns the labels that identify a route in each of its metric series.
 pub(super) fn route_labels([kind, namespace, name]: [&str; 3]) -> [(&str, &str); 3] {
     [("kind", kind), ("namespace", namespace), ("route", name)]
 }
 
-/// Renders Prometheus' text format.
+/// Renders the metrics of routes, consumers and the process in the Prometheus text format.
 pub(crate) fn render_metrics_page(
     routes: Vec<RouteStats>,
     by_consumer: Vec<ConsumerStats>,

@@ -1,4 +1,5 @@
-//! Telemetry: metrics, the access log, and explanations of routing.
+//! Reports on the proxy's traffic with metrics, an access log, and explanations of how a request is
+//! routed.
 
 pub(crate) mod access_log;
 pub(crate) mod consumers;

@@ -1,4 +1,5 @@
-//! The hook through which the mesh measures the traffic of a transparent socket.
+//! Defines the `Observer` trait, with which the mesh measures the traffic that passes through its
+//! proxy.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, StatusCode};
 
-/// The released name of [`Flow`].
+/// The old name of [`Flow`], which earlier releases exported.
 pub use self::Flow as Way;
 pub use super::tunnels::Totals;
 use crate::request::Peer;
@@ -15,25 +16,28 @@ use crate::table::{Address, Source};
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// Sees each request and each connection of another protocol. It must not block.
+/// Receives a report on each HTTP request, and on each connection that uses another protocol. The
+/// methods must not block.
 pub trait Observer: Send + Sync {
-    /// Sees a request before routes and guards do, and may edit its trace headers.
+    /// Is called before routes and access rules see a request, and may edit the request's tracing
+    /// headers. The returned memo is passed back to the observer when the request ends.
     fn begin(&self, head: &mut Parts) -> Option<Memo>;
 
-    /// Sees a request after the end of its response, or after the client has left.
+    /// Is called when a request's response has ended, or when the client has disconnected.
     fn request(&self, flow: Flow<'_>, outcome: Outcome<'_>);
 
-    /// Sees a connection that is not HTTP. It counts as open while the caller holds the totals.
+    /// Is called for a connection that is not HTTP, and returns the counters for its bytes. The
+    /// connection counts as open until the caller drops these counters.
     fn stream(&self, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals>;
 }
 
-/// An observer's own data about a request.
+/// Data that an observer attaches to a request when it begins, and gets back when it ends.
 pub type Memo = Box<dyn Any + Send + Sync>;
 
-/// The two ends of a request or connection, and the route between them.
+/// The client and the endpoint of a request or connection, and the route between them.
 #[derive(Clone, Copy)]
 pub struct Flow<'a> {
-    /// The client.
+    /// The client that sent the request or opened the connection.
     pub peer: &'a Peer,
     /// The object that defines the route.
     pub route: Option<&'a Source>,
@@ -41,31 +45,33 @@ pub struct Flow<'a> {
     pub endpoint: Option<&'a Address>,
 }
 
-/// The end of a request.
+/// The result of a finished request, as it is reported to an observer.
 #[derive(Default)]
 pub struct Outcome<'a> {
-    /// 499 if the client left before the response, 502 if the response broke off.
+    /// The response's status. It is 499 if the client disconnected before the response, and 502 if
+    /// the response was aborted.
     pub status: StatusCode,
-    /// The reason why the proxy answered in place of a backend.
+    /// The reason why the proxy responded itself, instead of passing on a backend's response.
     pub reason: Option<&'a str>,
-    /// The time until the end of the response.
+    /// The time from the start of the request to the end of the response.
     pub elapsed: Duration,
     /// The length of the response's body.
     pub sent_bytes: u64,
-    /// The facts that were gathered on the way.
+    /// Further details that were collected while the request was served.
     pub notes: Notes,
 }
 
-/// The facts that an exchange gathers only for an observer.
+/// The details of a request that are collected only if there is an observer.
 #[derive(Default)]
 pub struct Notes {
     /// The result of [`Observer::begin`].
     pub memo: Option<Memo>,
-    /// The time until the head of the response.
+    /// The time from the start of the request until the response's headers were ready.
     pub latency: Option<Duration>,
-    /// From the response's headers or trailers.
+    /// The gRPC status code from the response's headers or trailers.
     pub grpc_status: Option<u8>,
-    /// Kept only with a memo.
+    /// A copy of the response's headers. It is made only if the observer has returned a memo for
+    /// the request.
     pub response_headers: Option<Box<HeaderMap>>,
 }
 

@@ -1,4 +1,5 @@
-//! Bytes in tunnels by route, counted as they pass.
+//! Counts the bytes that pass through the tunnels of each route. The counters are updated while a
+//! tunnel is open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,18 +12,19 @@ use skiff_metrics::Family;
 use super::metrics::route_labels;
 use crate::table::Source;
 
-/// Beyond this, a new route displaces those without an open tunnel.
+/// When this many routes have counters, adding another route removes the counters of all routes
+/// that have no open tunnel.
 const MAX_ROUTES: usize = 4096;
 
 #[derive(Default)]
 pub(crate) struct TunnelMetrics(Mutex<BTreeMap<Source, Arc<Totals>>>);
 
-/// Bytes from and to clients.
+/// The numbers of bytes that tunnels have received from clients and sent to clients.
 #[derive(Default)]
 pub struct Totals {
-    /// From clients.
+    /// The number of bytes received from clients.
     pub received: AtomicU64,
-    /// To clients.
+    /// The number of bytes sent to clients.
     pub sent: AtomicU64,
 }
 
@@ -35,7 +37,7 @@ impl TunnelMetrics {
         routes.entry(source.clone()).or_default().clone()
     }
 
-    /// Renders Prometheus' text format.
+    /// Renders the tunnels' byte counters in the Prometheus text format.
     pub(crate) fn render(&self) -> String {
         let help = "Bytes from and to the clients of upgrades, TCP routes and TLS routes.";
         let mut family = Family::counter("skiff_gateway_tunnel_bytes_total", help);

@@ -1,7 +1,8 @@
-//! Uploads that outlast their response.
+//! Finishes an upload that continues after the backend has completed its response.
 //!
-//! No route's time-out and no connection limit covers them, so a backend that neither reads
-//! nor closes could collect the gateway's sockets and buffers.
+//! No route timeout and no connection limit applies to such an upload. Without the time limit in
+//! this file, a backend that neither reads nor closes could use up the gateway's sockets and
+//! buffers.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -12,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 const STALL_LIMIT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 90_000 });
 
-/// Runs an upload until it ends or stalls. It needs a task of its own, since every wake-up
-/// counts as progress.
+/// Runs an upload until it ends, or until it makes no progress for `STALL_LIMIT`. Call this in a
+/// separate task, because every wake-up of the task counts as progress.
 pub(super) async fn finish_unless_stalled(mut upload: Pin<&mut impl Future>) {
     let mut stall = pin!(sleep(STALL_LIMIT));
     poll_fn(|cx| {

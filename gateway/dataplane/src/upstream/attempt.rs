@@ -1,4 +1,5 @@
-//! One attempt at one endpoint: protocol, connection and time-outs.
+//! Makes one attempt to send a request to one endpoint. Chooses the protocol, reuses or opens a
+//! connection, and enforces the timeouts.
 
 use std::io;
 use std::pin::pin;
@@ -17,7 +18,8 @@ use crate::table::Address;
 use crate::table::load::PoolPermit;
 
 impl UpstreamCall<'_> {
-    /// Sends the request once. `reuse` allows a pooled connection, and tells whether there was one.
+    /// Sends the request once. On entry, `reuse` says whether a pooled connection may be used. On
+    /// return, it says whether the request was sent on a reused connection.
     pub(super) async fn send_once(
         &self,
         address: &Address,
@@ -28,7 +30,9 @@ impl UpstreamCall<'_> {
     ) -> Result<Response<Body>, AttemptFailure> {
         let deadline = earliest_deadline(deadline, self.timeouts.backend_request);
         let key = PoolKey::new(self.upstream, address, self.dialler, self.wants_http2());
-        // An early connection is new, but a hop may still refuse it, which is worth another try.
+        // A mesh hop may have opened a connection before the request arrived. That connection is
+        // new, but the endpoint's hop may still refuse it. So count it as reused, which allows
+        // another attempt.
         let is_early = |connection: &Connection| {
             !self.is_tied_to_client() && connection.link().identity.is_some()
         };
@@ -36,6 +40,7 @@ impl UpstreamCall<'_> {
             .take_dedicated_connection(&key)
             .inspect(|connection| *reuse = is_early(connection));
         let free = dedicated.or_else(|| if *reuse { pool::take_connection(&key) } else { None });
+        // Without a free connection, the request counts as pending while a new connection opens.
         let ticket_if_waiting = ticket.filter(|_| free.is_none());
         let pending = ticket_if_waiting
             .map(|ticket| ticket.try_count_as_pending().ok_or(AttemptFailure::QueueFull))
@@ -91,7 +96,8 @@ impl UpstreamCall<'_> {
         Ok(response)
     }
 
-    /// Takes the connection that a hop keeps for this client, if it fits.
+    /// Takes the idle connection that a mesh hop keeps for this client alone. If that connection
+    /// cannot carry this request, drops it and returns `None`.
     fn take_dedicated_connection(&self, key: &PoolKey) -> Option<Connection> {
         let dedicated = self.origin?.dedicated_connection.lock().take()?;
         let fits = key.address == dedicated.address() && !key.http2 && self.upstream.tls.is_none();
@@ -99,6 +105,8 @@ impl UpstreamCall<'_> {
             .then(|| Connection::Http1(http1::Connection::new(key.clone(), dedicated)))
     }
 
+    /// Returns whether the backend connection belongs to one client of a mesh hop, and closes
+    /// together with that client's connection.
     pub(super) fn is_tied_to_client(&self) -> bool {
         self.origin.is_some_and(|origin| origin.is_tied(self.wants_http2()))
     }
@@ -111,7 +119,8 @@ impl UpstreamCall<'_> {
             && !self.head.headers.contains_key(UPGRADE)
     }
 
-    /// Opens a connection. Returns `None` if an HTTP/2 backend accepts it and stays silent.
+    /// Opens a connection. Returns `None` if an HTTP/2 backend accepts the connection, but does not
+    /// send its settings in time.
     async fn open_connection(
         &self,
         mut key: PoolKey,
@@ -120,7 +129,8 @@ impl UpstreamCall<'_> {
         if key.http2 {
             let is_guess = !self.upstream.http2 && self.origin.is_none();
             match self.open_http2(&key, may_share).await {
-                // Only the client's content type suggested HTTP/2, and the backend disagrees.
+                // HTTP/2 was only a guess from the request's gRPC content type, and the backend
+                // does not speak it. Fall back to HTTP/1.1.
                 Err(err) if err.kind() == io::ErrorKind::InvalidData && is_guess => {}
                 opened => return opened,
             }
@@ -142,7 +152,8 @@ impl UpstreamCall<'_> {
         let opened = self.connect(key, "h2").await?;
         let client =
             self.origin.filter(|_| self.is_tied_to_client()).map(|origin| origin.closing.clone());
-        // A busy backend sends its settings as late as a response.
+        // Use the timeout for responses here too, because a busy backend may send its HTTP/2
+        // settings as late as a response.
         let handshake = http2::Connection::handshake(opened, self.upstream.tls.is_some(), client);
         let shared = run_until_deadline(earliest_deadline(None, self.timeouts.idle), handshake)
             .await
@@ -164,8 +175,8 @@ impl UpstreamCall<'_> {
         .await
     }
 
-    /// Waits for a response until the deadline, or until the backend has been idle for too long.
-    /// It is not idle while it takes the request's body.
+    /// Waits for a response. Returns `None` if the deadline passes, or if the backend is idle for
+    /// too long. The backend does not count as idle while it is reading the request's body.
     async fn wait_for_response<T>(
         &self,
         deadline: Option<Instant>,
@@ -179,7 +190,8 @@ impl UpstreamCall<'_> {
         let started = Instant::now();
         let mut time_left = read_timeout;
         loop {
-            // The phase may change to the one with the shorter limit at any time.
+            // Wait no longer than the shorter of the two timeouts, because the upload may enter the
+            // phase with that timeout at any moment.
             let next_check =
                 earliest_deadline(deadline, Some(time_left.min(read_timeout).min(send_timeout)));
             if let Some(outcome) = run_until_deadline(next_check, &mut response).await {

@@ -1,4 +1,7 @@
-//! Load balancing: weights between backends, the choice of an endpoint, ejection and affinity.
+//! Load balancing: selects a backend by weight, and then one of that backend's endpoints.
+//!
+//! This file also ejects endpoints that keep failing, and implements session affinity, which sends
+//! a client to the same endpoint again.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
@@ -18,7 +21,8 @@ use crate::table::{
     Endpoints, Route, Template,
 };
 
-/// The way in which a request picks its endpoint.
+/// The settings with which an endpoint is picked for a request: the client's session, the
+/// algorithm, and the ejection of failing endpoints.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct EndpointPicker<'a> {
     pub(crate) session: Option<u64>,
@@ -32,12 +36,13 @@ pub(crate) enum BalancingAlgorithm {
     RoundRobin,
     LeastRequest,
     Random,
-    /// Rendezvous hashing: an endpoint that joins or leaves moves only its own keys.
+    /// Rendezvous hashing, which always maps a key to the same endpoints. If an endpoint is added
+    /// or removed, only the keys of that endpoint move.
     Hash {
         key: u64,
         subset: usize,
     },
-    /// The client's last endpoint, or else the one that hashing gives.
+    /// Picks the endpoint that this client used last. If there is no such endpoint, uses hashing.
     Client {
         key: u64,
     },
@@ -49,16 +54,19 @@ pub(super) enum TrafficKind {
     Stream,
 }
 
-/// An endpoint within its list. It counts as an open request until it is dropped.
+/// An endpoint that was picked, stored as its list and its index in that list. It counts as one
+/// open request of the endpoint until this value is dropped.
 pub(crate) struct ChosenEndpoint(Arc<EndpointSnapshot>, usize, Option<Box<PoolPermit>>);
 
-/// Returns the backend of a request.
+/// Selects the route's backend for a request. A canary rule or the client's session decides first.
+/// Otherwise the choice is random, by weight.
 pub(crate) fn select_backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
     let chosen = pinned_backend(route, head).or_else(|| by_weight(&route.backends))?;
     Some(fallback_backend(route, chosen).unwrap_or(chosen))
 }
 
-/// Returns the main backend, if it gets the requests of a canary without endpoints.
+/// Returns the route's main backend if it must replace `chosen`. This is the case if `chosen` is a
+/// canary without endpoints, and the route allows the fallback.
 pub(crate) fn fallback_backend<'a>(route: &'a Route, chosen: &Backend) -> Option<&'a Backend> {
     let is_empty =
         || chosen.upstream.as_ref().map_or(true, |upstream| upstream.endpoints.get().is_empty());
@@ -94,7 +102,7 @@ pub(crate) fn by_weight(backends: &[Backend]) -> Option<&Backend> {
     })
 }
 
-/// Picks the endpoint of a TCP connection or a UDP flow.
+/// Picks the next endpoint by round robin, for a TCP connection or a UDP flow.
 pub(crate) fn pick_round_robin(endpoints: &Endpoints) -> Option<ChosenEndpoint> {
     EndpointPicker::default().pick_endpoint(endpoints, Dialler::PROCESS, &[])
 }
@@ -110,7 +118,8 @@ impl BalancingAlgorithm {
             Some(Balance::LeastRequest) => Self::LeastRequest,
             Some(Balance::Random) => Self::Random,
             Some(Balance::Hash(key, subset)) => match render(key) {
-                // Otherwise one endpoint would get all requests that lack the header or cookie.
+                // Use round robin for an empty key. Otherwise one endpoint would get all requests
+                // that lack the header or cookie.
                 key if key.is_empty() => Self::RoundRobin,
                 key => Self::Hash { key: hash(key), subset: *subset },
             },
@@ -120,8 +129,8 @@ impl BalancingAlgorithm {
 }
 
 impl EndpointPicker<'_> {
-    /// Picks an endpoint. Those that are down, have `failed` this request, or are ejected
-    /// are the last resort.
+    /// Picks an endpoint, or returns `None` if no endpoint can be used. Avoids endpoints that are
+    /// down or ejected, and the endpoints in `failed`, as long as a better endpoint exists.
     pub(crate) fn pick_endpoint(
         &self,
         endpoints: &Endpoints,
@@ -144,7 +153,8 @@ impl EndpointPicker<'_> {
                 self.ejection.is_some() && is_ejected(&states[index], dialler, Instant::now());
             [pool::is_down(dialler, address), failed.contains(address), is_ejected]
         };
-        // A pod may listen on one address family only.
+        // A dual-stack pod may listen on only one IP family, so use its other address if the first
+        // address is down.
         let address_of = |&(first, last): &(usize, usize)| {
             if first != last && pool::is_down(dialler, &list[first].address) { last } else { first }
         };
@@ -153,7 +163,8 @@ impl EndpointPicker<'_> {
             pods.iter().find(|pod| pod.0 != pod.1 && list[pod.0].address == *failed).map(address_of)
         };
         let sticky = other_family().or_else(|| session_endpoint_index(&members, self.session?));
-        // If a retry took a turn, the bad one of two endpoints would get every first attempt.
+        // A retry does not advance the round-robin counter. If it did, and one of two endpoints
+        // were broken, the broken endpoint would get every first attempt.
         let next = || {
             if failed.is_empty() {
                 endpoints.next_turn()
@@ -172,7 +183,8 @@ impl EndpointPicker<'_> {
                 | BalancingAlgorithm::Client { .. } => false,
             };
         if !is_first_choice || flaws(index).contains(&true) {
-            // Starting at the turn spreads ties.
+            // Start at the round-robin position, so that ties between equally good endpoints are
+            // spread evenly.
             let candidates = pods[turn..].iter().chain(&pods[..turn]).map(address_of);
             let mut best = Vec::from_iter(candidates.map(|i| (flaws(i), i)));
             if self.ejection.is_some_and(|ejection| ejection.max_percent == 100) {
@@ -200,8 +212,9 @@ impl EndpointPicker<'_> {
         Some(ChosenEndpoint(members, index, None))
     }
 
-    /// Prefers the endpoint that a hop dialled before the request came. With a turn for each,
-    /// one of two endpoints would get all connections and the other all requests.
+    /// Prefers the endpoint to which a mesh hop has already connected before the request arrived.
+    /// Otherwise the connection and the request would each advance the round-robin counter. With
+    /// two endpoints, one would then get all connections, and the other all requests.
     pub(super) fn preferring_dialled_endpoint(
         self,
         endpoints: &Endpoints,
@@ -228,17 +241,18 @@ impl EndpointPicker<'_> {
 }
 
 impl ChosenEndpoint {
-    /// As [`Endpoint::token`], without hashing again.
+    /// Returns the same value as [`Endpoint::token`], without computing the hash again.
     pub(crate) fn token(&self) -> u64 {
         self.0.states[self.1].token
     }
 
-    /// Keeps a place in the connection pool for as long as the endpoint is in use.
+    /// Stores the ticket of the connection pool, so that the request counts toward the pool's
+    /// limits until this endpoint is dropped.
     pub(crate) fn keep_pool_ticket(&mut self, ticket: Option<Box<PoolPermit>>) {
         self.2 = ticket;
     }
 
-    /// Counts the result of an attempt, and ejects the endpoint if it keeps failing.
+    /// Records the result of an attempt, and ejects the endpoint after too many failures in a row.
     pub(super) fn record_result(
         &self,
         ejection: &Ejection,
@@ -266,7 +280,8 @@ impl ChosenEndpoint {
     }
 }
 
-/// Reads the request's affinity token.
+/// Returns the session affinity token from the request's cookie or header. The token identifies the
+/// endpoint of the client's session.
 pub(crate) fn session_token(route: &Route, headers: &HeaderMap) -> Option<u64> {
     let text = match route.affinity.as_deref()? {
         Affinity::Cookie { name, .. } => message::cookie(headers, name),
@@ -275,7 +290,7 @@ pub(crate) fn session_token(route: &Route, headers: &HeaderMap) -> Option<u64> {
     u64::from_str_radix(text?, 16).ok()
 }
 
-/// Adds the endpoint's token to a response.
+/// Starts session affinity, by adding the endpoint's token to the response as a cookie or a header.
 pub(crate) fn start_session(
     affinity: &Affinity,
     endpoint: &Endpoint,
@@ -330,7 +345,7 @@ mod tests {
         pods.split(' ').map(endpoint).collect()
     }
 
-    /// The pods that get requests.
+    /// Picks an endpoint 64 times, and returns the sorted names of the pods that were picked.
     fn picked_pods(choice: EndpointPicker<'_>, endpoints: &Endpoints) -> String {
         let pod = |_| choice.pick_endpoint(endpoints, Dialler::PROCESS, &[]).unwrap().pod.clone();
         BTreeSet::from_iter((0..64).map(pod)).into_iter().collect()

@@ -1,4 +1,4 @@
-//! New TCP and TLS streams to endpoints.
+//! Opens TCP connections to endpoints, and adds TLS if the mesh or the backend requires it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,34 +16,37 @@ use crate::table::{Address, ClientTls, Dial, Dialler, MESH_HTTP, MESH_TCP, Upstr
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A new stream.
+/// An open connection to an endpoint.
 pub(crate) struct OpenedStream {
     pub(crate) io: Box<dyn Io>,
-    /// The bytes that were read from it, and have yet to reach the client.
+    /// The bytes that were already read from this connection, but have not been forwarded to the
+    /// client yet.
     pub(crate) early: Vec<u8>,
     pub(crate) reset: ResetSwitch,
     pub(super) link: ConnectionInfo,
 }
 
-/// The content of a new stream.
+/// The kind of traffic that a new connection will carry.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ConnectionPurpose {
     Stream,
-    /// Requests in the protocol with this ALPN name. With `is_shared` they may be those of several
-    /// clients' connections.
+    /// HTTP requests. `alpn` is the name of the HTTP version in the TLS handshake. If `is_shared`
+    /// is true, the requests may come from the connections of several clients.
     Http {
         alpn: &'static str,
         is_shared: bool,
     },
 }
 
-/// The decisions of a dialler about one connection.
+/// The way in which a connection was opened: its destination, and whether it uses the mesh's TLS.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionInfo {
     pub(super) to: SocketAddr,
-    /// The fingerprint of the mesh's TLS settings.
+    /// The fingerprint of the mesh's TLS settings, or `None` if the connection does not use the
+    /// mesh's TLS.
     pub(super) identity: Option<u64>,
-    /// The other end is a hop that knows this one for a proxy.
+    /// Whether the connection is a trunk. On a trunk, the other end is a mesh hop that knows that
+    /// this end is a proxy too.
     pub(super) is_trunk: bool,
 }
 
@@ -60,14 +63,15 @@ impl OpenedStream {
 }
 
 impl ConnectionInfo {
-    /// Tests whether they still hold: the other end may have joined or left the mesh.
+    /// Returns whether `dialler` would still open the connection in the same way. This changes if
+    /// the other end joins or leaves the mesh.
     pub(super) fn is_current(self, dialler: &Dialler) -> bool {
         let wanted = dialler.identity(self.to).map(|tls| tls.map(|tls| tls.fingerprint));
         wanted.ok() == Some(self.identity) && dialler.redirect(self.to) == self.to
     }
 }
 
-/// Opens a stream. An endpoint that cannot be reached is marked as down.
+/// Opens a connection to an endpoint. If the endpoint cannot be reached, marks it as down.
 pub(super) async fn connect_to_endpoint(
     upstream: &Upstream,
     address: &Address,
@@ -106,14 +110,15 @@ pub(super) async fn connect_to_endpoint(
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
     opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {
-        // A TLS error or a fence may concern only one route.
+        // Do not mark the endpoint as down after a TLS error or a failed backend address check,
+        // because these errors may affect only one route.
         if !matches!(err.kind(), io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied) {
             mark_down(dialler, address);
         }
     })
 }
 
-/// Connects to the first address that accepts.
+/// Tries the addresses in order, and returns the first connection that succeeds, with its address.
 async fn connect_to_first_reachable(
     dialler: &Dialler,
     addresses: &[SocketAddr],

@@ -1,7 +1,7 @@
-//! Requests to backends.
+//! Sends requests to backends, with load balancing, connection pooling and retries.
 //!
-//! For each attempt, `balance` picks an endpoint, `attempt` sends the request over a
-//! connection from `pool`, and `retry` decides whether another attempt follows.
+//! For each attempt, `balance` picks an endpoint, `attempt` sends the request over a connection
+//! from `pool`, and `retry` decides whether another attempt follows.
 
 mod answered;
 mod attempt;
@@ -40,11 +40,11 @@ use crate::table::load::PoolPermit;
 use crate::table::traffic::ConnectionPool;
 use crate::table::{Address, Dialler, Endpoint, Endpoints, Timeouts, Upstream};
 
-/// A route with retries keeps request bodies up to this size.
+/// The maximum size of a request body that is kept in memory so that a retry can send it again.
 const MAX_REPLAY_BYTES: u64 = 64 << 10;
 const CLOSED_WITHOUT_RESPONSE: &str = "the backend closed the connection without a response";
 
-/// One request to an upstream.
+/// One request to an upstream, with all settings that control how it is sent and retried.
 pub(crate) struct UpstreamCall<'a> {
     pub(crate) upstream: &'a Upstream,
     pub(crate) head: &'a Parts,
@@ -57,42 +57,51 @@ pub(crate) struct UpstreamCall<'a> {
     pub(crate) buffering: RequestBuffering,
     pub(crate) upload: Option<&'a Arc<UploadProgress>>,
     pub(crate) interim: Option<&'a InterimResponseQueue>,
-    /// Present in a hop, which keeps the HTTP version and the hop-by-hop headers.
+    /// The state of the client's connection, which is present only in a mesh hop. A hop preserves
+    /// the request's HTTP version and its hop-by-hop headers.
     pub(crate) origin: Option<&'a Arc<HopClientState>>,
-    /// The client of a hop has dialled this upstream itself, and no route has chosen it.
+    /// Whether the client of a mesh hop has chosen this upstream itself by connecting to it, so
+    /// that no route was involved.
     pub(crate) is_unrouted: bool,
-    /// The client speaks HTTP/2, and gets the backend's response without conversion.
+    /// Whether a stream reset from the backend can be forwarded to the client. This requires a
+    /// client that speaks HTTP/2, and that receives the backend's response without conversion.
     pub(crate) passes_resets: bool,
 }
 
-/// The request bodies that are collected first, so that an HTTP/1 backend learns their length.
+/// Selects which request bodies are buffered before they are sent, so that an HTTP/1 backend
+/// receives a `Content-Length`.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum RequestBuffering {
-    /// None, not even for a failover.
+    /// No body is buffered, not even to allow a failover to another endpoint.
     Off,
-    /// Those without a length, unless they arrive slowly like a stream.
+    /// A body of unknown length is buffered, unless it arrives slowly like a live stream.
     Brief,
-    /// All that fit in memory. Larger ones without a length wait in a file.
+    /// Every body that fits in memory is buffered. A larger body of unknown length is buffered in a
+    /// file.
     Whole,
 }
 
+/// The reason why one attempt did not produce a response.
 enum AttemptFailure {
     Unreachable(Body, io::Error),
-    /// Not processed. With a streamed body, if all that was sent of it is at hand.
+    /// The backend has not processed the request. The value gives a streamed request body back for
+    /// another attempt, if the part that was already sent is still available.
     Refused(Option<Body>),
     Reset(Reason),
     Broken(ResponseLoss, String),
-    /// Broken behind the endpoint's hop, so a stale trunk is not the cause.
+    /// The endpoint's mesh hop got no response from its application. The failure happened behind
+    /// that hop, so a stale pooled connection is not the cause.
     Unanswered(ResponseLoss),
     Malformed(String),
-    /// HTTP/2 cannot express the request.
+    /// The request cannot be converted to a valid HTTP/2 request.
     Invalid(String),
     TimedOut,
-    /// Too many other requests wait for a connection.
+    /// Too many other requests are already waiting for a connection.
     QueueFull,
 }
 
-/// Sends a request of the gateway's own, and reads the whole response.
+/// Sends a request that the gateway has created itself, and reads the whole response into memory.
+/// `limit` is the timeout for the whole exchange.
 pub(crate) async fn fetch_whole_response(
     upstream: &Upstream,
     dialler: &Dialler,
@@ -108,7 +117,8 @@ pub(crate) async fn fetch_whole_response(
     Ok(Response::from_parts(head, data))
 }
 
-/// Ensures an HTTP/2 connection to some endpoint for the client of a hop, before its first request.
+/// Opens an HTTP/2 connection to one of the upstream's endpoints, unless the pool already has one.
+/// A mesh hop calls this before its client sends the first request.
 pub(crate) async fn ensure_http2_connection(
     upstream: &Upstream,
     dialler: &Dialler,
@@ -126,7 +136,7 @@ pub(crate) async fn ensure_http2_connection(
     if keys.iter().any(|key| pool::take_connection(key).is_some()) {
         return Ok(());
     }
-    // The first request will take this turn.
+    // Start with the endpoint that round robin will pick for the first request.
     let turn = upstream.endpoints.peek_round_robin_counter().checked_rem(keys.len());
     keys.rotate_left(turn.unwrap_or(0));
     let mut error = io::Error::other(format!("{} has no ready endpoint", upstream.name));
@@ -139,7 +149,7 @@ pub(crate) async fn ensure_http2_connection(
     Err(error)
 }
 
-/// Builds the head of a GET to the host that names the upstream.
+/// Builds the head of a GET request for `target`. The `Host` header is the name of the upstream.
 pub(crate) fn build_get_request(upstream: &Upstream, target: &str) -> Result<Parts, Refusal> {
     let request = Request::get(target).header(HOST, &upstream.name).body(());
     Ok(request
@@ -168,7 +178,8 @@ impl<'a> UpstreamCall<'a> {
         }
     }
 
-    /// Sends the request. `endpoint` is the last one that was tried.
+    /// Sends the request, and tries again as far as the retry rules allow. Sets `endpoint` to the
+    /// last endpoint that was tried.
     pub(crate) async fn send(
         &self,
         mut body: Body,
@@ -210,14 +221,16 @@ impl<'a> UpstreamCall<'a> {
             let chosen = self.pick_endpoint(&failed)?;
             let chosen = endpoint.insert(chosen);
             let mut reused = attempts.may_reuse_connection();
-            // A stream that was refused may have come back whole.
+            // Check for a complete body before each attempt, because a streamed body may be
+            // complete in memory after a backend has refused it.
             let copy = if let Body::Full(bytes) = &body { Some(bytes.clone()) } else { None };
             let mut result = self
                 .send_once(&chosen.address, body, &mut reused, deadline, ticket.as_deref())
                 .await;
             let outcome = self.classify_and_record_attempt(chosen, &result, reused)?;
 
-            // Another attempt needs the whole body, and a rule that allows it.
+            // Another attempt is possible only if the whole body is still available, and if a retry
+            // rule allows it.
             let unsent = result.as_mut().err().and_then(AttemptFailure::take_body);
             let recorded = recording
                 .as_ref()
@@ -227,7 +240,8 @@ impl<'a> UpstreamCall<'a> {
                 && outcome == AttemptOutcome::Unreachable { timed_out: false };
             let retry_body = unsent.or_else(|| copy.map(Body::Full)).filter(|_| !is_final);
             let next_attempt = retry_body.and_then(|body| {
-                // A hop repeats unasked only what its own pooling may have broken.
+                // Without a retry rule, a mesh hop repeats a request only if the hop's own
+                // connection pool may have caused the failure.
                 let is_tied = self.origin.is_some_and(|origin| origin.is_tied(false));
                 let may_be_stale =
                     reused && !is_tied && outcome != AttemptOutcome::Broken { reused: false };
@@ -244,7 +258,8 @@ impl<'a> UpstreamCall<'a> {
             };
             drop(result);
             body = next_body;
-            // A session leaves its endpoint only if that is gone.
+            // A request with session affinity moves to another endpoint only if its endpoint is
+            // unreachable.
             if !self.choice.is_sticky() || matches!(outcome, AttemptOutcome::Unreachable { .. }) {
                 failed.retain(|address| *address != chosen.address);
                 failed.push(chosen.address.clone());
@@ -258,6 +273,8 @@ impl<'a> UpstreamCall<'a> {
         }
     }
 
+    /// Picks the endpoint for the next attempt. `failed` lists the endpoints at which this request
+    /// has already failed.
     fn pick_endpoint(&self, failed: &[Address]) -> Result<ChosenEndpoint, Refusal> {
         let Upstream { name, endpoints, .. } = self.upstream;
         let dialled = self
@@ -265,7 +282,8 @@ impl<'a> UpstreamCall<'a> {
             .and_then(|origin| Some(origin.dedicated_connection.lock().as_ref()?.link.to));
         let choice = self.choice.preferring_dialled_endpoint(endpoints, dialled);
         let origin = self.origin.filter(|_| self.is_unrouted && self.rules.wait.is_none());
-        // Without the mesh, an open connection keeps its pod when that turns unready.
+        // If no endpoint is ready, fall back to the client's previous endpoint. Without the mesh,
+        // an open connection would also remain with its pod when that pod becomes unready.
         let unready = || {
             let last = endpoints.find_unready_by_token(origin?.last_endpoint.load(Relaxed))?;
             balance::pick_round_robin(&Endpoints::new(vec![last]))
@@ -283,8 +301,9 @@ impl<'a> UpstreamCall<'a> {
         Ok(chosen)
     }
 
-    /// Returns the status that counts for retries and ejection. A gRPC call that fails before
-    /// its first message has the status 200, and its code in the head.
+    /// Returns the status that retries and endpoint ejection use for a response. A gRPC call that
+    /// fails before its first message has the HTTP status 200, and its error code in a header. If
+    /// the rules consider gRPC codes, such a code is converted to an HTTP status.
     pub(crate) fn effective_status(&self, response: &Response<Body>) -> StatusCode {
         let code = message::header_text(response.headers(), message::GRPC_STATUS)
             .filter(|_| self.rules.knows_grpc);
@@ -292,8 +311,9 @@ impl<'a> UpstreamCall<'a> {
             .unwrap_or(response.status())
     }
 
-    /// Tells from the status of a response, or of a refusal, whether the backend has failed.
-    /// Returns `None` for an error that any client can bring about with a healthy backend.
+    /// Returns whether a status counts as a failure of the backend. `status` is `Ok` for the
+    /// backend's response, and `Err` for a response that the gateway has created. Returns `None`
+    /// for an error that any client could cause even with a healthy backend.
     pub(crate) fn has_backend_failed(
         &self,
         status: Result<StatusCode, StatusCode>,
@@ -307,7 +327,8 @@ impl<'a> UpstreamCall<'a> {
         }
     }
 
-    /// Waits for a place in the connection pool.
+    /// Waits until the limits of the connection pool admit this request. The request counts toward
+    /// those limits until the ticket is dropped.
     async fn wait_for_pool_ticket(
         &self,
         limits: &ConnectionPool,
@@ -324,8 +345,12 @@ impl<'a> UpstreamCall<'a> {
         self.rules.retry.is_some() && self.rules.knows_grpc && message::is_grpc(&self.head.headers)
     }
 
-    /// Copies a body while it passes: for a trunk whose application has stopped, and for retries
-    /// of gRPC, whose client may wait for an answer before it ends the request.
+    /// Copies a body while it is sent, if it may have to be sent again. Returns the cell that
+    /// receives the complete copy.
+    ///
+    /// The copy is needed in two cases. A mesh hop may refuse the request because its application
+    /// has stopped. Or a gRPC call may be retried. Such a call cannot be buffered in advance,
+    /// because its client may wait for a response before it ends the request.
     fn record_body_for_retry(&self, body: &mut Body) -> Option<Arc<OnceLock<Bytes>>> {
         let may_be_refused = matches!(body, Body::Stream(_))
             && body.size_hint().lower() <= MAX_REPLAY_BYTES
@@ -341,7 +366,8 @@ impl<'a> UpstreamCall<'a> {
         Some(recording)
     }
 
-    /// Adapts the setting to one body. A body that a retry has to send again is collected whole.
+    /// Decides how this particular body is buffered, based on the configured setting. A body that a
+    /// retry may have to send again is buffered completely.
     fn buffering_for(&self, body: &Body) -> RequestBuffering {
         let Body::Stream(stream) = body else { return RequestBuffering::Off };
         let length = stream.size_hint().exact();
@@ -349,7 +375,8 @@ impl<'a> UpstreamCall<'a> {
             && self.rules.needs_body_copy(self.head.method.is_idempotent());
         match self.buffering {
             RequestBuffering::Off if self.rules.retry.is_none() => RequestBuffering::Off,
-            // The client waits for the word of the backend.
+            // The client has sent `Expect`, so it sends no body until the backend responds with
+            // `100 Continue`.
             _ if self.origin.is_some() && self.head.headers.contains_key(EXPECT) => {
                 RequestBuffering::Off
             }
@@ -371,12 +398,15 @@ impl<'a> UpstreamCall<'a> {
         if self.buffering != RequestBuffering::Whole || body.size_hint().exact().is_some() {
             return Ok(body);
         }
-        // The backend is not idle while it takes the file.
+        // Track the upload's progress, so that the backend does not count as idle while it receives
+        // the buffered file.
         let limits = BodyLimits { progress: self.upload.cloned(), ..BodyLimits::default() };
         Ok(Body::with_limits(body.buffer_in_file(&self.upstream.name).await?, limits))
     }
 
-    /// Classifies an attempt, and counts it for its endpoint. The client's faults are errors.
+    /// Classifies the result of an attempt for the retry rules, and records it for the ejection of
+    /// failing endpoints. Returns an error if the request must end at once, because the client is
+    /// at fault or the queue is full.
     fn classify_and_record_attempt(
         &self,
         endpoint: &ChosenEndpoint,
@@ -394,7 +424,7 @@ impl<'a> UpstreamCall<'a> {
             Err(AttemptFailure::Refused(_)) if self.wants_http2() => {
                 return Ok(AttemptOutcome::Refused);
             }
-            // The endpoint's hop reports that its application does not listen.
+            // The endpoint's mesh hop reports that its application does not accept connections.
             Err(AttemptFailure::Refused(_)) => {
                 pool::mark_down(self.dialler, &endpoint.address);
                 AttemptOutcome::Refused
@@ -433,13 +463,16 @@ impl<'a> UpstreamCall<'a> {
         Ok(outcome)
     }
 
-    /// Passes a reset on to an HTTP/2 client. All other failures become refusals.
+    /// Converts the failure of the last attempt into the result for the client. If possible, a
+    /// stream reset is forwarded to an HTTP/2 client. Every other failure becomes an error
+    /// response.
     fn respond_to_final_failure(&self, failure: AttemptFailure) -> Result<Response<Body>, Refusal> {
         let loss = self.origin.and(failure.response_loss());
         let reason = match failure {
             AttemptFailure::Reset(reason) if self.passes_resets => reason,
             AttemptFailure::Refused(_) if self.passes_resets => Reason::REFUSED_STREAM,
-            // nginx's conditions come with nginx's status.
+            // The route has nginx's failover rules, so a connection timeout gets the status 504, as
+            // in nginx.
             AttemptFailure::Unreachable(_, err)
                 if err.kind() == io::ErrorKind::TimedOut && self.rules.failover.is_some() =>
             {
@@ -447,19 +480,21 @@ impl<'a> UpstreamCall<'a> {
             }
             _ => return Err(Refusal { loss, ..failure.into() }),
         };
-        // These codes tell a browser less than a 502 does.
+        // These two reset codes give a browser less information than a 502 response would.
         let is_vague = [Reason::NO_ERROR, Reason::INTERNAL_ERROR].contains(&reason);
         let is_routed = self.origin.is_none() || !self.is_unrouted;
         if is_vague && is_routed && !message::is_grpc(&self.head.headers) {
             return Err(failure.into());
         }
-        // The body fails at once, so its reset takes the place of the head in the send queue.
+        // Return a body that fails immediately. The stream's reset then replaces the 502 head in
+        // the send queue, so the client sees only the reset.
         let mut response = Response::new(Body::failing_with(BodyError::Reset(reason)));
         *response.status_mut() = StatusCode::BAD_GATEWAY;
         Ok(response)
     }
 }
 
+/// Runs `future`, and returns `None` if the deadline passes first.
 async fn run_until_deadline<T>(
     deadline: Option<Instant>,
     future: impl Future<Output = T>,
@@ -485,7 +520,8 @@ impl AttemptFailure {
 
     fn response_loss(&self) -> Option<ResponseLoss> {
         match self {
-            // A certificate or protocol that does not fit.
+            // The backend's certificate or protocol is wrong, which does not count as a failed
+            // connection.
             Self::Unreachable(_, err) if err.kind() == io::ErrorKind::InvalidData => None,
             Self::Unreachable(..) | Self::Refused(_) => Some(ResponseLoss::Unsent),
             Self::Broken(loss, _) | Self::Unanswered(loss) => Some(*loss),

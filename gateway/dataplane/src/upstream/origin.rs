@@ -1,4 +1,5 @@
-//! The state that a hop's client connection shares with the calls of its requests.
+//! The state of a client's connection to a mesh hop. The connection shares this state with the code
+//! that forwards each of its requests.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,25 +15,33 @@ use tokio_util::sync::CancellationToken;
 use super::OpenedStream;
 use crate::socket::ResetSwitch;
 
-/// The flags need no waker: on HTTP/1, one task reads the client and runs the call.
+/// The state of a client's connection to a mesh hop. A change of the flags does not have to wake
+/// any task, because in HTTP/1 the same task reads from the client and forwards the request.
 #[derive(Default)]
 pub(crate) struct HopClientState {
-    /// The client has dialled one server, and no other can take its place.
+    /// Whether the client has connected to one specific server, so that no other endpoint can
+    /// replace that server.
     pub(crate) is_direct: bool,
-    /// The client is another proxy, which can try another endpoint.
+    /// Whether the client is another proxy, which can itself try another endpoint.
     pub(crate) is_trunk: AtomicBool,
-    /// The client has closed its sending side. The backend decides whether that cancels.
+    /// Whether the client has closed its sending side of the connection. The backend decides
+    /// whether this cancels the request.
     pub(crate) has_ended: AtomicBool,
-    /// The body of an HTTP/1 response has ended in a reset.
+    /// Whether the server has reset the connection during the body of an HTTP/1 response.
     pub(crate) is_server_reset: AtomicBool,
-    /// Closes the client's connection gracefully.
+    /// Cancel this token to close the client's connection gracefully.
     pub(crate) closing: CancellationToken,
-    /// An idle HTTP/1 connection for this client alone: a tied one, one that was opened while the
-    /// client was silent, or one with a response that the hop cannot read.
+    /// An idle HTTP/1 connection to the server that only this client may use. There are three
+    /// cases:
+    ///
+    /// - The connection is tied to the client's connection, so both close together.
+    /// - The connection was opened before the client sent anything.
+    /// - The connection contains a response that the hop cannot parse.
     pub(crate) dedicated_connection: Mutex<Option<OpenedStream>>,
-    /// Resets the HTTP/1 connection on which a request is in flight.
+    /// A handle that can reset the HTTP/1 connection to the server on which the current request is
+    /// being sent.
     pub(super) in_flight: Mutex<Option<ResetSwitch>>,
-    /// The token of the endpoint that got the last request.
+    /// The token that identifies the endpoint that received this client's previous request.
     pub(crate) last_endpoint: AtomicU64,
 }
 
@@ -41,13 +50,17 @@ impl HopClientState {
         Self { is_direct, closing, ..Self::default() }
     }
 
-    /// Whether the onward connections belong to this client, and end with it as it does with them.
-    /// An HTTP/1 trunk outlives them: each may close after one request.
+    /// Returns whether the connections to the server are *tied* to this client. A tied connection
+    /// belongs to this client alone, and if one side closes, the other side is closed too.
+    ///
+    /// An HTTP/1 trunk is never tied. It outlives the connections to the server, each of which may
+    /// close after one request.
     pub(crate) fn is_tied(&self, is_http2: bool) -> bool {
         self.is_direct && (is_http2 || !self.is_trunk.load(Relaxed))
     }
 
-    /// Lets the client's onward HTTP/1 connections end with a reset.
+    /// Forwards a reset from the client: its HTTP/1 connections to the server will send a TCP reset
+    /// when they are closed.
     pub(crate) fn forward_reset(&self) {
         self.in_flight.lock().iter().for_each(ResetSwitch::reset_on_drop);
         self.dedicated_connection
@@ -56,7 +69,8 @@ impl HopClientState {
             .for_each(|dedicated| dedicated.reset.reset_on_drop());
     }
 
-    /// Waits until the server sends on [`Self::own`], or closes it. Cancel-safe.
+    /// Waits until the server sends data on this client's dedicated connection, or closes that
+    /// connection. This method is cancel-safe.
     pub(crate) async fn wait_for_server_activity(&self) -> io::Result<()> {
         let read = poll_fn(|cx| match &mut *self.dedicated_connection.lock() {
             Some(OpenedStream { io, early, .. }) => pin!(io.read_buf(early)).poll(cx),
@@ -65,7 +79,8 @@ impl HopClientState {
         read.await.map(drop)
     }
 
-    /// Whether [`Self::own`] has bytes for the client that are no response to a request.
+    /// Returns whether the dedicated connection has received bytes for the client that the hop has
+    /// not read as a response to a request.
     pub(crate) fn has_unread_server_bytes(&self) -> bool {
         self.dedicated_connection
             .lock()

@@ -1,4 +1,5 @@
-//! Connections to backends, pooled for each worker thread.
+//! The pool of reusable connections to backends. Each worker thread has its own pool, which also
+//! remembers the endpoints that are down.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -15,23 +16,28 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{ConnectionInfo, http1, http2, run_until_deadline};
 use crate::table::{Address, Dialler, Upstream};
 
-/// An endpoint that cannot be reached is avoided this long.
+/// The time for which an endpoint is avoided after a connection to it has failed.
 const DOWN_PERIOD: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A hop soon lets go of an application: it may serve one connection at a time, or close idle
-/// ones just as a request arrives.
+/// The idle timeout for a mesh hop's connections to an application. It is short for two reasons.
+/// The application may serve only one connection at a time. It may also close an idle connection
+/// just when a request arrives.
 const HOP_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// For such a server's other clients, a hop also closes a busy connection of this age.
+/// A mesh hop closes its connection to an application between two requests as soon as the
+/// connection has this age. If the application serves only one connection at a time, its other
+/// clients then get their chance.
 const HOP_TURN: Duration = Duration::from_millis(300);
-/// Most closes for one server in a turn, so that a large pool does not use up the ports.
+/// The maximum number of connections to one server that are closed for their age within one
+/// `HOP_TURN`. Without this limit, reopening a large pool could use up the local ports.
 const MAX_CLOSES: u8 = 8;
-/// A sweep tests all connections, so a pause follows it.
+/// The pause after each sweep of the pool. A sweep is expensive, because it checks every
+/// connection.
 const SWEEP_PAUSE: Duration = Duration::from_millis(200);
-/// A request waits this long for an HTTP/2 connection that another one is opening.
+/// The longest time that a request waits for an HTTP/2 connection that another request is opening.
 const OPENING_PATIENCE: Duration = Duration::from_millis(250);
 const MAX_IDLE_PER_ENDPOINT: usize = 512;
 
-/// Requests with equal keys may use the same connection.
+/// The key of a connection in the pool. Requests with equal keys may use the same connection.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct PoolKey {
     pub(super) address: Address,
@@ -49,13 +55,15 @@ pub(super) enum Connection {
 #[derive(Default)]
 struct Pool {
     connections: HashMap<PoolKey, Vec<PooledConnection>, foldhash::fast::RandomState>,
-    /// Each is cancelled when its HTTP/2 connection is open or has failed.
+    /// The HTTP/2 connections that are being opened. Each token is cancelled when its connection is
+    /// open or has failed.
     opening: HashMap<PoolKey, CancellationToken>,
     down_since: HashMap<(Dialler, Address), Instant>,
-    /// The start of each server's [`HOP_TURN`], and the closes in it.
+    /// For each server, the start of its current [`HOP_TURN`] period, and the number of connections
+    /// that were closed for their age in that period.
     turns: HashMap<Address, (Instant, u8), foldhash::fast::RandomState>,
     last_change: Option<Instant>,
-    /// Wakes the sweeper.
+    /// Wakes the task that runs `run_sweeper` when the pool changes.
     changed: Rc<Notify>,
 }
 
@@ -81,7 +89,9 @@ pub(crate) fn mark_down(dialler: &Dialler, address: &Address) {
     });
 }
 
-/// Takes the HTTP/1 connection that was used last, or shares an HTTP/2 connection.
+/// Returns a usable connection from the pool, if there is one. For HTTP/1, removes the most
+/// recently used connection from the pool. An HTTP/2 connection remains in the pool, because
+/// requests share it.
 pub(super) fn take_connection(key: &PoolKey) -> Option<Connection> {
     POOL.with_borrow_mut(|pool| {
         let list = pool.connections.get_mut(key)?;
@@ -104,14 +114,16 @@ pub(super) fn take_connection(key: &PoolKey) -> Option<Connection> {
     })
 }
 
-/// Announces a new HTTP/2 connection, so that a burst of requests opens only one.
+/// Records that an HTTP/2 connection is being opened, so that a burst of requests opens only one
+/// connection. The other requests wait until the returned guard is dropped.
 pub(super) fn announce_opening(key: &PoolKey) -> DropGuard {
     let opened = CancellationToken::new();
     edit_pool_and_wake_sweeper(|pool, _| _ = pool.opening.insert(key.clone(), opened.clone()));
     opened.drop_guard()
 }
 
-/// Waits for an announced connection with room for a stream.
+/// Waits for an HTTP/2 connection that another request is opening, and returns it if it has room
+/// for another stream. Returns `None` if no such connection becomes available in time.
 pub(super) async fn take_when_open(key: &PoolKey) -> Option<Connection> {
     let waiting = async {
         loop {
@@ -125,7 +137,8 @@ pub(super) async fn take_when_open(key: &PoolKey) -> Option<Connection> {
     timeout(OPENING_PATIENCE, waiting).await.ok()?
 }
 
-/// Keeps an idle HTTP/1 connection.
+/// Returns an idle HTTP/1 connection to the pool. A mesh hop may close the connection instead, if
+/// it is older than `HOP_TURN`.
 pub(super) fn return_idle_connection(mut connection: Box<http1::Connection>) {
     let address = &connection.key.address;
     let is_over = |since: &Instant| since.elapsed() >= HOP_TURN;
@@ -149,17 +162,19 @@ pub(super) fn return_idle_connection(mut connection: Box<http1::Connection>) {
     add_to_pool(connection.key.clone(), Connection::Http1(connection));
 }
 
-/// Offers a new HTTP/2 connection to other requests.
+/// Adds a new HTTP/2 connection to the pool, so that other requests can share it.
 pub(super) fn share_http2_connection(key: &PoolKey, connection: &http2::Connection) {
     add_to_pool(key.clone(), Connection::Http2(connection.clone()));
 }
 
-/// Closes the idle connections of a dialler that is out of use.
+/// Closes the pooled connections that `dialler` has opened. Call this when the dialler is no longer
+/// used.
 pub(crate) fn remove_connections_of(dialler: &Dialler) {
     POOL.with_borrow_mut(|pool| pool.connections.retain(|key, _| key.dialler != *dialler));
 }
 
-/// Sweeps this thread's pool when it changes, a connection closes, or something expires.
+/// Removes closed and expired connections from this thread's pool, and never returns. A sweep runs
+/// when the pool changes, when a connection closes, or when an entry expires.
 pub(crate) async fn run_sweeper() {
     let changed = POOL.with_borrow(|pool| pool.changed.clone());
     loop {
@@ -233,7 +248,8 @@ impl Connection {
         }
     }
 
-    /// The end of an idle HTTP/1 connection wakes the task of `cx`. HTTP/2 has a task for that.
+    /// Returns whether the connection is still usable. If an idle HTTP/1 connection closes later,
+    /// the task of `cx` is woken. An HTTP/2 connection has its own task, which notices the close.
     fn is_open(&mut self, cx: &mut Context<'_>) -> bool {
         match self {
             Self::Http1(connection) => connection.is_idle_and_open(cx),
@@ -243,7 +259,7 @@ impl Connection {
 }
 
 impl Pool {
-    /// Drops the closed connections. Is pending while there are none.
+    /// Removes the closed connections from the pool. Returns `Pending` if no connection was closed.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut closed = 0;
         for list in self.connections.values_mut() {
@@ -252,8 +268,9 @@ impl Pool {
         if closed > 0 { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Drops idle connections and old failures. Returns the time of the next sweep, unless
-    /// the pool is out of use.
+    /// Removes the connections that were idle for too long, and all other expired entries. Returns
+    /// the time of the next sweep, or `None` if the pool has not changed recently and no connection
+    /// is waiting to expire.
     fn remove_expired(&mut self, now: Instant) -> Option<Instant> {
         self.connections.retain(|_, list| {
             for idle in list.extract_if(.., |pooled| pooled.expiry().is_some_and(|end| end <= now))

@@ -1,8 +1,11 @@
-//! Name resolution for backends.
+//! Resolves the host names of backends to IP addresses.
 //!
-//! The gateway runs in the node's network. Users choose the names, so none may
-//! lead to the node's loopback services or to a link-local metadata service.
-//! A fence keeps names and addresses from pods of other namespaces.
+//! The gateway runs in the node's network, and users choose the host names. Therefore no name may
+//! resolve to a loopback address of the node, or to a link-local address such as that of a cloud's
+//! metadata service.
+//!
+//! In addition, the backend address check keeps a route from reaching pods of other namespaces
+//! through a name or an address.
 
 use std::cell::Cell;
 use std::io;
@@ -14,7 +17,8 @@ thread_local! {
     pub(crate) static ALLOW_LOOPBACK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns at least one address, IPv4 first. The fence's refusal is `PermissionDenied`.
+/// Resolves `address` to at least one socket address, with IPv4 addresses first. Fails with
+/// `PermissionDenied` if the backend address check rejects all addresses.
 pub(crate) async fn resolve_and_check(
     address: &Address,
     fence: Option<&Fence>,

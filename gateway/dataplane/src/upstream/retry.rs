@@ -1,7 +1,7 @@
-//! Decides whether a request is sent again.
+//! Decides whether a failed request is sent again.
 //!
-//! A request that no backend has processed is safe to send again. Any other needs an
-//! idempotent method, or a route that asks for retries.
+//! If no backend has processed the request, it is safe to send it again. Any other request is sent
+//! again only if its method is idempotent, or if its route enables retries.
 
 use std::time::{Duration, Instant};
 
@@ -9,29 +9,34 @@ use crate::table::per_client::PerClient;
 use crate::table::traffic::Failover;
 use crate::table::{Dialler, Retry, RetryDebt};
 
-/// Further endpoints that a request tries by default when it cannot connect.
+/// The default number of additional endpoints that a request tries if it cannot connect.
 const FAILOVERS: u32 = 3;
 const MAX_RETRIES: u32 = 10;
 const MAX_REFUSALS: u32 = 5;
-/// No event tells that a listed endpoint has begun to listen.
+/// The pause between attempts while a request waits for its backend. Polling is necessary, because
+/// no event reports that a known endpoint has started to accept connections.
 const RECONNECT_PERIOD: Duration = Duration::from_millis(100);
-/// A budget allows this many retries that no request has paid for.
+/// The number of retries that a retry budget allows in advance, before any requests have earned
+/// them.
 const RESERVE: u32 = 10;
-/// The default budget: this share, and ten free retries a second that keep for ten seconds.
+/// The default retry budget allows retries for this percentage of the requests. It also grants ten
+/// free retries per second, which can be saved for up to ten seconds.
 const DEFAULT_PERCENT: u32 = 20;
 const FREE_RETRY_PERIOD: Duration = Duration::from_millis(100);
 const FREE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The end of one attempt.
+/// The result of one attempt, as the retry rules see it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum AttemptOutcome {
     Status(u16),
     Unreachable {
         timed_out: bool,
     },
-    /// An HTTP/2 backend states that it has not processed the request.
+    /// The backend reports that it has not processed the request, for example by refusing an HTTP/2
+    /// stream.
     Refused,
-    /// A backend may have closed a `reused` connection before the request arrived.
+    /// The connection failed before the response arrived. If the connection was `reused`, the
+    /// backend may have closed it before the request arrived.
     Broken {
         reused: bool,
     },
@@ -39,28 +44,30 @@ pub(super) enum AttemptOutcome {
     TimedOut,
 }
 
-/// The rules for one request.
+/// The rules that decide whether one request is sent again.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct RetryRules<'a> {
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) failover: Option<&'a Failover>,
     pub(crate) budget: Option<RetryBudget<'a>>,
-    /// gRPC codes count like statuses, and a call is repeated even without a declared length.
+    /// Whether gRPC error codes are treated like HTTP statuses. If so, a gRPC call can be retried
+    /// even if its body has no declared length.
     pub(crate) knows_grpc: bool,
-    /// Waits this long for an endpoint that accepts connections.
+    /// The longest time that a request waits for an endpoint that accepts connections.
     pub(crate) wait: Option<Duration>,
 }
 
-/// A retry budget: each request pays for a share of a retry.
+/// A retry budget, which limits retries to a percentage of the requests. Each request earns a
+/// fraction of one retry.
 #[derive(Clone, Copy)]
 pub(crate) struct RetryBudget<'a> {
-    /// `None` for the default budget.
+    /// The allowed retries as a percentage of the requests, or `None` for the default budget.
     pub(crate) percent: Option<u32>,
     pub(crate) debts: &'a PerClient<RetryDebt>,
     pub(crate) client: &'a Dialler,
 }
 
-/// The attempts that a request has used.
+/// Counts the failed attempts of one request, separately for each kind of failure.
 #[derive(Default)]
 pub(super) struct AttemptCounts {
     refusals: u32,
@@ -70,7 +77,8 @@ pub(super) struct AttemptCounts {
 }
 
 impl RetryRules<'_> {
-    /// Tests whether the rules need a copy of the request's body.
+    /// Returns whether the request may be sent again under these rules, so that a copy of its body
+    /// is needed.
     pub(super) fn needs_body_copy(&self, is_idempotent: bool) -> bool {
         match self.retry {
             Some(retry) => retry.attempts > 0,
@@ -99,7 +107,8 @@ impl AttemptCounts {
                 try_count_attempt(&mut self.refusals, MAX_REFUSALS)
             }
             Some(failover) => {
-                // As in nginx, a stale connection never takes a request's only try.
+                // A reused connection may have been stale. As in nginx, such a failure always
+                // allows one more attempt, even if only one try is configured.
                 let min_failovers = u32::from(outcome == AttemptOutcome::Broken { reused: true });
                 let limit = failover.tries.saturating_sub(1).clamp(min_failovers, MAX_RETRIES);
                 failover_applies_to(failover, outcome)
@@ -108,13 +117,16 @@ impl AttemptCounts {
                     && try_count_attempt(&mut self.failovers, limit)
             }
             None if is_unsent => try_count_attempt(&mut self.failovers, FAILOVERS),
-            // Only once: the request itself may be the cause.
+            // Repeat the request only once, because the request itself may have broken the
+            // connection.
             None => repeats_by_default && self.breaks == 1,
         };
         if fails_over {
             return Some(Duration::ZERO);
         }
-        // A server that is ending also resets the immediate repetition, which waits in its backlog.
+        // A server that is shutting down also resets the immediate second attempt, which was
+        // waiting in its listen backlog. So two broken connections can mean that the server is
+        // gone.
         let may_be_away = is_unsent || (repeats_by_default && self.breaks == 2);
         if may_be_away && rules.wait.is_some_and(|wait| elapsed() < wait) {
             return Some(RECONNECT_PERIOD);
@@ -128,19 +140,22 @@ impl AttemptCounts {
         may_retry.then_some(retry.backoff)
     }
 
-    /// After a break, other pooled connections may be stale too. After two refusals, the
-    /// request goes first on a connection of its own.
+    /// Returns whether the next attempt may use a pooled connection. After a broken connection,
+    /// other pooled connections may be stale too. After two refusals, the request gets a new
+    /// connection, on which it is the first request.
     pub(super) fn may_reuse_connection(&self) -> bool {
         self.breaks == 0 && self.refusals < 2
     }
 }
 
 impl RetryBudget<'_> {
+    /// Counts one request, which earns a fraction of a retry.
     pub(super) fn credit_request(self) {
         let debt = &mut self.debts.lock_for_client(self.client).hundredths;
         *debt = debt.saturating_sub(self.percent.unwrap_or(DEFAULT_PERCENT));
     }
 
+    /// Takes one retry from the budget. Returns `false` if the budget is used up.
     fn try_take_retry(self, now: Instant) -> bool {
         let mut debt = self.debts.lock_for_client(self.client);
         if debt.hundredths + 100 <= RESERVE * 100 {
@@ -173,6 +188,7 @@ fn failover_applies_to(failover: &Failover, outcome: AttemptOutcome) -> bool {
     }
 }
 
+/// Increments `used` if it is below `limit`. Returns whether it was incremented.
 fn try_count_attempt(used: &mut u32, limit: u32) -> bool {
     let has_left = *used < limit;
     *used += u32::from(has_left);
@@ -184,7 +200,8 @@ mod tests {
     use super::AttemptOutcome::*;
     use super::*;
 
-    /// Counts the attempts of a request, if each takes a second and ends in `outcome`.
+    /// Returns the number of attempts that a request makes, if each attempt takes one second and
+    /// ends with `outcome`.
     fn count_attempts(rules: &RetryRules<'_>, outcome: AttemptOutcome, is_idempotent: bool) -> u64 {
         let mut used = AttemptCounts::default();
         let is_last = |count: &u64| {

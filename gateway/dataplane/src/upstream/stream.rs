@@ -1,4 +1,5 @@
-//! Connections without HTTP: balancing, ejection and the limit of the connection pool.
+//! Opens connections to backends for TCP traffic that is not handled as HTTP. Applies load
+//! balancing, the ejection of failing endpoints, and the limit of the connection pool.
 
 use std::io;
 use std::net::IpAddr;
@@ -9,11 +10,14 @@ use super::balance::{BalancingAlgorithm, ChosenEndpoint, EndpointPicker, Traffic
 use super::connect::{self, ConnectionPurpose};
 use crate::table::{Dialler, Policy, Template, Upstream};
 
-/// The number of attempts for one connection.
+/// The maximum number of attempts to open one connection.
 const TRIES: usize = 3;
 
-/// Connects to an endpoint. For each setting the first policy counts. `endpoint` is the last one
-/// that was tried; the stream counts as load until that is dropped.
+/// Connects to one of the upstream's endpoints. If several policies contain the same setting, the
+/// first policy wins.
+///
+/// Sets `endpoint` to the last endpoint that was tried. The connection counts toward the backend's
+/// load until that value is dropped.
 pub(crate) async fn connect_to_upstream(
     upstream: &Upstream,
     policies: &[Arc<Policy>],
@@ -38,12 +42,14 @@ pub(crate) async fn connect_to_upstream(
     let balance = settings.iter().find_map(|delivery| delivery.balance.as_ref());
     let choice = EndpointPicker {
         session: None,
-        // The client's address is the only key that a stream has.
+        // Hash the client's address, because a TCP connection has no headers or cookies that could
+        // serve as a key.
         algorithm: BalancingAlgorithm::from_setting(balance, &|_: &Template| client.to_string()),
         ejection: settings.iter().find_map(|delivery| delivery.ejection.as_ref()),
     };
     let limit = settings.iter().find_map(|delivery| delivery.connect_timeout);
-    // An endpoint with a full backlog may accept later.
+    // After the default timeout, the same endpoint may be tried again. Its listen backlog may be
+    // full, so it may accept the connection later.
     let is_slow = |error: &io::Error| limit.is_none() && error.kind() == io::ErrorKind::TimedOut;
     let mut failed = Vec::new();
     let mut error = None;

@@ -1,4 +1,5 @@
-//! Passwords, API keys, tokens and external services.
+//! Tests authentication with passwords, API keys, JSON Web Tokens and external authentication
+//! services.
 
 use base64::prelude::*;
 use ring::hmac;
@@ -98,7 +99,7 @@ async fn claims_decide_access() {
     }
 }
 
-/// PyJWT made the tokens and keys.
+/// The tokens and keys in the test data were generated with Python's library PyJWT.
 #[tokio::test]
 async fn public_keys_come_from_a_secret_or_a_url() {
     let gateway = Gateway::new([]);
@@ -175,7 +176,8 @@ async fn an_external_service_behind_its_own_route_is_asked_only_a_few_times() {
     )]));
     let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
     assert_eq!(gateway.send_request("GET /cart").await.status, 500);
-    // A request is counted after its answer, so the last ones may be missing.
+    // The gateway counts a request only after it has sent the response, so the metrics may still
+    // lack the latest requests.
     let metrics = send_request_to(admin, "GET /metrics").await.body;
     let counted = metrics.lines().find_map(|line| line.split_once(r#"code="5xx"} "#));
     assert!(matches!(counted, Some((_, "1" | "2" | "3" | "4"))), "{metrics}");
@@ -285,7 +287,8 @@ async fn the_service_judges_the_original_url_with_the_edited_headers() {
     }
 }
 
-/// A policy that copies one header from a service's response.
+/// Builds a policy that authenticates each request with an external service, and copies `header`
+/// from the service's response into the request.
 fn external_auth_policy(
     service: SocketAddr,
     header: &str,

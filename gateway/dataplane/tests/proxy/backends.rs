@@ -1,4 +1,5 @@
-//! HTTP/1 connections to backends: framing, reuse, and early or late bytes.
+//! Tests HTTP/1 connections to backends: the framing of bodies, the reuse of connections, and
+//! backends that send data too early or too late.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -9,7 +10,7 @@ use crate::harness::*;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// A gateway with one worker, and so with one pool.
+/// Starts a gateway with a single worker thread, so that all requests use the same connection pool.
 fn single_worker_gateway(backend: SocketAddr) -> Gateway {
     Gateway::with_options(
         Options { workers: 1, ..test_options() },
@@ -17,7 +18,8 @@ fn single_worker_gateway(backend: SocketAddr) -> Gateway {
     )
 }
 
-/// A gateway, and the connections that it opens, for the test to serve.
+/// Starts a gateway, and returns it with a channel that delivers each connection that it opens to
+/// its backend. The test then acts as the backend.
 async fn gateway_with_manual_backend() -> (Gateway, mpsc::UnboundedReceiver<TcpStream>) {
     let (stream_tx, stream_rx) = mpsc::unbounded_channel();
     (
@@ -46,7 +48,7 @@ async fn only_a_clean_exchange_leaves_its_connection_for_the_next() {
         (format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n{chunked}"), 3),
         (format!("HTTP/1.1 200 OK\r\nConnection: close\r\n{chunked}"), 3),
         (OK.replace("1.1", "1.0"), 3),
-        // The surplus must not answer the next client.
+        // The backend sends an extra response, which must not reach the next client.
         (format!("{OK}{}", OK.replace("ok", "no")), 3),
     ] {
         let count = Arc::new(AtomicUsize::new(0));
@@ -75,7 +77,8 @@ async fn an_idle_connection_is_closed_when_the_backend_closes_or_sends() {
     let (gateway, mut stream_rx) = gateway_with_manual_backend().await;
     for late in ["", OK, "", OK] {
         let mut client = connect(gateway.address).await;
-        // Not idempotent, so a stale connection would end in a 502.
+        // POST is not idempotent, so the gateway would not retry it. Reusing a stale connection
+        // would therefore cause a 502.
         write_text(&mut client, "POST / HTTP/1.1\r\nHost: a\r\n\r\n").await;
         let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
         read_until(&mut backend, "Content-Length: 0\r\n\r\n").await;
@@ -85,7 +88,7 @@ async fn an_idle_connection_is_closed_when_the_backend_closes_or_sends() {
             "" => backend.shutdown().await.unwrap(),
             _ => write_text(&mut backend, late).await,
         }
-        // Sooner than a sweep would close it.
+        // The gateway must close the connection before the pool's idle timeout would close it.
         assert!(tokio::time::timeout(scaled(100 * BRIEF), is_closed(&mut backend)).await.unwrap());
     }
 }
@@ -148,7 +151,7 @@ async fn an_upload_goes_on_while_the_client_does_not_read() {
     let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
     read_until(&mut backend, "\r\n\r\n").await;
     write_text(&mut backend, &format!("HTTP/1.1 200 OK\r\n{length}")).await;
-    // Fills all buffers on the way to the client.
+    // This write times out after it has filled all buffers between the backend and the client.
     assert!(tokio::time::timeout(scaled(5 * BRIEF), backend.write_all(&body)).await.is_err());
     let mut received = vec![0; body.len()];
     let upload =
@@ -184,7 +187,8 @@ async fn a_client_that_leaves_ends_the_backends_connection() {
             read_until(&mut client, "some").await;
         }
         drop(client);
-        // Above all, no last chunk makes half a body look whole.
+        // The gateway must close the connection without sending a last chunk, which would make the
+        // partial body look complete.
         assert!(is_closed(&mut backend).await, "{rest}{reply}");
     }
 }
@@ -243,7 +247,7 @@ async fn the_deadline_ends_a_download_that_never_pauses() {
     let mut client = connect(gateway.address).await;
     write_text(&mut client, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     assert_eq!(read_until(&mut client, "\r\n").await, "HTTP/1.1 200 OK\r\n");
-    // A slow reader keeps the backend's socket full.
+    // Read slowly, so that the backend's socket always has data waiting for the gateway.
     let mut buffer = vec![0; 256 << 10];
     with_test_timeout(async {
         while client.read(&mut buffer).await.is_ok_and(|length| length > 0) {
@@ -261,16 +265,18 @@ async fn a_reset_during_the_upload_does_not_complete_the_response() {
         .await;
     let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
     read_until(&mut backend, "\r\n\r\n").await;
-    // Only an orderly close ends this body.
+    // This response has no length, so its body is complete only if the connection is closed without
+    // a reset.
     write_text(&mut backend, "HTTP/1.1 200 OK\r\n\r\n").await;
     read_until(&mut client, "\r\n\r\n").await;
-    // With all buffers full in both directions, only the upload notices the reset.
+    // Fill all buffers in both directions, so that the gateway notices the reset only when it
+    // writes the upload.
     let mut endless = tokio::io::repeat(b'x');
     for stream in [&mut backend as &mut dyn Io, &mut *client] {
         let _ =
             tokio::time::timeout(scaled(5 * BRIEF), tokio::io::copy(&mut endless, stream)).await;
     }
-    // Closing with unread data sends a reset.
+    // Closing a socket that has unread data makes the kernel send a TCP reset.
     drop(backend);
     tokio::time::sleep(BRIEF).await;
     let mut rest = Vec::new();

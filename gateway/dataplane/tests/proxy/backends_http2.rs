@@ -1,4 +1,5 @@
-//! HTTP/2 connections to backends: stream limits, windows, replay and reset codes.
+//! Tests HTTP/2 connections to backends: stream limits, flow control, sending a refused request
+//! again, and reset codes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -10,21 +11,23 @@ use tokio::sync::mpsc;
 
 use crate::harness::*;
 
-/// A request at the backend.
+/// A request that has arrived at the test's backend.
 struct BackendRequest {
     peer: SocketAddr,
     body: RecvStream,
     respond: SendResponse<Bytes>,
 }
 
-/// A gateway with one pool, before a backend whose requests the test answers.
+/// A gateway with a single connection pool, in front of an HTTP/2 backend. The test itself responds
+/// to the backend's requests.
 struct Http2Fixture {
     gateway: Gateway,
     arrived_rx: mpsc::UnboundedReceiver<BackendRequest>,
 }
 
 impl Http2Fixture {
-    /// The first `goaways` connections wait for the text `order`, and disown its stream.
+    /// Starts the gateway and the backend. On its first `goaways` connections, the backend waits
+    /// for the text `order`, and then sends a GOAWAY frame that marks the stream as unprocessed.
     async fn new(max_streams: u32, goaways: usize) -> Self {
         let (arrived_tx, arrived_rx) = mpsc::unbounded_channel();
         let count = AtomicUsize::new(0);
@@ -52,7 +55,7 @@ impl Http2Fixture {
                 }
             }
         });
-        // The policy must not affect native calls.
+        // The route has a gRPC-Web policy, which must not affect native gRPC calls.
         let routes =
             http_protocol([with_policy(route("/", &[backend.await]), "grpcWeb: true", &[])]);
         Self {
@@ -61,7 +64,8 @@ impl Http2Fixture {
         }
     }
 
-    /// Begins a gRPC call with the text `order`.
+    /// Starts a gRPC call whose body begins with the text `order`. Returns the client's future
+    /// response, the client's upload stream, and the request as the backend receives it.
     async fn start_grpc_call(&mut self) -> (ResponseFuture, SendStream<Bytes>, BackendRequest) {
         let io = connect(self.gateway.address).await;
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
@@ -138,7 +142,7 @@ async fn reset_codes_pass_before_and_after_the_response_begins() {
     for (by_client, sent, received) in [
         (true, code, code),
         (false, code, code),
-        // Half a body must not look whole.
+        // The gateway replaces the code `NO_ERROR`, so that a partial body does not look complete.
         (true, Reason::NO_ERROR, Reason::CANCEL),
         (false, Reason::NO_ERROR, Reason::INTERNAL_ERROR),
     ] {
@@ -168,7 +172,8 @@ async fn a_stalled_stream_holds_up_no_other() {
         read_body(with_test_timeout(other.0).await.unwrap().body_mut()).await.unwrap() == large
     );
 
-    // The backend's window for the connection is no larger than that for one stream.
+    // The backend's flow control window for the whole connection is no larger than its window for
+    // one stream, so this upload blocks the connection.
     stalled.1.send_data(large, true).unwrap();
     with_test_timeout(async {
         while stage.start_grpc_call().await.2.peer == stalled.2.peer {

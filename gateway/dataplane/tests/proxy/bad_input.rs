@@ -1,4 +1,5 @@
-//! Malformed requests, slow clients, floods and broken backends.
+//! Tests how the gateway handles malformed requests, slow clients, floods of connections and broken
+//! backends.
 
 use crate::harness::*;
 

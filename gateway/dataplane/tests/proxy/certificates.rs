@@ -1,6 +1,8 @@
-//! Client certificates, renewals, P-521 and private authorities.
+//! Tests client certificates, the renewal of certificates, P-521 keys and private certificate
+//! authorities.
 //!
-//! A second gateway in front is the TLS client.
+//! In the tests that need a TLS client, a second gateway in front of the tested gateway acts as
+//! that client.
 
 use rcgen::{CertificateParams, CertifiedIssuer, DistinguishedName, DnType, KeyPair};
 use skiff_gateway::table::snippet::{Compiler, Context};
@@ -117,7 +119,7 @@ async fn renewed_certificates_serve_the_next_handshake() {
     );
 }
 
-/// Python's `cryptography` made the key and its certificate.
+/// The key and its certificate were generated with Python's library `cryptography`.
 #[tokio::test]
 async fn both_sides_may_have_a_p521_key() {
     let pem = include_bytes!("data/p521.pem");
@@ -171,7 +173,8 @@ async fn key_sets_and_services_may_have_a_private_authority() {
     }
 }
 
-/// Returns the status, and what the backend was told about the client.
+/// Sends a request through the gateway `front`, which connects to `to` with the settings `tls`.
+/// Returns the status, followed by the headers that describe the client certificate to the backend.
 async fn request_through_tls_client(
     front: &Gateway,
     to: SocketAddr,
@@ -198,7 +201,8 @@ fn check_for_issuer(issuer: &Authority) -> ClientCertificate {
     ClientCertificate::new(Authorities::new(issuer.pem().as_bytes(), b"", 1).unwrap())
 }
 
-/// The name is also the serial number.
+/// Returns the parameters of a test certificate. `name` is both its common name and its serial
+/// number.
 fn certificate_params(name: &str) -> CertificateParams {
     let mut params =
         CertificateParams::new(["shop.test".to_owned(), "127.0.0.1".to_owned()]).unwrap();

@@ -1,4 +1,5 @@
-//! The way to a backend: buffering, time-outs, diallers, ejection and waking.
+//! Tests how requests are delivered to a backend: buffering, timeouts, diallers, the ejection of
+//! endpoints, and waking a Deployment that was scaled to zero.
 
 use skiff_gateway::table::traffic::Delivery;
 use tokio::net::TcpSocket;
@@ -129,7 +130,8 @@ async fn a_key_keeps_its_endpoint_until_that_is_ejected() {
 async fn a_request_wakes_a_deployment_whose_last_pod_is_stopping() {
     let refusing = TcpSocket::new_v4().unwrap();
     refusing.bind(ANY_PORT).unwrap();
-    // The gateway learns of the pod's end before the request, or while that tries the pod.
+    // The gateway learns that the pod is terminating either before the request arrives, or while
+    // the request is trying to connect to the pod.
     for delay in [Duration::ZERO, BRIEF] {
         let (scale_tx, mut scale_rx) = tokio::sync::mpsc::channel(8);
         let spec = "scaleToZero: {deployment: shop, idleAfter: 1h}";

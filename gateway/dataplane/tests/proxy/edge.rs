@@ -1,4 +1,5 @@
-//! The client's side: targets, trusted proxies, interim responses and tunnels.
+//! Tests the side of the gateway that faces clients: request targets, trusted proxies, interim
+//! responses and tunnels.
 
 use bytes::Bytes;
 use skiff_gateway::server::Edge;
@@ -197,7 +198,7 @@ async fn a_tunnel_counts_bytes_and_ends_when_its_table_refuses_it() {
             &data,
         )])
     };
-    // The route matches a header that the gateway replaces.
+    // The route's condition uses a header that the gateway replaces before it forwards the request.
     let with_address_check = |rights: &str| {
         let mut route = route("/", &server);
         let header = Condition::Header("x-scheme".parse().unwrap(), ValueMatch::Exact("a".into()));

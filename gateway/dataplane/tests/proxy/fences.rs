@@ -1,4 +1,4 @@
-//! Fences around backends.
+//! Tests the backend address check, which restricts the addresses that a route's backend may reach.
 
 use skiff_gateway::server::Options;
 use skiff_gateway::table::*;

@@ -1,4 +1,4 @@
-//! A gateway, backends and clients for the tests.
+//! Helpers that start a gateway, backends and clients for the proxy tests.
 
 pub(crate) use std::net::SocketAddr;
 pub(crate) use std::sync::Arc;
@@ -41,6 +41,8 @@ impl Gateway {
         gateway
     }
 
+    /// Replaces the routing table by a table with one port that serves `protocol`. Returns the
+    /// address of that port.
     pub(crate) fn replace_table(&self, protocol: Protocol) -> SocketAddr {
         let socket = Socket {
             name: String::new(),
@@ -54,11 +56,13 @@ impl Gateway {
         send_request_to(self.address, request).await
     }
 
-    /// Sends bytes, and reads until the gateway closes the connection.
+    /// Sends `bytes` unchanged to the gateway, and returns everything that the gateway sends until
+    /// it closes the connection.
     pub(crate) async fn send_raw(&self, bytes: &str) -> String {
         let mut stream = connect(self.address).await;
         let mut response = Vec::new();
-        // An early refusal may reset the connection.
+        // Ignore errors, because the gateway may reset the connection if it rejects the request
+        // early.
         let _ = stream.write_all(bytes.as_bytes()).await;
         let _ = with_test_timeout(stream.read_to_end(&mut response)).await;
         String::from_utf8_lossy(&response).into()
@@ -116,7 +120,8 @@ pub(crate) fn stream_route(address: SocketAddr) -> Arc<StreamRoute> {
     })
 }
 
-/// Adds a TrafficPolicy. `data` is the content of the Secret or ConfigMap `data`.
+/// Gives the route one TrafficPolicy, whose spec is the YAML text `spec`. The policy can refer to a
+/// Secret or ConfigMap called `data`, whose entries are the argument `data`.
 pub(crate) fn with_policy(route: Route, spec: &str, data: &[(&str, &[u8])]) -> Route {
     let read = |_: &str, name: &str| {
         (name == "data")
@@ -127,7 +132,7 @@ pub(crate) fn with_policy(route: Route, spec: &str, data: &[(&str, &[u8])]) -> R
     Route { policies: vec![Arc::new(policy)], ..route }
 }
 
-/// Gives a route one policy with the settings that `edit` makes.
+/// Gives the route one policy, whose traffic settings the function `edit` fills in.
 pub(crate) fn with_traffic(route: Route, edit: impl FnOnce(&mut traffic::Traffic)) -> Route {
     let mut policy = Policy::default();
     edit(policy.traffic_mut());
@@ -136,7 +141,7 @@ pub(crate) fn with_traffic(route: Route, edit: impl FnOnce(&mut traffic::Traffic
 
 pub(crate) struct ReceivedResponse {
     pub(crate) status: u16,
-    /// With the trailers.
+    /// The response's headers, together with its trailers.
     headers: HeaderMap,
     pub(crate) body: String,
 }
@@ -159,7 +164,9 @@ pub(crate) async fn send_request_to(address: SocketAddr, request: &str) -> Recei
     send_request_over(connect(address).await, request).await.unwrap()
 }
 
-/// Sends `METHOD TARGET`, header lines, and a body after an empty line. A whole URL selects HTTP/2.
+/// Sends the request that `text` describes. The text contains `METHOD TARGET`, then header lines,
+/// and then an optional body after an empty line. If the target is a whole URL, the request uses
+/// HTTP/2.
 pub(crate) async fn send_request_over(
     io: Box<dyn Io>,
     text: &str,
@@ -213,7 +220,8 @@ pub(crate) async fn spawn_server<F: Future<Output: Send> + Send + 'static>(
     address
 }
 
-/// A backend that sends fixed bytes after a request's head, and then closes or echoes.
+/// Starts a backend that reads the head of a request, and then sends the fixed text `reply`. If
+/// `stays_open` is true, it then echoes all further bytes. Otherwise it closes the connection.
 pub(crate) async fn scripted_backend(reply: &str, stays_open: bool) -> SocketAddr {
     let reply = reply.to_owned();
     let serve = move |mut stream: TcpStream, reply: String| async move {
@@ -233,10 +241,12 @@ pub(crate) async fn read_until(stream: &mut dyn Io, end: &str) -> String {
     text
 }
 
-/// A backend that returns the body, and describes the request in `got-*` headers.
+/// Starts a backend that responds with the request's body, and returns each request header with the
+/// prefix `got-`.
 ///
-/// `reply-*` headers come back without the prefix. `statuses` lists the status for the
-/// backend's first request, its second, and so on; the last one repeats.
+/// A request header with the prefix `reply-` is returned without that prefix. The request header
+/// `statuses` lists the status for the backend's first request, for its second request, and so on.
+/// The last status in the list is used for all later requests.
 pub(crate) async fn echo_backend() -> SocketAddr {
     let count = Arc::new(AtomicUsize::new(0));
     spawn_server(move |stream| {

@@ -1,4 +1,5 @@
-//! The proxy between real clients and backends on the loopback interface.
+//! Integration tests that run the gateway's proxy between real clients and backends on the loopback
+//! interface.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,5 @@
-//! Limits, caching, templates, retries, circuit breaking and scale to zero.
+//! Tests the policies for rate limits, caching, body templates, retries, circuit breaking and
+//! scaling to zero.
 
 use futures::future::join_all;
 
@@ -16,7 +17,8 @@ async fn three_gateways_share_one_exact_limit() {
         .each_ref()
         .map(|gateway| gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap())
         .to_vec();
-    // The keys of a broken fourth gateway move to one of the others.
+    // Add a fourth peer that is broken. One of the other gateways must take over its rate limit
+    // keys.
     peers.push(spawn_server(async |stream| drop(stream)).await);
     gateways.iter().zip(&peers).for_each(|(gateway, admin_address)| {
         gateway.proxy.set_peers(*admin_address, peers.clone())

@@ -1,4 +1,4 @@
-//! HTTP/2, gRPC, WebSockets, TLS, TCP and UDP.
+//! Tests that the gateway forwards HTTP/2, gRPC, WebSockets, TLS, TCP and UDP.
 
 use base64::prelude::*;
 use tokio::net::UdpSocket;
@@ -108,7 +108,8 @@ async fn sni_selects_certificate_validation_and_passthrough() {
         test_options(),
         Protocol::Tls(vec![Listener { serves, ..listener("", vec![]) }]),
     );
-    // The outer gateway is the TLS client. It keeps its pool, which must not mix these settings.
+    // The outer gateway acts as the TLS client. Its connection pool is kept across the cases, and
+    // must not reuse a connection that has different TLS settings.
     let outer = Gateway::with_options(Options { workers: 1, ..test_options() }, http_protocol([]));
     for (sni, host, trusted, names, client, status) in [
         ("open.test", "open.test", &open_pem, vec![], None, 200),
@@ -144,7 +145,8 @@ async fn tcp_and_udp_are_forwarded() {
 
     let udp = Gateway::with_options(test_options(), Protocol::Udp(Arc::default()));
     let client = UdpSocket::bind(ANY_PORT).await.unwrap();
-    // A flow follows its route to a new endpoint.
+    // When the route changes to a new endpoint, the client's existing UDP flow must move to that
+    // endpoint.
     for server in
         [UdpSocket::bind(ANY_PORT).await.unwrap(), UdpSocket::bind(ANY_PORT).await.unwrap()]
     {

@@ -1,4 +1,5 @@
-//! Forwarding, filters, balancing, table swaps and the admin port.
+//! Tests forwarding, filters, load balancing, the replacement of the routing table, and the admin
+//! port.
 
 use crate::harness::*;
 

@@ -1,4 +1,4 @@
-//! Snippets, error pages and mirrors.
+//! Tests nginx configuration snippets, custom error pages and the mirroring of requests.
 
 use skiff_gateway::table::snippet::{Compiler, Context, Text};
 use skiff_gateway::table::traffic::{Edits, Mirror};
@@ -9,7 +9,9 @@ fn route_with_edits(route: Route, edit: impl FnOnce(&mut Edits)) -> Route {
     with_traffic(route, |traffic| edit(&mut traffic.edits))
 }
 
-/// `expected` is the status, and then `|NAME=VALUE` for headers and the body.
+/// Sends the request, and describes the response in the same format as `expected`, so that the
+/// caller can compare the two. The format is the status, followed by `|NAME=VALUE` for each header
+/// of interest. The name `body` stands for the body.
 async fn summarize_response(gateway: &Gateway, request: &str, expected: &str) -> String {
     let answer = gateway.send_request(request).await;
     let parts = expected.split('|').map(|part| match part.split_once('=') {
@@ -20,10 +22,11 @@ async fn summarize_response(gateway: &Gateway, request: &str, expected: &str) ->
     Vec::from_iter(parts).join("|")
 }
 
-/// The server's snippet, the location's, a request and its answer.
+/// The test cases. Each case contains the snippet for nginx's `server` block, the snippet for the
+/// `location` block, a request, and the expected response.
 #[rustfmt::skip]
 const CASES: &[(&str, &str, &str, &str)] = &[
-    // Locations and address lists
+    // These cases test `location` blocks, and lists of allowed and denied addresses.
     ("location /m { deny all; }", "", "GET /m.json", "403"),
     ("location /m { deny all; }", "", "GET /a/../%6d", "403"),
     ("location /m { deny all; }", "", "GET /a", "200"),
@@ -49,7 +52,7 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ("location /m { rewrite ^/m/p /p; }", "", "GET /m/p", "200|got=GET /p"),
     ("rewrite ^/o(.*) /$1; location /m { deny all; }", "", "GET /o/m", "403"),
     ("location ~ m$ { deny all; }", "", "GET /m%0A", "403"),
-    // Steps
+    // These cases test the directives `set`, `if`, `return` and `rewrite`.
     ("set $m 0; if ($http_a ~* '(x)' ){ set $m 1; }", "if ($m) { return 410; }", "GET /\na: X", "410"),
     ("if ($host ~ ^(?<s>.+)\\.test$) { return 301 https://$s.x$request_uri; }", "", "GET /a//b?c", "301|location=https://shop.x/a//b?c"),
     ("", "if ($arg_a != '') { return 403; }", "GET /?A=1", "403"),
@@ -60,7 +63,7 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ("", "rewrite ^/o/(.*) /$1;", "GET /o/closed", "401"),
     ("", "rewrite ^/o/(.*) /$1;", "GET /o/foreign", "404"),
     ("", "rewrite (.*) /a$1;", "GET /", "500"),
-    // Headers
+    // These cases test the directives that edit headers.
     ("", "return 204;", "OPTIONS /", "204|z=1"),
     ("", "proxy_set_header A $service_name.$namespace:$service_port;", "GET /", "200|got-a=shop.default:80"),
     ("", "proxy_set_header X-Forwarded-Proto https;", "GET /\nx-forwarded-proto: https", "200|got-x-forwarded-proto=https"),
@@ -81,7 +84,7 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ("", "proxy_hide_header A; add_header B $upstream_http_a; expires 1h;", "GET /\nreply-a: 1", "200|a=|b=1|cache-control=max-age=3600"),
     ("", "proxy_redirect http://in/ https://$host/;", "GET /\nreply-location: http://in/a", "200|location=https://shop.test/a"),
     ("", "proxy_cookie_path / /a/; proxy_cookie_domain in out; proxy_cookie_flags ~ secure;", "GET /\nreply-set-cookie: path=/; Path=/b; Domain=.IN", "200|set-cookie=path=/; Path=/a/b; Domain=.out; Secure"),
-    // Lines that are not understood
+    // These cases test directives that Skiff does not support or cannot parse.
     ("location /m { auth_basic x; }", "", "GET /m", "503"),
     ("location /m { auth_basic x; }", "sub_filter a b;", "GET /a", "200"),
     ("location /m { content_by_lua_block { f({'}'}) -- it's\n } }", "proxy_pass_request_headers on;", "GET /a", "200"),

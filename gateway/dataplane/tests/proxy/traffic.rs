@@ -1,4 +1,4 @@
-//! Authorization, faults, and the protection of backends.
+//! Tests authorization, fault injection, and the policies that protect backends from overload.
 
 use tokio::sync::mpsc;
 
@@ -6,7 +6,8 @@ use crate::harness::*;
 
 const GRPC: &str = "POST http://shop.test/a.B/C\ncontent-type: application/grpc";
 
-/// The policy is the listener's, like the guards of a pod.
+/// Starts a gateway whose policy is attached to the listener instead of a route. The mesh attaches
+/// the access rules of a pod in the same way.
 fn gateway_with_listener_policy(
     spec: &str,
     data: &[(&str, &[u8])],
@@ -17,7 +18,8 @@ fn gateway_with_listener_policy(
     Gateway::with_options(test_options(), Protocol::Http(vec![listener]))
 }
 
-/// Serves like the gateway, or with the setting that the mesh's defaults add.
+/// Starts a gateway with a policy on its route. If `serves_pods` is true, the route also gets the
+/// setting that the mesh adds by default, so that it behaves as in the mesh.
 fn gateway_with_route_policy(serves_pods: bool, spec: &str, backend: SocketAddr) -> Gateway {
     let mut route = with_policy(route("/", &[backend]), spec, &[]);
     let mut defaults = Policy::default();

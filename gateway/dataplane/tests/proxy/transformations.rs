@@ -1,4 +1,5 @@
-//! Fixed responses, SOAP, compression, and requests by consumer.
+//! Tests fixed responses, the conversion between JSON and SOAP, compression, and the request counts
+//! for each consumer.
 
 use crate::harness::*;
 

@@ -1,4 +1,5 @@
-//! Translates the actions of a VirtualService's HTTP rule: edits, answers, faults and retries.
+//! Translates the actions of a VirtualService's HTTP rule: changes of headers and paths, direct
+//! responses, fault injection and retries.
 
 use std::time::Duration;
 
@@ -14,12 +15,13 @@ use super::fields::{
 use super::matches::parse_header_name;
 use crate::json::Json as _;
 
-/// The names of gRPC's status codes, from 0.
+/// The names of gRPC's status codes. The position of a name, counted from 0, is its code.
 const GRPC_STATUSES: &str = "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCEEDED NOT_FOUND \
     ALREADY_EXISTS PERMISSION_DENIED RESOURCE_EXHAUSTED FAILED_PRECONDITION ABORTED OUT_OF_RANGE \
     UNIMPLEMENTED INTERNAL UNAVAILABLE DATA_LOSS UNAUTHENTICATED";
 
-/// The filters for the requests that `matched` takes, without mirrors.
+/// Returns the filters that a rule applies to the requests that `matched` selects. Mirrors are not
+/// included.
 pub(super) fn plan_rule_filters(rule: &Value, matched: &Value) -> ConfigResult<Vec<Filter>> {
     let mut filters = plan_header_filters(&rule["headers"])?;
     filters.extend(rule.get("corsPolicy").map(cors_filter));
@@ -53,7 +55,8 @@ pub(super) fn plan_header_filters(spec: &Value) -> ConfigResult<Vec<Filter>> {
     request.into_iter().chain(response).collect()
 }
 
-/// Reports the headers in which Envoy would replace a variable such as `%REQ(x)%`.
+/// Reports the header values that contain an Envoy variable such as `%REQ(x)%`, because the mesh
+/// does not replace such variables.
 pub(super) fn report_envoy_variables(rule: &Value, path: &str, report: &mut WarningCollector) {
     let sides =
         rule["route"].list().iter().chain([rule]).flat_map(|part| part["headers"].entries());
@@ -64,7 +67,8 @@ pub(super) fn report_envoy_variables(rule: &Value, path: &str, report: &mut Warn
     }
 }
 
-/// The destinations that get copies, each with its percentage.
+/// Iterates over the destinations that get copies of the requests, each with the percentage of
+/// requests that it gets.
 pub(super) fn mirror_destinations(rule: &Value) -> impl Iterator<Item = (&Value, f64)> {
     let shares =
         [&rule["mirrorPercentage"]["value"], &rule["mirrorPercent"], &rule["mirror_percent"]];
@@ -75,7 +79,8 @@ pub(super) fn mirror_destinations(rule: &Value) -> impl Iterator<Item = (&Value,
     single.into_iter().chain(listed).map(|(to, percent)| (to, percent.unwrap_or(100.)))
 }
 
-/// The policy for the actions that have no filter.
+/// Returns a policy for the actions that a filter cannot express, such as faults and direct
+/// responses. Returns `None` if the rule needs no policy.
 pub(super) fn plan_rule_policy(name: String, rule: &Value) -> ConfigResult<Option<Policy>> {
     if ["fault", "directResponse", "mirror", "mirrors"].iter().all(|field| rule[field].is_null()) {
         return Ok(None);
@@ -92,7 +97,8 @@ pub(super) fn plan_rule_policy(name: String, rule: &Value) -> ConfigResult<Optio
     }
 }
 
-/// Without a result, only the requests that no endpoint has processed are sent again.
+/// Translates the `retries` of a rule. `None` means the default, which retries only the requests
+/// that no endpoint has processed.
 pub(super) fn plan_retries(
     spec: &Value,
     path: &str,
@@ -124,7 +130,8 @@ pub(super) fn plan_retries(
     (attempts == 0 || on_errors || !codes.is_empty()).then_some(Retry { attempts, codes, backoff })
 }
 
-/// A fault without a share hits no request.
+/// Converts Istio's `fault` into the `fault` of a TrafficPolicy. A fault without a percentage
+/// affects no request.
 fn convert_fault(spec: &Value) -> ConfigResult<Value> {
     let percent = |spec: &Value| {
         spec["percentage"]["value"].as_f64().or(spec["percent"].as_f64()).unwrap_or(0.)
@@ -178,7 +185,7 @@ fn parse_header_value(value: &Value) -> ConfigResult<HeaderValue> {
     value.text().parse().map_err(|_| invalid!("{value} is not the value of a header"))
 }
 
-/// A template without variables.
+/// Escapes each `$` in `text`, so that the result is a template without variables.
 fn escape_for_template(text: &str) -> String {
     text.replace('$', "$$")
 }

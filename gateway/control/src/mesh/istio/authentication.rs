@@ -1,4 +1,4 @@
-//! Translates PeerAuthentications, and finds the one that decides for a port.
+//! Translates PeerAuthentications, and finds the mutual TLS mode that applies to a pod's port.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,13 +13,14 @@ use crate::json::Json as _;
 use crate::kind::Key;
 use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
 
-/// The modes of one PeerAuthentication. An absent one is inherited.
+/// The mutual TLS modes that one PeerAuthentication sets. A mode that is not set is inherited from
+/// the namespace or from the whole mesh.
 pub(super) struct MutualTlsModes {
     pub(super) namespace: Arc<str>,
     pub(super) selector: Selector,
     default: Option<MutualTls>,
     pub(super) ports: BTreeMap<u16, MutualTls>,
-    /// The guard of its strict ports.
+    /// The policy that requires mutual TLS. It is applied to the ports whose mode is `STRICT`.
     strict: Arc<Policy>,
 }
 
@@ -66,8 +67,11 @@ pub(super) fn plan_peer_authentication(
     }
 }
 
-/// The guard of a strict port. The workload's mode goes before the namespace's and the mesh's,
-/// and on each level only the first of `all_modes` counts.
+/// Returns the policy that requires mutual TLS, if the mode of the pod's port is `STRICT`.
+///
+/// The mode of the workload takes precedence over the mode of the namespace, which takes precedence
+/// over the mode of the whole mesh. On each of these levels, only the first matching entry of
+/// `all_modes` is used.
 pub(super) fn strict_policy_for_port(
     all_modes: &[Arc<MutualTlsModes>],
     pod: &Workload,

@@ -1,7 +1,7 @@
 //! Translates AuthorizationPolicies.
 //!
-//! A condition that cannot be checked counts against the caller: it fails in an ALLOW rule, and
-//! holds in a DENY rule.
+//! If the mesh cannot check a condition, it assumes the worst for the caller. Such a condition is
+//! false in an ALLOW rule, and true in a DENY rule.
 
 use serde_json::Value;
 use skiff_gateway::table::Policy;
@@ -12,7 +12,8 @@ use super::targets::ScopedPolicy;
 use crate::json::Json as _;
 use crate::memo::Reader;
 
-/// A field, its negation, and the key of the same condition in `when`.
+/// The three names of one condition: the name of its field, the name of the negated field, and its
+/// key in `when`.
 type ConditionNames = (&'static str, &'static str, &'static str);
 
 const SOURCE_CONDITIONS: &[ConditionNames] = &[
@@ -66,6 +67,7 @@ pub(super) fn plan_authorization_policy(
 
 struct RuleTranslator<'a> {
     namespace: &'a str,
+    /// Whether the policy's action is ALLOW. Otherwise its rules deny requests.
     allows: bool,
     report: &'a mut WarningCollector,
 }
@@ -104,7 +106,7 @@ impl RuleTranslator<'_> {
         Rule::All(parts)
     }
 
-    /// One `source` or `operation`.
+    /// Translates one `source` or `operation`, all of whose conditions must be true.
     fn translate_condition_group(
         &mut self,
         spec: &Value,
@@ -123,6 +125,8 @@ impl RuleTranslator<'_> {
         }
     }
 
+    /// Translates a condition, given its values and its negated values. Returns `None` if both
+    /// lists are empty.
     fn translate_condition(&mut self, key: &str, lists: [&Value; 2], path: &str) -> Option<Rule> {
         let [mut values, mut not_values] = lists.map(Value::texts);
         if values.is_empty() && not_values.is_empty() {
@@ -153,6 +157,8 @@ impl RuleTranslator<'_> {
         self.fail_closed_rule()
     }
 
+    /// Returns the replacement for a condition that cannot be checked. It never matches in an ALLOW
+    /// policy, and always matches in a DENY policy.
     fn fail_closed_rule(&self) -> Rule {
         if self.allows { Rule::Any(Vec::new()) } else { Rule::All(Vec::new()) }
     }

@@ -1,7 +1,9 @@
-//! The definitions of Istio's kinds, and the search for fields that the mesh does not obey.
+//! Builds the CRDs of Istio's kinds, and finds the fields of an object that the mesh does not
+//! support.
 //!
-//! Both come from the shapes in `definitions/istio.yaml`. The API server keeps unknown fields:
-//! pruning a misspelt `principals` would leave a rule that admits everybody.
+//! Both tasks use the "shapes" in `definitions/istio.yaml`, which list the supported fields. The
+//! CRDs tell the API server to keep unknown fields. If it pruned a misspelt `principals`, the
+//! remaining rule would allow everybody.
 
 use std::sync::LazyLock;
 
@@ -11,11 +13,12 @@ use super::fields::ROOT_NAMESPACE;
 use crate::json::Json as _;
 use crate::kind::Kind;
 
-/// Label, with the value `translated`, of an Istio CRD whose objects the mesh obeys. The
-/// GatewayClass `istio` that Skiff creates has it too.
+/// The key and value of the label that marks an Istio CRD whose objects the mesh applies. The
+/// GatewayClass `istio` that Skiff creates has this label too.
 pub const LABEL: (&str, &str) = ("skiff.dev/istio", "translated");
 
-/// Ends each kind's description. An Istio that replaces a definition keeps its labels, but not this.
+/// The text at the end of each CRD's description, by which Skiff recognises its own CRDs. The label
+/// is not enough, because a real Istio that replaces a CRD keeps the CRD's labels.
 const DESCRIPTION_SUFFIX: &str =
     "Skiff obeys the fields listed here, and names others in an Event.";
 
@@ -23,13 +26,14 @@ static SHAPES: LazyLock<Value> = LazyLock::new(|| {
     serde_yaml::from_str(include_str!("../../../definitions/istio.yaml")).unwrap_or_default()
 });
 
-/// Returns the CustomResourceDefinitions.
+/// Returns the CRDs of the Istio kinds that the mesh supports.
 pub fn definitions() -> Vec<Value> {
     Kind::ISTIO.iter().copied().map(build_crd).collect()
 }
 
-/// Returns the objects that Istio's lessons take for granted. The root namespace must also exist
-/// so that no tenant can create it and write rules for the whole mesh.
+/// Returns the root namespace and the GatewayClass `istio`, which Istio's tutorials expect to
+/// exist. The root namespace must also exist so that no tenant can create it and write rules for
+/// the whole mesh.
 pub fn companions() -> [Value; 2] {
     let class = json!({
         "apiVersion": Kind::GatewayClass.api_version(),
@@ -40,13 +44,13 @@ pub fn companions() -> [Value; 2] {
     [json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ROOT_NAMESPACE}}), class]
 }
 
-/// Tests whether a definition comes from [`definitions`], of any version of Skiff.
+/// Returns whether a CRD was created from [`definitions`], by this or any other version of Skiff.
 pub fn is_own(definition: &Value) -> bool {
     let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     schema["description"].text().ends_with(DESCRIPTION_SUFFIX)
 }
 
-/// Lists the paths of the fields that the mesh does not obey, such as `spec.http[0].delegate`.
+/// Lists the paths of the fields that the mesh does not support, such as `spec.http[0].delegate`.
 pub(super) fn unknown_fields(kind: Kind, object: &Value) -> Vec<String> {
     let mut found = Vec::new();
     collect_unknown_fields(&SHAPES[kind.name()]["spec"], &object["spec"], "spec", &mut found);

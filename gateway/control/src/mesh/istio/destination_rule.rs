@@ -1,4 +1,4 @@
-//! Translates DestinationRules, and finds those of a Service.
+//! Translates DestinationRules, and finds the DestinationRules that apply to a Service.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ pub(super) struct DestinationRule {
     pub(super) spec: Value,
 }
 
-/// The rules for one Service, oldest first. Their subsets add up, and the first policy counts.
+/// The DestinationRules for one Service, oldest first. The subsets of all rules are available, but
+/// only the first `trafficPolicy` is used.
 pub(crate) struct ServiceDestinationRules<'a>(pub(super) Vec<(&'a Key, &'a DestinationRule)>);
 
 pub(super) fn plan_destination_rule(
@@ -56,7 +57,8 @@ pub(super) fn plan_destination_rule(
 }
 
 impl<'a> ServiceDestinationRules<'a> {
-    /// Searches the reader's own namespace, then the Service's, then the root namespace.
+    /// Finds the rules with the most specific host for `service`. It searches the namespace of the
+    /// object that is being translated, then the Service's namespace, and then the root namespace.
     pub(super) fn find_for_service(
         all: &'a Memos<TranslatedObject<DestinationRule>>,
         reader: &Reader<'_>,
@@ -75,13 +77,18 @@ impl<'a> ServiceDestinationRules<'a> {
         Self(namespaces.into_iter().find_map(narrowest).unwrap_or_default())
     }
 
-    /// The labels of a subset's pods. The empty name stands for all pods.
+    /// Returns the labels of a subset's pods, or `None` if no rule defines the subset. An empty
+    /// name selects all pods.
     pub(super) fn subset_selector(&self, subset: &str) -> Option<Selector> {
         let found = self.find_subset(subset).map(|(_, spec)| parse_selector(&spec["labels"]));
         found.or(subset.is_empty().then(Selector::new))
     }
 
-    /// A port's settings replace the general ones whole, and a subset's replace them by section.
+    /// Returns the policy for one port and subset, or `None` if the rules have no settings for
+    /// them.
+    ///
+    /// The settings of a port replace the general settings completely. The settings of a subset
+    /// replace only the sections that they contain.
     pub(crate) fn policy_for_subset(&self, port: u16, subset: &str) -> Option<Arc<Policy>> {
         let mut specs = self.0.iter().map(|(key, rule)| (*key, &rule.spec));
         let general = specs.find(|(_, spec)| !spec["trafficPolicy"].is_null());
@@ -100,7 +107,8 @@ impl<'a> ServiceDestinationRules<'a> {
         Some(Arc::new(compile_traffic_policy(name?.to_string(), &settings)))
     }
 
-    /// Wraps the settings for a route's backend, before the `native` ones of TrafficPolicies.
+    /// Returns one policy that applies only to the backend `upstream` of a route. It contains the
+    /// settings of the DestinationRules, followed by `native`, the settings of TrafficPolicies.
     pub(crate) fn policy_for_upstream(
         &self,
         upstream: &Upstream,
@@ -123,7 +131,7 @@ impl<'a> ServiceDestinationRules<'a> {
     }
 }
 
-/// Reports the values of a traffic policy that the mesh does not obey.
+/// Reports the values in a `trafficPolicy` that are invalid or that the mesh does not support.
 fn report_policy_problems(policy: &Value, path: &str, report: &mut WarningCollector) {
     if policy["loadBalancer"]["simple"] == "PASSTHROUGH" {
         report.add_unsupported_field(
@@ -167,7 +175,8 @@ fn compile_traffic_policy(name: String, settings: &Value) -> Policy {
     delivery.retry_budget_percent = settings
         .get("retryBudget")
         .map(|budget| budget["percent"].as_f64().unwrap_or(20.).ceil() as u32);
-    // Ignoring it would send in plain what the user wants encrypted.
+    // Make the policy invalid instead of ignoring this mode. Otherwise the mesh would send plain
+    // text where the user wants encryption.
     if let mode @ ("SIMPLE" | "MUTUAL") = settings["tls"]["mode"].text() {
         policy.invalid = Some(format!("tls.mode {mode} is not supported, only ISTIO_MUTUAL"));
     }
@@ -193,7 +202,8 @@ fn convert_load_balancer(spec: &Value) -> Option<Value> {
     Some(json!({"type": kind, "key": key}))
 }
 
-/// An endpoint has one counter, so the lower of the two thresholds counts.
+/// Converts Istio's `outlierDetection` into that of a TrafficPolicy. Istio has two thresholds, but
+/// the mesh has only one failure counter for each endpoint, so the lower threshold is used.
 fn convert_outlier_detection(spec: &Value) -> Option<Value> {
     let gateway_error_limit = positive_number(&spec["consecutiveGatewayErrors"])
         .or(positive_number(&spec["consecutiveErrors"]));

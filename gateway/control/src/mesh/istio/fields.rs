@@ -1,4 +1,4 @@
-//! Reads the values that Istio's kinds share, and collects an object's warnings.
+//! Parses the values that several of Istio's kinds use, and collects the warnings about an object.
 
 use std::time::Duration;
 
@@ -12,14 +12,15 @@ use crate::kind::{Key, Kind};
 use crate::memo::Reader;
 use crate::problem::Problem;
 
-/// The objects of this namespace apply to the whole mesh.
+/// Istio's root namespace. The objects in this namespace apply to the whole mesh.
 pub(super) const ROOT_NAMESPACE: &str = "istio-system";
 
 const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The warnings of one object.
+/// Collects the warnings about one Istio object during its translation.
 pub(super) struct WarningCollector {
-    /// Unknown fields, each with the path of the part that has stated its consequence.
+    /// The paths of the object's unknown fields. Once a field is reported, the second value is the
+    /// path of the enclosing part for which it was reported.
     unknown: Vec<(String, Option<String>)>,
     problems: Vec<Problem>,
 }
@@ -30,8 +31,8 @@ impl WarningCollector {
         Self { unknown: unknown.collect(), problems: Vec::new() }
     }
 
-    /// Reports the unknown fields at and below `path`, less those of the parts that have asked
-    /// before. Returns whether there are any.
+    /// Reports the unknown fields at and below `path`, and returns whether there are any. Fields
+    /// that were already reported for a different path are skipped.
     pub(super) fn report_unknown_fields(&mut self, path: &str, consequence: &str) -> bool {
         let found = Vec::from_iter(self.unknown.iter_mut().filter_map(|(field, part)| {
             let belongs_to_path =
@@ -42,6 +43,7 @@ impl WarningCollector {
         !found.is_empty()
     }
 
+    /// Reports the unknown fields at and below `path` as ignored.
     pub(super) fn report_as_ignored(&mut self, path: &str) {
         self.report_unknown_fields(path, "it is ignored");
     }
@@ -61,13 +63,14 @@ impl WarningCollector {
         }
     }
 
+    /// Reports all remaining unknown fields as ignored, and returns the warnings.
     pub(super) fn into_warnings(mut self) -> Vec<Problem> {
         self.report_as_ignored("");
         self.problems
     }
 }
 
-/// The Services that a host name stands for. An empty part stands for all.
+/// The Services that a host name refers to. An empty namespace or name is a wildcard.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct HostPattern {
     pub(super) namespace: String,
@@ -87,7 +90,8 @@ impl HostPattern {
         Some(Self { namespace: namespace.into(), name: if name == "*" { "" } else { name }.into() })
     }
 
-    /// Parses a host of the reader's object, and warns unless it has a cluster IP.
+    /// Parses a host in the object that is being translated. Adds a warning unless the host has a
+    /// wildcard or refers to a Service with a cluster IP.
     pub(super) fn parse_and_warn_if_missing(
         reader: &Reader<'_>,
         field: &str,
@@ -113,7 +117,8 @@ impl HostPattern {
             && (self.name.is_empty() || *self.name == *service.name)
     }
 
-    /// The number of wildcards. The narrowest host wins.
+    /// Returns the number of wildcards in the host. If several hosts match a Service, the host with
+    /// the fewest wildcards wins.
     pub(super) fn wildcard_count(&self) -> usize {
         [&self.namespace, &self.name].iter().filter(|part| part.is_empty()).count()
     }
@@ -126,8 +131,10 @@ impl HostPattern {
     }
 }
 
-/// The namespaces whose clients obey an object about the Services of `namespace`; `None` for all.
-/// No namespace decides over the calls between two others.
+/// Returns the namespaces of the clients to which the object `key` applies when they call Services
+/// in `namespace`. `None` means all namespaces.
+///
+/// Except in the root namespace, an object cannot affect the calls between two other namespaces.
 pub(super) fn client_namespaces(key: &Key, spec: &Value, namespace: &str) -> Option<Vec<String>> {
     let own_namespace = &*key.namespace;
     let names = spec["exportTo"]
@@ -144,24 +151,25 @@ pub(super) fn client_namespaces(key: &Key, spec: &Value, namespace: &str) -> Opt
     Some(Vec::from_iter(is_exported_to_self.then(|| own_namespace.into())))
 }
 
-/// A number that is set. In Istio's API, zero stands for the default.
+/// Returns a number unless it is missing or zero. In Istio's API, zero means that the default
+/// applies.
 pub(super) fn positive_number(value: &Value) -> Option<u32> {
     value.number().filter(|number| *number > 0)
 }
 
-/// Parses a duration such as `0.5s` or `1m30s`. Zero means none.
+/// Parses a duration such as `0.5s` or `1m30s`. Returns `None` for a duration of zero.
 pub(super) fn parse_duration(value: &Value) -> Option<Duration> {
     let nanos = skiff_duration::go_nanos(value.as_str()?).filter(|nanos| *nanos > 0)?;
     let time = u64::try_from(nanos).map_or(MAX_DURATION, Duration::from_nanos);
     Some(time.clamp(Duration::from_millis(1), MAX_DURATION))
 }
 
-/// A duration as a TrafficPolicy writes it.
+/// Converts one of Istio's durations into the form that a TrafficPolicy uses, such as `500ms`.
 pub(super) fn duration_as_millis_text(value: &Value) -> Option<String> {
     parse_duration(value).map(|time| format!("{}ms", time.as_millis()))
 }
 
-/// Compiles the spec of a TrafficPolicy, without its null fields.
+/// Compiles the spec of a TrafficPolicy into a `Policy`. Fields that are `null` are removed first.
 pub(super) fn compile_policy_spec(name: String, mut spec: Value) -> Policy {
     drop_nulls(&mut spec);
     Policy { name, ..translate("", "", &spec, &|_, _| None) }

@@ -1,7 +1,8 @@
 //! Translates the matches of a VirtualService's HTTP rules.
 //!
-//! Istio takes the first rule that matches, the table the longest path. So every path becomes
-//! an expression whose stated length falls with its position.
+//! Istio uses the first rule that matches, but the routing table uses the match with the longest
+//! path. So every path becomes a regular expression with an artificial length, and earlier rules
+//! get greater lengths.
 
 use http::header::HOST;
 use http::{HeaderName, Method};
@@ -13,10 +14,12 @@ use skiff_gateway::table::{
 
 use crate::json::Json as _;
 
-/// The methods among which a prefix or an expression chooses.
+/// The HTTP methods that are tested when a match gives the method as a prefix or a regular
+/// expression.
 const METHODS: &str = "GET HEAD POST PUT PATCH DELETE OPTIONS TRACE CONNECT";
 
-/// Returns one match for each method. The rest of a path after its `prefix` is the group `$1`.
+/// Translates one match of a rule into one `Match` for each HTTP method that it selects. If the
+/// path is a `prefix`, the rest of a request's path is captured as the group `$1`.
 pub(super) fn plan_http_match(spec: &Value, position: usize) -> ConfigResult<Vec<Match>> {
     let mut path = match spec.get("uri") {
         Some(uri) if spec["ignoreUriCase"] == true && uri["regex"].is_null() => {
@@ -32,7 +35,8 @@ pub(super) fn plan_http_match(spec: &Value, position: usize) -> ConfigResult<Vec
         method,
         conditions: conditions.clone(),
     };
-    // The mesh cannot read an application's own TLS.
+    // Only the scheme `http` can match, because the mesh cannot read requests that the application
+    // itself encrypts with TLS.
     if let Some(scheme) = spec.get("scheme")
         && !compile_string_match(scheme)?.is_match("http")
     {
@@ -83,7 +87,8 @@ fn compile_string_match(text: &Value) -> ConfigResult<Pattern> {
     Ok(Pattern::whole(&string_match_to_regex(text))?)
 }
 
-/// An empty match, or the expression `*`, asks only for presence.
+/// Converts Istio's `StringMatch` into a regular expression. An empty match and the expression `*`
+/// accept any value, so they only require that the value is present.
 fn string_match_to_regex(text: &Value) -> String {
     match ["exact", "prefix", "regex"].map(|form| text[form].as_str()) {
         [Some(exact), ..] => escape(exact),

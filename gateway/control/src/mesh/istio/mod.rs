@@ -1,7 +1,7 @@
-//! Translates five of Istio's kinds into the mesh's routes and policies. Pure.
+//! Translates five of Istio's kinds into the mesh's routes and policies. This module does no I/O.
 //!
-//! VirtualServices and DestinationRules act at the client, the security kinds at the server.
-//! Each part that is not obeyed becomes a warning.
+//! VirtualServices and DestinationRules apply on the client's side. The three security kinds apply
+//! on the server's side. Each part of an object that the mesh does not support causes a warning.
 
 mod definitions;
 mod fields;
@@ -39,7 +39,7 @@ use crate::mesh::endpoints::EndpointLists;
 use crate::policies::Policies;
 use crate::problem::Problem;
 
-/// The translations of all objects.
+/// The translations of all Istio objects, with one cache for each kind.
 #[derive(Default)]
 pub(crate) struct IstioTranslations {
     rules: Memos<TranslatedObject<DestinationRule>>,
@@ -49,7 +49,8 @@ pub(crate) struct IstioTranslations {
     tokens: Memos<TranslatedObject<ScopedPolicy>>,
 }
 
-/// A snapshot of the servers' side, oldest first.
+/// A snapshot of the access rules from Istio's security kinds, which apply on the server's side.
+/// Each kind is sorted from oldest to newest.
 #[derive(Clone, Default)]
 pub(crate) struct IstioAccessRules {
     modes: Vec<Arc<authentication::MutualTlsModes>>,
@@ -57,7 +58,7 @@ pub(crate) struct IstioAccessRules {
 }
 
 struct TranslatedObject<T> {
-    /// `None` for an object without effect.
+    /// The result of the translation, or `None` if the object has no effect.
     result: Option<Arc<T>>,
     warnings: Vec<Problem>,
 }
@@ -100,7 +101,9 @@ impl IstioTranslations {
         });
     }
 
-    /// Of a namespace's VirtualServices for one Service, the narrowest and then the oldest counts.
+    /// Returns the attachments of the VirtualServices that are in effect. If several
+    /// VirtualServices of a namespace match one Service, the most specific host wins, and then the
+    /// oldest object.
     pub(crate) fn attachments(&self) -> impl Iterator<Item = &Arc<RouteAttachment>> {
         let mut winners = BTreeMap::new();
         for (key, claims) in self.routes.results_oldest_first() {
@@ -130,6 +133,7 @@ impl IstioTranslations {
         }
     }
 
+    /// Returns the warnings about an object, including a conflict with an older object.
     pub(crate) fn warnings(&self, key: &Key) -> Vec<Problem> {
         match key.kind {
             Kind::VirtualService => self.routes.warnings_with_conflict(key, |newer, older| {
@@ -154,12 +158,13 @@ impl IstioTranslations {
 }
 
 impl IstioAccessRules {
-    /// The ports that have a mode of their own.
+    /// Iterates over the ports for which a PeerAuthentication sets a separate mutual TLS mode.
     pub(crate) fn ports_with_own_mode(&self) -> impl Iterator<Item = u16> {
         self.modes.iter().flat_map(|mode| mode.ports.keys().copied())
     }
 
-    /// The guards of a pod's port. None of them makes it permissive.
+    /// Returns the policies whose access rules apply to a pod's port. None of these policies sets
+    /// the mutual TLS mode to permissive.
     pub(crate) fn policies_for_port(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
         let strict = authentication::strict_policy_for_port(&self.modes, pod, port);
         let covering = self.guards.iter().filter_map(|guard| guard.policy_for_pod(pod));
@@ -180,7 +185,9 @@ impl<T: Send + Sync + 'static> Memos<TranslatedObject<T>> {
         self.oldest_first().into_iter().filter_map(|(key, plan)| Some((key, plan.result.as_ref()?)))
     }
 
-    /// `overridden_field` names the field that an older object of the namespace overrides.
+    /// Returns the warnings about an object, and adds a warning if an older object in the same
+    /// namespace overrides it. `overridden_field` compares the object with an older one, and
+    /// returns the field that is overridden.
     fn warnings_with_conflict(
         &self,
         key: &Key,

@@ -1,6 +1,7 @@
-//! Finds the pods that an AuthorizationPolicy or a RequestAuthentication guards.
+//! Finds the pods that an AuthorizationPolicy or a RequestAuthentication protects.
 //!
-//! A policy that cannot be enforced closes the pods that may have been meant.
+//! If the mesh cannot enforce a policy, all pods that the policy may be meant for refuse every
+//! request.
 
 use std::sync::Arc;
 
@@ -19,18 +20,20 @@ use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
 
 pub(super) const PODS_REFUSE_EVERYTHING: &str = "the selected pods refuse everything";
 
-/// A policy with the pods that it guards.
+/// A policy, together with the namespace and the selectors of the pods that it protects.
 pub(super) struct ScopedPolicy {
-    /// `None` for the whole mesh.
+    /// The namespace of the protected pods, or `None` if the policy applies to the whole mesh.
     namespace: Option<Arc<str>>,
     selectors: Vec<Selector>,
     policy: Arc<Policy>,
-    /// The guard of the other pods, if the policy is meant for a gateway in front of them.
+    /// The policy for the pods that are not selected. It is set if the object is meant for an Istio
+    /// ingress gateway, and it makes these pods refuse Skiff's gateway.
     behind_gateway: Option<Arc<Policy>>,
 }
 
 impl ScopedPolicy {
-    /// Closes the pods without a `policy`, or if a field that nobody has reported is unknown.
+    /// Combines `policy` with the pods that `spec` selects. These pods refuse everything if
+    /// `policy` is `None`, or if `spec` has an unknown field that was not reported yet.
     pub(super) fn new(
         reader: &Reader<'_>,
         spec: &Value,
@@ -71,7 +74,8 @@ impl ScopedPolicy {
     }
 }
 
-/// Refuses the clients of a rule, or all.
+/// Returns a policy that denies the clients that match the rule `clients`. Without a rule, it
+/// denies all clients.
 fn deny_policy(clients: Option<Rule>) -> Policy {
     let mut policy = Policy::default();
     let deny = vec![Rule::All(Vec::from_iter(clients))];
@@ -79,7 +83,7 @@ fn deny_policy(clients: Option<Rule>) -> Policy {
     policy
 }
 
-/// Recognises the labels that Istio gives to the pods of its gateways.
+/// Returns whether `labels` contains a label that Istio gives to the pods of its gateways.
 fn selects_istio_gateway(labels: &Value) -> bool {
     let names = ["gateway.networking.k8s.io/gateway-name", "istio.io/gateway-name"];
     labels["istio"].text().starts_with("ingress")
@@ -87,7 +91,8 @@ fn selects_istio_gateway(labels: &Value) -> bool {
         || names.iter().any(|name| labels[name].is_string())
 }
 
-/// The selectors of the guarded pods; `None` if a target does not tell them.
+/// Returns the selectors of the protected pods, or `None` if the pods of one target cannot be
+/// determined.
 fn target_pod_selectors(
     reader: &Reader<'_>,
     spec: &Value,

@@ -1,4 +1,5 @@
-//! The steps of Istio's tasks, from watch events to routes, verdicts and Events.
+//! Tests that follow the tasks in Istio's documentation. They feed in watch events, and check the
+//! routes, the access decisions and the Events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::kind::Kind::{
 };
 use crate::mesh::tests::TestMesh;
 
-/// Clients: members in the namespaces `a` and `b`, and a stranger.
+/// The addresses of three clients: mesh members in the namespaces `a` and `b`, and a client outside
+/// the mesh.
 const A: &str = "10.0.1.1";
 const B: &str = "10.0.1.2";
 const PLAIN: &str = "10.0.1.3";
@@ -24,7 +26,8 @@ const V1: &str = "route: [{destination: {host: web, subset: v1}}]";
 const V2: &str = "route: [{destination: {host: web.a.svc.cluster.local, subset: v2}}]";
 const SUBSETS: &str = "subsets: [{name: v1, labels: {v: '1'}}, {name: v2, labels: {v: '2'}}]";
 
-/// The Service `a/web` with the pods 10.0.0.1 in `v1` and 10.0.0.2 in `v2`.
+/// A test mesh in which the Service `a/web` has two pods: 10.0.0.1 in the subset `v1`, and 10.0.0.2
+/// in the subset `v2`.
 struct IstioFixture(TestMesh);
 
 impl IstioFixture {
@@ -47,7 +50,7 @@ impl IstioFixture {
         lesson
     }
 
-    /// Returns the object's Events.
+    /// Stores an object, and returns the Events that the mesh would write for it as text.
     fn put(&mut self, kind: Kind, path: &str, spec: &str) -> String {
         self.0.put(kind, path, &format!("spec: {{{spec}}}"));
         self.0
@@ -77,7 +80,8 @@ impl IstioFixture {
         destination.routes.as_ref().unwrap().iter().next().unwrap().clone()
     }
 
-    /// The verdicts of `v1` for [`A`], [`B`] and [`PLAIN`].
+    /// Returns whether the pod `v1` accepts (`+`) or refuses (`-`) a call from each of [`A`], [`B`]
+    /// and [`PLAIN`].
     fn access_decisions(&self, port: u16, call: &str) -> String {
         let request = (!call.is_empty()).then(|| parse_request(call));
         String::from_iter([A, B, PLAIN].map(|client| {
@@ -88,7 +92,8 @@ impl IstioFixture {
     }
 }
 
-/// Parses `METHOD TARGET NAME=VALUE…`.
+/// Parses a request of the form `METHOD TARGET NAME=VALUE…`, in which each `NAME=VALUE` is a
+/// header.
 fn parse_request(call: &str) -> Parts {
     let mut words = call.split(' ');
     let start = http::Request::builder().method(words.next().unwrap()).uri(words.next().unwrap());
@@ -238,7 +243,7 @@ fn a_part_that_is_not_obeyed_is_named() {
     let spec = format!("host: web, {SUBSETS}, trafficPolicy: {{tls: {{mode: SIMPLE}}}}");
     assert_contains(&lesson.put(DestinationRule, "a/web", &spec), "tls.mode SIMPLE");
     assert_contains(&lesson.describe_routing(A, 80, "GET /"), "refused");
-    // The rule also holds under a route of the Gateway API.
+    // The DestinationRule also applies when a Gateway API route handles the request.
     lesson.put(Kind::HttpRoute, "a/web", "parentRefs: [{kind: Service, name: web}], rules: [{}]");
     assert_contains(
         &lesson.describe_routing(A, 80, "GET /"),
@@ -349,7 +354,9 @@ fn the_closest_mode_counts() {
 
 #[test]
 fn authorization_follows_the_tasks_and_fails_closed() {
-    // Verdicts for `GET /`, a POST with a token, some request and TCP | Event | spec.
+    // Each line has three columns: the expected decisions, a part of the expected Event, and the
+    // policy's spec. The decisions are for `GET /`, a POST with a token, an unspecified request,
+    // and a TCP connection.
     let cases = "\
 --- --- --- ---||
 +++ +++ +++ +++||rules: [{}]

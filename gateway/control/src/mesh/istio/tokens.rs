@@ -1,7 +1,7 @@
 //! Translates RequestAuthentications.
 //!
-//! An application may trust a token or a header that it takes for verified, so a field that is
-//! not obeyed closes the selected pods.
+//! An application may trust a token or a header because it assumes that the mesh has verified it.
+//! So if the mesh does not support a field, the selected pods refuse everything.
 
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ pub(super) fn plan_request_authentication(
     ScopedPolicy::new(reader, spec, is_valid.then_some(policy), report)
 }
 
-/// Joins the policies of one pod, since a token needs only one of their issuers.
+/// Merges those of a pod's policies that have token issuers into one policy, because a token has to
+/// match only one of all these issuers.
 pub(super) fn merge_token_issuers(mut policies: Vec<Arc<Policy>>) -> Vec<Arc<Policy>> {
     if policies.iter().filter(|policy| !token_issuers_of(policy).is_empty()).count() > 1 {
         let parts =

@@ -26,14 +26,16 @@ use crate::mesh::service::app_protocol;
 use crate::policies::Policies;
 use crate::services::tcp_ports;
 
-/// The lists of rules, each with the protocol whose ports it leaves alone.
+/// The lists of rules in a VirtualService, each with the protocol of the ports to which its rules
+/// do not apply.
 const RULE_SECTIONS: [(&str, AppProtocol); 2] =
     [("http", AppProtocol::Opaque), ("tcp", AppProtocol::Http)];
 
-/// The routes for one Service.
+/// The routes that a VirtualService defines for one Service.
 pub(super) struct ServiceRoutes {
     pub(super) service: Key,
-    /// See `Host::width`.
+    /// The number of wildcards in the most specific host that matches the Service. The lowest
+    /// number wins.
     pub(super) wildcard_count: usize,
     pub(super) attachments: Vec<Arc<RouteAttachment>>,
 }
@@ -49,6 +51,8 @@ pub(super) struct VirtualServiceTranslator<'a> {
 }
 
 impl VirtualServiceTranslator<'_> {
+    /// Returns the routes for each Service, or `None` if the VirtualService does not apply to the
+    /// mesh.
     pub(super) fn plan_routes(mut self) -> Option<Vec<ServiceRoutes>> {
         let spec = self.spec;
         let rules = RULE_SECTIONS.into_iter().flat_map(|(section, _)| spec[section].list());
@@ -77,7 +81,8 @@ impl VirtualServiceTranslator<'_> {
         Some(claims.collect())
     }
 
-    /// The Services of `hosts`, each with the width of its narrowest host.
+    /// Returns the Services that `spec.hosts` matches. Each Service comes with the number of
+    /// wildcards in its most specific host, and with its object.
     fn services_of_hosts(&mut self) -> BTreeMap<Key, (usize, Value)> {
         let reader = self.reader;
         let own_namespace = &self.reader.subject.namespace;
@@ -109,7 +114,8 @@ impl VirtualServiceTranslator<'_> {
         services
     }
 
-    /// One attachment for each port and match, in their order.
+    /// Translates the `http` or `tcp` rules for one Service. Returns one attachment for each port
+    /// and match, in the order of the rules.
     fn plan_rule_section(
         &mut self,
         service: &Key,
@@ -159,7 +165,8 @@ impl VirtualServiceTranslator<'_> {
         attachments
     }
 
-    /// An empty attachment for the clients of a port that a match selects, if there can be any.
+    /// Returns an attachment without routes for the clients that the match selects on this port.
+    /// Returns `None` if the match cannot select any client.
     fn attachment_for_clients(
         &self,
         matched: &Value,
@@ -176,7 +183,9 @@ impl VirtualServiceTranslator<'_> {
         let applies = self.is_for_mesh(matched)
             && positive_number(&matched["port"]).is_none_or(|only| only == u32::from(port))
             && !namespaces.as_ref().is_some_and(Vec::is_empty);
-        // After the Gateway API's routes: the client's namespace, the Service's, the root.
+        // VirtualServices rank after the routes of the Gateway API. Among VirtualServices, the
+        // client's namespace comes first, then the Service's namespace, and then the root
+        // namespace.
         let rank = match &*key.namespace {
             namespace if *namespace == *service.namespace => 3,
             ROOT_NAMESPACE => 4,
@@ -189,14 +198,19 @@ impl VirtualServiceTranslator<'_> {
         })
     }
 
+    /// Returns whether a match applies to the mesh. The match's `gateways` override those of the
+    /// whole object, and the default is the mesh.
     fn is_for_mesh(&self, matched: &Value) -> bool {
         let lists = [matched, self.spec].map(|part| part["gateways"].list());
         let effective_list = lists.iter().find(|gateways| !gateways.is_empty());
         effective_list.is_none_or(|gateways| gateways.contains(&json!("mesh")))
     }
 
-    /// A match that cannot be checked takes nothing. But if its rule refuses requests, it may
-    /// guard them, and takes all.
+    /// Translates one match of a rule.
+    ///
+    /// If the mesh cannot check the match, the result is `None`, so the match selects no request.
+    /// But a rule that rejects requests may be an access rule, so its match then selects all
+    /// requests.
     fn plan_match(
         &mut self,
         rule: &Value,
@@ -220,7 +234,8 @@ impl VirtualServiceTranslator<'_> {
         matches::plan_http_match(&Value::Null, position).ok().filter(|_| refuses)
     }
 
-    /// The actions of a rule. An invalid one refuses its requests.
+    /// Translates the actions of a rule into a route. If an action is invalid, the route rejects
+    /// its requests with status 500.
     fn plan_rule_actions(&mut self, rule: &Value, matched: &Value, path: &str, port: u16) -> Route {
         let route = self.try_plan_rule_actions(rule, matched, path, port).unwrap_or_else(|error| {
             self.report.add_invalid_field(path, &error.message, "the rule answers 500");
@@ -286,7 +301,8 @@ impl VirtualServiceTranslator<'_> {
         Ok(route)
     }
 
-    /// Without a port, a destination takes its Service's only one, or else the `dialled` one.
+    /// Resolves a destination to its upstream and its policy. If the destination specifies no port,
+    /// the Service's only port is used, or else the port that the client has `dialled`.
     fn resolve_destination(
         &self,
         spec: &Value,

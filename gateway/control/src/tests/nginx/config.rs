@@ -1,6 +1,8 @@
-//! Configures a plain nginx with the directives that ingress-nginx generates for an Ingress.
+//! Writes a configuration for a plain nginx, with the directives that ingress-nginx generates for
+//! an Ingress.
 //!
-//! Left out: all that needs Lua or further modules, such as TLS redirects, CORS and canaries.
+//! Left out: all features that need Lua or additional modules, such as TLS redirects, CORS and
+//! canaries.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -84,7 +86,8 @@ impl IngressRule<'_> {
         self.annotations[annotation].as_str()
     }
 
-    /// The lines of the annotations that are set, with their value in place of `%`.
+    /// Takes pairs of an annotation and a template. Joins the templates of the annotations that are
+    /// set, and replaces `%` in each by the annotation's value.
     fn fill_templates(&self, lines: &[(&str, &str)]) -> String {
         lines
             .iter()

@@ -1,7 +1,8 @@
-//! Sends the requests of `sites.yaml` to nginx and to the gateway, and compares the answers.
+//! Sends the requests in `sites.yaml` to nginx and to the gateway, and compares the responses.
 //!
-//! The gateway gets the Ingresses through its translation, and nginx through `config`. The
-//! backends answer with the request that they got, so that is compared, too.
+//! The gateway is configured by its normal translation of the Ingresses. nginx is configured by the
+//! module `config`. The backends include the request that they received in their response, so the
+//! forwarded requests are compared, too.
 
 mod config;
 mod wire;
@@ -24,7 +25,7 @@ use crate::objects::SERVICE_LABEL;
 
 const USERS: &str = "ann:{PLAIN}secret\n";
 
-/// An Ingress with one path.
+/// The description of an Ingress that has one path.
 struct IngressRule<'a> {
     path_type: &'a str,
     path: &'a str,
@@ -32,7 +33,7 @@ struct IngressRule<'a> {
     backend: SocketAddr,
 }
 
-/// Hosts with their Ingresses.
+/// A list of hosts, each with its Ingresses.
 type HostsWithRules<'a> = [(&'a str, Vec<IngressRule<'a>>)];
 
 struct NginxProcess(Child);
@@ -79,7 +80,8 @@ async fn the_gateway_answers_as_nginx_does() {
     assert!(wrong.is_empty(), "- is nginx, + the gateway:\n{}", wrong.join("\n"));
 }
 
-/// The lines that only one side has; of different statuses only those.
+/// Lists the lines that only one of the two responses has. If the statuses differ, only the
+/// statuses are listed.
 fn describe_difference(from_nginx: &[String], from_gateway: &[String]) -> String {
     let limit = if from_nginx[0] == from_gateway[0] { usize::MAX } else { 1 };
     let only = |sign: char, lines: &[String], other: &[String]| {

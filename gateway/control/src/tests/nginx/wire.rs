@@ -1,4 +1,5 @@
-//! A client and a backend on bare sockets, since an HTTP library would correct the requests.
+//! An HTTP client and a backend that use plain TCP sockets, because an HTTP library would correct
+//! the unusual test requests.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -9,16 +10,17 @@ use skiff_test_needs::scaled;
 
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Headers of responses that each server words in its own way.
+/// The response headers that are not compared, because each server sets them in its own way.
 const SERVER_SPECIFIC_HEADERS: [&str; 6] =
     ["date", "server", "connection", "content-length", "transfer-encoding", "x-request-id"];
 
 struct RawConnection(BufReader<TcpStream>);
 
-/// The first line, and the headers with names in lower case.
+/// The head of an HTTP message: its first line, and its headers with names in lower case.
 struct MessageHead(String, Vec<(String, String)>);
 
-/// Sends `METHOD TARGET|HEADER|...||BODY`. Returns the status, the headers and the body's lines.
+/// Sends a request that is written as `METHOD TARGET|HEADER|...||BODY`. Returns the response as a
+/// list of lines: the status, the headers, and then the body.
 pub(super) fn send_request(address: SocketAddr, host: &str, request: &str) -> Vec<String> {
     let (head, body) = request.split_once("||").unwrap_or((request, ""));
     let body =
@@ -52,8 +54,11 @@ pub(super) fn send_request(address: SocketAddr, host: &str, request: &str) -> Ve
     [status.to_owned()].into_iter().chain(headers).chain(body.lines().map(str::to_owned)).collect()
 }
 
-/// Starts a backend that describes each request. A header `Reply-NAME` becomes `NAME` of the
-/// response, and `Reply-Status` its status. Under `/auth` the prefix is `Auth-`.
+/// Starts a backend whose response describes the request that it received.
+///
+/// A request can control the response. The request header `Reply-NAME` becomes the response header
+/// `NAME`, and `Reply-Status` sets the status. For paths under `/auth`, the prefix is `Auth-`
+/// instead of `Reply-`.
 pub(super) fn start_echo_backend(number: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -77,7 +82,8 @@ fn respond_to_request(number: usize, mut peer: RawConnection) {
     let mut headers = format!("Backend: {number}\r\n");
     for (name, value) in &head.1 {
         let name = name.strip_prefix(prefix).filter(|name| *name != "status");
-        // `=NAME` stands for that header of the request, and `=` for its first line.
+        // The value `=NAME` is replaced by the request's header `NAME`, and the value `=` is
+        // replaced by the request's first line.
         let value = match value.strip_prefix('=') {
             Some("") => head.0.as_str(),
             Some(other) => head.header(other).unwrap_or("none"),
@@ -105,7 +111,8 @@ impl RawConnection {
         Self(BufReader::new(stream))
     }
 
-    /// A server may refuse a request before its end, so errors show only in the answer.
+    /// Sends `text` and ignores write errors, because a server may reject a request before it has
+    /// read all of it. A failure then shows in the response.
     fn send(&mut self, text: &str) {
         let _ = self.0.get_mut().write_all(text.as_bytes());
     }
@@ -154,7 +161,8 @@ impl MessageHead {
         self.1.iter().find(|(header_name, _)| header_name == name).map(|(_, value)| value.as_str())
     }
 
-    /// The target of a request, or the status of a response.
+    /// Returns the second word of the first line, which is the target of a request or the status of
+    /// a response.
     fn second_word(&self) -> &str {
         self.0.split(' ').nth(1).unwrap_or("closed")
     }

@@ -1,7 +1,7 @@
-//! The response cache: in memory, one for each gateway.
+//! The HTTP response cache. Each gateway has its own cache in memory.
 //!
-//! Responses stream to the client while they are copied. Left out: ranges, stale
-//! responses, and merging of concurrent misses.
+//! A response streams to the client while it is copied into the cache. The cache does not serve
+//! ranges or stale responses, and it does not merge concurrent misses into one backend request.
 
 mod rules;
 
@@ -26,7 +26,9 @@ const MAX_VARIANTS: usize = 16;
 #[derive(Clone, Default)]
 pub(crate) struct Cache(Arc<Mutex<LruGenerations>>);
 
-/// Approximates LRU: a use moves a URL to `young`, and when that is full it replaces `old`.
+/// The cached responses in two generations, which approximate least-recently-used (LRU) eviction.
+/// Using a URL moves its entries to `young`. When `young` is full, it replaces `old`, whose entries
+/// are dropped.
 #[derive(Default)]
 struct LruGenerations {
     young: HashMap<u128, Vec<Arc<CachedResponse>>>,
@@ -35,7 +37,8 @@ struct LruGenerations {
 }
 
 struct CachedResponse {
-    /// A digest of route, backend, and the request headers that `Vary` names.
+    /// A digest of the route, the backend, and the request headers that the response's `Vary`
+    /// header lists. It distinguishes the responses for one URL.
     variant: u128,
     status: StatusCode,
     headers: HeaderMap,
@@ -49,7 +52,8 @@ pub(crate) enum CacheLookup {
     Miss(Box<CacheMiss>),
 }
 
-/// A request that goes to the backend.
+/// A cache miss. It contains the details of the request that are needed to cache the backend's
+/// response.
 pub(crate) struct CacheMiss {
     cache: Cache,
     url: u128,
@@ -59,7 +63,7 @@ pub(crate) struct CacheMiss {
     default_ttl: Option<Duration>,
     may_store: bool,
     invalidates: bool,
-    /// The entry that the backend is asked to validate.
+    /// The stale cached response, if there is one. The backend is asked whether it is still valid.
     stale: Option<Arc<CachedResponse>>,
 }
 
@@ -74,7 +78,8 @@ impl Cache {
         let authenticated = request.user.is_some()
             || !request.peer.certificates.is_empty()
             || request.head.headers.contains_key(AUTHORIZATION);
-        // Backends build links from these, and a trusted proxy may pass on its client's.
+        // The forwarded host and the port distinguish cached responses, because backends build
+        // links from them, and a trusted proxy may pass on values that its client chose.
         let forwarded = (&request.forwarded_host, request.port);
         let url = truncated_sha256(request.original_url().as_bytes());
         let scope = format!("{scope} {authenticated} {forwarded:?} {}", request.head.uri);
@@ -107,6 +112,8 @@ impl Cache {
             invalidates: !method.is_safe(),
             stale: entry,
         };
+        // Make the request conditional, so that the backend can confirm the stale response with
+        // status 304.
         if let Some(stale) = &miss.stale {
             for (validator, condition) in
                 [(ETAG, IF_NONE_MATCH), (LAST_MODIFIED, IF_MODIFIED_SINCE)]
@@ -121,7 +128,8 @@ impl Cache {
 }
 
 impl CacheMiss {
-    /// Stores, refreshes or invalidates, and returns the response for the client.
+    /// Uses the backend's response to store, refresh or invalidate the URL's cache entry. Returns
+    /// the response for the client.
     pub(crate) fn update_cache(self, mut response: Response<Body>) -> Response<Body> {
         if let Some(stale) =
             self.stale.as_ref().filter(|_| response.status() == StatusCode::NOT_MODIFIED)
@@ -154,7 +162,7 @@ impl CacheMiss {
         response
     }
 
-    /// Returns an entry without a body, and whether it may be stored.
+    /// Builds a cache entry that has no body yet. The `bool` is `true` if the entry may be stored.
     fn entry_without_body(
         &self,
         status: StatusCode,
@@ -162,7 +170,8 @@ impl CacheMiss {
     ) -> (CachedResponse, bool) {
         let lifetime =
             rules::freshness_lifetime(status, headers, self.authenticated, self.default_ttl);
-        // A cloned value would keep the connection's whole read buffer alive.
+        // Copy the bytes of each header value. A cloned value would keep the connection's whole
+        // read buffer alive.
         let copies = headers
             .iter()
             .filter_map(|(name, value)| Some((name.clone(), value.as_bytes().try_into().ok()?)));
@@ -181,9 +190,11 @@ impl CacheMiss {
 fn variant_digest(scope: &str, request: &HeaderMap, response: &HeaderMap) -> u128 {
     let mut names: std::collections::BTreeSet<_> =
         message::comma_separated_items(response, VARY).map(str::to_ascii_lowercase).collect();
-    // Some backends compress without a `Vary` header.
+    // Treat a compressed response as if it varied by `Accept-Encoding`, because some backends
+    // compress without sending a `Vary` header.
     names.extend(response.contains_key(CONTENT_ENCODING).then(|| ACCEPT_ENCODING.to_string()));
-    // Backends build links from these, and trusted proxies can set them.
+    // Always vary by these forwarding headers, because backends build links from them, and trusted
+    // proxies can set them.
     names.extend(["host", "port", "prefix"].map(|part| format!("x-forwarded-{part}")));
     let mut text = scope.as_bytes().to_vec();
     for name in &names {
@@ -257,7 +268,8 @@ impl LruGenerations {
     }
 }
 
-/// Estimates memory, with the overhead of maps and allocations.
+/// Estimates how many bytes of memory the entries use, including the overhead of maps and
+/// allocations.
 fn estimated_bytes(entries: &[Arc<CachedResponse>]) -> usize {
     let headers = entries
         .iter()

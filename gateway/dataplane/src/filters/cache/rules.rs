@@ -1,4 +1,5 @@
-//! Rules of RFC 9111 for a shared cache: storability, freshness and conditions.
+//! The rules of RFC 9111 for a shared HTTP cache. They decide whether a response may be stored, how
+//! long it is fresh, and how conditional requests are answered.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,7 +8,7 @@ use http::header::*;
 
 use crate::message;
 
-/// Returns the time for which a response is fresh, or `None` if it must not be stored.
+/// Returns how long a response is fresh, or `None` if the response must not be stored.
 pub(super) fn freshness_lifetime(
     status: StatusCode,
     headers: &HeaderMap,
@@ -42,15 +43,17 @@ pub(super) fn freshness_lifetime(
     }
 }
 
-/// Tests whether a response may be stored for a request, or used for it. The answer to a cookie
-/// may be personal without saying so, and its validators the same for all users.
+/// Returns whether the request's cookies allow a response to be stored, or to be served from the
+/// cache. If the request has a cookie, the response must state a lifetime explicitly. Otherwise the
+/// response may be personal without saying so, and its `ETag` may still be the same for all users.
 pub(super) fn cookies_allow_caching(request: &HeaderMap, response: &HeaderMap) -> bool {
     !request.contains_key(COOKIE)
         || freshness_lifetime(StatusCode::OK, response, false, None)
             .is_some_and(|stated| !stated.is_zero())
 }
 
-/// Tests whether a stored response may answer a request without validation.
+/// Returns whether a stored response may be sent for this request without asking the backend to
+/// validate it.
 pub(super) fn is_fresh(request: &HeaderMap, age: Duration, lifetime: Duration) -> bool {
     cache_control_directive(request, "no-cache").is_none()
         && !message::comma_separated_items(request, PRAGMA).any(|item| item == "no-cache")
@@ -59,7 +62,8 @@ pub(super) fn is_fresh(request: &HeaderMap, age: Duration, lifetime: Duration) -
             < lifetime
 }
 
-/// Tests whether the client already has the stored response.
+/// Returns whether the request's conditional headers show that the client already has the stored
+/// response.
 pub(super) fn is_unmodified(request: &HeaderMap, stored: &HeaderMap) -> bool {
     if request.contains_key(IF_NONE_MATCH) {
         let stored_tag = message::header_text(stored, ETAG).map(|tag| tag.trim_start_matches("W/"));
@@ -71,7 +75,8 @@ pub(super) fn is_unmodified(request: &HeaderMap, stored: &HeaderMap) -> bool {
         .is_some_and(|(modified, since)| modified <= since)
 }
 
-/// Finds a `Cache-Control` directive. A missing or invalid argument is zero.
+/// Returns the argument of a `Cache-Control` directive as a duration, or `None` if the directive is
+/// absent. A missing or invalid argument counts as zero seconds.
 pub(super) fn cache_control_directive(headers: &HeaderMap, name: &str) -> Option<Duration> {
     let mut directives = message::comma_separated_items(headers, CACHE_CONTROL)
         .map(|item| item.split_once('=').unwrap_or((item, "")));

@@ -1,4 +1,5 @@
-//! Body decoder: turns received bytes into data and trailers. It does no I/O.
+//! Decodes the body of an HTTP/1 message: turns received bytes into data frames and trailers. The
+//! decoder does no I/O. A chunked body passes through these states:
 //!
 //! ```text
 //! ChunkSize ──▶ ChunkData(n) ──▶ ChunkData(0) ── CRLF ──▶ ChunkSize
@@ -7,11 +8,12 @@
 //!
 //! Invariants:
 //!
-//! - It consumes no byte after the body's end. The rest of the input is the next message.
-//! - The body does not depend on how the input is split into reads.
-//! - Every line of a chunked body ends with CRLF and has a limited length. A bare line feed is an
-//!   error, because parsers disagree about it.
-//! - A closed connection completes only an `UntilClose` body. Any other is truncated.
+//! - The decoder consumes no byte after the end of the body, because the rest of the input belongs
+//!   to the next message.
+//! - The decoded body does not depend on how the input is split into reads.
+//! - Every line of a chunked body ends with CRLF and has a limited length. A line feed without a
+//!   carriage return is an error, because parsers disagree about its meaning.
+//! - If the connection closes, only an `UntilClose` body is complete. Any other body is truncated.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
@@ -20,10 +22,11 @@ use httparse::Status;
 use super::{MAX_FIELDS, MAX_HEAD_BYTES, copy_to_header_map};
 use crate::message::body::BodyError;
 
-/// Limits the line with a chunk's size and extensions.
+/// The maximum length of the line that contains a chunk's size and extensions.
 const MAX_LINE_BYTES: usize = 16 << 10;
 
-/// The position in a body. Numbers count the remaining bytes.
+/// The state of decoding an HTTP/1 body. The number in a variant is the count of bytes that remain
+/// in the body or in the current chunk.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum BodyDecoder {
     Length(u64),
@@ -47,7 +50,8 @@ impl BodyDecoder {
         }
     }
 
-    /// Takes the next frame from `input`. `None` means the end, or a need for more input.
+    /// Takes the next frame from `input`. Returns `None` if the body has ended, or if more input is
+    /// needed. Use `is_done` to tell these cases apart.
     pub(crate) fn decode(
         &mut self,
         input: &mut BytesMut,
@@ -63,20 +67,20 @@ impl BodyDecoder {
                     }
                     Some(_) => return Err(BodyError::Broken),
                 },
-                // Pass on the data that has arrived, without waiting for the rest.
+                // Return the data that has arrived so far, without waiting for the rest.
                 Self::Length(remaining) | Self::ChunkData(remaining) => {
                     let length = (*remaining).min(input.len() as u64);
                     *remaining = remaining.saturating_sub(length);
                     return Ok(Some(Frame::data(input.split_to(length as usize).freeze())));
                 }
                 Self::UntilClose => return Ok(Some(Frame::data(input.split().freeze()))),
-                // Start the next chunk. The last one has the size zero.
+                // Start the next chunk. A chunk of size zero is the last chunk.
                 Self::ChunkSize => match take_chunk_size(input)? {
                     None => break,
                     Some(0) => *self = Self::Trailers,
                     Some(size) => *self = Self::ChunkData(size),
                 },
-                // The trailers, if any, and an empty line end the body.
+                // The body ends with optional trailers and an empty line.
                 Self::Trailers => {
                     let Some(trailers) = take_trailers(input)? else { break };
                     *self = Self::DONE;
@@ -87,7 +91,8 @@ impl BodyDecoder {
         Ok(None)
     }
 
-    /// Handles the end of the connection within the body. Fails if that truncates it.
+    /// Handles a connection that closes while the body is being read. Fails unless the body is one
+    /// that ends with its connection.
     pub(crate) fn handle_connection_close(&mut self) -> Result<(), BodyError> {
         if *self != Self::UntilClose {
             return Err(BodyError::Broken);
@@ -97,14 +102,16 @@ impl BodyDecoder {
     }
 }
 
-/// Takes a chunk's size line from `input`, if it is complete. Drops its extensions.
+/// Removes a chunk's size line from `input`, and returns the size. Chunk extensions are ignored.
+/// Returns `None` if the line is still incomplete.
 fn take_chunk_size(input: &mut BytesMut) -> Result<Option<u64>, BodyError> {
     let line = input.iter().take(MAX_LINE_BYTES).position(|&byte| byte == b'\n');
     let Some(line) = line.map(|end| &input[..=end]) else {
         return if input.len() < MAX_LINE_BYTES { Ok(None) } else { Err(BodyError::Broken) };
     };
     match httparse::parse_chunk_size(line) {
-        // httparse reads a line without digits as the last chunk.
+        // Require at least one digit, because `httparse` would treat a line without digits as the
+        // last chunk.
         Ok(Status::Complete((length, size))) if line[0].is_ascii_hexdigit() => {
             input.advance(length);
             Ok(Some(size))
@@ -113,7 +120,8 @@ fn take_chunk_size(input: &mut BytesMut) -> Result<Option<u64>, BodyError> {
     }
 }
 
-/// Takes the trailers and the empty line after them from `input`, if they are complete.
+/// Removes the trailers and the final empty line from `input`, and returns the trailers. Returns
+/// `None` if they are still incomplete.
 fn take_trailers(input: &mut BytesMut) -> Result<Option<http::HeaderMap>, BodyError> {
     let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
     let allowed = &input[..input.len().min(MAX_HEAD_BYTES)];
@@ -128,7 +136,8 @@ fn take_trailers(input: &mut BytesMut) -> Result<Option<http::HeaderMap>, BodyEr
     }
 }
 
-/// httparse takes a line feed alone for the end of a line, which would end the body early.
+/// Returns whether a line does not end with CRLF. `httparse` accepts a single line feed as the end
+/// of a line, which could end the body too early.
 fn has_bare_line_feed(text: &[u8]) -> bool {
     text.split_inclusive(|&byte| byte == b'\n').any(|line| !line.ends_with(b"\r\n"))
 }
@@ -137,7 +146,8 @@ fn has_bare_line_feed(text: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// Decodes input that arrives in pieces and then ends. Returns `body|trailers|rest`.
+    /// Decodes `text` as if it arrived in pieces of `piece_bytes`, after which the connection
+    /// closes. Returns the string `body|trailers|unread input`, or `None` on an error.
     fn decode_in_pieces(
         mut decoder: BodyDecoder,
         text: &str,

@@ -1,15 +1,18 @@
-//! Message encoder: writes a head, and then the body in the framing that the head declares.
+//! Encodes an HTTP/1 message: writes the head, and then the body in the framing that the head
+//! declares.
 //!
 //! Invariants:
 //!
-//! - It never writes more than a declared length. A frame that exceeds the length, or a body that
-//!   ends before it, fails the message.
-//! - A failed body gets no last chunk, so the receiver sees that it is truncated.
-//! - A message that fails is abandoned, and the caller must not send another on that connection.
-//! - The body is polled only while the output has room, so a slow receiver slows the sender.
+//! - The encoder never writes more than the declared length. The message fails if its body is
+//!   longer or shorter than that length.
+//! - If the body fails, the last chunk is not written, so the receiver sees that the body is
+//!   truncated.
+//! - A message that fails is abandoned. The caller must not send another message on that
+//!   connection.
+//! - The body is polled only while the output has room, so a slow receiver slows down the sender.
 //!
-//! Buffers: the head and small frames are copied into one buffer, to share a write. Large frames
-//! are kept by reference and sent with a vectored write.
+//! The head and small frames are copied into one buffer, so that one write sends them all. Large
+//! frames are not copied, and are sent with a vectored write.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
@@ -24,12 +27,14 @@ use tokio::io::AsyncWrite;
 use super::write_field;
 use crate::message::body::{Body, BodyError};
 
-/// Frames below this size are copied behind the head. An idle connection keeps no larger buffer.
+/// A frame below this size is copied into the output buffer, after the head. When a message is
+/// complete, the buffer shrinks to this size, so that idle connections need little memory.
 const COPY_BYTES: usize = 8 << 10;
-/// Frames that are at hand join in one write, up to this size.
+/// Frames that are already available are sent in one write, until their total size reaches this
+/// limit.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// RFC 9110 allows these only in a head.
+/// The headers that are never sent as trailers, because RFC 9110 allows them only in a head.
 const HEAD_ONLY: [HeaderName; 12] = [
     AUTHORIZATION,
     CACHE_CONTROL,
@@ -47,7 +52,8 @@ const HEAD_ONLY: [HeaderName; 12] = [
 
 type Writer = dyn AsyncWrite + Unpin;
 
-/// The part of a message that is not sent yet.
+/// Writes an HTTP/1 message to a connection, and stores the part of the message that has not been
+/// sent yet.
 #[derive(Default)]
 pub(crate) struct MessageEncoder {
     output: PendingOutput,
@@ -55,7 +61,8 @@ pub(crate) struct MessageEncoder {
     state: EncoderState,
 }
 
-/// Encoded bytes that wait for the socket: all of `parts`, and then `tail`.
+/// Encoded bytes that wait to be written to the socket. All `parts` are written first, and `tail`
+/// is written last.
 #[derive(Default)]
 struct PendingOutput {
     parts: VecDeque<Bytes>,
@@ -67,23 +74,27 @@ enum EncoderState {
     #[default]
     Complete,
     Sending,
-    /// The body or a write has failed.
+    /// The message cannot be completed, because reading its body or writing to the socket has
+    /// failed.
     Abandoned,
 }
 
 /// The way in which the receiver finds the end of a body.
 pub(crate) enum Framing {
-    /// A request without a body, or a response that ends with its connection.
+    /// No header declares the body's end. This is used for a request without a body, and for a
+    /// response that ends when its connection closes.
     Undeclared,
-    /// With the number of remaining bytes.
+    /// `Content-Length` declares the body's end. The value is the number of bytes that remain to be
+    /// sent.
     Length(u64),
-    /// With the names of the trailers that may follow, unless all may.
+    /// The body is sent in chunks. The value lists the names of the allowed trailers, or is `None`
+    /// if no such list restricts them.
     Chunked(Option<Vec<HeaderName>>),
 }
 
 impl MessageEncoder {
-    /// Starts a message. `write_head` gets the body's length, if that is known, and returns the
-    /// framing that it has declared.
+    /// Starts a new message. The callback `write_head` receives the output buffer and the body's
+    /// length, if known. It writes the head, and returns the framing that the head declares.
     pub(crate) fn start(
         &mut self,
         body: Body,
@@ -103,8 +114,9 @@ impl MessageEncoder {
         self.state == EncoderState::Abandoned
     }
 
-    /// Sends the message. A failed write is no error: a backend may have answered
-    /// before it closed the connection.
+    /// Sends the message, and returns an error only if its body fails. A failed write abandons the
+    /// message but is not an error, because a backend may have responded before it closed the
+    /// connection.
     pub(crate) fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
@@ -116,7 +128,8 @@ impl MessageEncoder {
                 self.state = EncoderState::Abandoned;
                 self.body = None;
             })?;
-            // Write them. Then the message has failed, is complete, or needs more of its body.
+            // Write the encoded bytes. Afterwards, the message has failed, is complete, or needs
+            // more frames from its body.
             if ready!(self.output.poll_drain(cx, io)).is_err() {
                 *self = Self { state: EncoderState::Abandoned, ..Self::default() };
             } else if self.body.is_none() {
@@ -129,7 +142,7 @@ impl MessageEncoder {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends the bytes that came before the body failed.
+    /// After the body has failed, sends the bytes that were encoded before the failure.
     pub(crate) fn poll_send_buffered(
         &mut self,
         cx: &mut Context<'_>,
@@ -138,7 +151,8 @@ impl MessageEncoder {
         self.output.poll_drain(cx, io)
     }
 
-    /// Encodes frames until the batch is full or the body ends.
+    /// Encodes frames until the output is full or the body ends. Returns `Pending` if the body has
+    /// no frame ready.
     fn encode_ready_frames(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, BodyError> {
         while let Some((body, framing)) = &mut self.body
             && self.output.has_room()
@@ -164,7 +178,7 @@ impl PendingOutput {
         if data.len() < COPY_BYTES {
             return self.tail.extend_from_slice(data);
         }
-        // The buffered bytes precede this frame.
+        // Queue the bytes of `tail` first, because they must be sent before this frame.
         if !self.tail.is_empty() {
             self.parts.push_back(Bytes::copy_from_slice(&self.tail));
             self.tail.clear();
@@ -185,7 +199,8 @@ impl PendingOutput {
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            // Drop the bytes that were written, which may end within a part.
+            // Remove the bytes that were written. The write may have stopped in the middle of a
+            // part.
             self.parts.retain_mut(|part| {
                 let length = sent.min(part.len());
                 part.advance(length);
@@ -211,7 +226,8 @@ impl Framing {
         }
     }
 
-    /// Encodes a frame, or the body's end for `None`. Returns whether the message is complete.
+    /// Encodes one frame, or the end of the body if `frame` is `None`. Returns whether the message
+    /// is complete.
     fn encode_frame(
         &mut self,
         output: &mut PendingOutput,
@@ -229,7 +245,8 @@ impl Framing {
                 Ok(*remaining == 0)
             }
             (Self::Length(_), None) => Err(BodyError::Broken),
-            // An empty chunk would end the body.
+            // Skip empty data, because the receiver would read an empty chunk as the end of the
+            // body.
             (Self::Chunked(_), Some(data)) if data.is_empty() => Ok(false),
             (Self::Chunked(_), Some(data)) => {
                 let _ = write!(output.tail, "{:X}\r\n", data.len());

@@ -1,23 +1,26 @@
-//! The HTTP/1 wire format, shared by the client for backends and the server of a hop.
+//! Reads and writes HTTP/1 messages. Both the client for backends and the server of a mesh hop use
+//! this module.
 //!
-//! httparse reads heads, and `verbatim` remembers their spelling. `decoder` reads bodies, and
-//! `encoder` writes whole messages.
+//! The `httparse` crate parses heads, and `verbatim` remembers the order and case of their header
+//! names. `decoder` reads bodies, and `encoder` writes whole messages.
 //!
-//! Request smuggling needs two parsers that disagree about the end of a message. These invariants
-//! guard against it:
+//! A request smuggling attack works only if two parsers disagree about where a message ends. The
+//! following invariants prevent such attacks:
 //!
-//! - Framing is never copied. A body is decoded and encoded again, and the sender writes
-//!   `Content-Length` or `Transfer-Encoding` from the [`Framing`] that it uses, never both. Only a
-//!   response that cannot have a body, such as one to `HEAD`, keeps the headers that it came with.
-//! - A length consists of decimal digits, and all its repetitions agree.
-//! - Chunked bodies are parsed strictly, and trailers cannot carry framing headers.
+//! - The *framing*, which marks the end of a body, is never copied from a received message. Each
+//!   body is decoded and encoded again. The sender writes either `Content-Length` or
+//!   `Transfer-Encoding`, according to the [`Framing`] that it uses. Only a response that cannot
+//!   have a body, such as a response to `HEAD`, keeps its original framing headers.
+//! - A `Content-Length` must consist of decimal digits. If it is repeated, all values must be
+//!   equal.
+//! - Chunked bodies are parsed strictly, and trailers cannot contain framing headers.
 //! - No parsed name or value contains a line break, so each field is written as one line.
 //!
-//! Buffers: each connection owns one input buffer. Header fields are copied out of it, since they
-//! may outlive the request. Body data is split off it without a copy.
+//! Each connection owns one input buffer. Header fields are copied out of the buffer, because they
+//! may outlive the request. Body data is split off the buffer without a copy.
 //!
-//! The rules for ambiguous heads and for the reuse of a connection differ by direction. They are
-//! in `upstream/http1/` and in `server/listen/hop/`.
+//! Requests and responses have different rules for ambiguous heads and for the reuse of a
+//! connection. These rules are in `upstream/http1/` and in `server/listen/hop/`.
 
 mod decoder;
 mod encoder;
@@ -31,26 +34,31 @@ pub(crate) use self::encoder::{Framing, MessageEncoder};
 pub(crate) use self::verbatim::VerbatimHead;
 use super::{MalformedMessage, ResponseLoss};
 
-/// Limits the fields of a response's head at the edge, and of trailers.
+/// The maximum number of header fields in a response that the gateway receives outside the mesh. It
+/// is also the maximum number of trailers.
 pub(crate) const MAX_FIELDS: usize = 100;
-/// Limits a response's head, trailers, and an incomplete request head in a hop.
+/// The maximum size of a response's head, and of trailers. In a mesh hop, it also limits a request
+/// head that is still incomplete.
 pub(crate) const MAX_HEAD_BYTES: usize = 128 << 10;
-/// Limits the fields of request and response heads in a hop.
+/// The maximum number of header fields of a request or response in a mesh hop.
 pub(crate) const MAX_HOP_FIELDS: usize = 256;
 
-/// A response header on a trunk, which is a pooled connection between two hops. It tells the other
-/// hop whether to keep the connection, since `Connection` belongs to the applications.
+/// A response header that is used on a trunk, which is a pooled connection between two mesh hops.
+/// The header tells the receiving hop whether to keep the trunk open. The hops cannot use
+/// `Connection` for this, because they forward that header between the applications.
 pub(crate) const TRUNK_HEADER: HeaderName = HeaderName::from_static("skiff-trunk");
-/// The connection stays open, whatever the applications say.
+/// The value of `skiff-trunk` that keeps the trunk open, even if an application has sent
+/// `Connection: close`.
 pub(crate) const TRUNK_STAYS: &str = "stays";
-/// The application has not answered, for one of these reasons.
+/// The values of `skiff-trunk` that report why the application has not responded.
 pub(crate) const TRUNK_LOSSES: [(ResponseLoss, &str); 3] = [
     (ResponseLoss::Unsent, "unsent"),
     (ResponseLoss::Closed, "unanswered"),
     (ResponseLoss::Reset, "reset"),
 ];
 
-/// Tests whether a message allows another one on its connection.
+/// Returns whether the version and the `Connection` header of a message allow another message on
+/// the same connection.
 pub(crate) fn keeps_alive(version: Version, headers: &HeaderMap) -> bool {
     let has_option = |option| {
         super::comma_separated_items(headers, CONNECTION)
@@ -59,7 +67,8 @@ pub(crate) fn keeps_alive(version: Version, headers: &HeaderMap) -> bool {
     (version >= Version::HTTP_11 || has_option("keep-alive")) && !has_option("close")
 }
 
-/// Writes the name in title case, which some old servers require.
+/// Writes one header line. The name is written in title case, such as `Content-Type`, because some
+/// old servers require that.
 pub(crate) fn write_field(output: &mut Vec<u8>, name: &HeaderName, value: &[u8]) {
     let mut previous = b'-';
     output.extend(name.as_str().bytes().map(|byte| {
@@ -71,9 +80,10 @@ pub(crate) fn write_field(output: &mut Vec<u8>, name: &HeaderName, value: &[u8])
     output.extend_from_slice(b"\r\n");
 }
 
-/// Copies fields, so that none keeps the connection's buffer alive.
+/// Copies parsed header fields into a map, so that no header keeps the connection's buffer
+/// allocated. Returns `None` if a field is invalid.
 pub(crate) fn copy_to_header_map(fields: &[httparse::Header<'_>]) -> Option<HeaderMap> {
-    // The gateway adds the request's id.
+    // Reserve one extra entry, because the gateway adds a header with the request id.
     let mut headers = HeaderMap::with_capacity(fields.len().saturating_add(1));
     for field in fields {
         let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
@@ -82,12 +92,12 @@ pub(crate) fn copy_to_header_map(fields: &[httparse::Header<'_>]) -> Option<Head
     Some(headers)
 }
 
-/// Parses `Content-Length`. Repetitions of one number become a single header, and different
-/// numbers are an error.
+/// Parses the header `Content-Length`, and returns `None` if it is missing. If the same number is
+/// repeated, replaces the repetitions by a single header. Fails if the numbers differ.
 pub(crate) fn parse_content_length(
     headers: &mut HeaderMap,
 ) -> Result<Option<u64>, MalformedMessage> {
-    // `str::parse` would accept a leading `+`.
+    // Parse the digits one by one, because `str::parse` would accept a leading `+`.
     let parse_number = |text: &[u8]| {
         let append = |number: u64, digit: &u8| {
             number.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into())

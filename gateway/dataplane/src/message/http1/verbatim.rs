@@ -1,7 +1,8 @@
-//! Preserves the order and case of header names, which a `HeaderMap` forgets.
+//! Preserves the order and case of header names, which a `HeaderMap` does not keep.
 //!
-//! A hop uses it so that applications do not notice the proxy. Only the names and the version are
-//! kept here. Values are written from the map, so a header that a filter has removed stays removed.
+//! A mesh hop uses this module so that applications do not notice the proxy. Only the header names
+//! and the HTTP version are stored here. The values are written from the `HeaderMap`, so a header
+//! that a filter has removed is not sent.
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
@@ -9,7 +10,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Version};
 
 use super::{Framing, write_field};
 
-/// The original spelling of a head. It travels in the message's extensions.
+/// The HTTP version of a received head, and the original order and case of its header names. This
+/// value is stored in the extensions of the request or response.
 #[derive(Clone)]
 pub(crate) struct VerbatimHead {
     pub(crate) version: Version,
@@ -25,25 +27,29 @@ struct OriginalField {
 }
 
 impl VerbatimHead {
-    /// For a message that the proxy has made, which has no original.
+    /// Creates a value without header names. Use it for a message that the proxy has created
+    /// itself, because such a message has no original spelling.
     pub(crate) fn without_fields(version: Version) -> Self {
         Self { version, fields: Vec::new() }
     }
 
-    /// Converts the fields that httparse has parsed from `head`. They must be slices of it.
+    /// Returns the original spelling and the header map for the fields that `httparse` has parsed
+    /// from `head`. The fields in `parsed` must be slices of `head`. Returns `None` if a field is
+    /// invalid.
     pub(crate) fn from_parsed_fields(
         head: &[u8],
         version: Version,
         parsed: &[httparse::Header<'_>],
     ) -> Option<(Self, HeaderMap)> {
-        // Copy the head once, for all names and values. Line breaks become spaces, which unfolds
-        // the values that span lines and leaves every byte at its offset.
+        // Copy the head once, and let all names and values share that copy. Line breaks become
+        // spaces. This turns a value that spans several lines into one line, and keeps every byte
+        // at its offset.
         let unfolded =
             head.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte });
         let copy = Bytes::from_iter(unfolded);
-        // httparse returns slices of `head`, but no offsets. The address of a slice minus that of
-        // `head` is its offset, and the same range of `copy` holds its bytes. No pointer is
-        // dereferenced, and `slice` checks the range. An empty value needs no range.
+        // `httparse` returns slices of `head`, but not their offsets. So compute the offset of a
+        // slice by subtracting the address of `head`, and take the same range from `copy`. No
+        // pointer is dereferenced, and `slice` checks the range. An empty value needs no range.
         let slice_of_copy =
             |part: &[u8]| match part.as_ptr().addr().wrapping_sub(head.as_ptr().addr()) {
                 _ if part.is_empty() => Bytes::new(),
@@ -65,13 +71,13 @@ impl VerbatimHead {
         Some((Self { version, fields }, headers))
     }
 
-    /// The version in a first line.
+    /// Returns the HTTP version as it is written in a request line or a status line.
     pub(crate) fn version_text(&self) -> &'static [u8] {
         if self.version == Version::HTTP_10 { b"HTTP/1.0" } else { b"HTTP/1.1" }
     }
 
-    /// Writes the fields and the empty line after them. `framing`, if given, replaces whatever
-    /// the headers declare.
+    /// Writes the header fields and the empty line after them. If `framing` is given, its header
+    /// replaces any `Content-Length` and `Transfer-Encoding` in `headers`.
     pub(crate) fn write_headers(
         &self,
         output: &mut Vec<u8>,
@@ -84,8 +90,8 @@ impl VerbatimHead {
             framing.is_some() && matches!(*name, CONTENT_LENGTH | TRANSFER_ENCODING)
         };
 
-        // Write the original fields in their order and spelling, with their current values.
-        // Afterwards `added` is the number of values that have no original.
+        // Write the original fields in their order and spelling, but with their current values.
+        // After the loop, `added` is the number of values that were not in the original head.
         let mut added = headers.len();
         for OriginalField { name, spelling, position } in &self.fields {
             let mut value = headers.get_all(name).iter().nth(*position).map(HeaderValue::as_bytes);
@@ -109,7 +115,8 @@ impl VerbatimHead {
             }
         }
 
-        // Declare the framing, unless it has taken the place of an original field.
+        // Write the framing header, unless the first loop has already written it in place of an
+        // original field.
         if let Some((name, value)) = declared {
             write_field(output, &name, value);
         }

@@ -1,8 +1,7 @@
-//! Connection limits that keep one client from crowding out the others.
+//! Limits the number of connections, so that one client cannot use up the capacity of the proxy.
 //!
-//! Any client may use the first half of the capacity, because many users can
-//! share an address. The second half is for addresses with few connections,
-//! and for trusted proxies.
+//! Any client may use the first half of the capacity, because many users can share one address. The
+//! second half is reserved for addresses that have few connections, and for trusted proxies.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -23,7 +22,7 @@ struct ConnectionCounts {
     refused: u64,
 }
 
-/// Counts as one connection until it is dropped.
+/// The permission for one connection. It counts against the connection limit until it is dropped.
 pub(super) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     pub(super) client: IpAddr,
@@ -34,12 +33,14 @@ impl ConnectionLimiter {
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-        // Each client may need a backend connection, and idle ones need descriptors too.
+        // Allow three file descriptors for each client. A client may also need a backend
+        // connection, and idle backend connections use descriptors too.
         let affordable =
             getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize / 3);
         Arc::new(Self { capacity: capacity.min(affordable), counts: Mutex::default() })
     }
 
+    /// Counts a new connection of `client`. Returns `None` if the connection would exceed a limit.
     pub(super) fn try_admit(
         self: &Arc<Self>,
         client: IpAddr,
@@ -66,7 +67,7 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// Admits the same client once more.
+    /// Returns one more permit for the same client, or `None` if that would exceed a limit.
     pub(super) fn try_admit_again(&self) -> Option<Self> {
         self.limiter.try_admit(self.client, self.is_proxy)
     }

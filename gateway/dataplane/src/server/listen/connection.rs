@@ -1,4 +1,4 @@
-//! A client's HTTP connection: limits, time-outs and graceful close.
+//! Manages a client's HTTP connection: enforces its limits and timeouts, and closes it gracefully.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -26,48 +26,55 @@ use crate::socket::Io;
 use crate::table::{ClientValidation, Dialler, Port};
 use crate::telemetry::observer::Observer;
 
-/// Closing an idle HTTP/1 connection races with the client's next request. A
-/// draining connection first waits this long for a response to announce the close in.
+/// The time that a connection waits before it begins a graceful shutdown.
+///
+/// If the proxy closes an idle HTTP/1 connection, the client may be sending its next request at the
+/// same moment. During this delay, a response can announce the close with `Connection: close`.
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Connection {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) peer: Arc<Peer>,
     pub(crate) tls: Option<TlsHandshakeSettings>,
-    /// The client's address, formatted once.
+    /// The client's address as a header value. It is formatted only once for all requests.
     pub(crate) client_header: HeaderValue,
-    /// The port that the client dialled, if a PROXY header names one.
+    /// The port to which the client connected, if a PROXY protocol header specifies it.
     pub(crate) proxied_port: Option<u16>,
-    /// The client may still be sending: a body, or a first head that is too large.
+    /// Whether the client may still be sending data: either a request body, or a first request head
+    /// that is too large.
     pub(crate) uploading: AtomicBool,
     pub(super) stop: CancellationToken,
-    /// Mirrors `stop`, so that a response can test it without taking its lock.
+    /// Whether `stop` was cancelled. This copy lets each response check the state without taking
+    /// the lock inside `stop`.
     is_closing: AtomicBool,
-    /// Tells the server of either HTTP version to take no further request.
+    /// Tells the HTTP/1 or HTTP/2 server to accept no further requests on this connection.
     shutdown: AtomicBool,
     pub(super) role: SocketRole,
-    /// Set in a hop, once the destination is known.
+    /// The connection's state in the mesh proxy. It is set when the destination is known, and is
+    /// always `None` in the gateway.
     pub(super) hop_session: Option<Arc<HopSession>>,
     permit: ConnectionPermit,
     open_requests: AtomicU32,
     waiting_requests: AtomicU32,
-    /// The last time that a request began or its response advanced.
+    /// The last time at which a request began or a response made progress.
     last_progress: Mutex<Option<Instant>>,
 }
 
 pub(crate) struct TlsHandshakeSettings {
     pub(crate) validation: Option<ClientValidation>,
-    /// The client was asked for a certificate on behalf of a route.
+    /// Whether the TLS handshake requested a client certificate because a route needs one.
     pub(crate) has_requested_certificate: bool,
 }
 
-/// Suspends the client's time-out while a request waits for a backend.
+/// Counts one open request of a connection. The client's timeout is suspended while the request
+/// waits for a backend.
 pub(crate) struct ActiveRequest {
     pub(crate) connection: Arc<Connection>,
-    /// False for a request over the connection limit.
+    /// Whether the request is within the connection limit.
     is_within_limit: bool,
     is_waiting: bool,
-    /// Ends this HTTP/2 stream alone, in an inbound hop.
+    /// Aborts only this HTTP/2 stream, not the whole connection. It is set only in an inbound hop
+    /// of the mesh.
     pub(crate) abort: Option<AbortHandle>,
     _permit: Option<ConnectionPermit>,
 }
@@ -104,7 +111,8 @@ impl Connection {
         self.permit.client
     }
 
-    /// Treats the connection as that of the client in its PROXY header.
+    /// Replaces the proxy's address with the client and destination from the PROXY protocol header.
+    /// Fails if that client would exceed the connection limit.
     pub(super) fn set_proxied_client(
         &mut self,
         client: IpAddr,
@@ -121,7 +129,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns `None` at the edge.
+    /// Returns the connection's state in the mesh proxy, or `None` for a connection of the gateway.
     pub(crate) fn hop_session(&self) -> Option<&HopSession> {
         self.hop_session.as_deref()
     }
@@ -135,7 +143,9 @@ impl Connection {
             .map_or_else(|| self.shared.dialler.read().clone(), |session| session.dialler.clone())
     }
 
-    /// Announces another [`Self::port`]. It has yet to see every change since the socket was opened.
+    /// Returns a receiver that signals each change of [`Self::port`], or `None` if the socket is
+    /// not in the routing table. All changes since the socket was opened still count as unseen for
+    /// this receiver.
     pub(crate) fn port_changes(&self) -> Option<PortRx> {
         if let SocketRole::Traffic(port_rx) = &self.role { Some(port_rx.clone()) } else { None }
     }
@@ -154,7 +164,8 @@ impl Connection {
         self.is_closing.load(Relaxed)
     }
 
-    /// Returns the newest configuration, or `None` on the admin port.
+    /// Returns the newest configuration for this connection, or `None` for a connection to the
+    /// admin port.
     pub(crate) fn config(&self) -> Option<ConnectionConfig> {
         match self.hop_session() {
             Some(session) => Some(ConnectionConfig::Destination(session.destination(&self.peer))),
@@ -162,7 +173,8 @@ impl Connection {
         }
     }
 
-    /// As [`Self::config`], at the edge.
+    /// Returns the newest configuration of the gateway's port, or `None` for a connection to the
+    /// mesh proxy or the admin port.
     pub(super) fn port(&self) -> Option<Arc<Port>> {
         if let SocketRole::Traffic(port_rx) = &self.role {
             Some(port_rx.borrow().clone())
@@ -171,10 +183,12 @@ impl Connection {
         }
     }
 
-    /// Serves a stream from which `early` was already read.
+    /// Serves HTTP/1 or HTTP/2 on the stream `io`. `early` contains the bytes that were already
+    /// read from the stream.
     pub(super) async fn serve_http(self, mut io: Box<dyn Io>, mut early: Vec<u8>) {
         let this = Arc::new(self);
-        // A task of its own, so that its timers are not polled with every request.
+        // The watchdog runs in a separate task, so that its timers are not polled for every
+        // request.
         let watching =
             guard(Work::Connection, || "a watchdog".into(), this.clone().wait_for_stall_or_stop());
         let mut watchdog = AbortOnDropHandle::new(tokio::spawn(watching));
@@ -193,7 +207,8 @@ impl Connection {
         };
         let has_stalled = matches!(watchdog_result, Ok(Ok(true)));
         this.shutdown.store(true, Relaxed);
-        // A request that arrived at the last moment still finishes.
+        // Even if the client has stalled, a request that arrived at the last moment may still
+        // finish.
         if has_stalled
             && (timeout(CLOSE_DELAY, &mut serving).await.is_ok()
                 || this.waiting_requests.load(Relaxed) == 0)
@@ -206,7 +221,8 @@ impl Connection {
         }
     }
 
-    /// Returns when the connection is to close, with `true` if the client has stalled.
+    /// Waits until the connection should close. Returns `true` if the client has stalled, and
+    /// `false` if the connection was told to stop.
     async fn wait_for_stall_or_stop(self: Arc<Self>) -> bool {
         let stopped = async {
             self.stop.cancelled().await;
@@ -219,7 +235,8 @@ impl Connection {
         }
     }
 
-    /// Returns when the client has completed no request head and read nothing for too long.
+    /// Waits until the client has stalled, which means that for too long it has neither sent a
+    /// complete request head nor read any data.
     async fn wait_until_stalled(&self) {
         sleep(self.shared.options.first_request_timeout).await;
         while let Some(left) = self.time_until_timeout() {
@@ -227,7 +244,9 @@ impl Connection {
         }
     }
 
-    /// Returns the rest of the client's time-out, which pauses while a request waits for a backend.
+    /// Returns the time until the client's timeout expires. Returns `None` if it has expired, or if
+    /// the client has sent no request yet. The timeout is paused while a request waits for a
+    /// backend.
     fn time_until_timeout(&self) -> Option<Duration> {
         let last_progress = (*self.last_progress.lock())?;
         let limit = self.shared.options.client_timeout;
@@ -240,7 +259,8 @@ impl Connection {
 }
 
 impl ActiveRequest {
-    /// Each further HTTP/2 stream counts as a connection, since it may need one to a backend.
+    /// Registers a new request on the connection. Each additional concurrent HTTP/2 stream counts
+    /// against the connection limit, because it may need its own connection to a backend.
     pub(super) fn new(connection: Arc<Connection>) -> Self {
         let is_only_request = connection.open_requests.fetch_add(1, Relaxed) == 0;
         let permit = if is_only_request { None } else { connection.permit.try_admit_again() };
@@ -261,7 +281,7 @@ impl ActiveRequest {
             .ok_or_else(|| Refusal::unavailable("too many open requests"))
     }
 
-    /// Records progress, and whether the request now waits for a backend.
+    /// Records that the request has made progress, and whether it now waits for a backend.
     pub(crate) fn record_progress(&mut self, is_waiting: bool) {
         *self.connection.last_progress.lock() = Some(Instant::now());
         match (std::mem::replace(&mut self.is_waiting, is_waiting), is_waiting) {

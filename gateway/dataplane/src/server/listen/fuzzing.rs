@@ -1,4 +1,5 @@
-//! Feeds arbitrary bytes to the readers of requests, snippets and XML, and checks their promises.
+//! Fuzzes the parsers of requests, nginx snippets and XML: passes arbitrary bytes to them, and
+//! checks their invariants.
 
 use std::cell::Cell;
 use std::net::IpAddr;
@@ -20,10 +21,11 @@ use crate::server::Edge;
 use crate::table::snippet::{Compiler, Context};
 use crate::table::{Listener, Match, PathMatch, Policy, Route, Routes, Serves};
 
-/// Returns `None` if it refuses its input.
+/// A function that passes fuzz input to one parser. It returns `None` if the parser rejects the
+/// input.
 type FuzzCheck = fn(&[u8]) -> Option<()>;
 
-/// Each with a well-formed input, as a start for damaged ones.
+/// All fuzz checks. Each is paired with a well-formed input, from which damaged inputs are derived.
 const FUZZ_CHECKS: [(FuzzCheck, &[u8]); 10] = [
     (
         fuzz_request_lines,
@@ -61,20 +63,22 @@ const FUZZ_CHECKS: [(FuzzCheck, &[u8]); 10] = [
     ),
 ];
 
-/// Lists well-formed inputs for [`edge`].
+/// Returns well-formed sample inputs for the fuzz function [`edge`].
 pub fn edge_samples() -> impl Iterator<Item = Vec<u8>> {
     (0_u8..).zip(FUZZ_CHECKS).map(|(number, (_, sample))| [&[number][..], sample].concat())
 }
 
-/// Runs the reader that the first byte selects, and returns whether it accepts the rest.
+/// Fuzzes one of the gateway's parsers. The first byte of `data` selects the parser. Returns
+/// whether that parser accepts the remaining bytes.
 pub fn edge(data: &[u8]) -> bool {
     let Some((&number, input)) = data.split_first() else { return false };
     let Some((read, _)) = FUZZ_CHECKS.get(usize::from(number)) else { return false };
     input.len() < MAX_HEAD_BYTES && read(input).is_some()
 }
 
-/// Checks that masking gives the same bytes however the stream is split, and that no mask
-/// remains in the target, headers or body of a request after unmasking.
+/// Checks the masking of bytes that hyper would reject in a request line. The result must be the
+/// same however the stream is split into reads. After unmasking, no mask may remain in the target,
+/// headers or body of a request.
 fn fuzz_request_lines(input: &[u8]) -> Option<()> {
     let [masked, bytewise] =
         [usize::MAX, 1].map(|size| {
@@ -93,7 +97,8 @@ fn fuzz_request_lines(input: &[u8]) -> Option<()> {
         let target = raw_target::target_for_request_line(&head);
         assert!(target.iter().all(|&byte| byte > b' '));
         for part in head.headers.values().map(|value| value.as_bytes()).chain([target, &body[..]]) {
-            // Every mask begins with this byte.
+            // Every mask begins with the byte 0xF4, so that byte may appear only if the input
+            // contained it.
             assert!(!part.contains(&0xF4) || input.contains(&0xF4));
         }
         served.set(Some(()));
@@ -106,8 +111,8 @@ fn fuzz_request_lines(input: &[u8]) -> Option<()> {
     runtime.block_on(serving).ok().and(served.get())
 }
 
-/// Checks that a path routed to `/` cannot reach `/admin`, whether the backend takes it
-/// literally or decodes and normalizes it.
+/// Checks that a path that is routed to `/` cannot reach `/admin`. This must be true both for a
+/// backend that takes the path literally, and for a backend that decodes and normalizes it.
 fn fuzz_path_routing(input: &[u8]) -> Option<()> {
     let guard = Policy { name: "guard".into(), invalid: Some(String::new()), ..Policy::default() };
     let listener = listener_with_routes([("/", Policy::default()), ("/admin", guard)]);
@@ -129,8 +134,8 @@ fn fuzz_path_routing(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Reads one header per line, and checks that none of them overrides the client address that a
-/// trusted proxy appends to `X-Forwarded-For`.
+/// Parses each line of `input` as a header. Checks that no header can override the client address
+/// that a trusted proxy appends to `X-Forwarded-For`.
 fn fuzz_forwarded_headers(input: &[u8]) -> Option<()> {
     let trusted = vec!["10.0.0.0/8".parse().ok()?];
     let edge = Edge { trusted, forwarded_address: true, forwarded_origin: true, ..Edge::default() };
@@ -153,14 +158,16 @@ fn fuzz_forwarded_headers(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Address lists see no mapped IPv4 address.
+/// Checks that the PROXY protocol parser never returns an IPv4-mapped IPv6 address, which lists of
+/// IPv4 addresses would not match.
 fn fuzz_proxy_header(input: &[u8]) -> Option<()> {
     let (client, _) = proxy_protocol::parse_proxy_header(input).ok()??;
     assert_eq!(client, client.to_canonical());
     Some(())
 }
 
-/// Runs the text after the first line, which is a request's target, for a server and a location.
+/// Runs an nginx snippet on a request. The first line of `input` is the request's target. The
+/// remaining text is used as both a `server` snippet and a `location` snippet.
 fn fuzz_snippet(input: &[u8]) -> Option<()> {
     let (target, text) = str::from_utf8(input).ok()?.split_once('\n')?;
     let mut compiler = Compiler::default();
@@ -180,7 +187,8 @@ fn fuzz_snippet(input: &[u8]) -> Option<()> {
     request.check_snippet_response().ok()
 }
 
-/// Converts XML. When escaped, the same input stays text.
+/// Converts `input` as an XML document. Also checks that the escaped form of `input` is parsed as
+/// plain text, not as markup.
 fn fuzz_xml_document(input: &[u8]) -> Option<()> {
     let text = String::from_utf8_lossy(input)
         .replace(|character: char| !xml::is_valid_xml_char(character), "");
@@ -223,7 +231,8 @@ mod tests {
 
     use super::*;
 
-    /// Replaces a few ranges after the first byte with a token, a byte or another range.
+    /// Returns a damaged copy of `sample`. A few ranges are replaced with a special token, a random
+    /// byte or another part of the sample. The first byte is kept, because it selects the parser.
     fn damaged_copy(sample: &[u8], random: &mut StdRng) -> Vec<u8> {
         const TOKENS: &str = "|\r\n|\n| |/|/..|%2e|%2f|%5c|%|\\|;|,|\"|<|$|{|}|é|0|-|99999999999";
         let mut input = sample.to_vec();

@@ -1,12 +1,13 @@
-//! Shares listening sockets with the next gateway of the same cluster on this node.
+//! Hands listening sockets over to the next gateway of the same cluster on this node.
 //!
-//! Each socket with a fixed port has an abstract Unix socket that is named after it. A
-//! gateway that finds the port taken connects there and receives both. The two gateways then
-//! accept from one queue, so the old one stops without a refused connection.
-//! While both run, rate limits can admit extra requests.
+//! For each socket with a fixed port, the gateway opens an abstract Unix socket whose name is
+//! derived from the address. If a new gateway finds that the port is in use, it connects to this
+//! Unix socket and receives the file descriptors of both sockets. The two gateways then accept
+//! connections from the same queue, so the old gateway can stop without any connection being
+//! refused. While both gateways run, rate limits can admit extra requests.
 //!
-//! Left out: `SO_REUSEPORT`. It would share the port with any program of root that sets it,
-//! and a socket that closes resets the connections in its queue.
+//! Left out: `SO_REUSEPORT`. It would share the port with any process of root that sets this
+//! option. Also, closing such a socket resets the connections in its queue.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -28,8 +29,10 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Binds a socket, or takes it from a gateway with the same `secret`. The future offers it
-/// to later ones until it is dropped.
+/// Binds a socket. If the port is in use, receives the socket from the gateway that has the same
+/// `secret`.
+///
+/// Also returns a future, which offers the socket to later gateways until the future is dropped.
 pub(super) fn bind_or_take_over(
     secret: Option<&str>,
     (address, is_udp): (SocketAddr, bool),
@@ -44,7 +47,7 @@ pub(super) fn bind_or_take_over(
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             match receive_offered_socket(&name) {
                 Ok((socket, listener)) => (socket, Ok(listener)),
-                // The other gateway may just have stopped.
+                // The other gateway may have stopped just now and freed the port, so try to bind again.
                 Err(_) => (bind()?, listen_on_abstract_socket(&name)),
             }
         }
@@ -76,7 +79,7 @@ async fn offer_socket(socket: &Socket, listener: UnixListener) -> io::Result<()>
         let mut control = SendAncillaryBuffer::new(&mut space);
         let descriptors = [socket.as_fd(), listener.as_fd()];
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        // The other side may have given up, and tries again.
+        // Ignore errors. The other gateway may have stopped waiting, and will then try again.
         let _ = sendmsg(&stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL);
     }
 }
@@ -91,7 +94,8 @@ fn receive_offered_socket(name: &str) -> io::Result<(Socket, UnixListener)> {
     }
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    // The kernel does not resume a read with a time-out after a signal, not even after SIGCONT.
+    // If a signal (even SIGCONT) interrupts a read that has a timeout, the kernel does not restart
+    // the read. So retry it here.
     retry_on_intr(|| {
         recvmsg(&stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)
     })?;
@@ -103,9 +107,10 @@ fn receive_offered_socket(name: &str) -> io::Result<(Socket, UnixListener)> {
     Ok((socket.into(), listener.into()))
 }
 
-/// Any user of the machine can see, bind and connect to an abstract socket.
+/// Returns whether the process at the other end of `stream` runs as the same user. This check is
+/// needed because any user on the machine can see, bind and connect to an abstract socket.
 fn is_peer_same_user(stream: &impl AsFd) -> bool {
-    // Not rustix's function, which fails for a peer in another PID namespace.
+    // Use nix here, because rustix's function fails if the peer is in another PID namespace.
     let peer = getsockopt(stream, sockopt::PeerCredentials);
     peer.is_ok_and(|peer| peer.uid() == nix::unistd::geteuid().as_raw())
 }
@@ -130,7 +135,8 @@ mod tests {
             bind_or_take_over(Some("ours"), (address, false), || Ok(first.try_clone()?.into()))
                 .unwrap();
         drop(first);
-        // Signals interrupt this thread while it waits for the first offer.
+        // Send signals that interrupt this thread while it waits to receive the first offered
+        // socket.
         let _handler = signal(SignalKind::window_change()).unwrap();
         let taker = nix::unistd::gettid();
         let mut offering = tokio::spawn(async move {

@@ -1,4 +1,5 @@
-//! HTTP/1 for clients: hyper's server, on a stream that adds raw targets and interim responses.
+//! Serves HTTP/1 to clients with hyper's server. A wrapper around the stream adds two features that
+//! hyper lacks: request targets with unusual bytes, and interim (1xx) responses.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -22,7 +23,8 @@ use crate::message::{InterimResponseQueue, MAX_HEAD_BYTES, raw_target};
 use crate::server::exchange;
 use crate::socket::{Polled, read_from_memory};
 
-/// Limits one read of an upload, and the queue for a slow reader.
+/// The size limit of hyper's buffers. It limits both one read of an upload and the data that is
+/// queued for a slow client.
 const MAX_BUFFER_BYTES: usize = 128 << 10;
 
 pub(super) async fn serve_http1(connection: &Arc<Connection>, io: LingeringStream) {
@@ -36,7 +38,8 @@ pub(super) async fn serve_http1(connection: &Arc<Connection>, io: LingeringStrea
         let queue = (head.version == Version::HTTP_11).then(|| interim.clone());
         let responding = async move {
             let response = exchange::serve_request(active_request, head, body, queue).await;
-            // `Wire` wakes this task when it has taken them.
+            // Wait until `ClientStream` has taken all interim responses, because they must be sent
+            // before the final response. `ClientStream` then wakes this task.
             poll_fn(|_| if interim.is_empty() { Poll::Ready(()) } else { Poll::Pending }).await;
             Ok::<_, Infallible>(response)
         };
@@ -65,13 +68,16 @@ pub(super) async fn serve_http1(connection: &Arc<Connection>, io: LingeringStrea
     .await
 }
 
+/// The stream between a client and hyper. It masks the bytes in request lines that hyper would
+/// reject, and writes interim responses.
 struct ClientStream {
     io: LingeringStream,
     lines: RequestLineScanner,
-    /// Input that hyper has yet to read.
+    /// The input that was already masked, but that hyper has not read yet.
     masked: Bytes,
     interim: Arc<InterimResponseQueue>,
-    /// The rest of an interim response, which precedes hyper's next write.
+    /// The bytes of interim responses that are not sent yet. They are sent before hyper's next
+    /// write.
     unsent: Bytes,
 }
 
@@ -107,7 +113,8 @@ impl AsyncRead for ClientStream {
 }
 
 impl AsyncWrite for ClientStream {
-    /// hyper flushes after each poll of the service, once its own buffer is empty.
+    /// Sends the queued interim responses, and flushes the stream. This is a safe moment for them,
+    /// because hyper flushes after each poll of the service, when its own buffer is empty.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
         ready!(self.poll_write_unsent(cx))?;
         if !self.interim.is_empty() {

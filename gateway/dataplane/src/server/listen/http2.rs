@@ -1,4 +1,5 @@
-//! HTTP/2 for clients. It uses `h2` directly, since hyper's server sends no interim responses.
+//! Serves HTTP/2 to clients. This module uses the `h2` crate directly, because hyper's server
+//! cannot send interim (1xx) responses.
 
 use std::future::poll_fn;
 use std::io;
@@ -29,13 +30,18 @@ use crate::socket::Io;
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const MAX_STREAMS: u32 = 128;
-/// gRPC servers set no limit, and their clients would wait at one.
+/// The maximum number of concurrent HTTP/2 streams on a connection to the mesh proxy. It is high
+/// because gRPC servers set no limit, and their clients would have to wait when they reach one.
 const MAX_HOP_STREAMS: u32 = 4000;
-/// The connection's window holds those of all streams, so that no unread upload stops another.
-/// Each stream counts as a connection, which bounds the memory.
+/// The HTTP/2 flow-control window of one stream.
+///
+/// The connection's window is the sum of the windows of all streams, so that an unread upload
+/// cannot block another upload. Memory use is still limited, because each stream counts against the
+/// connection limit.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 
-/// Tests whether a client begins with HTTP/2. Its bytes stay in `read`.
+/// Reads the client's first bytes into `read`, and returns whether they are the HTTP/2 connection
+/// preface.
 pub(super) async fn detect_http2(io: &mut Box<dyn Io>, read: &mut Vec<u8>) -> io::Result<bool> {
     read.reserve(1024);
     while read.len() < PREFACE.len() && PREFACE.starts_with(read) && io.read_buf(read).await? > 0 {}
@@ -50,20 +56,22 @@ pub(super) async fn serve_http2(
         if connection.hop_session().is_some() { MAX_HOP_STREAMS } else { MAX_STREAMS };
     let mut server = h2::server::Builder::new()
         .max_concurrent_streams(max_streams)
-        // A client that cancels all its streams at once keeps its connection.
+        // Allow enough reset streams that a client can cancel all its streams at once without
+        // losing its connection.
         .max_pending_accept_reset_streams(max_streams as usize)
         .max_concurrent_reset_streams(4 * max_streams as usize)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(max_streams * STREAM_WINDOW_BYTES)
-        // The memory for tiny frames would grow with the connection's window.
+        // Set a fixed budget. Otherwise the memory for tiny DATA frames would grow with the
+        // connection's window.
         .data_frame_budget(8 << 20)
         .max_frame_size(128 << 10)
         .max_header_list_size(MAX_HEAD_BYTES as u32)
         .max_send_buffer_size(64 << 10)
         .handshake::<_, Bytes>(io)
         .await?;
-    // A hop's GOAWAY precedes the reset of the stream that caused it, so that the client's next
-    // try takes a new connection.
+    // The mesh proxy sends GOAWAY as soon as the connection is told to close, before it resets the
+    // stream that caused the close. The client's retry then uses a new connection.
     let closing = connection.hop_session().map(|_| connection.stop.cancelled().fuse());
     let mut closing = pin!(OptionFuture::from(closing));
     let mut is_draining = false;
@@ -88,7 +96,9 @@ pub(super) async fn serve_http2(
             };
             tokio::spawn(guard(Work::Connection, || "an HTTP/2 stream".into(), stream));
         }
-        // Flow control may keep the responses of an ended server here, where no socket shows them.
+        // While streams are open during a shutdown, make the stopping pod keep its network. The
+        // server may have exited while flow control still delays its responses in this process,
+        // where no socket shows them.
         let session = connection.hop_session().filter(|_| is_draining && server.has_streams());
         network_hold =
             session.and_then(|session| network_hold.take().or_else(|| session.hop.hold_network()));
@@ -113,7 +123,8 @@ async fn serve_stream(
     let mut serving =
         pin!(exchange::serve_request(active_request, head, body, Some(interim.clone())));
     let response = poll_fn(|cx| {
-        // The exchange goes first, so that an upload passes the client's reset code on.
+        // Poll the exchange before checking for a reset, so that an upload can pass the client's
+        // reset code on to the backend.
         let polled = serving.as_mut().poll(cx);
         if polled.is_pending() && std::mem::take(&mut expects_continue) {
             let mut response = Response::new(());
@@ -149,13 +160,16 @@ async fn serve_stream(
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
     let stream = client.send_response(Response::from_parts(head, ()), false)?;
-    // The reply logs its own errors.
+    // Ignore the result, because the reply's body records its errors for the access log itself.
     let _ = BodySender::new(stream, reply, Reason::INTERNAL_ERROR).run().await;
     Ok(())
 }
 
-/// Returns the reset by which a hop's client learns that its server is lost. Closes a connection
-/// that leads nowhere, so that the client resolves the name again.
+/// Returns the HTTP/2 reset code that tells a mesh client that its server was lost. Returns `None`
+/// if the client should get an error response instead.
+///
+/// If the request reached no server, this function also closes the connection, so that the client
+/// resolves the server's name again.
 fn reset_code_for_lost_server(
     connection: &Connection,
     loss: ResponseLoss,
@@ -169,7 +183,8 @@ fn reset_code_for_lost_server(
             connection.close();
             Some(Reason::REFUSED_STREAM)
         }
-        // gRPC's own status says `UNAVAILABLE`, and a reset would mean `INTERNAL`.
+        // A gRPC client gets no reset, which would mean `INTERNAL`. It gets a response with the
+        // gRPC status `UNAVAILABLE`.
         ResponseLoss::Closed | ResponseLoss::Reset => (!is_grpc).then_some(Reason::INTERNAL_ERROR),
         ResponseLoss::Unreadable => None,
     }

@@ -1,8 +1,12 @@
-//! Lingering close, for a response that precedes the end of an upload.
+//! Implements a lingering close, which is needed if a response is sent before the client's upload
+//! has ended.
 //!
-//! Closing a socket with unread data sends a reset, and the client would see
-//! that instead of its 401 or 413. A hop always lingers: a slow client of HTTP/2 sends window
-//! updates while it reads the end of a response.
+//! If a socket with unread data is closed, the kernel sends a reset. The client would then see the
+//! reset instead of the response, such as a 401 or 413. So the proxy keeps reading for a while
+//! before it closes the socket.
+//!
+//! The mesh proxy always lingers, because a slow HTTP/2 client sends window updates while it reads
+//! the end of a response.
 
 use std::io::IoSlice;
 use std::pin::Pin;
@@ -21,10 +25,11 @@ use crate::socket::{Io, Polled, read_from_memory};
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 const HOP_LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A stream whose shutdown discards input until the client closes.
+/// A stream whose shutdown reads and discards input until the client closes the connection or a
+/// timeout expires.
 pub(super) struct LingeringStream {
     io: Pin<Box<dyn Io>>,
-    /// The input that showed the protocol, to be read again.
+    /// The bytes that were read to detect the protocol. The next reads return them again.
     early: Bytes,
     connection: Arc<Connection>,
     deadline: Option<Pin<Box<Sleep>>>,

@@ -1,4 +1,5 @@
-//! Listening sockets: opens and closes them to match the table, and accepts connections.
+//! Opens and closes listening sockets so that they match the routing table, and accepts connections
+//! on them.
 
 mod admission;
 mod connection;
@@ -41,23 +42,27 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::SharedState;
 use crate::table::{Port, Protocol, Socket, Table};
 
-/// Separate from the limit for clients, so that a flood of either spares the other.
+/// The connection limit of the admin port. It is separate from the limit for clients, so that a
+/// flood of one kind of connection does not block the other kind.
 const MAX_ADMIN_CONNECTIONS: usize = 8192;
 
-/// The newest configuration of a socket.
+/// Receives the newest configuration of a listening socket.
 pub(super) type PortRx = watch::Receiver<Arc<Port>>;
 
-/// All sockets but the admin port. Dropping this closes them.
+/// All listening sockets except the admin port. Dropping this value closes them.
 #[derive(Default)]
 pub(super) struct ListeningSockets {
     open: HashMap<SocketKey, OpenSocket>,
-    /// The ports that a worker has yet to free.
+    /// The port numbers of removed sockets that a worker thread has not closed yet. Each channel
+    /// disconnects when its socket is closed.
     closing: Vec<(u16, mpsc::Receiver<()>)>,
-    /// Also reaches the sockets that callers hold.
+    /// Stops the sockets that were passed to `Proxy::serve`, even if the caller still has their
+    /// `Serving` handles.
     stop: CancellationToken,
 }
 
-/// A socket in service. Dropping it stops listening and closes its connections gracefully.
+/// A handle to a socket that accepts connections. Dropping the handle stops listening, and closes
+/// the socket's connections gracefully.
 pub struct Serving {
     _stop: DropGuard,
 }
@@ -66,7 +71,8 @@ pub struct Serving {
 struct SocketKey {
     bind: SocketAddr,
     udp: bool,
-    /// Distinguishes sockets whose port the kernel picks.
+    /// The socket's name, which is set only for port 0. It distinguishes the sockets whose port the
+    /// kernel chooses.
     name: Option<String>,
 }
 
@@ -74,7 +80,7 @@ struct OpenSocket {
     address: SocketAddr,
     port_tx: watch::Sender<Arc<Port>>,
     _stop: DropGuard,
-    /// Disconnects when the socket is closed.
+    /// This channel disconnects when the socket has been closed.
     closed_rx: mpsc::Receiver<()>,
 }
 
@@ -99,7 +105,8 @@ impl ListeningSockets {
             let key = desired.take(&socket_key(socket)).ok_or(io::ErrorKind::AddrInUse)?;
             match self.open.entry(key) {
                 Entry::Vacant(entry) => {
-                    // Only a socket that needs the same port waits for a close.
+                    // Wait for a removed socket to close only if the new socket needs the same
+                    // port.
                     let same_port =
                         self.closing.extract_if(.., |(port, _)| *port == socket.bind.port());
                     for (_, closed_rx) in same_port {
@@ -201,10 +208,12 @@ fn open_socket(shared: &Arc<SharedState>, socket: &Socket) -> io::Result<OpenSoc
     Ok(OpenSocket { address, port_tx, _stop: stop.drop_guard(), closed_rx })
 }
 
-/// Not Tokio's listener, which would register each connection with the accepting thread.
+/// A TCP listener. Tokio's listener is not used, because it would register each connection with the
+/// runtime of the accepting thread instead of the chosen worker thread.
 type Listener = AsyncFd<std::net::TcpListener>;
 
-/// A socket for only the family of `address`: the other one has its own.
+/// Creates an unbound socket that serves only the IP family of `address`. The other IP family has a
+/// separate socket.
 fn new_unbound_socket(address: SocketAddr, of_type: Type) -> io::Result<socket2::Socket> {
     let socket = socket2::Socket::new(Domain::for_address(address), of_type.nonblocking(), None)?;
     if address.is_ipv6() {
@@ -222,7 +231,7 @@ fn bind_udp(bind: SocketAddr) -> io::Result<socket2::Socket> {
 fn listen_tcp(bind: SocketAddr) -> io::Result<socket2::Socket> {
     let socket = new_unbound_socket(bind, Type::STREAM)?;
     socket.set_reuse_address(true)?;
-    // Accepted connections inherit the options.
+    // Accepted connections inherit the TCP options of the listening socket.
     crate::socket::set_tcp_options(&socket)?;
     socket.bind(&bind.into())?;
     socket.listen(4096)?;
@@ -230,7 +239,8 @@ fn listen_tcp(bind: SocketAddr) -> io::Result<socket2::Socket> {
 }
 
 fn register_with_runtime(socket: socket2::Socket) -> io::Result<Listener> {
-    // SAFETY: the listener owns its descriptor, and is never replaced or closed while registered.
+    // SAFETY: the listener owns its file descriptor, and the descriptor is never replaced or closed
+    // while it is registered.
     Ok(unsafe { AsyncFd::register(socket.into()) }?)
 }
 
@@ -274,6 +284,7 @@ async fn accept_connections(
         }
         tokio::task::consume_budget().await;
     }
-    // Closing would reset the connections in the backlog.
+    // Closing the socket would reset the connections that wait in its backlog, so accept them
+    // first.
     std::iter::from_fn(|| listener.get_ref().accept().ok()).take(4096).for_each(dispatch);
 }

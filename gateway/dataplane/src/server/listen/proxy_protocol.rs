@@ -1,4 +1,5 @@
-//! The PROXY protocol, versions 1 and 2: a header in which a TCP proxy names its client.
+//! Reads versions 1 and 2 of the PROXY protocol. With this protocol, a TCP proxy sends the address
+//! of its client in a header at the start of a connection.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,8 +11,9 @@ use tokio::net::TcpStream;
 const MIN_BYTES: usize = "PROXY UNKNOWN\r\n".len();
 const MAX_TEXT_BYTES: usize = 107;
 
-/// Reads the header and nothing after it. Returns the client and its destination, or `None`
-/// for a connection of the proxy's own, such as a health check.
+/// Reads the PROXY protocol header, and no byte after it. Returns the client's address and the
+/// destination to which the client connected. Returns `None` if the proxy opened the connection for
+/// itself, for example for a health check.
 pub(super) async fn read_proxy_header(
     stream: &mut TcpStream,
 ) -> io::Result<Option<(IpAddr, SocketAddr)>> {

@@ -1,12 +1,15 @@
-//! Finds the request lines in an HTTP/1 stream, and masks the bytes that hyper would refuse.
+//! Finds the request lines in an HTTP/1 stream, and masks the bytes in them that hyper would
+//! reject.
 //!
-//! This scanner runs ahead of hyper's server at the edge. It refuses nothing: hyper alone decides
-//! whether a request is valid and where it ends.
+//! In the gateway, this scanner sees the input before hyper's server does. The scanner rejects
+//! nothing. Only hyper decides whether a request is valid and where it ends.
 //!
-//! Invariant: only request lines change. Masks lengthen a line, so a mask within a body would shift
-//! the framing, and the body's end would be read as another request. The scanner therefore follows
-//! lengths and chunks. At the first doubt, and after a request for an upgrade to a protocol that
-//! carries no HTTP, all further bytes pass untouched.
+//! Invariant: only request lines are changed. A mask is longer than the byte that it replaces. A
+//! mask inside a body would therefore move the end of the body, and the last bytes would be read as
+//! another request. To avoid this, the scanner follows content lengths and chunk sizes.
+//!
+//! All further bytes pass unchanged as soon as the scanner is unsure of its position, or after a
+//! request to upgrade to a protocol that does not carry HTTP.
 
 use crate::message::MAX_HEAD_BYTES;
 use crate::message::headers::protocol_carries_http;
@@ -14,10 +17,10 @@ use crate::message::raw_target::{mask_request_line, needs_mask};
 
 #[derive(Default)]
 pub(super) struct RequestLineScanner {
-    /// The next line, which follows `skip` bytes of data.
+    /// The kind of the next line. That line begins after `skip` more bytes of body data.
     next: LineKind,
     skip: u64,
-    /// The start of a line from earlier reads.
+    /// The beginning of an incomplete line, which earlier reads have delivered.
     partial: Vec<u8>,
 }
 
@@ -25,29 +28,32 @@ pub(super) struct RequestLineScanner {
 enum LineKind {
     #[default]
     Request,
-    /// With the body's length so far, or `None` for chunks.
+    /// A header line. The value is the body's length according to the headers so far, or `None` if
+    /// the body is chunked.
     Header(Option<u64>),
     ChunkSize,
     Trailer,
-    /// The scanner has lost track, and stays in this state.
+    /// The scanner no longer knows its position in the stream. It never leaves this state.
     Unknown,
 }
 
 impl RequestLineScanner {
-    /// Takes the next bytes of the stream, and returns their replacement if they need one.
+    /// Scans the next bytes of the stream. Returns a masked copy of `input`, or `None` if no byte
+    /// needs a mask.
     pub(super) fn mask_request_lines(&mut self, input: &[u8]) -> Option<Vec<u8>> {
         let mut output = Vec::new();
         let mut copied = 0;
         let mut start = 0;
         while start < input.len() && self.next != LineKind::Unknown {
-            // Skip body data, and take the next line or the part of it that has arrived.
+            // Skip any body data. Then take the next line, or as much of the line as has arrived.
             let skipped = self.skip.min((input.len() - start) as u64);
             self.skip -= skipped;
             start += skipped as usize;
             let end = memchr::memchr(b'\n', &input[start..])
                 .map_or(input.len(), |offset| start + offset + 1);
             let piece = &input[start..end];
-            // Copy only if a mask is needed. `output` replaces the input up to `copied`.
+            // Copy the input only if a mask is needed. `output` contains the masked form of
+            // `input[..copied]`.
             if self.next == LineKind::Request && piece.iter().copied().any(needs_mask) {
                 output.extend_from_slice(&input[copied..start]);
                 mask_request_line(piece, &mut output);
@@ -59,7 +65,8 @@ impl RequestLineScanner {
         (copied > 0).then(|| [&output[..], &input[copied..]].concat())
     }
 
-    /// Collects a line, and moves to the next state when it is complete.
+    /// Adds `piece` to the current line. If the line is then complete, determines the kind of the
+    /// next line.
     fn consume_line_piece(&mut self, piece: &[u8]) {
         let is_complete = piece.ends_with(b"\n");
         if !is_complete || !self.partial.is_empty() {
@@ -77,8 +84,8 @@ impl RequestLineScanner {
 }
 
 impl LineKind {
-    /// Returns the kind of the following line, and the bytes of data before it. Returns `None`
-    /// in doubt.
+    /// Returns the kind of the line that follows `line`, and the number of body bytes between the
+    /// two lines. Returns `None` if the scanner cannot be sure what follows.
     fn next_line_after(self, line: &[u8]) -> Option<(Self, u64)> {
         Some(match (self, line.strip_suffix(b"\r\n")?) {
             (Self::Request | Self::Trailer, []) => (Self::Request, 0),
@@ -111,7 +118,8 @@ impl LineKind {
     }
 }
 
-/// Returns the value of a header line that starts with `name`, which includes the colon.
+/// Returns the value of the header line if the line starts with `name`. `name` must include the
+/// colon.
 fn header_value_if_named<'a>(header: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (start, value) = header.split_at_checked(name.len())?;
     start.eq_ignore_ascii_case(name).then(|| value.trim_ascii())
@@ -123,7 +131,8 @@ mod tests {
 
     #[test]
     fn only_request_lines_change_however_the_bytes_arrive() {
-        // Each `<` is in a request line, and no `>` is.
+        // In these inputs, `<` appears only in request lines and must be masked. `>` appears only
+        // elsewhere and must not change.
         for stream in [
             "GET /<|A: >|||GET /<<|Upgrade: h2c, TLS/1.2||GET /<||",
             "PUT /<|content-LENGTH:  10 ||GET />||GET /<||",

@@ -1,4 +1,5 @@
-//! The purposes of sockets, and the configuration that each gives its connections.
+//! Defines the roles that a listening socket can have, and the configuration that a connection gets
+//! in each role.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ pub(crate) enum ConnectionConfig {
 }
 
 impl ConnectionConfig {
-    /// The port that the client has dialled.
+    /// Returns the number of the port to which the client connected.
     pub(crate) fn port_number(&self, peer: &Peer) -> u16 {
         match self {
             Self::Port(port) => port.number,

@@ -1,4 +1,5 @@
-//! A new TCP connection: PROXY header, SNI, TLS termination, and forwarding for TCP and TLS routes.
+//! Sets up a new TCP connection: reads the PROXY protocol header and the TLS server name (SNI), and
+//! terminates TLS. This file also forwards the connections of TCP and TLS routes.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,9 +23,9 @@ use crate::upstream::{self, balance};
 
 struct PreparedStream {
     io: Box<dyn Io>,
-    /// The bytes that were already taken from `io`.
+    /// The bytes that were already read from `io`.
     read: Vec<u8>,
-    /// The listener expects HTTP.
+    /// Whether the listener expects HTTP on this stream.
     is_http: bool,
 }
 
@@ -68,7 +69,8 @@ async fn prepare_stream(
     Ok(PreparedStream { io: Box::new(stream), read: Vec::new(), is_http })
 }
 
-/// Finds the true ends of a connection that a proxy made.
+/// Records the connection's destination. If a trusted proxy sends a PROXY protocol header, takes
+/// the real client and destination from that header.
 async fn identify_client_and_destination(
     connection: &mut Connection,
     port: &Port,
@@ -124,7 +126,8 @@ async fn prepare_tls_stream(
     Ok(PreparedStream { io: Box::new(stream), read: Vec::new(), is_http })
 }
 
-/// Returns the route that the newest table allows a connection without HTTP.
+/// Returns the TCP or TLS route for a connection without HTTP, according to the newest routing
+/// table. Returns `None` if no route matches, or if the client is not allowed.
 fn find_stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
     let port = connection.port()?;
     let peer = &*connection.peer;
@@ -178,7 +181,8 @@ async fn forward_stream(connection: &Connection, client: TunnelEnd) -> Option<()
     Some(())
 }
 
-/// Reads the ClientHello, and keeps its bytes for passthrough.
+/// Reads the TLS ClientHello. Also returns its raw bytes, which TLS passthrough must forward to the
+/// backend.
 async fn read_client_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
     let mut acceptor = Acceptor::default();
     let mut read = Vec::new();

@@ -1,7 +1,8 @@
-//! UDP routes. Each client address is a flow with its own socket to one endpoint.
+//! Forwards the datagrams of UDP routes. The datagrams from one client address form a *flow*, which
+//! has its own socket to one endpoint.
 //!
-//! Replies from a node's port have the source address that the kernel picks, so clients should use
-//! the node's primary address.
+//! If the gateway listens on a port of the node, the kernel chooses the source address of the
+//! replies. So clients should use the node's primary address.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,10 +23,11 @@ use crate::upstream::{balance, resolve};
 
 const FLOW_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_DATAGRAM: usize = 65_535;
-/// Source addresses can be forged, so flows must leave room for connections.
+/// The maximum number of flows on one UDP socket. Flows count against the connection limit, and
+/// their source addresses can be forged, so they must leave room for TCP connections.
 const MAX_FLOWS: usize = 4096;
 
-/// An endpoint, and the id of the fence that a flow to it has passed.
+/// The endpoint of a UDP flow, and the ID of the backend address check that the flow has passed.
 type FlowTarget = (Address, Option<u128>);
 
 pub(super) async fn serve_udp_socket(
@@ -48,7 +50,8 @@ pub(super) async fn serve_udp_socket(
                 continue;
             }
             Ok(()) = port_rx.changed() => {
-                // A flow lasts while its backend sends, even if the client is silent.
+                // Close the flows of clients that the new route rejects. Otherwise a flow would
+                // last as long as its backend keeps sending, even if the client sends nothing.
                 if let Protocol::Udp(route) = &port_rx.borrow().protocol {
                     flows.retain(|client, _| route.admits(client.ip()));
                 }
@@ -75,7 +78,8 @@ pub(super) async fn serve_udp_socket(
                 continue;
             };
             shared.metrics.record_for_source(&route.source, http::StatusCode::OK, Duration::ZERO);
-            // Holds what this task reads in one turn. A full queue drops datagrams.
+            // The queue has room for the datagrams that this task reads before it yields to other
+            // tasks. If the queue is full, datagrams are dropped.
             let (datagram_tx, datagram_rx) = mpsc::channel(128);
             flows.insert(client, ((address.clone(), fence.as_ref().map(Fence::id)), datagram_tx));
             let socket = socket.clone();
@@ -119,7 +123,7 @@ async fn relay_flow(
     let backend_socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).await?;
     Dialler::mark_with_max_ttl(&socket2::SockRef::from(&backend_socket), address)?;
     backend_socket.connect(address).await?;
-    // Allocates for each reply, so that an idle flow holds no buffer.
+    // Allocate a new buffer for each reply, so that an idle flow keeps no buffer in memory.
     let receive = || {
         let mut reply = Vec::with_capacity(MAX_DATAGRAM);
         backend_socket.try_recv_buf(&mut reply).map(|_| reply)

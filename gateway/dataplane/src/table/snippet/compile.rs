@@ -1,5 +1,7 @@
-//! Compiles directives. It never fails: a line that is not understood closes its block if it
-//! may be a guard, and is left out otherwise.
+//! Compiles the directives of a snippet into steps and settings.
+//!
+//! Compilation never fails. If an unsupported directive might be an access rule, the requests that
+//! reach its block are rejected. Any other unsupported directive is ignored.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,25 +16,27 @@ use super::{
 use crate::message::truncated_sha256;
 use crate::table::{ConfigResult, Template, invalid};
 
-/// Each may take a quarter of a megabyte.
+/// The maximum number of regular expressions in the snippets of one Ingress. Each compiled
+/// expression may use a quarter of a megabyte.
 const MAX_EXPRESSIONS: usize = 500;
 
-/// Compiles the snippets of one Ingress, which share their variables.
+/// Compiles the snippets of one Ingress. These snippets share their variables.
 #[derive(Default)]
 pub struct Compiler {
     variables: BTreeSet<String>,
     expression_count: usize,
-    /// The lines that are not obeyed.
+    /// One note for each directive that Skiff cannot apply.
     pub notes: Vec<Note>,
 }
 
-/// A line that is not obeyed.
+/// A report about a directive that Skiff cannot apply.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Note {
-    /// The start of the line, and the cause.
+    /// The first words of the directive, followed by the reason why it is not applied.
     pub message: String,
-    /// Requests that reach the line's block get a 503.
+    /// Whether requests that reach the directive's block are rejected with status 503. If this is
+    /// `false`, the directive is only ignored.
     pub closes: bool,
 }
 
@@ -47,13 +51,14 @@ impl Compiler {
         Snippet { id: Some(truncated_sha256(text.as_bytes())), ..snippet }
     }
 
-    /// Compiles directives.
+    /// Compiles directives that are already parsed.
     pub fn compile(&mut self, directives: &[Directive], context: Context) -> Snippet {
         self.declare_all_variables(directives);
         self.compile_block(directives, context as u8, true)
     }
 
-    /// A variable may be used before the line that sets it.
+    /// Declares all variables that the directives set. This is done first, because a variable may
+    /// be used before the directive that sets it.
     fn declare_all_variables(&mut self, directives: &[Directive]) {
         for directive in directives {
             if let ["set" | "auth_request_set", name, _] = directive.words()[..] {
@@ -80,7 +85,8 @@ impl Compiler {
                         snippet.locations.push((place, content));
                     })
                 }
-                // It is no step in nginx, so no `break` skips it.
+                // `limit_except` runs before all other steps. In nginx it is not a step, so `break`
+                // must not be able to skip it.
                 (["limit_except", ..], Some(inner)) => self
                     .compile_conditional_block(&words, inner, depth)
                     .map(|step| limit_except_steps.extend(step)),
@@ -109,7 +115,9 @@ impl Compiler {
         Snippet { steps: limit_except_steps, lines: Arc::new(lines), ..snippet }
     }
 
-    /// nginx looks for files in a location without a backend, so such a location hides a path.
+    /// Compiles the content of a `location` block. If the block has no backend, nginx would look
+    /// for files there, so such a block is a way to hide a path. Its requests get status 404 or
+    /// 403.
     fn compile_location_content(&mut self, directives: &[Directive], depth: u8) -> Snippet {
         let mut snippet = self.compile_block(directives, depth, false);
         let proxying_prefixes = ["proxy_", "grpc_", "allow", "limit_except"];
@@ -143,7 +151,8 @@ impl Compiler {
         })
     }
 
-    /// Compiles `if` or `limit_except`.
+    /// Compiles an `if` or `limit_except` block. Returns `None` if the block is ignored, because
+    /// its condition is unsupported and it contains no access rule.
     fn compile_conditional_block(
         &mut self,
         words: &[&str],
@@ -176,6 +185,8 @@ impl Compiler {
         }
     }
 
+    /// Parses the condition of an `if`. Returns the tested value, the test, and whether the test is
+    /// negated.
     fn parse_condition(&mut self, words: &[&str]) -> ConfigResult<(Text, IfCondition, bool)> {
         let (value, operator, other) = match *words {
             [value] => (value, "", ""),
@@ -255,12 +266,14 @@ impl Compiler {
         Ok(expression)
     }
 
-    /// Parses a template with the variables of steps. Its route needs a snippet for their values.
+    /// Parses a template that may also use the variables which snippets provide during routing.
+    /// These variables have values only if the template's route has a snippet.
     pub fn template(&self, text: &str) -> Result<Template, String> {
         Ok(Template::parse_with_variables(text, &|name| self.is_known_during_routing(name))?)
     }
 
-    /// Parses the argument of a step.
+    /// Parses an argument of a routing step. It may use only variables that already have a value
+    /// during routing.
     fn parse_step_argument(&self, text: &str) -> ConfigResult<Text> {
         Text::parse_with_variables(text, &|name| self.is_known_during_routing(name))
     }
@@ -269,14 +282,16 @@ impl Compiler {
         self.variables.contains(name) || is_set_during_routing(name)
     }
 
-    /// Parses the value of a header, which may span lines.
+    /// Parses the value of a header. Line breaks in the value are replaced by spaces.
     pub fn value(&self, text: &str) -> Result<Text, String> {
         let is_known =
             |name: &str| self.is_known_during_routing(name) || is_set_after_routing(name);
         Ok(Text::parse_with_variables(&text.replace(['\r', '\n'], " "), &is_known)?)
     }
 
-    /// A backend trusts the headers that a snippet sets, so the client's own never take their place.
+    /// Parses the value of a header. If the value is invalid, it becomes empty, which removes the
+    /// header. A backend trusts the headers that a snippet sets, so the client's value must never
+    /// be passed on instead.
     pub(super) fn header_value_or_empty(&mut self, text: &str) -> Text {
         self.value(text).unwrap_or_else(|error| {
             self.report_ignored(&[text], &format!("{error}, so the header is removed"));
@@ -298,7 +313,8 @@ fn describe_problem(words: &[&str], why: &str) -> String {
     format!("`{:.60}`: {why}", words[..words.len().min(2)].join(" "))
 }
 
-/// Each parenthesis is a word of its own, or a part of its neighbour.
+/// Removes the parentheses around the condition of an `if`, or returns `None` if one is missing.
+/// Each parenthesis may be a separate word, or be attached to the neighbouring word.
 fn without_parentheses<'a>(words: &[&'a str]) -> Option<Vec<&'a str>> {
     let mut words = words.to_vec();
     match words.first().copied()?.strip_prefix('(')? {
@@ -315,7 +331,7 @@ fn is_url(text: &str) -> bool {
 }
 
 fn parse_status(code: &str) -> ConfigResult<StatusCode> {
-    // nginx closes the connection for 444.
+    // For the special code 444, nginx closes the connection. Skiff responds with 403 instead.
     let status = if code == "444" { Some(StatusCode::FORBIDDEN) } else { code.parse().ok() };
     status
         .filter(|status| !status.is_informational())

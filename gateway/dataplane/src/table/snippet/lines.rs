@@ -1,4 +1,5 @@
-//! The directives whose place in their block does not matter: address lists and headers.
+//! Compiles the snippet directives whose position in their block does not matter: `allow` and
+//! `deny` lists, and header edits.
 
 use std::net::IpAddr;
 
@@ -9,18 +10,23 @@ use super::text::is_set_after_routing;
 use super::{CapturingRegex, Compiler, Context, Text};
 use crate::table::{ConfigResult, invalid, parse_range};
 
-/// `add_header` without `always`, and `expires`, apply to these.
+/// The response statuses to which `expires` applies, and to which `add_header` applies without
+/// `always`.
 const ADD_HEADER_STATUSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
 
+/// The compiled directives of one block, except for its routing steps and nested locations.
 #[derive(Default)]
 pub(crate) struct BlockSettings {
-    /// The number of the `Context`, plus one for each block within it.
+    /// The nesting depth of the block: the numeric value of the snippet's `Context`, plus one for
+    /// each level of nesting within the snippet.
     pub(crate) depth: u8,
-    /// The first range that has the client decides. `None` has everybody.
+    /// The `allow` and `deny` directives. The first one whose range contains the client's address
+    /// decides. `None` stands for `all`.
     pub(crate) access: Vec<(Option<IpNet>, AllowOrDeny)>,
-    /// Variables from the response of external authentication.
+    /// The variables that `auth_request_set` sets from the response of the external authentication
+    /// service.
     pub(crate) from_auth: Vec<(String, Text)>,
-    /// Edits of the request before authentication.
+    /// The edits of request headers that are applied before authentication.
     pub(crate) input: Vec<HeaderEdit>,
     pub(crate) request: Vec<HeaderEdit>,
     pub(crate) response: Vec<HeaderEdit>,
@@ -28,7 +34,8 @@ pub(crate) struct BlockSettings {
     pub(crate) redirects: Vec<ReplacementRule>,
     pub(crate) cookie_domains: Vec<ReplacementRule>,
     pub(crate) cookie_paths: Vec<ReplacementRule>,
-    /// Attributes for the cookies of a name.
+    /// The `proxy_cookie_flags` directives: a pattern for a cookie's name, and the attributes to
+    /// set on matching cookies.
     pub(crate) cookie_flags: Vec<(SearchPattern, Vec<&'static str>)>,
     pub(crate) content_type: Option<String>,
 }
@@ -43,20 +50,23 @@ pub(crate) struct HeaderEdit {
     pub(crate) verb: HeaderAction,
     pub(crate) name: HeaderName,
     pub(crate) value: Text,
-    /// Empty for all.
+    /// The response statuses to which the edit applies. An empty list means all statuses.
     pub(crate) statuses: Vec<u16>,
-    /// Media types; empty for all.
+    /// The media types to which the edit applies. An empty list means all types.
     pub(crate) types: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum HeaderAction {
-    /// An empty value removes the header, whose name may then end with `*`.
+    /// Replaces the header. An empty value removes the header. To remove several headers, the name
+    /// may end with the wildcard `*`.
     Set,
     Append,
-    /// Appends, unless an inner block adds headers, too.
+    /// Appends a value, like nginx's `add_header`. The edit is skipped if an inner block has its
+    /// own `add_header` directives.
     Add,
-    /// Sets `Expires` and `Cache-Control` for this many seconds.
+    /// Sets `Expires` and `Cache-Control`, so that the response may be cached for this many
+    /// seconds.
     Expire(i32),
 }
 
@@ -158,7 +168,8 @@ impl BlockSettings {
         self.depth < Context::Location as u8
     }
 
-    /// Applies the address list, if the block has one. A client that it does not list may pass.
+    /// Checks a client's address against the block's `allow` and `deny` directives, or returns
+    /// `None` if the block has none. A client that no directive matches is allowed.
     pub(crate) fn access_for_client(&self, client: IpAddr) -> Option<AllowOrDeny> {
         if self.access.is_empty() {
             return None;
@@ -188,7 +199,8 @@ fn new_header_edit(verb: HeaderAction, name: &str, value: Text) -> ConfigResult<
     })
 }
 
-/// Reads a directive of the module headers-more: `more_set_headers -s '404 500' 'Name: value'`.
+/// Parses a directive of nginx's headers-more module, such as
+/// `more_set_headers -s '404 500' 'Name: value'`.
 fn parse_headers_more(
     words: &[&str],
     parse_value: &mut dyn FnMut(&str) -> ConfigResult<Text>,

@@ -1,8 +1,10 @@
-//! Snippets: the common lines of nginx's configuration language, compiled.
+//! Compiles snippets, which are pieces of nginx configuration in the annotations of an Ingress.
+//! Skiff supports the commonly used directives.
 //!
-//! `syntax` reads text into directives, and `compile` gives them their meaning. As in nginx,
-//! steps such as `rewrite` run in their order while a request is routed (`request::snippet`),
-//! and the other lines apply afterwards wherever they stand (`filters::snippet`).
+//! `syntax` parses the text into directives, and `compile` translates them into steps and settings.
+//! As in nginx, steps such as `rewrite` run in their written order while a request is routed
+//! (`request::snippet`). All other directives apply afterwards, regardless of their position in the
+//! block (`filters::snippet`).
 
 mod syntax;
 
@@ -22,17 +24,19 @@ pub use syntax::Directive;
 pub(crate) use text::CapturingRegex;
 pub use text::Text;
 
-/// The content of a `server`, `location` or `if` block.
+/// The compiled content of an nginx `server`, `location` or `if` block.
 #[derive(Default)]
 pub struct Snippet {
-    /// A digest of the text, which several Ingresses of a host may repeat.
+    /// A digest of the snippet's text. Several Ingresses of a host may repeat the same server
+    /// snippet, and the digest ensures that it runs only once.
     pub(crate) id: Option<u128>,
     pub(crate) steps: Vec<RoutingStep>,
     pub(crate) lines: Arc<BlockSettings>,
     pub(crate) locations: Vec<(LocationMatch, Snippet)>,
 }
 
-/// The place of a snippet in nginx's configuration, from the outside in.
+/// The block of nginx's configuration in which a snippet is placed. The variants are ordered from
+/// the outermost block to the innermost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Context {
@@ -44,6 +48,7 @@ pub enum Context {
     Location,
 }
 
+/// A directive that runs in its written order while a request is routed.
 pub(crate) enum RoutingStep {
     Set(String, Text),
     If {
@@ -55,14 +60,16 @@ pub(crate) enum RoutingStep {
     Rewrite(RewriteDirective),
     Return(StatusCode, Option<Text>),
     Break,
-    /// Ends a location without a backend, unless a rewrite has led out of it.
+    /// Responds with this status at the end of a `location` block that has no backend, unless a
+    /// rewrite has changed the path.
     DeadEnd(StatusCode),
-    /// Answers 503 in place of a line that may be a guard and is not understood.
+    /// Rejects requests with status 503. This step replaces an unsupported directive that might be
+    /// an access rule. The string is the reason.
     FailClosed(String),
 }
 
 pub(crate) enum IfCondition {
-    /// Neither empty nor `0`.
+    /// True if the value is neither empty nor `0`.
     IsSet,
     Equals(Text),
     IsAmong(Vec<String>),
@@ -86,7 +93,8 @@ pub(crate) enum RewriteFlag {
 
 pub(crate) enum LocationMatch {
     Exact(String),
-    /// A final prefix (`^~`) goes before regular expressions.
+    /// Matches a path prefix. A prefix with the modifier `^~` is *final*, and takes precedence over
+    /// regular expressions.
     Prefix {
         start: String,
         is_final: bool,
@@ -95,7 +103,7 @@ pub(crate) enum LocationMatch {
 }
 
 impl Snippet {
-    /// Tests whether the snippet keeps some requests from their backend.
+    /// Returns whether the snippet can prevent some requests from reaching their backend.
     pub fn may_refuse(&self) -> bool {
         !self.lines.access.is_empty()
             || !self.locations.is_empty()

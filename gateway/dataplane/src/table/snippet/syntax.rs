@@ -1,4 +1,4 @@
-//! The syntax of nginx's configuration: words, quotes, comments and blocks.
+//! Parses the syntax of nginx's configuration language: words, quotes, comments and blocks.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -8,7 +8,8 @@ use crate::table::{ConfigResult, invalid};
 const MAX_SNIPPET_BYTES: usize = 64 << 10;
 const MAX_DEPTH: usize = 8;
 
-/// A name with its arguments, and perhaps a block.
+/// One directive of nginx's configuration: a name, its arguments, and optionally a block of nested
+/// directives.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Directive {
     pub(super) words: Vec<String>,
@@ -18,17 +19,18 @@ pub struct Directive {
 type PeekableChars<'a> = Peekable<Chars<'a>>;
 
 impl Directive {
-    /// Builds a directive from its words, which need no quoting.
+    /// Builds a directive from its name and its arguments. The words are used as they are, so they
+    /// need no quotes.
     pub fn new(words: &[&str]) -> Self {
         Self { words: words.iter().map(|word| (*word).to_owned()).collect(), block: None }
     }
 
-    /// Adds a block.
+    /// Returns this directive with a block of nested directives.
     pub fn with(self, block: Vec<Self>) -> Self {
         Self { block: Some(block), ..self }
     }
 
-    /// Reads a list of directives. The last one may lack its semicolon.
+    /// Parses a list of directives. The semicolon after the last directive is optional.
     pub fn parse(text: &str) -> Result<Vec<Self>, String> {
         if text.len() > MAX_SNIPPET_BYTES {
             return Err(format!("it is longer than {MAX_SNIPPET_BYTES} bytes"));
@@ -75,7 +77,7 @@ fn parse_block(input: &mut PeekableChars<'_>, depth: usize) -> ConfigResult<Vec<
     Ok(directives)
 }
 
-/// Skips a block of Lua, and returns its names and keywords.
+/// Skips a block of Lua code, and returns the identifiers and keywords in it.
 fn read_lua_identifiers(input: &mut PeekableChars<'_>) -> ConfigResult<Vec<String>> {
     let mut code = String::new();
     let mut depth = 1_usize;
@@ -98,7 +100,7 @@ fn parse_word(first: char, input: &mut PeekableChars<'_>) -> ConfigResult<String
     let mut word = String::new();
     let mut pending = quote.is_none().then_some(first);
     loop {
-        // The brace of `${name}` opens no block.
+        // An opening brace normally ends a word, but the brace in `${name}` is part of the word.
         let ends_word =
             |c: char| c.is_ascii_whitespace() || c == ';' || c == '{' && !word.ends_with('$');
         let next = pending.take().or_else(|| input.next_if(|c| quote.is_some() || !ends_word(*c)));

@@ -1,31 +1,33 @@
-//! Arguments of directives: text with variables, and regular expressions.
+//! Parses the arguments of snippet directives: text with variables, and regular expressions.
 
 use crate::table::template::{self, TemplateVariable};
 use crate::table::{ConfigResult, Pattern, Template};
 
-/// Variables beyond those of a template. `request::variables` has their values.
+/// The nginx variables that snippets can use in addition to the variables of a `Template`.
+/// `request::variables` provides their values.
 const NGINX_VARIABLES: &str = "connection_upgrade content_length content_type document_uri https ingress_name \
     literal_dollar msec namespace pass_port pass_server_port proxy_add_x_forwarded_for \
     proxy_host proxy_protocol_addr realip_remote_addr \
     proxy_upstream_name request server_port server_protocol service_name service_port the_real_ip";
 
-/// Variables of the client's certificate.
+/// The nginx variables that describe the client's TLS certificate.
 const CERTIFICATE_VARIABLES: &str = "ssl_client_escaped_cert ssl_client_fingerprint ssl_client_i_dn \
     ssl_client_s_dn ssl_client_serial ssl_client_verify";
 
-/// A template in the syntax of snippets: names have no case, and nginx's variables are known.
+/// A template in the syntax of snippets. Variable names are case-insensitive, and nginx's variables
+/// are available.
 #[derive(Clone, Debug, Default)]
 pub struct Text(pub(crate) Template);
 
-/// A regular expression whose groups become variables.
+/// A regular expression in a snippet. When it matches, its capture groups become variables.
 pub(crate) struct CapturingRegex {
     pub(crate) pattern: Pattern,
-    /// The named groups, by number.
+    /// The number and the name of each named capture group.
     pub(crate) named_groups: Vec<(usize, String)>,
 }
 
 impl Text {
-    /// Parses a text with nginx's own variables.
+    /// Parses a text that may use nginx's built-in variables.
     pub fn parse(text: &str) -> Result<Self, String> {
         Ok(Self::parse_with_variables(text, &|name| {
             is_set_during_routing(name) || is_set_after_routing(name)
@@ -62,7 +64,8 @@ impl CapturingRegex {
     }
 }
 
-/// Tests for a variable that has its value while the request is routed.
+/// Returns whether `name` is a built-in variable that already has its value while the request is
+/// routed.
 pub(super) fn is_set_during_routing(name: &str) -> bool {
     let is_nginx = !name.starts_with("body") && !name.starts_with("claim");
     is_listed(NGINX_VARIABLES, name)
@@ -70,6 +73,8 @@ pub(super) fn is_set_during_routing(name: &str) -> bool {
         || is_nginx && !is_set_after_routing(name) && template::variable_by_name(name).is_some()
 }
 
+/// Returns whether `name` is a variable that gets its value only from authentication or from the
+/// response.
 pub(super) fn is_set_after_routing(name: &str) -> bool {
     name == "remote_user"
         || ["upstream_http_", "upstream_cookie_", "sent_http_"]
@@ -77,7 +82,8 @@ pub(super) fn is_set_after_routing(name: &str) -> bool {
             .any(|prefix| name.starts_with(prefix))
 }
 
-/// Looks for `name` in a list with spaces, whose items may end with `*`.
+/// Returns whether `name` is in `list`, whose items are separated by spaces. An item that ends with
+/// `*` matches every name with that prefix.
 pub(super) fn is_listed(list: &str, name: &str) -> bool {
     list.split(' ')
         .any(|item| item.strip_suffix('*').map_or(item == name, |prefix| name.starts_with(prefix)))

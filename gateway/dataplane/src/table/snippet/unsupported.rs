@@ -1,9 +1,11 @@
-//! The directives that may be left out. Any other that is not understood may be a guard.
+//! Decides which unsupported nginx directives can safely be ignored. Any other unsupported
+//! directive is treated as a possible access rule.
 
 use super::Directive;
 use super::text::is_listed;
 
-/// They tune nginx's buffers, connections and logs, which no client or backend can tell.
+/// The directives that only tune nginx's buffers, connections and logs. Neither clients nor
+/// backends notice if they are ignored.
 const TUNING_DIRECTIVES: &str = "access_log error_log log_not_found rewrite_log chunked_transfer_encoding \
     client_body_buffer_size client_header_buffer_size large_client_header_buffers grpc_buffer_size \
     http2_* keepalive_* proxy_buffer* proxy_busy_buffers_size proxy_headers_hash_* \
@@ -12,7 +14,8 @@ const TUNING_DIRECTIVES: &str = "access_log error_log log_not_found rewrite_log 
     aio http2 lingering_* open_file_cache* output_buffers postpone_output reset_timedout_connection \
     ssl_buffer_size uninitialized_variable_warn uwsgi_*";
 
-/// They have an effect, but refuse nobody, or are limits that an annotation sets.
+/// The directives that have a visible effect, but are not access rules. They either reject no
+/// client, or set a limit for which an annotation exists.
 const NON_BLOCKING_DIRECTIVES: &str = "absolute_redirect port_in_redirect server_name* merge_slashes brotli* gzip* \
     gunzip charset* etag if_modified_since client_* send_timeout limit_conn* limit_rate* limit_req* \
     error_page recursive_error_pages proxy_intercept_errors proxy_cache* proxy_ignore_* \
@@ -26,17 +29,20 @@ const NON_BLOCKING_DIRECTIVES: &str = "absolute_redirect port_in_redirect server
     more_set_headers proxy_redirect proxy_cookie_* default_type datadog* proxy_ssl_protocols \
     proxy_ssl_ciphers ssl_ecdh_curve ssl_early_data";
 
-/// The names in the Lua with which oauth2-proxy's users pass on each part of a split cookie.
-/// The gateway passes on all cookies of an authentication service.
+/// The identifiers of a well-known Lua block, with which users of oauth2-proxy forward each part of
+/// a split cookie. The block can be ignored, because the gateway forwards all cookies of an
+/// authentication service anyway.
 const SPLIT_COOKIE_LUA_WORDS: &str =
     "if ngx var * then ngx header ngx var * ngx var auth_cookie match end";
 
 impl Directive {
-    /// Tests whether leaving the directive out could admit a request that it refuses.
+    /// Returns whether the directive might be an access rule, so that ignoring it could let through
+    /// a request that nginx would reject.
     pub fn may_guard(&self) -> bool {
         match self.words()[..] {
             ["log_by_lua_block", ..] => false,
-            // A lone word says nothing, unless it is a guard or the start of one.
+            // A directive without arguments has no effect, unless it is an access rule such as
+            // `internal`, or the beginning of an incomplete one.
             [word] if self.block.is_none() => is_listed("allow deny internal auth*", word),
             [name, "off"] if !is_listed("allow deny return proxy_pass_request*", name) => false,
             _ => {
@@ -47,7 +53,8 @@ impl Directive {
         }
     }
 
-    /// Tests whether the directive tunes nginx, or asks for what the gateway does anyway.
+    /// Returns whether the directive can be ignored without a warning, because it only tunes nginx,
+    /// or requests something that the gateway does anyway.
     pub(super) fn is_needless(&self) -> bool {
         match self.words()[..] {
             ["proxy_pass" | "grpc_pass", url] => url.ends_with("://upstream_balancer"),
@@ -63,7 +70,8 @@ impl Directive {
         }
     }
 
-    /// A forgotten semicolon turns the next line into arguments.
+    /// Returns whether one of the directive's words is the name of an access rule. If a semicolon
+    /// was forgotten, the next directive becomes arguments of this one.
     fn may_hide_access_rule(&self) -> bool {
         let access_directives =
             "allow deny return rewrite internal if location limit_except auth_*";

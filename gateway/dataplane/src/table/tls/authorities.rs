@@ -1,4 +1,5 @@
-//! The issuers of a route's client certificates, with their revocation lists.
+//! Verifies client certificates against the certificate authorities of a route, and against their
+//! revocation lists.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -14,14 +15,16 @@ use x509_parser::prelude::{X509Certificate, X509Version};
 use super::{CRYPTO_PROVIDER, parse_pem_certificates, parse_root_store};
 use crate::message::truncated_sha256;
 
-/// The authorities that may sign a client's certificate; none by default.
+/// The certificate authorities that may sign a client's certificate. The default value trusts no
+/// authority.
 #[derive(Default)]
 pub struct Authorities {
-    /// Keeps the verdicts of different settings apart.
+    /// A digest of these settings. It is part of the key of cached verification results, so that
+    /// different settings never share a result.
     pub(crate) id: u128,
     pub(super) subjects: Vec<DistinguishedName>,
     bundle: Vec<CertificateDer<'static>>,
-    /// By the issuer's name.
+    /// The revoked certificates, by the name of their issuer.
     revocations: HashMap<String, Revocations>,
     max_intermediates: usize,
 }
@@ -29,13 +32,14 @@ pub struct Authorities {
 #[derive(Default)]
 struct Revocations {
     serials: HashSet<Vec<u8>>,
-    /// In Unix seconds.
+    /// The time at which the revocation list expires, in Unix seconds.
     next_update: i64,
 }
 
 impl Authorities {
-    /// Parses certificates and revocation lists in PEM format. The lists may be empty. Their
-    /// signatures are not checked: they have the same source as the certificates.
+    /// Parses CA certificates and certificate revocation lists in PEM format. `crl_pem` may be
+    /// empty. The signatures of the revocation lists are not checked, because the lists come from
+    /// the same trusted source as the CA certificates.
     pub fn new(ca_pem: &[u8], crl_pem: &[u8], max_intermediates: usize) -> Result<Self, String> {
         let lists = read_blocks(crl_pem);
         let begin_markers = String::from_utf8_lossy(crl_pem).matches("-----BEGIN").count();
@@ -59,7 +63,7 @@ impl Authorities {
         Ok(Self { id, subjects, bundle, revocations, max_intermediates })
     }
 
-    /// Verifies the chain that a client has sent.
+    /// Verifies the certificate chain that a client has sent.
     pub(crate) fn verify_client_chain(
         &self,
         chain: &[CertificateDer<'_>],
@@ -79,7 +83,8 @@ impl Authorities {
         if path.len() > self.max_intermediates {
             return Err(CertificateError::UnknownIssuer.into());
         }
-        // rustls takes anything as a root, even an expired certificate or one of a user.
+        // rustls accepts any certificate as a root, even an expired one or one that is not a CA. So
+        // unsuitable certificates are filtered out here.
         let may_issue = |root: &&CertificateDer<'static>| {
             parse(root).is_ok_and(|certificate| {
                 (certificate.is_ca()
@@ -106,7 +111,8 @@ impl Authorities {
         }
     }
 
-    /// Follows the issuers' names from the leaf to a root, since clients send any order.
+    /// Returns the intermediate certificates between the leaf and a root. Clients may send them in
+    /// any order, so the path is found by following the issuer names.
     fn intermediates_to_root<'a>(
         &'a self,
         leaf: &X509Certificate<'a>,
@@ -134,7 +140,8 @@ impl Authorities {
     }
 }
 
-/// The first verifier knows version 1 certificates, and the second P-521.
+/// Verifies a chain with two verifiers, and succeeds if either accepts it. The first verifier
+/// supports X.509 version 1 certificates, and the second supports the curve P-521.
 fn verify_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],

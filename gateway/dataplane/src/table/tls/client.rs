@@ -12,28 +12,30 @@ use super::nistp521::WithP521;
 use super::{Certificate, Identity, dns_name_matches, parse_root_store, subject_alt_names};
 use crate::table::{ConfigResult, Upstream};
 
-/// TLS to a backend.
+/// The TLS settings for connections to a backend.
 pub struct ClientTls {
-    /// The name to send and verify; without one, the endpoint's address.
+    /// The server name that is sent as SNI and verified in the backend's certificate. If it is
+    /// `None`, the endpoint's address is used.
     pub server_name: Option<ServerName<'static>>,
-    /// The settings, without application protocols.
+    /// The rustls configuration. Its list of application protocols (ALPN) is left empty.
     pub config: ClientConfig,
-    /// A keyed hash of the settings. Only equal settings share connections.
+    /// A keyed hash of these settings. Pooled connections are shared only between settings with the
+    /// same fingerprint.
     pub fingerprint: u64,
 }
 
-/// The authorities that may sign a backend's certificate.
+/// The certificate authorities that may sign a backend's certificate.
 #[derive(Clone, Debug, Hash, PartialEq, Eq)]
 pub enum Trust {
-    /// No verification, the default of ingress-nginx.
+    /// Accepts any certificate without verifying it. This is the default in ingress-nginx.
     Any,
-    /// The machine's authorities.
+    /// Trusts the certificate authorities of the operating system.
     System,
-    /// A bundle in PEM format.
+    /// Trusts the CA certificates in this PEM bundle.
     Pem(Vec<u8>),
 }
 
-/// A subject alternative name.
+/// A subject alternative name (SAN) in a certificate.
 #[derive(Clone, Debug, Hash, PartialEq, Eq)]
 pub enum AltName {
     /// A host name.
@@ -49,7 +51,8 @@ static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
 });
 
 impl ClientTls {
-    /// The backend's certificate must have one of `names`, or `sni` if there are none.
+    /// Creates TLS settings for a backend. The backend's certificate must contain one of `names`.
+    /// If `names` is empty, the certificate must contain `sni`.
     pub fn new(
         sni: &str,
         trust: Trust,
@@ -68,7 +71,8 @@ impl ClientTls {
         )?)
     }
 
-    /// As [`Self::new`], with a client certificate that is renewed in place.
+    /// Like [`Self::new`], but with a client certificate that can be renewed without creating new
+    /// settings.
     pub fn with_identity(
         sni: &str,
         trust: Trust,
@@ -97,7 +101,8 @@ impl ClientTls {
             Trust::Pem(pem) => Some(parse_root_store(&pem)?),
         };
         let trust = match roots {
-            // The signature of an unverified certificate proves nothing, so any key type passes.
+            // If the certificate is not verified, its handshake signature proves nothing. So the
+            // signature is not checked either, and every key type is accepted.
             None => skiff_http::Trust::Unchecked,
             Some(roots) if names.is_empty() => skiff_http::Trust::Roots(roots),
             Some(roots) => skiff_http::Trust::RootsAndNames(
@@ -108,15 +113,17 @@ impl ClientTls {
         let no_roots = skiff_http::Trust::bundle(Vec::new());
         let mut config = skiff_http::client_config(no_roots, identity, &[]);
         config.dangerous().set_certificate_verifier(Arc::new(WithP521(trust)));
-        // Connections are pooled, a session cache for each route costs memory, and a resumed
-        // session would keep the certificates from before a renewal.
+        // Session resumption is turned off for three reasons. Connections are pooled anyway, a
+        // session cache for each route would cost memory, and a resumed session would keep using
+        // the certificates from before a renewal.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(Self { server_name, config, fingerprint }))
     }
 }
 
 impl Upstream {
-    /// As [`Self::from_url`], with authorities in PEM format in place of the machine's.
+    /// Like [`Self::from_url`], but if `ca_pem` is given, its CA certificates are trusted instead
+    /// of those of the operating system.
     pub fn trusting(url: &str, ca_pem: Option<Vec<u8>>) -> Result<(Self, String), String> {
         let (mut upstream, target) = Self::from_url(url)?;
         if let Some(pem) = ca_pem {
@@ -129,7 +136,7 @@ impl Upstream {
     }
 }
 
-/// Tests whether a certificate is issued for one of the names.
+/// Returns whether a certificate is issued for at least one of `names`.
 fn is_issued_for_any(certificate: &[u8], names: &[AltName]) -> bool {
     subject_alt_names(certificate).iter().any(|presented| {
         names.iter().any(|wanted| match (presented, wanted) {

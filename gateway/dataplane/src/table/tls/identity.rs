@@ -1,4 +1,5 @@
-//! A certificate that is renewed in place, without a new table and without closing connections.
+//! A certificate that can be renewed in place, without building a new routing table and without
+//! closing connections.
 
 use std::sync::Arc;
 
@@ -13,18 +14,19 @@ use super::Certificate;
 /// The certificate that a client or a server presents in its next handshake.
 #[derive(Debug)]
 pub struct Identity {
-    /// Stays through renewals, so that pooled connections stay usable.
+    /// A random id that does not change when the certificate is renewed, so that pooled connections
+    /// remain usable.
     pub(super) id: u128,
     current: RwLock<Arc<CertifiedKey>>,
 }
 
 impl Identity {
-    /// Starts with a certificate.
+    /// Creates an identity with its first certificate.
     pub fn new(certificate: Certificate) -> Arc<Self> {
         Arc::new(Self { id: rand::random(), current: RwLock::new(certificate.key) })
     }
 
-    /// Replaces the certificate by one for the same subject.
+    /// Replaces the certificate by a renewed certificate for the same subject.
     pub fn renew(&self, certificate: Certificate) {
         *self.current.write() = certificate.key;
     }

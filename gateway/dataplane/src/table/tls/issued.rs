@@ -1,4 +1,5 @@
-//! Certificates of many hosts that change in place, so that their renewal needs no new table.
+//! The issued certificates of many hosts. They are updated in place, so that a renewal does not
+//! need a new routing table.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,11 +11,13 @@ use skiff_http::x509::{read_certificates, read_key};
 
 use super::{CRYPTO_PROVIDER, Certificate};
 
-/// Certificates by host, in numbered groups with one private key each.
+/// Certificates by host name. They are stored in numbered groups, and all certificates of a group
+/// share one private key.
 #[derive(Debug, Default)]
 pub struct Issued(RwLock<BTreeMap<u8, CertificateGroup>>);
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// This type is unwind safe in the released API. The locks of `parking_lot` do not implement these
+// traits, so they are implemented explicitly.
 impl std::panic::UnwindSafe for Issued {}
 impl std::panic::RefUnwindSafe for Issued {}
 
@@ -26,8 +29,9 @@ struct CertificateGroup {
 }
 
 impl Issued {
-    /// Replaces a group. Takes the key and intermediates in PEM, and certificates in DER by name
-    /// or wildcard. Without a usable key the group is removed.
+    /// Replaces the group with this `number`. `key` and the intermediate certificates in `chain`
+    /// are in PEM format. `by_host` maps each host name or wildcard to a certificate in DER format.
+    /// If the key is not usable, the group is removed.
     pub fn set(&self, number: u8, key: &[u8], chain: &[u8], by_host: HashMap<String, Vec<u8>>) {
         let key =
             read_key(key).and_then(|key| CRYPTO_PROVIDER.key_provider.load_private_key(key).ok());
@@ -48,12 +52,14 @@ impl Issued {
 }
 
 impl Certificate {
-    /// Makes a listener serve this certificate only for the hosts that `issued` lacks.
+    /// Makes this certificate a fallback, which a listener serves only for hosts that have no
+    /// certificate in `issued`.
     pub fn unless_issued(self, issued: Arc<Issued>) -> Self {
         Self { issued: Some(issued), ..self }
     }
 
-    /// The chain and key for a client that asks for `host`.
+    /// Returns the certificate chain and the private key to present to a client that requests
+    /// `host`.
     pub(super) fn certified_key_for(&self, host: &str) -> Arc<CertifiedKey> {
         let issued_key = self.issued.as_ref().and_then(|issued| {
             issued

@@ -1,4 +1,5 @@
-//! The hosts whose TLS handshakes ask for a client certificate, because a route wants one.
+//! Records for which hosts the TLS handshake must request a client certificate, because one of the
+//! host's routes checks client certificates.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,7 +7,8 @@ use std::sync::Arc;
 use super::Authorities;
 use crate::table::{Listener, Route, Serves, host_patterns};
 
-/// The authorities of routes by host pattern.
+/// For each host pattern, the certificate authorities that its routes accept for client
+/// certificates.
 #[derive(Default)]
 pub(crate) struct ClientAuthoritiesByHost(HashMap<Box<str>, Vec<Arc<Authorities>>>);
 
@@ -22,7 +24,9 @@ impl ClientAuthoritiesByHost {
                 }
             }
         }
-        // A wildcard must not make browsers prompt on hosts that have routes of their own.
+        // If a wildcard host requests client certificates, give every other host with routes an
+        // entry too, even an empty one. Otherwise browsers would prompt for a certificate on those
+        // hosts.
         if issuers.0.keys().any(|host| host.is_empty() || host.starts_with('.')) {
             for (host, _) in routes {
                 issuers.authorities_entry(host);
@@ -37,7 +41,8 @@ impl ClientAuthoritiesByHost {
 }
 
 impl Listener {
-    /// Returns the authorities that the routes of a host accept from clients.
+    /// Returns the certificate authorities that the routes of `host` accept for client
+    /// certificates.
     pub(crate) fn client_authorities(&self, host: &str) -> &[Arc<Authorities>] {
         match &self.serves {
             Serves::Http(routes) if !routes.issuers.0.is_empty() => {

@@ -1,7 +1,8 @@
 //! Mutual TLS between members of the mesh.
 //!
-//! Both ends are Skiff, so there is one version, one cipher suite and no intermediate authority.
-//! Sessions are not resumed: a resumed session would outlive its certificates.
+//! Both ends of a connection are Skiff, so only one TLS version and one cipher suite are needed,
+//! and there are no intermediate certificate authorities. Sessions are not resumed, because a
+//! resumed session could outlive its certificates.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, LazyLock};
@@ -23,9 +24,9 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{AltName, Certificate, ClientTls, parse_root_store, subject_alt_names};
 
-/// Application protocol of a mesh connection that carries HTTP.
+/// The ALPN protocol name of a mesh connection that carries HTTP.
 pub const MESH_HTTP: &str = "skiff-mesh-http";
-/// Application protocol of a mesh connection that carries anything else.
+/// The ALPN protocol name of a mesh connection that carries TCP traffic other than HTTP.
 pub const MESH_TCP: &str = "skiff-mesh-tcp";
 
 static MESH_CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
@@ -33,19 +34,22 @@ static MESH_CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 });
 
-/// The TLS settings of one SPIFFE identity. They stay valid when its certificate is renewed.
+/// The TLS settings of one SPIFFE identity in the mesh. The settings remain valid when the
+/// identity's certificate is renewed.
 #[derive(Debug)]
 pub struct MeshIdentity {
     id: Arc<str>,
     keys: Arc<CurrentCredentials>,
     client: ClientConfig,
     server: Arc<ServerConfig>,
-    /// Keyed for each identity, so that two of them never share a connection.
+    /// Computes the fingerprints of client settings. Each identity has its own hash key, so that
+    /// two identities never share a pooled connection.
     hasher: RandomState,
 }
 
 impl MeshIdentity {
-    /// Starts without a certificate. Handshakes fail until one is installed.
+    /// Creates an identity that has no certificate yet. Handshakes fail until a certificate is
+    /// installed.
     pub fn new(id: &str) -> Arc<Self> {
         let keys = Arc::<CurrentCredentials>::default();
         let any_member = Arc::new(MeshPeerVerifier { keys: keys.clone(), expected: None });
@@ -64,19 +68,19 @@ impl MeshIdentity {
             .with_cert_resolver(keys.clone());
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        // The last two are for the admin port.
+        // `h2` and `http/1.1` are offered for connections to the admin port.
         server.alpn_protocols = [MESH_HTTP, MESH_TCP, "h2", "http/1.1"].map(Vec::from).into();
         let server = Arc::new(server);
         let hasher = RandomState::new();
         Arc::new(Self { id: id.into(), keys, client, server, hasher })
     }
 
-    /// The SPIFFE id.
+    /// Returns the SPIFFE id of this identity.
     pub fn id(&self) -> &Arc<str> {
         &self.id
     }
 
-    /// Sets the certificate and the trusted authorities of later handshakes.
+    /// Sets the certificate and the trusted CA certificates that future handshakes use.
     pub fn install(&self, certificate: Certificate, roots_pem: &[u8]) -> Result<(), String> {
         if only_spiffe_id(&certificate.names) != Some(&self.id) {
             return Err(format!("the certificate is not issued for {}", self.id));
@@ -85,7 +89,7 @@ impl MeshIdentity {
         Ok(())
     }
 
-    /// Settings of a client that accepts only the server `peer_id`.
+    /// Returns TLS client settings that accept only a server with the SPIFFE id `peer_id`.
     pub fn client(&self, peer_id: &str) -> Arc<ClientTls> {
         let verifier =
             MeshPeerVerifier { keys: self.keys.clone(), expected: Some(peer_id.to_owned()) };
@@ -95,12 +99,14 @@ impl MeshIdentity {
         Arc::new(ClientTls { server_name: None, config, fingerprint })
     }
 
-    /// Settings of a server that accepts every member. [`spiffe_id`] names the client.
+    /// Returns TLS server settings that accept every mesh member as a client. Use [`spiffe_id`] to
+    /// find out which member has connected.
     pub fn server(&self) -> Arc<ServerConfig> {
         self.server.clone()
     }
 
-    /// For tests: makes identities that trust only each other.
+    /// Creates identities for tests. A new certificate authority signs them, so they trust only
+    /// each other.
     pub fn with_own_authority<const N: usize>(ids: [&str; N]) -> Result<[Arc<Self>; N], String> {
         let identities = ids.map(Self::new);
         let issue = || -> Result<(), Box<dyn std::error::Error>> {
@@ -123,7 +129,8 @@ impl MeshIdentity {
     }
 }
 
-/// The SPIFFE id in a certificate. It proves nothing unless a handshake has verified it.
+/// Returns the SPIFFE id in a certificate. The id proves nothing unless a TLS handshake has
+/// verified the certificate.
 pub fn spiffe_id(leaf_der: &[u8]) -> Option<String> {
     only_spiffe_id(&subject_alt_names(leaf_der)).map(str::to_owned)
 }
@@ -135,7 +142,8 @@ fn only_spiffe_id(names: &[AltName]) -> Option<&str> {
     }
 }
 
-/// The current certificate and authorities.
+/// An identity's current certificate and trusted CA certificates. The value is `None` until a
+/// certificate is installed.
 #[derive(Debug, Default)]
 struct CurrentCredentials(RwLock<Option<(Arc<CertifiedKey>, Arc<RootCertStore>)>>);
 
@@ -158,12 +166,13 @@ impl ResolvesServerCert for CurrentCredentials {
 #[derive(Debug)]
 struct MeshPeerVerifier {
     keys: Arc<CurrentCredentials>,
-    /// `None` accepts every member.
+    /// The SPIFFE id that the peer must have. If it is `None`, every mesh member is accepted.
     expected: Option<String>,
 }
 
 impl MeshPeerVerifier {
-    /// The mesh's certificates serve both ends, so both get a server's check.
+    /// Verifies the peer's certificate and SPIFFE id. A mesh member uses the same certificate as a
+    /// client and as a server, so both sides are verified like a server.
     fn verify_peer(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
         let (_, roots) = self.keys.0.read().clone().ok_or(CertificateError::UnknownIssuer)?;
         let parsed = ParsedCertificate::try_from(leaf)?;
@@ -179,7 +188,8 @@ impl MeshPeerVerifier {
     }
 }
 
-/// The methods that both of rustls' verifier traits have.
+/// Defines the signature methods that rustls' `ServerCertVerifier` and `ClientCertVerifier` have in
+/// common.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
@@ -255,7 +265,8 @@ mod tests {
     const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
     const DB: &str = "spiffe://cluster.local/ns/shop/sa/db";
 
-    /// Returns the client's id as the server sees it.
+    /// Runs a TLS handshake. Returns the client's SPIFFE id as the server sees it, or `None` if the
+    /// handshake fails.
     async fn handshake(client: ClientConfig, server: &MeshIdentity) -> Option<String> {
         let (near, far) = tokio::io::duplex(16 << 10);
         let connecting = connect_tls(Arc::new(client), "pod".try_into().unwrap(), near);

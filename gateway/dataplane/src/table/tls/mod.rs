@@ -39,12 +39,13 @@ pub struct Certificate {
     key: Arc<CertifiedKey>,
     names: Arc<[AltName]>,
     issued: Option<Arc<Issued>>,
-    /// The end of its validity, in Unix seconds.
+    /// The time at which the certificate expires, in Unix seconds.
     pub not_after: i64,
 }
 
 impl Certificate {
-    /// Parses a chain and a key, and checks that they belong together.
+    /// Parses a certificate chain and a private key in PEM format, and checks that the key belongs
+    /// to the certificate.
     pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, String> {
         let chain = parse_pem_certificates(chain)?;
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0])
@@ -64,7 +65,8 @@ impl Certificate {
             .load_private_key(key.clone_key())
             .or_else(|err| nistp521::parse_signing_key(key.secret_der()).ok_or(err))
             .map_err(|err| format!("unusable private key: {err}"))?;
-        // Compared here, because rustls cannot parse the version 1 certificates of `openssl x509 -req`.
+        // Compare the public keys here instead of in rustls, because rustls cannot parse the X.509
+        // version 1 certificates that `openssl x509 -req` creates.
         if key.public_key().is_some_and(|public| public.as_ref() != leaf.public_key().raw) {
             return Err("the private key does not match the certificate".into());
         }
@@ -76,7 +78,7 @@ impl Certificate {
         })
     }
 
-    /// Generates a certificate for hosts that have none.
+    /// Generates a self-signed certificate, which is served for hosts that have no certificate.
     pub fn self_signed() -> Result<Self, String> {
         let generated =
             rcgen::generate_simple_self_signed(vec!["skiff-gateway.invalid".to_owned()])
@@ -87,7 +89,7 @@ impl Certificate {
         )
     }
 
-    /// Tests whether the certificate is issued for a host.
+    /// Returns whether the certificate is issued for `host`.
     pub fn covers(&self, host: &str) -> bool {
         self.names
             .iter()
@@ -95,19 +97,21 @@ impl Certificate {
     }
 }
 
-/// Tests whether a PEM text begins with a usable authority.
+/// Returns whether the first certificate in a PEM text can be used as a certificate authority.
 pub fn has_authority(pem: &[u8]) -> bool {
     parse_pem_certificates(pem)
         .is_ok_and(|mut all| RootCertStore::empty().add(all.swap_remove(0)).is_ok())
 }
 
-/// A wildcard in a certificate stands for one label.
+/// Returns whether a DNS name in a certificate matches `host`. A wildcard in the name matches
+/// exactly one label.
 fn dns_name_matches(name: &str, host: &str) -> bool {
     name == host
         || host.split_once('.').is_some_and(|(_, domain)| name.strip_prefix("*.") == Some(domain))
 }
 
-/// Parses at least one certificate. Secrets may be in the dialect of rustls or of Go.
+/// Parses the certificates in a PEM text, and fails if there are none. If rustls' parser rejects
+/// the text, it is parsed again by Go's rules, because Secrets may rely on either.
 fn parse_pem_certificates(pem: &[u8]) -> ConfigResult<Vec<CertificateDer<'static>>> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let certificates = parsed.unwrap_or_else(|_| read_certificates(pem));

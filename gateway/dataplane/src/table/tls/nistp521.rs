@@ -1,7 +1,7 @@
-//! Keys on the curve P-521, which ring lacks.
+//! Adds support for keys on the elliptic curve P-521, which the crate `ring` does not implement.
 //!
-//! Left out: key exchange on that curve. In TLS 1.2, OpenSSL servers use a P-521 certificate
-//! only if the client offers that.
+//! Key exchange on this curve is not supported. This matters in TLS 1.2, where OpenSSL servers use
+//! a P-521 certificate only if the client offers that key exchange.
 
 use std::sync::Arc;
 
@@ -25,26 +25,29 @@ const P521_SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
 static ALGORITHMS: [P521Verifier; 3] = [
     P521Verifier(P521_SCHEME, alg_id::ECDSA_SHA512, &digest::SHA512),
-    // A scheme of TLS 1.2 names only the hash.
+    // In TLS 1.2, a signature scheme specifies only the hash function and not the curve. So P-521
+    // keys can also sign with the next two schemes.
     P521Verifier(SignatureScheme::ECDSA_NISTP384_SHA384, alg_id::ECDSA_SHA384, &digest::SHA384),
     P521Verifier(SignatureScheme::ECDSA_NISTP256_SHA256, alg_id::ECDSA_SHA256, &digest::SHA256),
 ];
 
 type SignatureResult = Result<HandshakeSignatureValid, Error>;
 
-/// A private key.
+/// A private key on the curve P-521.
 #[derive(Clone, Debug)]
 struct P521SigningKey(p521::ecdsa::SigningKey);
 
-/// Verification with one hash function.
+/// Verifies ECDSA signatures on the curve P-521 that were made with one particular hash function.
 #[derive(Debug)]
 struct P521Verifier(SignatureScheme, AlgorithmIdentifier, &'static digest::Algorithm);
 
-/// Makes a verifier accept handshakes that are signed with a P-521 key.
+/// Wraps a certificate verifier, so that it also accepts handshakes that are signed with a P-521
+/// key.
 #[derive(Debug)]
 pub(super) struct WithP521<V>(pub(super) V);
 
-/// Returns ring's provider, extended for chains with P-521 authorities.
+/// Returns the crypto provider of `ring`, extended so that it can verify chains whose certificate
+/// authorities have P-521 keys.
 pub(super) fn provider_with_p521() -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
     let mut algorithms = provider.signature_verification_algorithms.all.to_vec();
@@ -55,7 +58,7 @@ pub(super) fn provider_with_p521() -> CryptoProvider {
     provider
 }
 
-/// Parses a private key in PKCS#8 or SEC1 format.
+/// Parses a P-521 private key in PKCS#8 or SEC1 format.
 pub(super) fn parse_signing_key(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
     Some(Arc::new(P521SigningKey(p521::SecretKey::from_der(der).ok()?.into())))
 }
@@ -123,7 +126,7 @@ impl SignatureVerificationAlgorithm for P521Verifier {
     }
 }
 
-/// The methods that the verifiers of clients and of servers have in common.
+/// Defines the signature methods that the verifiers of clients and of servers have in common.
 macro_rules! handshake_methods {
     ($($verify:ident),*) => {
         $(fn $verify(
@@ -137,7 +140,8 @@ macro_rules! handshake_methods {
         })*
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            // Last, because in TLS 1.2 it also offers SHA-512 for the other curves.
+            // The P-521 scheme is listed last, because in TLS 1.2 it also offers SHA-512 for the
+            // other curves.
             [self.0.supported_verify_schemes(), vec![P521_SCHEME]].concat()
         }
     };

@@ -1,4 +1,5 @@
-//! TLS settings of a listener: certificates by SNI, and validation of clients.
+//! The TLS settings of a listener. They select a certificate by the server name (SNI), and can
+//! validate client certificates.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,27 +16,28 @@ use super::nistp521::WithP521;
 use super::{Authorities, CRYPTO_PROVIDER, Certificate, Identity, parse_root_store};
 use crate::table::{ConfigResult, host_patterns};
 
-/// TLS termination.
+/// The settings with which a listener terminates TLS.
 pub struct ServerTls {
-    /// Offers HTTP/2 and HTTP/1.
+    /// The configuration for HTTP routes. It offers HTTP/2 and HTTP/1 through ALPN.
     pub http: Arc<ServerConfig>,
-    /// Negotiates no application protocol.
+    /// The configuration for TLS routes without HTTP. It negotiates no application protocol.
     pub stream: Arc<ServerConfig>,
-    /// The validation that clients pass.
+    /// The listener's check of client certificates, if it has one.
     pub validation: Option<ClientValidation>,
 }
 
-/// Validation of client certificates.
+/// The settings with which a listener validates client certificates.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientValidation {
-    /// The trusted authorities.
+    /// The trusted CA certificates in PEM format.
     pub ca_pem: Vec<u8>,
-    /// Also admits clients with an invalid certificate or none.
+    /// Whether clients with an invalid certificate, or without a certificate, are accepted too.
     pub optional: bool,
 }
 
 impl ServerTls {
-    /// Takes certificates by host: a name, `*.` and a domain, or empty for every host.
+    /// Creates the settings from pairs of host and certificate. A host is an exact name, a wildcard
+    /// such as `*.shop.test`, or empty for every host.
     pub fn new(
         certificates: Vec<(String, Certificate)>,
         validation: Option<ClientValidation>,
@@ -47,7 +49,8 @@ impl ServerTls {
         Ok(Self::from_cert_resolver(Arc::new(by_host), validation)?)
     }
 
-    /// Serves one certificate that is renewed in place.
+    /// Creates settings that serve a single certificate, which can be renewed without creating new
+    /// settings.
     pub fn with_identity(
         identity: Arc<Identity>,
         validation: Option<ClientValidation>,
@@ -55,8 +58,9 @@ impl ServerTls {
         Ok(Self::from_cert_resolver(identity, validation)?)
     }
 
-    /// Returns the settings for HTTP with a request for a client certificate, which the routes
-    /// judge. A listener that requires one keeps its own settings.
+    /// Returns an HTTP configuration whose handshake requests a client certificate, which the
+    /// routes verify later. The normal configuration is returned if `issuers` is empty, or if the
+    /// listener validates client certificates itself.
     pub(crate) fn config_requesting_client_cert(
         &self,
         issuers: &[Arc<Authorities>],
@@ -66,14 +70,16 @@ impl ServerTls {
         }
         let mut subjects =
             Vec::from_iter(issuers.iter().flat_map(|authorities| &authorities.subjects).cloned());
-        // The names only help a client to choose, and must fit into one message.
+        // The CA names only help the client to choose a certificate. Leave them out if they would
+        // not fit into one handshake message.
         if subjects.iter().map(|name| name.as_ref().len() + 2).sum::<usize>() > 16 << 10 {
             subjects.clear();
         }
         let verifier = Arc::new(WithP521(AnyClient(subjects)));
         let mut config = server_config(verifier, self.http.cert_resolver.clone());
         config.alpn_protocols.clone_from(&self.http.alpn_protocols);
-        // These settings last for one connection, so nothing could be resumed.
+        // This configuration is used for only one connection, so a stored session could never be
+        // resumed.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         Arc::new(config)
     }

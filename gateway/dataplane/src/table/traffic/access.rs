@@ -1,4 +1,5 @@
-//! Settings of a route's authentication.
+//! The authentication settings of a route: client certificates, external services and token
+//! issuers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,21 +13,25 @@ use crate::table::snippet::Text;
 use crate::table::template::TemplateVariable;
 use crate::table::{Authorities, ExternalAuth, Pattern, Policy, Route, Template, Upstream};
 
-/// Authentication beyond the fields of a policy.
+/// The authentication and authorization settings that are not fields of `Policy` itself.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Access {
-    /// Checked first, and not subject to `satisfy_any`.
+    /// The check of the client's TLS certificate. It runs first, and it must pass even if
+    /// `satisfy_any` is set.
     pub client_certificate: Option<ClientCertificate>,
-    /// Authentication by an HTTP service.
+    /// Authentication by an external HTTP service.
     pub external: Option<Box<Subrequest>>,
-    /// Admits a request that has one of these addresses, or the password, or the service's consent.
+    /// If this is set, one successful check is enough: the client has one of these addresses, or
+    /// sends the correct password, or is accepted by the external service.
     pub satisfy_any: Option<Addresses>,
-    /// The mode of a pod's port in the mesh. The first policy with one decides.
+    /// The mutual TLS mode of a pod's port in the mesh. If several policies set a mode, the first
+    /// policy decides.
     pub mutual_tls: Option<MutualTls>,
-    /// Rules for the clients of a pod's port in the mesh.
+    /// The allow and deny rules for clients of a pod's port in the mesh.
     pub authorization: Option<Authorization>,
-    /// A bearer token is optional, but has to pass the `jwt` of one of these.
+    /// The accepted token issuers. A request need not have a bearer token. If it has one, the token
+    /// must pass the `jwt` check of one of these policies.
     pub issuers: Vec<Policy>,
 }
 
@@ -34,9 +39,9 @@ pub struct Access {
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Addresses {
-    /// The ranges.
+    /// The address ranges whose clients need no credentials.
     pub allow: Vec<IpNet>,
-    /// Exceptions from them.
+    /// The address ranges that are excluded from `allow`.
     pub deny: Vec<IpNet>,
 }
 
@@ -44,70 +49,80 @@ pub struct Addresses {
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct ClientCertificate {
-    /// The issuers.
+    /// The certificate authorities that may sign a client's certificate.
     pub authorities: Arc<Authorities>,
-    /// Admits clients without a certificate.
+    /// Whether clients without a certificate are accepted too.
     pub is_optional: bool,
-    /// Admits certificates of other issuers, for the backend to judge.
+    /// Whether certificates from unknown issuers are accepted too, so that the backend can decide
+    /// about them.
     pub admits_unknown_issuers: bool,
-    /// Other subjects get a 403.
+    /// The pattern that the certificate's subject must match. Clients with another subject get
+    /// status 403.
     pub subject: Option<Box<Pattern>>,
-    /// Redirects here if the certificate is missing or invalid.
+    /// The URL to which a client is redirected if its certificate is missing or invalid.
     pub error_page: Option<Template>,
-    /// Sends the whole certificate to the backend.
+    /// Whether the whole client certificate is sent to the backend in a header.
     pub is_forwarded: bool,
 }
 
-/// The request to an authentication service, and the use of its response.
+/// The settings for external authentication: the subrequest to send to the service, and how its
+/// response is used.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Subrequest {
-    /// The service.
+    /// The authentication service, and the headers that are exchanged with it.
     pub service: ExternalAuth,
-    /// The details.
+    /// Further options for the subrequest and its response.
     pub options: SubrequestOptions,
 }
 
-/// Details of external authentication.
+/// The optional settings of external authentication.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct SubrequestOptions {
-    /// Replaces the method.
+    /// The HTTP method of the subrequest, if it should differ from the default.
     pub method: Option<Method>,
-    /// Sets headers; an empty result removes one.
+    /// The headers to set in the subrequest. If a value evaluates to an empty string, the header is
+    /// removed.
     pub headers: Vec<(HeaderName, Text)>,
-    /// Replaces `rd` in the URL for signing in.
+    /// The name of the query parameter that passes the original URL to the sign-in page. The
+    /// default is `rd`.
     pub redirect_parameter: Option<String>,
-    /// Leaves the scheme and the host in that parameter unescaped, as ingress-nginx does.
+    /// Whether only the path and query of the original URL are percent-encoded in the redirect to
+    /// the sign-in page, as ingress-nginx does. The scheme and the host are then left as they are.
     pub escapes_only_target: bool,
-    /// Leaves the service's cookies out of responses with a status from 400.
+    /// Whether the cookies that the authentication service sets are left out of responses with
+    /// status 400 or higher.
     pub drops_cookies_on_errors: bool,
-    /// Reuses the service's responses.
+    /// The settings for caching the authentication service's responses.
     pub cache: Option<AuthCache>,
 }
 
-/// The reuse of an authentication service's responses.
+/// The settings for caching the responses of an authentication service.
 #[derive(Clone)]
 pub struct AuthCache {
-    /// Keeps the responses of different routes and settings apart.
+    /// A random id that is part of each cache key, so that different routes and settings do not
+    /// share responses.
     pub(crate) id: u128,
-    /// The variables of the key.
+    /// The variables whose values are part of the cache key.
     pub(crate) key_variables: Vec<TemplateVariable>,
     pub(crate) lifetimes: Vec<(Option<StatusCode>, Duration)>,
 }
 
-/// The place of a key set.
+/// The URL and the server from which a JWT key set is downloaded.
 #[derive(Clone)]
 pub(crate) struct JwksSource {
     pub(crate) url: String,
     pub(crate) upstream: Upstream,
     pub(crate) target: String,
-    /// Namespace, URL and authorities. Only policies that agree in these share downloaded keys.
+    /// A digest of the policy's namespace, the URL and the trusted CA certificates. Policies share
+    /// downloaded keys only if this id is equal.
     pub(crate) id: u128,
 }
 
 impl Traffic {
-    /// Whether clients need a key, a token, a certificate or a login at another service.
+    /// Returns whether clients need an API key, a token, a certificate or a login at an external
+    /// service.
     pub fn authenticates(&self) -> bool {
         self.api_keys.is_some()
             || self.jwt.is_some()
@@ -118,7 +133,8 @@ impl Traffic {
 }
 
 impl Route {
-    /// Tests whether external authentication needs the variables of snippets.
+    /// Returns whether the route's external authentication needs snippet variables, for its cache
+    /// key or for its headers.
     pub(crate) fn auth_needs_snippet_variables(&self) -> bool {
         let settings = self.policies.iter().flat_map(|policy| &policy.traffic);
         settings.flat_map(|traffic| &traffic.access.external).any(|external| {
@@ -129,7 +145,7 @@ impl Route {
 }
 
 impl ClientCertificate {
-    /// Requires a valid certificate.
+    /// Creates settings that require a valid client certificate from one of `authorities`.
     pub fn new(authorities: Authorities) -> Self {
         Self {
             authorities: Arc::new(authorities),
@@ -143,23 +159,25 @@ impl ClientCertificate {
 }
 
 impl Subrequest {
-    /// Joins a service and its details.
+    /// Combines an authentication service with the options for calling it.
     pub fn new(service: ExternalAuth, options: SubrequestOptions) -> Box<Self> {
         Box::new(Self { service, options })
     }
 }
 
 impl AuthCache {
-    /// The first lifetime with a response's status, or with none, applies.
+    /// Creates cache settings. A response is cached for the first entry in `lifetimes` whose status
+    /// is the response's status or `None`.
     pub fn new(key: Text, lifetimes: Vec<(Option<StatusCode>, Duration)>) -> Self {
-        // Each variable counts once, which bounds the size of a key.
+        // Use each variable only once, which limits the size of a cache key.
         let names = BTreeSet::from_iter(key.variable_names())
             .into_iter()
             .map(TemplateVariable::from_snippet_name);
         Self { id: rand::random(), key_variables: names.collect(), lifetimes }
     }
 
-    /// Stops sharing responses with the settings that this is a clone of.
+    /// Gives these settings a new id, so that they no longer share cached responses with the
+    /// settings from which they were cloned.
     pub fn separate(&mut self) {
         self.id = rand::random();
     }

@@ -1,7 +1,7 @@
-//! Templates for bodies: JSON, XML and text.
+//! Templates for request and response bodies in JSON, XML or plain text.
 //!
-//! JSON and XML templates are trees whose strings hold variables. Values are escaped as
-//! the tree is written, so no input can change its structure.
+//! A JSON or XML template is a tree whose strings contain variables. The values of the variables
+//! are escaped when the tree is written, so no input can change the structure of the document.
 
 use std::cell::Cell;
 
@@ -13,15 +13,15 @@ use crate::table::{ConfigResult, Template, Variable, invalid};
 
 const MAX_RESULT_BYTES: usize = 4 << 20;
 const TOO_LARGE_MESSAGE: &str = "the template's result is too large";
-/// The attribute that repeats an element for each item of a list.
+/// The XML attribute that repeats an element for each item of a list.
 const EACH_ATTRIBUTE: &str = "skiff-each";
 const PLAIN_XML_CONTENT_TYPE: &str = "application/xml; charset=utf-8";
 
 pub(crate) enum BodyTemplate {
     Json(JsonTemplateNode),
-    /// With its content type.
+    /// An XML template: its root element, and the content type of the result.
     Xml(XmlTemplateElement, &'static str),
-    /// With the function that escapes values.
+    /// A text template, and the function that escapes the values of its variables.
     Text(Template, fn(&str) -> String),
 }
 
@@ -34,7 +34,8 @@ pub(crate) enum JsonTemplateNode {
 
 pub(crate) struct XmlTemplateElement {
     name: String,
-    /// The path of the list in the body.
+    /// If the element has the attribute `skiff-each`, the path of the list in the original body for
+    /// which the element is repeated.
     each: Option<String>,
     attributes: Vec<(String, Template)>,
     children: Vec<XmlTemplateChild>,
@@ -45,14 +46,16 @@ enum XmlTemplateChild {
     Element(XmlTemplateElement),
 }
 
-/// The values of variables.
+/// Provides the values of variables while a body template is rendered.
 struct RenderContext<'a> {
-    /// The body, and then the current item of each list, by path.
+    /// The values in which body paths are looked up, each with its path. The first is the whole
+    /// body. Then follows the current item of each enclosing `skiff-each` list.
     scopes: Vec<(&'a str, &'a Value)>,
     others: &'a dyn Fn(&TemplateVariable) -> Value,
-    /// The bytes left for values, or the reason why there is no result.
+    /// The number of bytes that variables may still insert, or the reason why rendering has failed.
     budget: Cell<Result<usize, &'static str>>,
-    /// Fails on a field of a body that has none.
+    /// Whether reading a field of the body makes rendering fail. This is set for XML and text
+    /// templates if the body is plain text, which has no fields.
     is_strict: bool,
 }
 
@@ -102,7 +105,8 @@ impl BodyTemplate {
         }
     }
 
-    /// Renders the template from the original body, and `others` for the remaining variables.
+    /// Renders the template. `$body` variables are read from `body`, and the function `others`
+    /// provides the values of all other variables.
     pub(crate) fn render(
         &self,
         body: &Value,
@@ -133,6 +137,7 @@ impl BodyTemplate {
 }
 
 impl<'a> RenderContext<'a> {
+    /// Returns the value of a variable, and subtracts its size from the budget.
     fn variable_value(&self, variable: &TemplateVariable) -> Value {
         let value = match variable {
             _ if self.budget.get().is_err() => return Value::Null,
@@ -201,7 +206,8 @@ impl JsonTemplateNode {
 
 impl XmlTemplateElement {
     fn parse(node: roxmltree::Node<'_, '_>) -> ConfigResult<Self> {
-        // The parser resolves prefixes, but values such as `xsd:int` need them as they are.
+        // Read names from the source text. The XML parser resolves namespace prefixes, but values
+        // such as `xsd:int` depend on the original prefixes, so these must be kept.
         let name_at = |start: usize| {
             let rest = node.document().input_text()[start..].chars();
             String::from_iter(rest.take_while(|c| !c.is_ascii_whitespace() && !"=/>".contains(*c)))
@@ -267,7 +273,8 @@ impl XmlTemplateElement {
     ) -> Result<(), MalformedMessage> {
         out.extend(["<", &self.name]);
         for (name, value) in &self.attributes {
-            // A parser would turn these into spaces.
+            // Escape newlines and tabs too, because an XML parser turns them into spaces in an
+            // attribute value.
             let value = xml::escape(&values.render_text(value))
                 .replace('\n', "&#10;")
                 .replace('\t', "&#9;");

@@ -1,12 +1,13 @@
 //! Settings of response compression.
 
-/// ingress-nginx's types, and those of SOAP.
+/// The media types that are compressed by default: those that ingress-nginx compresses, and those
+/// that SOAP uses.
 const DEFAULT_MEDIA_TYPES: &str = "text/html text/plain text/css text/javascript text/xml text/x-component \
     application/json application/xml *+json *+xml application/javascript \
     application/x-javascript application/vnd.ms-fontobject application/x-font-ttf \
     font/opentype image/x-icon";
 
-/// Compresses responses with gzip.
+/// The settings for compressing responses with gzip.
 #[derive(Clone, Debug)]
 pub struct Compression {
     pub(crate) level: u32,
@@ -15,8 +16,12 @@ pub struct Compression {
 }
 
 impl Compression {
-    /// Takes a level from 0 (off) to 9, the smallest body, and media types between spaces, each
-    /// with at most one `*`. The defaults are 1, 256 and the usual types of text.
+    /// Creates compression settings.
+    ///
+    /// - `level` is the gzip level from 0 (off) to 9. The default is 1.
+    /// - `min_bytes` is the size of the smallest body that is compressed. The default is 256.
+    /// - `types` lists media types, separated by spaces. Each may contain one `*`. The default is
+    ///   the usual text types.
     pub fn new(level: Option<u32>, min_bytes: Option<u64>, types: Option<&str>) -> Self {
         Self {
             level: level.unwrap_or(1).min(9),
@@ -32,7 +37,8 @@ impl Compression {
             Some((start, end)) => media_type.starts_with(start) && media_type.ends_with(end),
             None => pattern == media_type,
         };
-        // An event stream would hold an encoder for hours, and gRPC has its own compression.
+        // Never compress event streams, because each would occupy an encoder for hours. Never
+        // compress gRPC either, because it has its own compression.
         !["text/event-stream", "application/grpc*"].into_iter().any(matches)
             && self.types.as_deref().unwrap_or(DEFAULT_MEDIA_TYPES).split_whitespace().any(matches)
     }

@@ -1,4 +1,5 @@
-//! Settings of the way to a backend.
+//! The settings for sending requests to a backend: load balancing, failover, timeouts and
+//! connection-pool limits.
 
 use std::time::Duration;
 
@@ -7,101 +8,116 @@ use serde_json::Value;
 use super::translate::{optional_field, parse_duration, saturating_u32, str_or_empty};
 use crate::table::{ConfigResult, Dialler, Template};
 
-/// Balancing, buffering and failover. For each field, the closest policy that sets it counts.
+/// The settings for load balancing, buffering and failover. If several policies set the same field,
+/// the policy that is closest to the route takes precedence.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Delivery {
-    /// The choice of an endpoint; round robin by default.
+    /// The algorithm that chooses an endpoint. The default is round robin.
     pub balance: Option<Balance>,
-    /// Avoids endpoints that keep failing.
+    /// Outlier detection, which temporarily avoids endpoints that keep failing.
     pub ejection: Option<Ejection>,
-    /// Replaces the default failover. Retries of the route or of a policy override it.
+    /// The conditions for trying another endpoint, which replace the default conditions. They are
+    /// ignored if the route or a policy configures retries.
     pub failover: Option<Failover>,
-    /// Limits a backend's retries to this share of its requests, after a reserve of ten.
+    /// Limits retries to this percentage of a backend's requests. A reserve of ten retries is
+    /// allowed in addition.
     pub retry_budget_percent: Option<u32>,
-    /// Collects a request's body before it is sent. By default, Ingresses collect a body
-    /// without a length while it arrives quickly, and other routes stream.
+    /// Whether a request's whole body is buffered before the request is sent. If this is `None`,
+    /// Ingresses buffer a body of unknown length as long as it arrives quickly, and other routes
+    /// stream the body.
     pub buffers_requests: Option<bool>,
-    /// For a backend that takes nothing of a request's body; the route's `idle` by default.
+    /// The longest time for which a backend may accept no data of a request's body. The default is
+    /// the route's `idle` timeout.
     pub send_timeout: Option<Duration>,
-    /// The origin of connections.
+    /// The dialler that opens the connections to the backend.
     pub dialler: Option<Dialler>,
-    /// For the whole exchange, unless the route has a limit.
+    /// The timeout for the whole request. It applies only if the route has no request timeout.
     pub timeout: Option<Duration>,
-    /// For connecting, unless the route has a limit.
+    /// The timeout for connecting to the backend. It applies only if the route has no connect
+    /// timeout.
     pub connect_timeout: Option<Duration>,
-    /// Refuses load beyond these limits.
+    /// The connection-pool limits. Requests and connections beyond these limits are rejected.
     pub pool: Option<ConnectionPool>,
-    /// Appends `-shadow` to the host of mirrored requests, as Envoy does. For a route's policies.
+    /// Whether `-shadow` is appended to the host of mirrored requests, as Envoy does. This field
+    /// has an effect only in a route's policies.
     pub shadows_host: bool,
-    /// The clients are pods of the mesh. They share no circuit and no cache, their retries have
-    /// a budget by default, and gRPC codes count like HTTP statuses.
+    /// Whether the clients are pods of the mesh. If so, each pod has its own circuit breaker,
+    /// responses are not cached, retries have a budget by default, and gRPC status codes are
+    /// treated like HTTP statuses.
     pub serves_pods: bool,
 }
 
-/// Limits for the load of one client, a pod or a gateway, on one backend.
+/// Limits on the load that one client may put on one backend. A client is a pod or a gateway.
 #[derive(Clone, Debug, Default, Hash)]
 #[non_exhaustive]
 pub struct ConnectionPool {
-    /// TCP streams, and HTTP/1 connections in use.
+    /// The maximum number of connections in use. TCP streams and HTTP/1 connections count.
     pub max_connections: Option<u32>,
-    /// Requests that have no connection yet.
+    /// The maximum number of requests that are waiting for a connection.
     pub max_pending: Option<u32>,
-    /// Requests in progress.
+    /// The maximum number of requests in progress.
     pub max_requests: Option<u32>,
     /// An HTTP/1 connection closes after this many requests.
     pub max_requests_per_connection: Option<u32>,
 }
 
-/// A load-balancing algorithm. Session affinity overrides it.
+/// A load-balancing algorithm. If a request has session affinity, the affinity takes precedence.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Balance {
-    /// Endpoints take turns.
+    /// Chooses each endpoint in turn.
     RoundRobin,
-    /// The endpoint with the fewest open requests of this gateway.
+    /// Chooses the endpoint to which this gateway has the fewest open requests.
     LeastRequest,
-    /// Any endpoint.
+    /// Chooses an endpoint at random.
     Random,
-    /// Consistent hashing: each value of the key has this many endpoints.
+    /// Consistent hashing. The template produces the key, and each key is mapped to a subset with
+    /// the given number of endpoints.
     Hash(Template, usize),
-    /// A pod or gateway keeps its endpoint while that is listed. A hash of the key picks the first.
+    /// Each client (a pod or a gateway) keeps using one endpoint for as long as that endpoint is
+    /// listed. A hash of the template's value chooses the client's first endpoint.
     Client(Template),
 }
 
-/// Outlier detection.
+/// The settings for outlier detection, which temporarily ejects failing endpoints from load
+/// balancing.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Ejection {
-    /// Errors, time-outs and 5xx answers in a row; 5 by default.
+    /// The number of errors, timeouts and 5xx responses in a row after which an endpoint is
+    /// ejected. The default is 5.
     pub consecutive_failures: u32,
-    /// 30 s by default.
+    /// How long an endpoint stays ejected. The default is 30 seconds.
     pub duration: Duration,
-    /// The share of endpoints that may be ejected, but at least one of several; 50 by default.
-    /// With 100, a backend whose endpoints are all ejected refuses requests.
+    /// The maximum percentage of endpoints that may be ejected. The default is 50. If there are
+    /// several endpoints, at least one may always be ejected. With 100, requests are rejected while
+    /// all endpoints are ejected.
     pub max_percent: u32,
-    /// Of the 5xx answers, counts only 502, 503 and 504.
+    /// If `true`, the only 5xx responses that count as failures are 502, 503 and 504.
     pub only_gateway_errors: bool,
 }
 
-/// Conditions for trying the next endpoint, as in nginx's `proxy_next_upstream`.
-/// The default has none.
+/// The conditions under which a request is sent to the next endpoint, as in nginx's
+/// `proxy_next_upstream`. In the default value, no condition is turned on.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Failover {
-    /// The connection fails before the response.
+    /// Try the next endpoint if the connection fails before the response arrives.
     pub on_error: bool,
-    /// Connecting, sending or waiting for the response times out.
+    /// Try the next endpoint after a timeout while connecting, sending, or waiting for the
+    /// response.
     pub on_timeout: bool,
-    /// The response is not HTTP.
+    /// Try the next endpoint if the response is not valid HTTP.
     pub on_invalid: bool,
-    /// The response has one of these status codes.
+    /// Try the next endpoint if the response has one of these status codes.
     pub codes: Vec<u16>,
-    /// Also repeats a POST or PATCH that was sent.
+    /// Whether a request that is not idempotent, such as POST or PATCH, is repeated even after it
+    /// was sent.
     pub any_method: bool,
-    /// The number of attempts, with the first.
+    /// The maximum number of attempts, including the first attempt.
     pub tries: u32,
-    /// No attempt begins later than this after the first.
+    /// The time after the start of the first attempt within which further attempts may begin.
     pub within: Option<Duration>,
 }
 
@@ -117,7 +133,7 @@ impl Default for Ejection {
 }
 
 impl Delivery {
-    /// Takes the whole spec of a TrafficPolicy.
+    /// Parses the delivery settings. `spec` is the whole spec of a TrafficPolicy.
     pub(super) fn from_spec(spec: &Value) -> ConfigResult<Self> {
         Ok(Self {
             balance: optional_field(spec, "loadBalancer", parse_load_balancer)?,

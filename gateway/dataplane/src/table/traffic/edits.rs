@@ -8,51 +8,56 @@ use super::Compression;
 use crate::table::snippet::{Snippet, Text};
 use crate::table::{Route, Upstream};
 
-/// Edits beyond a route's filters.
+/// The edits of requests and responses that a route's filters cannot express, such as snippets and
+/// error pages.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Edits {
-    /// Snippets, in the order in which they apply.
+    /// The nginx snippets, in the order in which they apply.
     pub snippets: Vec<Arc<Snippet>>,
-    /// `Strict-Transport-Security` for responses over HTTPS.
+    /// The value of the `Strict-Transport-Security` header, which is added to responses over HTTPS.
     pub hsts: Option<HeaderValue>,
-    /// The status of the redirect to HTTPS; 308 by default.
+    /// The status code of the redirect to HTTPS. The default is 308.
     pub https_status: Option<StatusCode>,
-    /// Answers TRACE with 405: a backend would echo the headers that the gateway adds.
+    /// Whether TRACE requests are rejected with status 405. Otherwise a backend would echo the
+    /// headers that the gateway adds, and so reveal them to the client.
     pub refuses_trace: bool,
-    /// Serves error pages, and the requests for a backend without endpoints.
+    /// The backend that serves error pages. It also gets the requests for a backend that has no
+    /// endpoints.
     pub default_backend: Option<Upstream>,
     /// Responses with these statuses are replaced by an error page.
     pub error_statuses: Vec<StatusCode>,
-    /// Only the gateway's own errors get an error page.
+    /// If `true`, only errors that the gateway generates are replaced by an error page. The
+    /// backend's error responses are passed on.
     pub keeps_backend_errors: bool,
-    /// Compression where no TrafficPolicy sets it.
+    /// The compression settings that apply if no TrafficPolicy configures compression.
     pub compression: Option<Arc<Compression>>,
-    /// Gets a copy of each request.
+    /// A server that gets a copy of each request.
     pub mirror: Option<Box<Mirror>>,
 }
 
-/// A server that gets copies of requests under a URL of its own.
+/// A server that gets copies of requests. The copies are sent to a configured URL instead of the
+/// original URL.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Mirror {
-    /// The server.
+    /// The server that receives the copies.
     pub upstream: Upstream,
-    /// Path and query.
+    /// The path and the query to which the copies are sent.
     pub target: Text,
-    /// The `Host` header.
+    /// The `Host` header of the copies.
     pub host: Text,
-    /// The copies have no body.
+    /// Whether the copies are sent without the request body.
     pub omits_body: bool,
 }
 
 impl Edits {
-    /// Tests whether a snippet is a guard.
+    /// Returns whether one of the snippets can reject requests.
     pub fn may_refuse(&self) -> bool {
         self.snippets.iter().any(|snippet| snippet.may_refuse())
     }
 
-    /// Tests whether there is nothing to do.
+    /// Returns `true` if no edit is configured.
     pub fn is_empty(&self) -> bool {
         self.snippets.is_empty()
             && self.hsts.is_none()

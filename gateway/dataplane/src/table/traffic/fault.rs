@@ -1,4 +1,4 @@
-//! Settings of fault injection.
+//! Parses the settings for fault injection, which delays or aborts requests on purpose.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use super::translate::{optional_field, parse_duration};
 use crate::message::http_status_for_grpc_failure;
 use crate::table::ConfigResult;
 
-/// Each part picks its requests independently.
+/// The faults that a policy injects. The delay and the abort choose the affected requests
+/// independently of each other.
 pub(crate) struct FaultInjection {
     pub(crate) delay: Option<InjectedDelay>,
     pub(crate) abort: Option<InjectedAbort>,
@@ -22,7 +23,7 @@ pub(crate) struct InjectedDelay {
 
 pub(crate) struct InjectedAbort {
     pub(crate) status: StatusCode,
-    /// Replaces the code that follows from the status.
+    /// The status code for gRPC clients. If it is `None`, the code is derived from the HTTP status.
     pub(crate) grpc_status: Option<u16>,
     pub(crate) percent: f64,
 }

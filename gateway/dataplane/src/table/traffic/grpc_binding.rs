@@ -1,4 +1,5 @@
-//! HTTP rules: the mapping of path, query and body to the fields of a gRPC request.
+//! Compiles `google.api.http` rules, which map the path, query and body of a REST request to the
+//! fields of a gRPC request.
 
 use http::Uri;
 use http::request::Parts;
@@ -10,14 +11,16 @@ use serde_json::{Value, json};
 use crate::message::MalformedMessage;
 use crate::table::{ConfigResult, Pattern, invalid};
 
-/// Bounds the recursion for a parameter such as `next.next.next`.
+/// The maximum nesting depth of a field path. It limits the recursion for a query parameter such as
+/// `next.next.next`.
 const MAX_FIELD_DEPTH: usize = 16;
 
-/// The bindings of a descriptor set.
+/// The mappings from REST requests to gRPC methods for all methods in a protobuf descriptor set.
 pub(crate) struct Transcoder(pub(crate) Vec<HttpBinding>);
 
 impl Transcoder {
-    /// Binds the methods of the named services, or of all.
+    /// Creates the bindings for the methods of the listed `services`. If the list is empty, all
+    /// services are bound.
     pub(super) fn new(descriptors: &[u8], services: &[String]) -> ConfigResult<Self> {
         let pool = DescriptorPool::decode(descriptors).map_err(|err| {
             format!("{err}; create the file with protoc --include_imports --descriptor_set_out")
@@ -50,17 +53,21 @@ impl Transcoder {
     }
 }
 
+/// Maps one HTTP method and path template to a gRPC method.
 pub(crate) struct HttpBinding {
     pub(crate) method: MethodDescriptor,
-    /// The JSON name of the field that is the whole response.
+    /// The JSON name of the field that is returned as the whole response body, if the rule
+    /// specifies one.
     pub(crate) response_field: Option<String>,
-    /// Among matching bindings, the one with the most literal text wins.
+    /// The number of bytes in the path template that are not wildcards. If several bindings match a
+    /// request, the one with the highest number wins.
     pub(crate) literal_bytes: usize,
     http_method: String,
     path: Pattern,
-    /// The field for each group of `path`.
+    /// For each capture group of `path`, the message field that receives its value.
     path_fields: Vec<String>,
-    /// A field, `*` for the whole message, or empty for no body.
+    /// The message field that receives the request body. `*` means the whole message, and an empty
+    /// string means that the body is ignored.
     body_field: String,
 }
 
@@ -69,7 +76,7 @@ pub(crate) fn grpc_path(method: &MethodDescriptor) -> String {
 }
 
 impl HttpBinding {
-    /// Compiles a `google.api.HttpRule`, if it has a path.
+    /// Compiles a `google.api.HttpRule`. Returns `None` if the rule has no path.
     fn new(method: &MethodDescriptor, rule: &Value) -> ConfigResult<Option<Self>> {
         let standard = ["get", "put", "post", "delete", "patch"]
             .into_iter()
@@ -112,7 +119,8 @@ impl HttpBinding {
         head.method == *self.http_method && self.path.is_match(head.uri.path())
     }
 
-    /// Builds the request message as JSON. The path has the last word, since routes check it.
+    /// Builds the gRPC request message as JSON from the body, the query and the path. Values from
+    /// the path are set last and override the others, because routes check the path.
     pub(crate) fn build_request_message(
         &self,
         uri: &Uri,
@@ -126,7 +134,8 @@ impl HttpBinding {
             input = if self.body_field == "*" { body } else { json!({&self.body_field: body}) };
         }
         for (name, text) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
-            // Unknown parameters, such as an API key, are not for the backend.
+            // Ignore query parameters that are not fields of the message, such as an API key. They
+            // are not meant for the backend.
             let _ = set_message_field(&mut input, &descriptor, &name, &text);
         }
         let groups = self.path.path_groups(uri.path());
@@ -143,6 +152,8 @@ pub(crate) fn to_json(message: &DynamicMessage) -> Result<Value, serde_json::Err
     message.serialize_with_options(serde_json::value::Serializer, &SerializeOptions::new())
 }
 
+/// Sets the field at the dotted `path` in a JSON message. Returns `None` if the message type has no
+/// such field.
 fn set_message_field(
     message: &mut Value,
     descriptor: &MessageDescriptor,
@@ -153,7 +164,8 @@ fn set_message_field(
     let (name, nested_path) = path.split_once('.').unwrap_or((path, ""));
     let field =
         descriptor.get_field_by_name(name).or_else(|| descriptor.get_field_by_json_name(name))?;
-    // A field has two spellings, and only one may remain.
+    // A field can be written with its protobuf name or with its JSON name. Keep only the JSON name,
+    // so that the field does not appear twice.
     let by_protobuf_name = fields.remove(field.name());
     let slot = fields.entry(field.json_name()).or_insert(by_protobuf_name.unwrap_or_default());
     if slot.is_null() {

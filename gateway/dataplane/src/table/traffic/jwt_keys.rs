@@ -1,7 +1,7 @@
-//! Keys and signatures of JSON Web Tokens.
+//! Parses the keys for JSON Web Tokens, and verifies the signatures of tokens.
 //!
-//! A key's type limits the algorithms that it verifies. A token therefore cannot
-//! choose `none`, or have a public key used as an HMAC secret.
+//! The type of a key limits the algorithms that the key can verify. So a token cannot choose the
+//! algorithm `none`, and cannot make the gateway use a public key as an HMAC secret.
 
 use base64::prelude::*;
 use ring::{hmac, signature as sig};
@@ -14,7 +14,8 @@ use x509_parser::public_key::PublicKey;
 
 use crate::table::ConfigResult;
 
-/// Bounds the work for a token that names no key.
+/// The maximum number of keys that are tried for one token. It limits the work for a token that has
+/// no key id (`kid`).
 const MAX_KEYS_TRIED: usize = 16;
 
 pub(crate) struct VerificationKey {
@@ -25,13 +26,13 @@ pub(crate) struct VerificationKey {
 
 enum KeyMaterial {
     Rsa(sig::RsaPublicKeyComponents<Vec<u8>>),
-    /// An uncompressed point.
+    /// An elliptic-curve public key, encoded as an uncompressed point.
     Ec(Vec<u8>),
     Ed25519(Vec<u8>),
     Hmac(Vec<u8>),
 }
 
-/// Returns the claims of a token that one of the keys has signed.
+/// Returns the claims of a token if one of `keys` has signed it, and otherwise `None`.
 pub(crate) fn verify_signed_token(keys: &[VerificationKey], token: &str) -> Option<Value> {
     let decode_json =
         |part| serde_json::from_slice(&decode_base64url(part)?).ok().filter(Value::is_object);

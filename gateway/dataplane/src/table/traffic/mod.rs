@@ -1,4 +1,4 @@
-//! The settings of a TrafficPolicy, parsed and compiled. The filters enforce them.
+//! The settings of a TrafficPolicy in parsed and compiled form. The module `filters` enforces them.
 
 mod translate;
 
@@ -34,18 +34,21 @@ pub use translate::{Read, translate, translate_with_error};
 
 use super::{Policy, Retry, Template, Upstream};
 
-/// The further settings of a policy. Annotations fill only the public parts.
+/// The settings of a policy that are not fields of `Policy` itself. Annotations can set only the
+/// public fields.
 ///
-/// Programs build the table's other types by literals, so new settings belong here.
+/// Add new settings here. Other crates build the table's other types with struct literals, so a new
+/// field in those types would break them.
 #[derive(Default)]
 pub struct Traffic {
-    /// Authentication.
+    /// The settings for authentication and authorization.
     pub access: Access,
-    /// Edits of requests and responses.
+    /// The settings that edit requests and responses.
     pub edits: Edits,
-    /// The way to a backend.
+    /// The settings for sending requests to a backend, such as load balancing and timeouts.
     pub delivery: Delivery,
-    /// Of a TrafficPolicy's spec without its targets, and of the keys that it names.
+    /// A digest of the TrafficPolicy's spec without `targetRefs`, and of the data in the Secrets
+    /// and ConfigMaps that the spec refers to.
     pub(crate) digest: u128,
     pub(crate) api_keys: Option<ApiKeys>,
     pub(crate) jwt: Option<JwtSettings>,
@@ -62,14 +65,16 @@ pub struct Traffic {
     pub(crate) retry: Option<Retry>,
     pub(crate) wait_for_backend: Option<Duration>,
     pub(crate) fault: Option<FaultInjection>,
-    /// See [`Policy::for_upstream`].
+    /// The name of an upstream, and the policies that apply only to requests for that upstream. See
+    /// [`Policy::for_upstream`].
     pub(crate) upstream_policies: Option<(String, Vec<Arc<Policy>>)>,
 }
 
 pub(crate) struct ApiKeys {
     pub(crate) header: HeaderName,
     pub(crate) parameter: Option<String>,
-    /// Looking up a digest reveals nothing about a key through timing.
+    /// The name of each API key, by the digest of the key. Digests are looked up instead of keys,
+    /// so that the time of a lookup reveals nothing about a key.
     pub(crate) names_by_digest: HashMap<u128, String>,
     pub(crate) names: HashSet<String>,
 }
@@ -87,21 +92,21 @@ pub(crate) enum JwtKeys {
     Url(JwksSource),
 }
 
-/// A claim that must have one of the values.
+/// Requires that a claim of the token has one of the listed values.
 pub(crate) struct ClaimRequirement {
     pub(crate) claim: String,
     pub(crate) values: Vec<String>,
-    /// Empty for all methods.
+    /// The HTTP methods to which the requirement applies. An empty list means all methods.
     pub(crate) methods: Vec<String>,
 }
 
 pub(crate) struct CacheSettings {
-    /// For responses that state no lifetime.
+    /// The cache lifetime of responses whose headers do not state a lifetime.
     pub(crate) default_ttl: Option<Duration>,
 }
 
 pub(crate) struct ScaleToZero {
-    /// Namespace and name.
+    /// The namespace and the name of the Deployment to scale.
     pub(crate) deployment: (String, String),
     pub(crate) idle: Duration,
     pub(crate) wait: Duration,
@@ -114,22 +119,23 @@ pub(crate) struct CircuitBreaker {
 }
 
 impl Traffic {
-    /// Whether it answers in the place of a backend.
+    /// Returns whether the policy responds to requests itself, instead of calling a backend.
     pub fn has_fixed_response(&self) -> bool {
         self.fixed_response.is_some()
     }
 
-    /// Whether requests wait for a first endpoint.
+    /// Returns whether requests wait for an endpoint if the backend has none.
     pub fn waits_for_backend(&self) -> bool {
         self.wait_for_backend.is_some()
     }
 
-    /// Whether it delays or aborts requests on purpose.
+    /// Returns whether the policy delays or aborts requests on purpose.
     pub fn injects_faults(&self) -> bool {
         self.fault.is_some()
     }
 
-    /// Lists the servers that authentication calls, so that they can get a fence.
+    /// Lists the servers that authentication calls, which are external authentication services and
+    /// JWT key servers. The caller can then give each of them a backend address check.
     pub fn servers(&self) -> impl Iterator<Item = &Upstream> {
         let keys = self.jwt.as_ref().and_then(|jwt| match &jwt.keys {
             JwtKeys::Url(source) => Some(&source.upstream),

@@ -1,4 +1,5 @@
-//! The fields `request`, `response` and `fixedResponse` of a TrafficPolicy.
+//! Parses the fields `request`, `response` and `fixedResponse` of a TrafficPolicy, which contain
+//! templates for headers and bodies.
 
 use http::{HeaderName, Method, StatusCode};
 use serde_json::{Value, json};
@@ -8,21 +9,26 @@ use super::translate::{editable_header_name, optional_field, str_or_empty, strin
 use crate::message::xml;
 use crate::table::{ConfigResult, Template, invalid};
 
+/// The templates that rewrite the headers and the body of a request or a response.
 #[derive(Default)]
 pub(crate) struct MessageTransform {
-    /// An empty result removes the header.
+    /// The headers to set. If a template evaluates to an empty string, the header is removed.
     pub(crate) headers: Vec<(HeaderName, Template)>,
     pub(crate) body: Option<BodyTemplate>,
     pub(crate) method: Option<Method>,
-    /// Present if the original body is XML.
+    /// The settings for converting the original body from XML. They are present only if that body
+    /// is XML.
     pub(crate) from_xml: Option<xml::JsonTypeHints>,
-    /// Replaces `body` for a SOAP fault.
+    /// The template that is used instead of `body` if the response is a SOAP fault.
     pub(crate) fault: Option<BodyTemplate>,
-    /// `$5` stays text unless the route's path has that group.
+    /// Whether a text such as `$5` is kept literally, because it may be a price. It is still
+    /// replaced if the route's path has a capture group with that number.
     pub(crate) keeps_literal_dollar_amounts: bool,
-    /// No variable reads the original body, so it may have any encoding.
+    /// Whether no variable reads the original body. Such a body is not parsed, so it may have any
+    /// encoding.
     pub(crate) ignores_body: bool,
-    /// Another document, such as a login page, is an error.
+    /// Whether the response must be a SOAP envelope. Any other document, such as a login page, is
+    /// then an error.
     pub(crate) expects_envelope: bool,
 }
 
@@ -41,7 +47,8 @@ impl MessageTransform {
         Ok(Self { method: method.or(is_soap.then_some(Method::POST)), ..transform })
     }
 
-    /// `request` is that of the same policy.
+    /// Parses the field `response` of a TrafficPolicy. `request` is the request transform of the
+    /// same policy.
     pub(super) fn from_response_spec(spec: &Value, request: &Self) -> ConfigResult<Self> {
         let sends_xml = matches!(request.body, Some(BodyTemplate::Xml(..)));
         let has = |name: &str| spec.get(name).is_some();
@@ -93,7 +100,8 @@ impl FixedResponse {
             keeps_literal_dollar_amounts: true,
             ..MessageTransform::parse_common_fields(spec, false)?
         };
-        // As JSON, a page would be sent in quotes, and its values not escaped for its type.
+        // A string body is normally treated as a text template. A JSON template would send a page
+        // in quotes, and would not escape its values for the page's content type.
         if let Some(page) = spec["body"].as_str() {
             let declared = declared_content_type(spec);
             let is_json = declared.is_empty() || declared.contains("json");
@@ -112,7 +120,8 @@ impl FixedResponse {
     }
 }
 
-/// The type that the template's headers declare. Of several spellings, the last is sent.
+/// Returns the `Content-Type` that the template's headers set, or an empty string. If the header
+/// appears with several spellings, the last one counts, because that one is sent.
 fn declared_content_type(spec: &Value) -> &str {
     let mut headers = spec["headers"].as_object().into_iter().flatten();
     let header = headers.rfind(|(name, _)| name.eq_ignore_ascii_case("content-type"));

@@ -1,7 +1,7 @@
-//! Translates a TrafficPolicy into a policy of the route table.
+//! Translates a TrafficPolicy into a policy of the routing table.
 //!
-//! The API server has checked types and ranges against the definition in `gateway/control/`.
-//! Any other mistake makes the policy invalid, which closes its routes.
+//! The API server has already checked types and ranges against the CRD in `gateway/control/`. Any
+//! other mistake makes the policy invalid, and its routes then reject all requests.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,15 +27,17 @@ use crate::table::{
     Template, Upstream, Within as _, invalid, parse_range,
 };
 
-/// Returns the decoded data of a `Secret` or `ConfigMap` in the policy's namespace, by kind and name.
+/// A function that takes the kind (`Secret` or `ConfigMap`) and the name of an object in the
+/// policy's namespace, and returns the object's decoded data.
 pub type Read<'a> = &'a dyn Fn(&str, &str) -> Option<BTreeMap<String, Vec<u8>>>;
 
-/// Translates a spec. The field `invalid` of the result names the first mistake.
+/// Translates the spec of a TrafficPolicy. If the spec has mistakes, the field `invalid` of the
+/// result describes the first one.
 pub fn translate(namespace: &str, name: &str, spec: &Value, read: Read<'_>) -> Policy {
     translate_with_error(namespace, name, spec, read).0
 }
 
-/// As [`translate`], and also returns the mistake of an invalid policy.
+/// Like [`translate`], but also returns the error if the policy is invalid.
 pub fn translate_with_error(
     namespace: &str,
     name: &str,
@@ -190,7 +192,8 @@ fn parse_jwt(namespace: &str, spec: &Value, read: Read<'_>) -> ConfigResult<JwtS
     })
 }
 
-/// The name decides the type, so that a malformed public key never becomes an HMAC secret.
+/// Loads the JWT keys in a Secret or ConfigMap. The name of each entry decides the key's type, so
+/// that a malformed public key is never mistaken for an HMAC secret.
 fn load_jwt_keys(
     read: Read<'_>,
     kind: &str,
@@ -224,7 +227,8 @@ fn load_jwt_keys(
     }
 }
 
-/// Joins the `ca.crt` of all `caCertificateRefs`.
+/// Concatenates the `ca.crt` entries of all objects in `caCertificateRefs`. Returns `None` if there
+/// are no references.
 fn load_ca_certificates(spec: &Value, read: Read<'_>) -> ConfigResult<Option<Vec<u8>>> {
     let entry = |reference: &Value| {
         let kind = reference["kind"].as_str().unwrap_or("ConfigMap");
@@ -300,7 +304,8 @@ fn parse_retry(spec: &Value) -> ConfigResult<Retry> {
     })
 }
 
-/// Parses an optional field, and names it in the error.
+/// Parses the field `name` of `spec` if the field is present. An error message is prefixed with the
+/// field's name.
 pub(super) fn optional_field<T>(
     spec: &Value,
     name: &str,

@@ -1,4 +1,5 @@
-//! Compares this client with itself and with hyper's, on arbitrary responses.
+//! A fuzz target for the HTTP/1 client. It feeds arbitrary responses to the client, both whole and
+//! in pieces, and compares the results with each other and with the result of hyper's client.
 
 use http::{HeaderMap, Method, Request};
 use tokio_util::io::StreamReader;
@@ -7,7 +8,7 @@ use super::*;
 use crate::message::headers::remove_hop_by_hop;
 use crate::table::{Address, Dialler, Upstream};
 
-/// Well-formed responses, as a start for damaged ones.
+/// Valid responses, which fuzzers and tests modify to produce damaged responses.
 pub const SAMPLES: [&str; 4] = [
     "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: keep-alive\r\n\r\nhello",
     "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nA: b\r\n\r\n",
@@ -24,10 +25,11 @@ struct ParsedResponse {
     trailers: HeaderMap,
 }
 
-/// Reads a backend's response, and returns whether it is accepted. Before the response, `data`
-/// has a byte that selects GET or HEAD, and four sizes for the pieces in which it arrives.
+/// Parses a backend's response, and returns whether the client accepts it. The first byte of `data`
+/// selects GET or HEAD. The next four bytes are the sizes of the pieces in which the response
+/// arrives. The rest is the response.
 ///
-/// Panics if the result depends on the pieces, or if hyper reads another status or body.
+/// Panics if the result depends on the pieces, or if hyper reads a different status or body.
 pub fn response(data: &[u8]) -> bool {
     let Some(([method, sizes @ ..], reply)) = data.split_first_chunk::<5>() else { return false };
     let method = if method % 2 == 0 { Method::GET } else { Method::HEAD };
@@ -52,7 +54,8 @@ pub fn response(data: &[u8]) -> bool {
     })
 }
 
-/// Each read gets one piece of `reply`. Their sizes repeat.
+/// Reads `reply` with Skiff's client. Each read returns one piece of `reply`, and the sizes of the
+/// pieces cycle through `sizes`.
 async fn read_with_skiff_client(
     method: &Method,
     reply: &[u8],
@@ -73,7 +76,8 @@ async fn read_with_skiff_client(
 async fn read_with_hyper_client(method: &Method, reply: &[u8]) -> Option<ParsedResponse> {
     let (client_io, mut server_io) = tokio::io::duplex(1000);
     let reply = reply.to_vec();
-    // hyper refuses a response that precedes its request.
+    // Wait for the request first, because hyper rejects a response that arrives before its request
+    // was sent.
     tokio::spawn(async move {
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
@@ -124,7 +128,8 @@ mod tests {
                 read_with_skiff_client(&Method::GET, &reply, &[random.random_range(1..100)])
                     .await
                     .map(content);
-            // hyper skips a line feed at the start of the trailers.
+            // Skip a known difference: hyper ignores a line feed at the start of the trailers, but
+            // Skiff's client rejects it.
             if from_skiff.is_none() && reply.windows(5).any(|part| part == b"\n0\r\n\n") {
                 continue;
             }

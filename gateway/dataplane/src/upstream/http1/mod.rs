@@ -1,20 +1,24 @@
-//! HTTP/1.1 client for backends.
+//! The HTTP/1.1 client that sends requests to backends.
 //!
-//! A connection runs in the task of the request that uses it: waiting for the response
-//! also sends the request's body. hyper's client has a task for each connection, and its
-//! channels would add about a tenth to the gateway's CPU time. The parser is hyper's, httparse.
+//! A connection runs in the task of the request that uses it, so waiting for the response also
+//! sends the request's body. hyper's client is not used, because it has a task for each connection,
+//! and its channels would add about a tenth to the gateway's CPU time. The parser is `httparse`,
+//! which hyper uses too.
 //!
-//! A connection has one owner at a time: the pool, a hop's client, a request, or a response's body.
-//! Only a complete response returns it to the pool, so a failed or cancelled exchange closes it.
-//! If the response precedes the end of the upload, a task takes over the sending half.
+//! A connection has one owner at a time: the pool, the client of a mesh hop, a request, or a
+//! response's body. The connection returns to the pool only after a complete response, so a failed
+//! or cancelled exchange closes it. If the response arrives before the upload has ended, a separate
+//! task sends the rest of the upload.
 //!
-//! Leftover bytes would become part of the next exchange. So a connection is reused only if:
+//! Leftover bytes would become part of the next exchange. So a connection is reused only if all of
+//! these conditions are true:
 //!
-//! - the request was sent completely before the response's final head was read;
-//! - the response ended where its framing said, and no byte followed it;
-//! - the response allows it, and does not have both `Transfer-Encoding` and a length. In a hop the
-//!   request must allow it too. On a trunk, the other hop's header overrides these wishes;
-//! - the backend has neither sent on it nor closed it while it was idle.
+//! - The request was sent completely before the response's final head was read.
+//! - The response ended where its framing said, and no byte followed it.
+//! - The response allows keep-alive, and does not have both `Transfer-Encoding` and
+//!   `Content-Length`. In a mesh hop, the request must allow keep-alive too. On a trunk, the other
+//!   hop's `skiff-trunk` header decides instead.
+//! - The backend has neither sent data on the connection nor closed it while it was idle.
 //!
 //! Left out: pipelining, and waiting for `100 Continue`.
 
@@ -53,14 +57,15 @@ use crate::message::http1::{
 use crate::message::{InterimResponseQueue, ResponseLoss};
 use crate::socket::{Io, ResetSwitch};
 
-/// The size of a read doubles between these limits while the backend fills it.
+/// The initial size of a read from the socket. The size doubles each time that a read fills it
+/// completely, up to `MAX_READ_BYTES`.
 const MIN_READ_BYTES: usize = 8 << 10;
 const MAX_READ_BYTES: usize = 128 << 10;
 
 pub(super) struct Connection {
     pub(super) key: PoolKey,
     pub(super) link: ConnectionInfo,
-    /// The client of the last request, in a hop.
+    /// In a mesh hop, the client that sent the latest request on this connection.
     pub(super) origin: Option<Arc<HopClientState>>,
     pub(super) opened_at: Instant,
     is_half_closed: bool,
@@ -70,24 +75,27 @@ pub(super) struct Connection {
     /// Received bytes that are not parsed yet.
     input: BytesMut,
     read_bytes: usize,
-    /// The backend will accept another request.
+    /// Whether the backend accepts another request on this connection.
     keeps_alive: bool,
-    /// The further requests that a policy allows.
+    /// The number of additional requests that a policy allows on this connection, or `None` if
+    /// there is no limit.
     pub(super) requests_left: Option<u32>,
-    /// Dropping it tells a detached upload that the response is over.
+    /// Dropping this sender tells the task of a detached upload that the response has ended.
     response_ended_tx: Option<oneshot::Sender<()>>,
 }
 
-/// The backend's side of a tunnel, in the extensions of a 101 response.
+/// The connection to a backend after a protocol upgrade, such as to WebSocket. It is stored in the
+/// extensions of the 101 response, and becomes one end of a tunnel.
 #[derive(Clone)]
 pub(crate) struct UpgradedConnection(Arc<Mutex<Option<Box<Connection>>>>);
 
-/// A response's body that is still arriving.
+/// The body of a response that is still being received from the backend.
 struct ResponseBody {
-    /// `None` after the end.
+    /// The connection from which the body is read, or `None` after the body has ended.
     connection: Option<Box<Connection>>,
     decoder: BodyDecoder,
-    /// Present if the response began before the request ended.
+    /// A flag that is set if sending the request's body fails. It exists only if the response began
+    /// before the request ended.
     upload_failed: Option<Arc<AtomicBool>>,
 }
 
@@ -113,7 +121,8 @@ impl Connection {
         })
     }
 
-    /// Sends a request. The end of the response's body returns the connection to the pool.
+    /// Sends a request, and waits for the head of the response. The connection returns to the pool
+    /// when the response's body ends.
     pub(super) fn send<'a>(
         mut self: Box<Self>,
         head: &'a Parts,
@@ -139,7 +148,8 @@ impl Connection {
                     }
                 },
             };
-            // A server may accept `h2c` before it reads the request's body.
+            // A server may accept an upgrade to `h2c` before it has read the request's body. So a
+            // mesh hop delays the 101 response until the body has been sent.
             if response.status() == StatusCode::SWITCHING_PROTOCOLS
                 && this.origin.is_some()
                 && this.upload.poll_send(cx, &mut *this.io).is_pending()
@@ -152,14 +162,16 @@ impl Connection {
         })
     }
 
-    /// Tests that the backend has neither closed an idle connection nor sent on it.
-    /// Either of these wakes the task of `cx` later.
+    /// Returns whether an idle connection is still usable, which means that the backend has neither
+    /// closed it nor sent data on it. If the backend does either later, the task of `cx` is woken.
     pub(super) fn is_idle_and_open(&mut self, cx: &mut Context<'_>) -> bool {
-        // Every socket looks quiet to a task that has used up its cooperative budget.
+        // Ignore Tokio's cooperative scheduling budget. If the task has used up that budget, every
+        // read returns `Pending`, even on a closed socket.
         pin!(tokio::task::unconstrained(self.io.read_u8())).poll(cx).is_pending()
     }
 
-    /// Sends TLS's `close_notify`, if that needs no waiting.
+    /// Shuts the connection down, which sends the TLS alert `close_notify`. Does not wait if the
+    /// alert cannot be sent immediately.
     pub(super) fn close(&mut self) {
         let _ = Pin::new(&mut self.io).poll_shutdown(&mut Context::from_waker(Waker::noop()));
     }
@@ -171,7 +183,8 @@ impl Connection {
         request: &Parts,
         interim: Option<&InterimResponseQueue>,
     ) -> Poll<Result<Response<BodyDecoder>, AttemptFailure>> {
-        // Send what the socket takes. The backend may answer before the request has ended.
+        // Send as much of the request as the socket accepts. Do not wait for the rest, because the
+        // backend may respond before the request has ended.
         if let Poll::Ready(Err(err)) = self.upload.poll_send(cx, &mut *self.io) {
             return Poll::Ready(Err(AttemptFailure::Broken(ResponseLoss::Closed, err.to_string())));
         }
@@ -184,7 +197,8 @@ impl Connection {
                 verbatim.is_some(),
             );
             if let Some(mut head) = parsed.map_err(|cause| AttemptFailure::malformed(&cause.0))? {
-                // On a trunk, the other hop may report that its application has not answered.
+                // On a trunk, the other mesh hop may report in a header that its application has
+                // not responded.
                 let trunk_header = if self.link.is_trunk {
                     head.response.headers_mut().remove(TRUNK_HEADER)
                 } else {
@@ -214,12 +228,14 @@ impl Connection {
                 };
                 return Poll::Ready(Ok(head.response));
             }
-            // The head is incomplete, so read more. The end of the stream is a failure here.
+            // The head is incomplete, so read more. If the backend closes the connection now, the
+            // attempt fails.
             return Poll::Ready(Err(match ready!(self.poll_input(cx)) {
                 Ok(0) if self.origin.is_some() && !self.input.trim_ascii().is_empty() => {
                     AttemptFailure::malformed("it ends within its head")
                 }
-                // Outside of a trunk, the endpoint's hop passes its application's close on.
+                // The endpoint is a mesh hop, and this connection is not a trunk. In that case, the
+                // hop closes the connection because its application has closed.
                 Ok(0)
                     if self.origin.is_some()
                         && self.link.identity.is_some()
@@ -239,7 +255,8 @@ impl Connection {
         }
     }
 
-    /// Hands a connection with an unreadable response to the hop, which may pass it on unread.
+    /// Ends a failed exchange, and returns `failure`. If the response cannot be parsed, gives the
+    /// connection to the mesh hop, which may forward the bytes to its client without parsing them.
     fn end_with_failure(self: Box<Self>, failure: AttemptFailure) -> AttemptFailure {
         if let (AttemptFailure::Malformed(_), Some(origin)) = (&failure, self.origin.clone())
             && self.upload.is_complete()
@@ -249,7 +266,9 @@ impl Connection {
         failure
     }
 
-    /// Tells a hop whether a body has ended in a reset. A missing `close_notify` is no reset.
+    /// Converts a read error into a body error. In a mesh hop, also records whether the server has
+    /// reset the connection. A close without the TLS alert `close_notify` does not count as a
+    /// reset.
     fn record_read_error(&self, err: &io::Error) -> BodyError {
         if let Some(origin) = &self.origin {
             origin.is_server_reset.store(err.kind() != io::ErrorKind::UnexpectedEof, Relaxed);
@@ -291,7 +310,7 @@ impl Connection {
                 }
                 Body::Full(body)
             }
-            // The body keeps the connection until its end.
+            // The body is still arriving, so it owns the connection until it ends.
             decoder => {
                 let upload_failed = (!is_uploaded).then(|| self.detach_upload());
                 Body::with_limits(
@@ -303,8 +322,8 @@ impl Connection {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Moves the rest of the request to a task, because the client may not read the
-    /// response before it has sent everything. Returns a flag for the upload's failure.
+    /// Sends the rest of the request in a separate task, because the client may not read the
+    /// response until it has sent everything. Returns a flag that is set if the upload fails.
     fn detach_upload(&mut self) -> Arc<AtomicBool> {
         let io = std::mem::replace(&mut self.io, Box::new(tokio::io::empty()));
         let (reader, mut writer) = tokio::io::split(io);
@@ -332,7 +351,9 @@ impl Connection {
         failed
     }
 
-    /// Reads into `input`. In a hop, first passes on the client's half-close after its request.
+    /// Reads from the socket into `input`, and returns the number of bytes read. In a mesh hop, the
+    /// client may have closed its sending side after the request. That half-close is forwarded to
+    /// the backend first.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.upload.is_complete()
             && self.origin.as_ref().is_some_and(|origin| origin.has_ended.load(Relaxed))
@@ -348,7 +369,8 @@ impl Connection {
         Poll::Ready(Ok(length))
     }
 
-    /// Returns the connection to the pool, or to its one client, after a complete response.
+    /// Hands the connection on after a complete response. It returns to the pool, or to the client
+    /// to which it is tied. A connection that cannot be reused is closed.
     fn release_for_reuse(mut self: Box<Self>) {
         self.origin.iter().for_each(|origin| *origin.in_flight.lock() = None);
         let is_spent = self.is_half_closed || self.requests_left == Some(0);
@@ -360,7 +382,9 @@ impl Connection {
             return;
         }
         if self.origin.is_some() && self.link.identity.is_some() && !self.link.is_trunk {
-            // The other hop has tied it to its application, whose close would hit another client.
+            // Do not pool this connection, because the other mesh hop has tied it to one connection
+            // of its application. If the application closed that connection, an unrelated client
+            // would be affected.
             return self.close();
         }
         if self.read_bytes > MIN_READ_BYTES {
@@ -372,7 +396,8 @@ impl Connection {
 }
 
 impl UpgradedConnection {
-    /// Returns the stream, with the bytes that arrived with the response.
+    /// Returns the upgraded connection, including any bytes that arrived together with the 101
+    /// response. Returns `None` if the connection was already taken.
     pub(crate) fn take(self) -> Option<OpenedStream> {
         self.0.lock().take().map(Connection::into_stream)
     }
@@ -400,7 +425,8 @@ impl http_body::Body for ResponseBody {
                 .map_err(|err| connection.record_read_error(&err))?
                 == 0
             {
-                // A failed write may have taken the error of a reset.
+                // The socket reports a reset only once. If the upload has failed, its write may
+                // have received that error, so this end of the stream is not a clean close.
                 if this.upload_failed.as_ref().is_some_and(|failed| failed.load(Relaxed)) {
                     return Poll::Ready(Some(Err(BodyError::Broken)));
                 }

@@ -1,4 +1,5 @@
-//! Request heads. The framing follows the body itself, whatever a header declares.
+//! Writes the head of an HTTP/1 request for a backend. `Content-Length` and `Transfer-Encoding` are
+//! derived from the actual body, and never copied from the request's headers.
 
 use http::header::{CONNECTION, CONTENT_LENGTH, TE, TRAILER, TRANSFER_ENCODING};
 use http::request::Parts;
@@ -6,7 +7,9 @@ use http::request::Parts;
 use crate::message;
 use crate::message::http1::{Framing, MAX_FIELDS, VerbatimHead, write_field};
 
-/// The types of `http` admit no line break in any part, and no space in the first line.
+/// Writes the request line and the headers, and returns the framing that they declare. Nothing
+/// needs escaping, because the types of the `http` crate allow no line break anywhere, and no space
+/// in the parts of the request line.
 pub(super) fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>) -> Framing {
     let target = message::raw_target::target_for_request_line(head);
     let verbatim = head.extensions.get();

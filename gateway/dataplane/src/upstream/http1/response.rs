@@ -1,4 +1,5 @@
-//! Response heads: parsing, and the framing rules of RFC 9112, section 6.3.
+//! Parses the head of an HTTP/1 response, and decides where its body ends. The rules are those of
+//! RFC 9112, section 6.3.
 
 use std::mem::MaybeUninit;
 
@@ -15,13 +16,17 @@ use crate::message::http1::{
 use crate::message::{self, InterimResponseQueue, MalformedMessage};
 
 pub(super) struct ResponseHead {
-    /// With the decoder for its body.
+    /// The response's status and headers. In place of a body, it contains the decoder that will
+    /// read the body.
     pub(super) response: Response<BodyDecoder>,
     pub(super) keeps_alive: bool,
 }
 
-/// Takes the final response's head from `input`, if that is complete. Queues interim responses.
-/// A hop keeps the head's form, and forgives what clients forgive.
+/// Removes the head of the final response from `input`, and parses it. Returns `None` if that head
+/// is still incomplete. Interim (1xx) responses before it are added to `interim`.
+///
+/// If `is_hop` is true, the original spelling of the head is preserved, and the parser tolerates
+/// the mistakes that clients usually tolerate.
 pub(super) fn parse_response_head(
     input: &mut BytesMut,
     method: &Method,
@@ -83,7 +88,8 @@ fn build_response_head(
         if version == Version::HTTP_10 || !message::is_chunked(&headers) {
             return Err("unsupported Transfer-Encoding".into());
         }
-        // The backend itself may have gone by the length.
+        // If the response also has a `Content-Length`, do not reuse the connection. The backend may
+        // have used that length to end the body.
         closes |= headers.contains_key(CONTENT_LENGTH);
         BodyDecoder::ChunkSize
     } else {

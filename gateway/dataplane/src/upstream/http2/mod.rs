@@ -1,8 +1,9 @@
-//! HTTP/2 connections to backends, which requests share.
+//! The HTTP/2 client for backends. Many requests share one connection.
 //!
-//! No request waits for another. A connection takes no further request while it is at the
-//! backend's stream limit, while an upload is stuck in flow control, or while a ping is
-//! unanswered; the pool then opens another. Its open streams keep their own time-outs.
+//! No request has to wait for another request. A connection accepts no new request while it is at
+//! the backend's stream limit, while an upload is stuck in flow control, or while a ping has no
+//! reply. The pool then opens another connection. The streams that are already open continue, each
+//! with its own timeouts.
 
 mod stream;
 
@@ -28,40 +29,46 @@ use super::{ConnectionInfo, OpenedStream};
 use crate::message::MAX_HEAD_BYTES;
 use crate::socket::Io;
 
-/// The limit for a backend that allows more.
+/// The maximum number of concurrent streams on one connection, even if the backend allows more.
 const MAX_STREAMS: usize = 256;
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
-/// Holds the windows of all streams twice, so that a slow client stalls no other.
+/// The flow control window of a connection. It is twice as large as the windows of all its streams
+/// together, so that a slow client cannot block other clients.
 const CONNECTION_WINDOW_BYTES: u32 = 2 * MAX_STREAMS as u32 * STREAM_WINDOW_BYTES;
 const MAX_FRAME_BYTES: u32 = 128 << 10;
-/// A backend gets a ping when it answers no request for this long.
+/// The gateway pings a backend if, after a request, the backend sends no response on the connection
+/// for this long.
 const PING_DELAY: Duration = Duration::from_secs(5);
-/// gRPC servers end a connection for pings that are less than five minutes apart, unless
-/// they have sent a response in between.
+/// The minimum time between two pings, unless a response arrives in between. gRPC servers close a
+/// connection if they receive such pings less than five minutes apart.
 const PING_PAUSE: Duration = Duration::from_secs(310);
 
 #[derive(Clone)]
 pub(super) struct Connection {
     sender: SendRequest<Bytes>,
-    /// The reference count is the number of open streams, plus one for the pool.
+    /// A counter for streams. Its reference count is the number of open streams, plus one reference
+    /// for the pool.
     streams: Arc<()>,
     health: Arc<ConnectionHealth>,
     is_tls: bool,
-    /// Closes the client's connection to which this one is tied.
+    /// If this connection is tied to one client of a mesh hop, the token that closes that client's
+    /// connection.
     client: Option<CancellationToken>,
     pub(super) link: ConnectionInfo,
 }
 
 #[derive(Default)]
 struct ConnectionHealth {
-    /// Each stuck upload and each unanswered ping holds a clone.
+    /// A counter for stalls. Each upload that is stuck in flow control, and each ping without a
+    /// reply, keeps one clone of this `Arc`.
     stalls: Arc<()>,
     request_sent: Notify,
     response_received: Notify,
 }
 
 impl Connection {
-    /// Waits for the backend's settings. Fails with `InvalidData` if it sends something else.
+    /// Performs the HTTP/2 handshake, and waits for the backend's SETTINGS frame. Fails with
+    /// `InvalidData` if the backend sends something else.
     pub(super) async fn handshake(
         OpenedStream { io, link, .. }: OpenedStream,
         is_tls: bool,
@@ -74,8 +81,9 @@ impl Connection {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(MAX_FRAME_BYTES)
             .max_header_list_size(MAX_HEAD_BYTES as u32)
-            // h2 counts late frames of a cancelled stream that it has forgotten as errors, and
-            // would end the connection of all clients for them.
+            // Frames may still arrive for a cancelled stream. If the `h2` crate has already
+            // forgotten the stream, it counts these frames as errors, and would close the
+            // connection that all clients share. The next two settings prevent this.
             .max_concurrent_reset_streams(4 * MAX_STREAMS)
             .max_local_error_reset_streams(None)
             .enable_push(false);
@@ -108,12 +116,14 @@ impl Connection {
         Ok(Self { sender, streams: Arc::default(), health, is_tls, client, link })
     }
 
-    /// Tests that the connection has neither failed nor received a GOAWAY.
+    /// Returns whether the connection is usable, which means that it has neither failed nor
+    /// received a GOAWAY frame.
     pub(super) fn is_open(&mut self, cx: &mut Context<'_>) -> bool {
         !matches!(self.sender.poll_ready(cx), Poll::Ready(Err(_)))
     }
 
-    /// Whether it has to stay open, even without requests.
+    /// Returns whether the connection is tied to a client's connection that is still open. It must
+    /// then remain open, even without requests.
     pub(super) fn is_tied(&self) -> bool {
         self.client.as_ref().is_some_and(|closing| !closing.is_cancelled())
     }
@@ -124,7 +134,8 @@ impl Connection {
     }
 }
 
-/// Runs a connection. The end or the GOAWAY of a tied one closes its client's connection.
+/// Runs an HTTP/2 connection until it closes. If the connection is tied to a client, its close or a
+/// GOAWAY frame from the backend also closes the client's connection.
 async fn run_connection(
     connection: h2::client::Connection<Box<dyn Io>>,
     tie: Option<(CancellationToken, SendRequest<Bytes>)>,
@@ -149,7 +160,8 @@ impl ConnectionHealth {
         loop {
             self.request_sent.notified().await;
             if timeout(PING_DELAY, self.response_received.notified()).await.is_ok() {
-                // Spares a busy connection a wake-up for each request.
+                // The backend has responded. Sleep for a while, so that a busy connection does not
+                // wake this task for every request.
                 sleep(PING_DELAY).await;
                 continue;
             }

@@ -1,8 +1,10 @@
-//! One request on an HTTP/2 connection. Reset codes pass in both directions.
+//! Sends one request on an HTTP/2 connection to a backend. The codes of stream resets are forwarded
+//! in both directions.
 //!
-//! Until the response begins, the request's own task sends the body and keeps a copy. A
-//! stream that the backend refuses, or that lies above the last one of its GOAWAY, was not
-//! processed and can be sent again (RFC 9113, section 8.7).
+//! Until the response begins, the request's own task sends the body and keeps a copy of it. The
+//! copy is needed if the backend refuses the stream, or if the stream's id is higher than the last
+//! id in a GOAWAY frame. In both cases the backend has not processed the request, so it can be sent
+//! again (RFC 9113, section 8.7).
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -27,14 +29,16 @@ use crate::message::{self, headers};
 use crate::message::{InterimResponseQueue, ResponseLoss};
 use crate::upstream::{AttemptFailure, answered};
 
-/// Counts as an open stream until both directions have ended.
+/// Counts as one open stream of the connection until it is dropped. The upload and the response
+/// body share this value, so it is dropped when both have ended.
 struct StreamSlot {
     _streams: Arc<()>,
 }
 
 struct ResponseBody {
     body: Http2Body,
-    /// Cancels an upload that outlasts the response's head.
+    /// Cancels the upload of the request's body. It is present only if the upload was still running
+    /// when the response began.
     cancel_tx: Option<oneshot::Sender<()>>,
     _slot: Arc<StreamSlot>,
 }
@@ -90,9 +94,11 @@ impl Connection {
 
     fn build_http2_request(&self, head: &Parts, body: &Body) -> Result<Request<()>, http::Error> {
         let mut headers = head.headers.clone();
-        // A filter may have added some.
+        // HTTP/2 forbids hop-by-hop headers other than `TE`. Remove them again here, because a
+        // filter may have added some.
         headers::remove_where(&mut headers, |name| name != "te" && headers::is_hop_by_hop(name));
-        // Framing follows the body itself, whatever the client or a filter declared.
+        // Derive `Content-Length` from the actual body, and ignore what the client or a filter has
+        // declared.
         match body.size_hint().exact() {
             Some(length) if length > 0 || !head.method.is_safe() => {
                 headers.insert(CONTENT_LENGTH, length.into())
@@ -113,8 +119,8 @@ impl Connection {
     }
 }
 
-/// Moves the rest to a task, because the client may not read the response before it has
-/// sent everything.
+/// Sends the rest of the request's body in a separate task, because the client may not read the
+/// response until it has sent everything. Returns a channel that cancels the upload.
 fn detach_upload(mut upload: BodySender<Body>, slot: Arc<StreamSlot>) -> oneshot::Sender<()> {
     let (cancel_tx, cancel_rx) = oneshot::channel();
     let name = || "an upload".to_owned();
@@ -122,7 +128,8 @@ fn detach_upload(mut upload: BodySender<Body>, slot: Arc<StreamSlot>) -> oneshot
     tokio::spawn(guard(Work::Connection, name, async move {
         let mut sending = pin!(upload.run());
         tokio::select! {
-            // The client's own reset code goes first.
+            // Poll the upload first, so that the client's own reset code takes precedence over a
+            // cancellation.
             biased;
             _ = sending.as_mut() => {}
             cancelled = cancel_rx => if cancelled.is_err() {
@@ -136,7 +143,8 @@ fn detach_upload(mut upload: BodySender<Body>, slot: Arc<StreamSlot>) -> oneshot
 
 fn classify_stream_error(upload: BodySender<Body>, err: &h2::Error) -> AttemptFailure {
     match err.reason().filter(|_| err.is_remote()) {
-        // h2 reports a GOAWAY only to the streams above its last id.
+        // The `h2` crate reports a GOAWAY only to streams whose id is higher than the last id in
+        // that frame. The backend has not processed these streams.
         Some(reason) if err.is_go_away() || reason == Reason::REFUSED_STREAM => {
             AttemptFailure::Refused(upload.into_whole_body())
         }

@@ -1,8 +1,10 @@
-//! The end of a connection on one side of the hops reaches the other side.
+//! Tests that a close or a reset on one side of the two mesh hops reaches the application on the
+//! other side.
 
 use super::*;
 
-/// The ways to a member: through a Service, to its address, and from outside the mesh.
+/// The ways in which a client can reach a mesh member: through a Service, directly at its address,
+/// or from outside the mesh.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum AccessPath {
     Service,
@@ -33,7 +35,8 @@ impl MeshFixture {
         self.hops[usize::from(self.path == AccessPath::Outside)].connect_and_send(first).await
     }
 
-    /// Returns the server's end of the next connection that carries something.
+    /// Accepts connections until one of them carries data, and returns the server's socket of that
+    /// connection.
     async fn accept_server_side(&self) -> TcpStream {
         loop {
             let server = with_test_timeout(self.listener.accept()).await.unwrap().0;
@@ -43,7 +46,8 @@ impl MeshFixture {
         }
     }
 
-    /// Returns client and server after a request and this answer.
+    /// Opens a connection, and exchanges `request` and `response` on it. Returns the client's and
+    /// the server's socket.
     async fn exchange_once(&self, request: &str, response: &str) -> [TcpStream; 2] {
         let mut client = self.connect_client(request).await;
         let mut server = self.accept_server_side().await;
@@ -59,7 +63,8 @@ impl MeshFixture {
     }
 }
 
-/// Ends one side, and returns what the other side learns.
+/// Closes the socket `closing`, with a reset if `is_reset` is true. Returns whether the socket
+/// `other` then receives a reset.
 async fn close_and_detect_reset(closing: TcpStream, is_reset: bool, mut other: TcpStream) -> bool {
     socket2::SockRef::from(&closing).set_linger(is_reset.then_some(Duration::ZERO)).unwrap();
     drop(closing);
@@ -70,7 +75,8 @@ async fn close_and_detect_reset(closing: TcpStream, is_reset: bool, mut other: T
 async fn a_close_stays_a_close_and_a_reset_a_reset() {
     let upgrade = ("GET / HTTP/1.1|Upgrade: a||", "HTTP/1.1 101 Go|Upgrade: a||");
     for path in PATHS {
-        // Between requests, a Service may have other endpoints.
+        // Skip the idle connection for a Service. It can outlive its server, because the next
+        // request may use another endpoint.
         let idle = (path != AccessPath::Service).then_some((GET, OK));
         for (request, answer) in [(GET, ""), upgrade].into_iter().chain(idle) {
             for (is_reset, by_server) in
@@ -196,7 +202,8 @@ async fn a_new_access_rule_cancels_only_the_open_requests_that_it_rejects() {
         for stream in &mut denied {
             let mut rest = Vec::new();
             let _ = with_test_timeout(stream.read_to_end(&mut rest)).await;
-            // A hop may have repeated the request that had no answer yet.
+            // A 403 is possible too, because a hop may have retried the request that had no
+            // response yet.
             assert!(rest.is_empty() || rest.starts_with(b"HTTP/1.1 403"), "{path:?}");
         }
         write_text(&mut server, "1|b|").await;

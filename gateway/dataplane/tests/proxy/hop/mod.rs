@@ -1,4 +1,5 @@
-//! Two hops with mutual TLS between them. The test plays client and server, byte for byte.
+//! Tests two mesh hops that are connected by mutual TLS. Each test acts as both the client and the
+//! server, and checks the exact bytes that arrive.
 
 mod fate;
 
@@ -113,7 +114,8 @@ impl TestHop {
         end
     }
 
-    /// Starts a process, and returns the one before.
+    /// Starts a new proxy on the hop's socket, as a restart of the mesh proxy would. Returns the
+    /// previous proxy, if there was one.
     fn start_proxy(&mut self) -> Option<Proxy> {
         let first_request_timeout = 600 * BRIEF;
         let proxy =
@@ -147,14 +149,16 @@ fn start_two_hops(server: SocketAddr) -> [TestHop; 2] {
     [TestHop::new(Side::Outbound, web, inbound.address()), inbound]
 }
 
-/// Returns client and server of a connection that begins with `first`.
+/// Starts two hops, and opens a connection through them on which the client sends the text `first`.
+/// Returns the hops, and the client's and the server's socket.
 async fn connect_through_hops(first: &str) -> ([TestHop; 2], [TcpStream; 2]) {
     let listener = TcpListener::bind(ANY_PORT).await.unwrap();
     let ends = start_two_hops(listener.local_addr().unwrap());
     let client = ends[0].connect_and_send(first).await;
     loop {
         let mut server = with_test_timeout(listener.accept()).await.unwrap().0;
-        // After a stall, a hop may have opened a connection in vain.
+        // Skip a connection that closes without data. If the machine has stalled, a hop may have
+        // opened a connection that it never used.
         if first.is_empty()
             || with_test_timeout(server.peek(&mut [0])).await.is_ok_and(|length| length > 0)
         {
@@ -164,10 +168,12 @@ async fn connect_through_hops(first: &str) -> ([TestHop; 2], [TcpStream; 2]) {
     }
 }
 
+/// Writes `text` to the stream. Each `|` stands for CRLF.
 async fn write_text(stream: &mut TcpStream, text: &str) {
     stream.write_all(text.replace('|', "\r\n").as_bytes()).await.unwrap();
 }
 
+/// Reads from the stream, and asserts that the bytes equal `text`. Each `|` stands for CRLF.
 async fn expect_text(stream: &mut TcpStream, text: &str) {
     for (position, byte) in text.replace('|', "\r\n").bytes().enumerate() {
         let got = with_test_timeout(stream.read_u8()).await.expect(text);
@@ -181,7 +187,8 @@ async fn expect_read_error(stream: &mut TcpStream) -> ErrorKind {
 
 #[tokio::test]
 async fn both_ends_get_the_bytes_that_the_other_has_sent() {
-    // The client and the server take turns, and `.` closes one direction.
+    // The client and the server send the texts in each list alternately. The text `.` means that
+    // the sender closes its sending side.
     for turns in [
         &[
             "GET /../%?q=\"é\" HTTP/1.1|b: 1|hOST: A_b|X-Forwarded-For: c|B: 2|Connection: close||",

@@ -1,6 +1,7 @@
-//! Detects a client's protocol from its first bytes. It does no I/O.
+//! Detects a client's protocol from its first bytes. This module does no I/O.
 //!
-//! `None` asks for more bytes. That is rare for other protocols, whose clients wait for an answer.
+//! A result of `None` means that more bytes are needed. This must be rare for unknown protocols,
+//! because their clients may wait for a response before they send more.
 
 use rustls::server::{Accepted, Acceptor};
 
@@ -8,11 +9,12 @@ use crate::server::listen::http2::PREFACE;
 use crate::table::{MESH_HTTP, MESH_TCP};
 
 const METHODS: [&str; 7] = ["GET ", "HEAD ", "POST ", "PUT ", "DELETE ", "OPTIONS ", "PATCH "];
-/// The start of a TLS record with a handshake.
+/// The first two bytes of a TLS record that contains a handshake message.
 const TLS_HANDSHAKE_PREFIX: &[u8] = b"\x16\x03";
 
 pub(super) enum DetectedProtocol {
-    /// With the ClientHello, which holds all bytes so far.
+    /// The mesh's mutual TLS. The value is the ClientHello, which contains all bytes that were read
+    /// so far.
     Mesh(Box<Accepted>),
     Http1,
     Http2,
@@ -20,13 +22,15 @@ pub(super) enum DetectedProtocol {
     Opaque,
 }
 
-/// Tells the mesh's TLS from an application's own.
+/// Distinguishes the mesh's mutual TLS from all other traffic, including an application's own TLS.
+/// Returns `None` if more bytes are needed.
 pub(super) fn detect_mesh_tls(mut start: &[u8]) -> Option<DetectedProtocol> {
     if !is_either_a_prefix(start, TLS_HANDSHAKE_PREFIX) {
         return Some(DetectedProtocol::Opaque);
     }
     let mut acceptor = Acceptor::default();
-    // An empty read would count as the end of the stream.
+    // Never pass empty input to rustls, because it would treat an empty read as the end of the
+    // stream.
     while !start.is_empty() && acceptor.read_tls(&mut start).is_ok_and(|length| length > 0) {}
     let Ok(hello) = acceptor.accept().transpose()? else { return Some(DetectedProtocol::Opaque) };
     let is_mesh_protocol = |offer| [MESH_HTTP, MESH_TCP].map(str::as_bytes).contains(&offer);
@@ -39,7 +43,8 @@ pub(super) fn detect_mesh_tls(mut start: &[u8]) -> Option<DetectedProtocol> {
     })
 }
 
-/// Recognises the preface of HTTP/2, or the request line of HTTP/1.
+/// Detects the HTTP/2 connection preface or an HTTP/1 request line. Returns `None` if more bytes
+/// are needed.
 pub(super) fn detect_http(start: &[u8]) -> Option<DetectedProtocol> {
     if is_either_a_prefix(start, PREFACE) {
         return (start.len() >= PREFACE.len()).then_some(DetectedProtocol::Http2);
@@ -56,12 +61,12 @@ pub(super) fn detect_http(start: &[u8]) -> Option<DetectedProtocol> {
     (!is_valid || !is_likely).then_some(DetectedProtocol::Opaque)
 }
 
-/// Tests whether a greeting begins with a short SETTINGS frame.
+/// Returns whether a server's first bytes are the start of a short HTTP/2 SETTINGS frame.
 pub(super) fn is_http2_server(greeting: &[u8]) -> bool {
     matches!(greeting, [0, 0, length, 4, 0, 0, 0, 0, 0, ..] if length % 6 == 0)
 }
 
-/// Tests whether one begins with the other.
+/// Returns whether one of the two byte strings is a prefix of the other.
 fn is_either_a_prefix(first: &[u8], second: &[u8]) -> bool {
     first.iter().zip(second).all(|(a, b)| a == b)
 }

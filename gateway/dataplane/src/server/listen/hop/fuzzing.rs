@@ -1,4 +1,5 @@
-//! Compares the hop's HTTP/1 reader with itself and with hyper's, on arbitrary requests.
+//! Fuzzes the mesh proxy's HTTP/1 parser. The parser must find the same requests however the input
+//! is split into reads, and it must agree with hyper's parser.
 
 use std::cell::RefCell;
 use std::io;
@@ -15,7 +16,7 @@ use super::requests::RequestReader;
 use crate::message::http1::VerbatimHead;
 use crate::socket::Io;
 
-/// Well-formed connections, as a start for damaged ones.
+/// Well-formed HTTP/1 byte streams, from which damaged inputs are derived.
 pub const HOP_SAMPLES: [&str; 4] = [
     "GET /a?b HTTP/1.1\r\nHost: a\r\nb: 1\r\nB: 2\r\n\r\n\r\nOPTIONS * HTTP/1.1\nHost: a\n\n",
     "PUT /%zz HTTP/1.1\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nhiGET / HTTP/1.0\r\n\r\n",
@@ -24,7 +25,7 @@ pub const HOP_SAMPLES: [&str; 4] = [
     "GET / HTTP/1.1\r\n\r\nGET http://a/#b HTTP/1.1\r\n\r\nCONNECT a:1 HTTP/1.1\r\n\r\nrest",
 ];
 
-/// A request as the hop would forward it.
+/// A parsed request, in the form in which the mesh proxy would forward it.
 #[derive(Debug, PartialEq)]
 struct ParsedRequest {
     method: Method,
@@ -34,11 +35,12 @@ struct ParsedRequest {
     trailers: HeaderMap,
 }
 
-/// Reads a client's connection, and returns the number of its requests. Before the connection,
-/// `data` has a byte that selects whether guards need every request, and four sizes for the
-/// pieces in which it arrives.
+/// Parses the bytes of a client's connection, and returns the number of requests in them.
 ///
-/// Panics if the result depends on the pieces, or if hyper finds other requests.
+/// The first byte of `data` selects whether access rules must see every request. The next four
+/// bytes are the sizes of the pieces in which the input arrives. The remaining bytes are the input.
+///
+/// Panics if the result depends on the sizes of the pieces, or if hyper finds different requests.
 pub fn hop(data: &[u8]) -> usize {
     let Some(([mode, sizes @ ..], input)) = data.split_first_chunk::<5>() else { return 0 };
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
@@ -53,7 +55,8 @@ pub fn hop(data: &[u8]) -> usize {
         for (request, (method, body)) in whole.iter().zip(parse_with_hyper(input).await) {
             assert_eq!((&request.method, &request.body), (&method, &body));
         }
-        // Otherwise a request would pass routes and guards as a stream.
+        // Input that contains a request must be detected as HTTP/1. Otherwise the request would be
+        // relayed as opaque TCP, and would bypass routes and access rules.
         assert!(
             whole.is_empty() || matches!(detect::detect_http(input), Some(DetectedProtocol::Http1))
         );
@@ -61,7 +64,8 @@ pub fn hop(data: &[u8]) -> usize {
     })
 }
 
-/// Each read gets one piece of `input`. Their sizes repeat.
+/// Parses `input` with the mesh proxy's parser. Each read returns one piece of `input`, and the
+/// sizes of the pieces cycle through `sizes`.
 async fn parse_with_hop_parser(
     input: &[u8],
     sizes: &[usize],
@@ -79,7 +83,8 @@ async fn parse_with_hop_parser(
             Ok(Some(request)) => request,
             Ok(None) if matches!(requests.read_more().await, Ok(true)) => continue,
             _ => {
-                // The rest goes to the server unread, so none of it may be missing.
+                // The unparsed input would be relayed to the server as it is, so none of its bytes
+                // may be missing.
                 assert!(
                     input
                         .windows(requests.input.len().max(1))

@@ -1,18 +1,20 @@
-//! The HTTP/1 server of a hop.
+//! The HTTP/1 server of the mesh proxy.
 //!
-//! Applications would notice hyper's server: it respells and reorders headers, drops trailers,
-//! answers `Expect` itself, and cannot hand back a request that it does not understand.
+//! hyper's server is not used, because applications would notice it. It changes the spelling and
+//! order of headers, drops trailers, and responds to `Expect` itself. It also cannot hand back a
+//! request that it does not understand.
 //!
 //! Invariants:
 //!
-//! - Requests are served one at a time. Pipelined ones wait in the input buffer.
-//! - A request that the hop cannot parse never bypasses a route or guard. If any of them reads
-//!   requests, the client gets 400. Otherwise the rest of the connection is relayed as opaque TCP,
-//!   provided that the guards admit that.
-//! - The connection is reused only after a complete response that did not end by closing, and after
-//!   the request's body has been read to its end. Both heads must allow it, except on a trunk.
-//! - A truncated response never looks complete. If only the close marks its end, the client gets a
-//!   reset.
+//! - Requests are served one at a time. Pipelined requests wait in the input buffer.
+//! - A request that the hop cannot parse never bypasses a route or an access rule. If a route or an
+//!   access rule must see each request, the client gets status 400. Otherwise the rest of the
+//!   connection is relayed as opaque TCP, if the access rules allow that.
+//! - The connection is reused only if the response was complete and was not ended by a close, and
+//!   if the request's body has been read to its end. Except on a trunk, the headers of both the
+//!   request and the response must also allow keep-alive.
+//! - A truncated response never looks complete. If only the close of the connection marks the end
+//!   of the response, the client gets a reset.
 
 use std::future::{pending, poll_fn};
 use std::io;
@@ -45,7 +47,8 @@ use crate::server::upgrade;
 use crate::socket::Io;
 use crate::upstream::http1::UpgradedConnection;
 
-/// Closing with unread input would reset the connection before the client has the response.
+/// The time for which the proxy keeps reading before it closes a connection. Closing with unread
+/// input would reset the connection before the client has received the response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 const BAD_REQUEST: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
@@ -58,30 +61,33 @@ struct Http1Server<'a> {
     encoder: MessageEncoder,
     interim: Arc<InterimResponseQueue>,
     is_trunk: bool,
-    /// The request and the server's stream, after the response 101.
+    /// The exchange and the server's stream. They are set after a `101 Switching Protocols`
+    /// response.
     upgraded: Option<(Box<Exchange>, UpgradedConnection)>,
 }
 
-/// The facts about a request that shape its response.
+/// The properties of a request that affect how its response is sent.
 struct RequestInfo {
     version: Version,
     is_head: bool,
     keeps_alive: bool,
-    /// The client may or may not send the body that it has announced.
+    /// Whether the client sent `Expect` and has not received `100 Continue` yet. Such a client may
+    /// or may not send the body that it has announced.
     awaits_continue: bool,
 }
 
-/// The next use of the connection.
+/// The next step for an HTTP/1 connection, such as another request or a close.
 #[derive(PartialEq)]
 enum NextStep {
     Request,
     Close,
     Upgrade,
-    /// The rest is relayed without parsing.
+    /// The rest of the connection is relayed without being parsed.
     Opaque,
 }
 
-/// Serves requests, and then whatever follows them.
+/// Serves HTTP/1 requests. Afterwards it closes the connection, or relays the rest as an upgraded
+/// tunnel or as opaque TCP.
 pub(super) async fn serve_http1(
     connection: &Arc<Connection>,
     session: &HopSession,
@@ -100,7 +106,7 @@ pub(super) async fn serve_http1(
         upgraded: None,
     };
 
-    // Serve requests. An error resets the connection.
+    // Serve requests. If an error occurs, the connection is reset.
     let next = server.serve_requests().await.inspect_err(|error| {
         session.reset.reset_on_drop();
         pass_reset_to_server(error, origin);
@@ -108,7 +114,8 @@ pub(super) async fn serve_http1(
     let next = next.ok()?;
     let idle_upstream = origin.dedicated_connection.lock().take();
 
-    // Close: end the sending side of both connections, and read what the client still sends.
+    // To close, shut down the sending side of both connections. Then read whatever the client still
+    // sends.
     if next == NextStep::Close {
         let _ = server.writer.shutdown().await;
         if let Some(mut upstream) = idle_upstream {
@@ -121,7 +128,8 @@ pub(super) async fn serve_http1(
             .ok();
     }
 
-    // Otherwise relay the rest, beginning with the bytes that are already buffered.
+    // Otherwise relay the rest of the connection, beginning with the bytes that are already
+    // buffered.
     let client = (server.requests.io.unsplit(server.writer), server.requests.input.into());
     if next == NextStep::Upgrade {
         let (mut exchange, backend) = server.upgraded?;
@@ -139,7 +147,7 @@ pub(super) async fn serve_http1(
 }
 
 impl Http1Server<'_> {
-    /// Serves requests until the connection has another use.
+    /// Serves requests until the connection must be closed, upgraded or relayed as opaque TCP.
     async fn serve_requests(&mut self) -> io::Result<NextStep> {
         let connection = self.connection;
         let session = self.session;
@@ -165,15 +173,21 @@ impl Http1Server<'_> {
         }
     }
 
-    /// Waits for input, or for the end of a tied connection. Closing an idle connection would race
-    /// with its next request, so a drain leaves that to the client for as long as it can.
+    /// Waits until the client sends more input, or until the upstream connection that is tied to
+    /// this client sends data or closes.
+    ///
+    /// If the proxy closed an idle connection, the client might be sending its next request at the
+    /// same moment. So during a graceful shutdown, the proxy waits as long as possible for the
+    /// client to close the connection.
     async fn wait_for_input(&mut self) -> io::Result<NextStep> {
         let Self { connection, session, requests, writer, is_trunk, .. } = self;
         let is_idle_trunk = *is_trunk && requests.input.is_empty();
         let closing = async {
             connection.stop.cancelled().await;
             if is_idle_trunk {
-                // A pool drops a connection that speaks, and a parser skips an empty line.
+                // Send an empty line, so that the other hop stops using this trunk. Its pool drops
+                // an idle connection that receives data. If it has just sent a request, its parser
+                // skips the empty line.
                 write_and_flush(writer, b"\r\n").await?;
             }
             if !session.lacks_endpoints.load(Relaxed) {
@@ -187,11 +201,13 @@ impl Http1Server<'_> {
             read = requests.read_more() => return Ok(if read? { NextStep::Request } else { NextStep::Close }),
             closed = closing => return closed,
         }
-        // A server may announce its close with a 408.
+        // The server has sent data or closed the connection. A server may announce its close with a
+        // 408 response, which is relayed if possible.
         Ok(if self.may_relay_unparsed_bytes() { NextStep::Opaque } else { NextStep::Close })
     }
 
-    /// Whether the server has sent bytes that the hop does not understand, and need not.
+    /// Returns whether the server has sent bytes that the hop cannot parse, and whether the routes
+    /// and access rules allow the hop to relay these bytes unparsed.
     fn may_relay_unparsed_bytes(&self) -> bool {
         let Self { connection, session, .. } = self;
         session.origin.has_unread_server_bytes()
@@ -214,12 +230,13 @@ impl Http1Server<'_> {
         let origin = &self.session.origin;
         let loss = head.extensions.remove::<ResponseLoss>();
 
-        // Without a response from the server, the client may meet the same end as without a hop:
-        // the server's own bytes, a close or a reset.
+        // If the server sent no valid response, the client may get the same result as without the
+        // mesh: the server's raw bytes, a close or a reset.
         if loss == Some(ResponseLoss::Unreadable) && self.may_relay_unparsed_bytes() {
             return Ok(NextStep::Opaque);
         }
-        // Keep an idle upstream connection only if it is tied and has no stray bytes.
+        // Keep an idle upstream connection only if it is tied to this client and has received no
+        // unexpected bytes.
         origin
             .dedicated_connection
             .lock()
@@ -238,7 +255,8 @@ impl Http1Server<'_> {
             return if loss == Some(ResponseLoss::Closed) { Ok(NextStep::Close) } else { reset };
         }
 
-        // Choose the response's framing, and decide whether the connection stays open.
+        // Choose how the end of the response's body is marked, and decide whether the connection
+        // stays open.
         let is_chunked = request.version == Version::HTTP_11
             && (verbatim.is_none() || head.headers.contains_key(TRANSFER_ENCODING));
         let framing = match body.size_hint().exact() {
@@ -255,7 +273,8 @@ impl Http1Server<'_> {
         };
         let is_framed = !matches!(framing, Some(Framing::Undeclared));
 
-        // Send the response. Keep reading meanwhile, since the upload may not have ended.
+        // Send the response. Meanwhile keep reading from the client, because its upload may not
+        // have ended.
         self.encoder.start(body, |output, _| {
             let standard_reason = head.status.canonical_reason().unwrap_or_default().as_bytes();
             let reason = head.extensions.get().map_or(standard_reason, ReasonPhrase::as_bytes);
@@ -277,13 +296,16 @@ impl Http1Server<'_> {
             Err(error) = self.requests.read_until_client_closes(origin) => return Err(error),
             sent = poll_fn(|cx| self.encoder.poll_send(cx, &mut self.writer)) => sent,
         };
-        // If its body has failed, send the part that has arrived and end the connection.
+        // If the response's body has failed, send the part that has arrived, and then close or
+        // reset the connection.
         if let Err(error) = sent {
             tokio::select! {
                 Err(error) = self.requests.read_until_client_closes(origin) => return Err(error),
                 sent = poll_fn(|cx| self.encoder.poll_send_buffered(cx, &mut self.writer)) => sent?,
             }
-            // Without its framing, a closed body would look complete.
+            // The client must notice that the body is truncated. A normal close is enough if the
+            // body has a length or is chunked. Otherwise, or if the server sent a reset, reset the
+            // connection.
             let may_close_normally = is_framed && !origin.is_server_reset.load(Relaxed);
             return if may_close_normally {
                 Ok(NextStep::Close)
@@ -295,7 +317,8 @@ impl Http1Server<'_> {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
 
-        // Prepare for what follows: the tunnel, or the next head after the rest of this body.
+        // Prepare the next step. An upgrade needs the server's stream. Before another request, the
+        // rest of this request's body must be read.
         if next == NextStep::Upgrade {
             self.upgraded = exchange.zip(head.extensions.remove());
         }
@@ -305,7 +328,8 @@ impl Http1Server<'_> {
         Ok(next)
     }
 
-    /// Waits for the head of the response, and sends the interim ones.
+    /// Forwards the request, and waits for the head of the final response. Meanwhile it sends
+    /// interim (1xx) responses to the client.
     async fn wait_for_response_head(
         &mut self,
         request: &mut RequestInfo,
@@ -332,7 +356,8 @@ impl Http1Server<'_> {
                 }
             }
         };
-        // A client that has closed its sending side may be waiting, or gone.
+        // A client that has closed its sending side may still wait for the response, or it may be
+        // gone. So give up only after a timeout.
         let client_gone = async {
             requests.read_until_client_closes(&session.origin).await?;
             sleep(connection.shared.options.client_timeout).await;
@@ -345,7 +370,8 @@ impl Http1Server<'_> {
         }
     }
 
-    /// Decides whether the connection stays, and says so where the application's head does not.
+    /// Decides whether the connection stays open after this response. If the application's headers
+    /// do not express this decision, adds a header that does.
     fn decide_keep_alive(
         &self,
         request: &RequestInfo,
@@ -354,11 +380,13 @@ impl Http1Server<'_> {
         headers: &mut http::HeaderMap,
     ) -> NextStep {
         let both_want_keep_alive = request.keeps_alive && keeps_alive(version, headers);
-        // A client that got no `100 Continue` may never send its body, so the start of its next
-        // request is unknown. A draining connection closes unless more input waits.
+        // A client that got no `100 Continue` may never send its body, so the proxy cannot know
+        // where the next request starts. A connection that is shutting down also closes, unless
+        // more input is already waiting.
         let must_close = (request.awaits_continue && self.requests.is_uploading())
             || (self.connection.stop.is_cancelled() && self.requests.input.is_empty());
-        // A trunk has a header of its own, which leaves `Connection` to the applications.
+        // A trunk between two hops uses a separate header for this decision, so that the
+        // applications' `Connection` header stays unchanged.
         let (name, value, next) = match (self.is_trunk, must_close) {
             (true, _) if must_close || failure.is_some() => {
                 (TRUNK_HEADER, failure.unwrap_or("closes"), NextStep::Close)

@@ -1,19 +1,23 @@
-//! The hop: the mesh's transparent proxy for connections that netfilter redirects to it.
+//! The mesh's transparent proxy, which serves the connections that netfilter redirects to it. A
+//! call passes this proxy on the client's side and on the server's side. Each side is a *hop*.
 //!
 //! ```text
 //!  client ─▶ outbound hop ═══ mutual TLS ═══▶ inbound hop ─▶ server
-//!            routes                           guards
+//!            routes                           access rules
 //! ```
 //!
-//! `sniff` waits until either end speaks, and `detect` names the protocol. HTTP requests go through
-//! the gateway's `exchange`; `stream` relays everything else as opaque TCP. `session` holds the
-//! connection's state, and ends it when a guard refuses it or its pod ends.
+//! `sniff` waits until the client or the server sends data, and `detect` identifies the protocol.
+//! HTTP requests pass through the gateway's module `exchange`, and `stream` relays everything else
+//! as opaque TCP. `session` contains the connection's state. It closes the connection if an access
+//! rule rejects the client, or if the pod terminates.
 //!
-//! - A *guard* is a policy that can refuse a client, such as strict mutual TLS or authorization.
-//! - A *trunk* is a pooled HTTP connection between two hops. It outlives the connections of their
+//! - An *access rule* is a policy that can reject a client, such as strict mutual TLS or
+//!   authorization.
+//! - A *trunk* is a pooled HTTP connection between two hops. It outlives the connections of the
 //!   applications.
-//! - A *tied* upstream connection belongs to one client, such as one that has dialled a pod and no
-//!   Service. When either connection ends, so does the other.
+//! - A *tied* upstream connection belongs to a single client, such as a client that connected
+//!   directly to a pod instead of a Service. When one of the two connections ends, the other ends
+//!   too.
 
 mod detect;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -52,48 +56,57 @@ use crate::table::{Destination, Dialler, MESH_HTTP, spiffe_id};
 use crate::telemetry::observer::Observer;
 use crate::upstream;
 
-/// The connections that a socket gets.
+/// The direction of the connections that a listening socket of the mesh proxy receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Those that an application opens.
+    /// The connections that an application in the pod opens.
     Outbound,
-    /// Those for an application, with mutual TLS or without.
+    /// The connections to an application in the pod, with or without mutual TLS.
     Inbound {
-        /// The client is likely to begin with mutual TLS, so the server must not speak first.
+        /// Whether the client is likely to begin with a mutual TLS handshake. In that case the
+        /// server must not send data first.
         expects_mesh: bool,
     },
 }
 
-/// The decisions about redirected connections.
+/// Provides the routes, access rules and TLS settings for the connections that are redirected to
+/// the mesh proxy.
 pub trait Hop: Send + Sync {
-    /// Waits, for a limited time, until [`Self::destination`] knows its answer.
+    /// Waits for a limited time until [`Self::destination`] has the information that it needs for
+    /// this connection.
     fn ready<'a>(&'a self, _peer: &'a Peer) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    /// Returns the routes and guards of a connection, or the reason to refuse it. For an open
-    /// connection an error means that the hop's pod has ended.
+    /// Returns the routes and access rules for a connection, or the reason why the connection is
+    /// rejected. If the connection is already open, an error means that the hop's pod has
+    /// terminated.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String>;
 
-    /// Whether the client of an outbound connection has dialled one server, and no Service.
+    /// Returns whether the client of an outbound connection connected directly to one server,
+    /// instead of to a Service.
     fn is_direct(&self, _peer: &Peer) -> bool {
         false
     }
 
-    /// Returns the origin of onward connections. An inbound one serves only this connection.
+    /// Returns the dialler that opens the upstream connections for this client. In an inbound hop,
+    /// the dialler is used only for this one client connection.
     fn dialler(&self, peer: &Peer) -> Dialler;
 
-    /// Returns the settings for an inbound handshake. They must verify the client's certificate.
+    /// Returns the TLS configuration for an inbound handshake. The configuration must verify the
+    /// client's certificate.
     fn tls(&self) -> BoxFuture<'_, io::Result<Arc<ServerConfig>>> {
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
     }
 
-    /// Asks that a stopping pod keep its network until the result is dropped.
+    /// Requests that a stopping pod keeps its network until the returned file descriptor is
+    /// dropped.
     fn hold_network(&self) -> Option<OwnedFd> {
         None
     }
 
-    /// Returns the observer that takes the place of the metrics by route.
+    /// Returns the observer that measures this hop's traffic, if there is one. It replaces the
+    /// gateway's metrics for each route.
     fn observer(&self) -> Option<&dyn Observer> {
         None
     }
@@ -113,7 +126,8 @@ pub(super) async fn serve_redirected_connection(
     mut connection: Connection,
     stream: TcpStream,
 ) -> io::Result<()> {
-    // Find the address that the client has dialled, and its routes and guards.
+    // Find the address to which the client connected, and the routes and access rules for that
+    // address.
     Arc::make_mut(&mut connection.peer).destination = Some(original_destination(&stream)?);
     let reset = ResetSwitch::default();
     let io = Box::new(Socket::for_relay(stream, &reset, listener.side == Side::Outbound)?);
@@ -125,11 +139,12 @@ pub(super) async fn serve_redirected_connection(
     let session = Arc::new(session.map_err(io::Error::other)?);
     connection.hop_session = Some(session.clone());
 
-    // Serve the connection until it ends, or until the session demands a reset.
+    // Serve the connection until it ends, or until the session decides that it must be reset.
     let peer = connection.peer.clone();
     let task_session = session.clone();
     let name = || "a connection of a hop".to_owned();
-    // A task of its own, so that no request polls the other branch.
+    // Serve the connection in a separate task. Otherwise each request would also poll the other
+    // branch of the `select!` below.
     let serving = Box::pin(async move {
         detect_protocol_and_serve(connection, &task_session, (io, Vec::new())).await
     });
@@ -142,7 +157,8 @@ pub(super) async fn serve_redirected_connection(
     Ok(())
 }
 
-/// Detects the protocol and starts its server. After a TLS handshake it detects again, inside.
+/// Detects the client's protocol, and serves the connection with that protocol. After a mutual TLS
+/// handshake, the detection is repeated on the decrypted stream.
 async fn detect_protocol_and_serve(
     mut connection: Connection,
     session: &HopSession,
@@ -178,7 +194,8 @@ async fn detect_protocol_and_serve(
                 drop(upstream);
                 Box::pin(connect_and_serve_http2(&Arc::new(connection), session, client)).await;
             }
-            // This also refuses the HTTP clients that are not admitted.
+            // HTTP clients that the access rules do not admit also arrive here, and are then
+            // rejected.
             _ => {
                 Box::pin(stream::relay_opaque_stream(
                     &Arc::new(connection),
@@ -193,7 +210,8 @@ async fn detect_protocol_and_serve(
     }
 }
 
-/// Reaches a server first: a gRPC client takes the hop's settings for a sign that it is ready.
+/// Serves HTTP/2, but first connects to a server. A gRPC client treats the hop's SETTINGS frame as
+/// a sign that the server is ready.
 async fn connect_and_serve_http2(
     connection: &Arc<Connection>,
     session: &HopSession,
@@ -219,7 +237,8 @@ async fn connect_and_serve_http2(
             .await;
 }
 
-/// Completes a handshake of mutual TLS, which alone gives a client an identity.
+/// Completes a mutual TLS handshake, and records the client's identity. This is the only way in
+/// which a client gets an identity.
 async fn accept_mtls(
     connection: &mut Connection,
     session: &HopSession,
@@ -240,13 +259,13 @@ async fn accept_mtls(
     Ok(Box::new(stream))
 }
 
-/// Returns the address that the client dialled before netfilter redirected it.
+/// Returns the address to which the client connected before netfilter redirected the connection.
 fn original_destination(stream: &TcpStream) -> io::Result<SocketAddr> {
     use rustix::net::sockopt::{ip_original_dst, ipv6_original_dst};
     let local = stream.local_addr()?;
     let original = match local {
         SocketAddr::V4(_) => ip_original_dst(stream).map(SocketAddr::V4),
-        // Without the flow label, which would make equal addresses differ.
+        // Drop the IPv6 flow label, because it would make equal addresses compare as different.
         SocketAddr::V6(_) => {
             ipv6_original_dst(stream).map(|address| (*address.ip(), address.port()).into())
         }

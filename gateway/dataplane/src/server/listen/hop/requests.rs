@@ -1,15 +1,17 @@
-//! The receiving half of a hop's HTTP/1 server: parses request heads and streams their bodies.
+//! The receiving half of the mesh proxy's HTTP/1 server. It parses request heads, and streams the
+//! request bodies.
 //!
 //! Invariants:
 //!
-//! - `input` holds exactly the received bytes that are not consumed. A head is consumed only when
-//!   it is accepted, so an [`Unreadable`] one can still be relayed unchanged.
-//! - A request with ambiguous framing is unreadable. `Transfer-Encoding` must be exactly
-//!   `chunked`, in HTTP/1.1, and without a length. All lengths must be valid and equal.
-//! - The next head is parsed only after the current body has ended, so no body is mistaken for a
-//!   request. For that the server calls [`Requests::finish_upload`] between requests.
-//! - Reading ahead stops once [`MAX_HEAD_BYTES`] wait in `input`.
-//! - All waiting is cancel-safe.
+//! - `input` contains exactly the bytes that were received but not yet consumed. A head is consumed
+//!   only when it is accepted, so an [`UnparsableRequest`] can still be relayed unchanged.
+//! - A request with ambiguous framing counts as unparsable. `Transfer-Encoding` must be exactly
+//!   `chunked`, and is allowed only in HTTP/1.1 and without `Content-Length`. All `Content-Length`
+//!   values must be valid and equal.
+//! - The next head is parsed only after the current body has ended, so a body is never mistaken for
+//!   a request. To ensure this, the server calls [`RequestReader::finish_upload`] between requests.
+//! - Reading ahead stops when `input` contains [`MAX_HEAD_BYTES`].
+//! - All async methods are cancel-safe.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -40,17 +42,21 @@ const BODY_READ_BYTES: usize = 64 << 10;
 pub(super) struct RequestReader {
     pub(super) io: ReadHalf<Box<dyn Io>>,
     pub(super) input: BytesMut,
-    /// The rest of the current request's body.
+    /// The decoder and the channel for the part of the current request's body that has not been
+    /// forwarded yet.
     upload: Option<(BodyDecoder, mpsc::Sender<BodyPiece>)>,
 }
 
-/// A frame, and the position in the body after it.
+/// A frame of a request body, if there is one, and the state of the body's decoder after that
+/// frame.
 type BodyPiece = (Option<Frame<Bytes>>, BodyDecoder);
 
-/// The input is no request that the hop could forward with the same meaning.
+/// The error for input that the mesh proxy cannot parse as a request and forward with the same
+/// meaning.
 pub(super) struct UnparsableRequest;
 
-/// A request's body that is still arriving: its position, and the frames from `finish_upload`.
+/// The body of a request that is still arriving. It consists of the decoder's latest state, and the
+/// channel on which `finish_upload` delivers the frames.
 struct StreamingBody(BodyDecoder, mpsc::Receiver<BodyPiece>);
 
 impl RequestReader {
@@ -58,8 +64,11 @@ impl RequestReader {
         Self { io, input: Bytes::from(early).into(), upload: None }
     }
 
-    /// Takes a request whose head is complete. `must_read` also takes those whose target the hop
-    /// would change: whole URLs, and those with a fragment.
+    /// Removes the next request from the input. Returns `None` if the request's head is not
+    /// complete yet.
+    ///
+    /// The hop would change a target that is an absolute URL or has a fragment. Such a request is
+    /// accepted only if `must_read` returns `true`.
     pub(super) fn take_request(
         &mut self,
         must_read: impl Fn() -> bool,
@@ -68,7 +77,7 @@ impl RequestReader {
             return Ok(None);
         }
 
-        // Parse the head, without consuming it.
+        // Parse the request's head, but leave its bytes in the input for now.
         let mut fields = [const { MaybeUninit::uninit() }; MAX_HOP_FIELDS];
         let mut parsed = httparse::Request::new(&mut []);
         let input = &self.input[..];
@@ -83,7 +92,8 @@ impl RequestReader {
             _ => return Err(UnparsableRequest),
         };
 
-        // Check its target and framing, and only then consume it.
+        // Check the request's target and framing. Remove the head from the input only if both are
+        // acceptable.
         let has_usual_target = parsed
             .path
             .is_some_and(|target| target.starts_with(['/', '*']) && !target.contains('#'));
@@ -92,7 +102,8 @@ impl RequestReader {
         let (head, decoder) = request.ok_or(UnparsableRequest)?;
         self.input.advance(length);
 
-        // A body that has arrived is taken whole. Otherwise `finish_upload` streams it.
+        // If the whole body has already arrived, take it at once. Otherwise `finish_upload` streams
+        // the body.
         let body = match decoder {
             BodyDecoder::Length(0) => Body::empty(),
             BodyDecoder::Length(length) if length <= self.input.len() as u64 => {
@@ -111,7 +122,7 @@ impl RequestReader {
         self.upload.is_some()
     }
 
-    /// Returns `false` at the end of the stream.
+    /// Reads more bytes from the client into `input`. Returns `false` at the end of the stream.
     pub(super) async fn read_more(&mut self) -> io::Result<bool> {
         let wanted = match self.upload {
             Some((BodyDecoder::Length(left) | BodyDecoder::ChunkData(left), _)) => left as usize,
@@ -121,10 +132,12 @@ impl RequestReader {
         Ok(self.io.read_buf(&mut self.input).await? > 0)
     }
 
-    /// Passes on the rest of the body, or discards it if nobody wants it.
+    /// Forwards the rest of the request's body. If the receiver of the body was dropped, reads and
+    /// discards the rest.
     pub(super) async fn finish_upload(&mut self) -> io::Result<()> {
         while let Some((decoder, piece_tx)) = &mut self.upload {
-            // Wait for room before decoding, so that a cancellation loses no frame.
+            // Wait for room in the channel before decoding, so that no frame is lost if this future
+            // is cancelled.
             let permit = piece_tx.reserve().await.ok();
             let frame = decoder.decode(&mut self.input).map_err(io::Error::other)?;
             let is_done = decoder.is_done();
@@ -133,7 +146,8 @@ impl RequestReader {
                 permit.send((frame, *decoder));
             }
             if is_done {
-                // An idle connection keeps no large buffer.
+                // Copy the remaining input into a new buffer, so that an idle connection does not
+                // keep a large buffer.
                 self.input = self.input[..].into();
                 self.upload = None;
             } else if !has_frame && !self.read_more().await? {
@@ -143,12 +157,14 @@ impl RequestReader {
         Ok(())
     }
 
-    /// Reads while a request is served. Returns when the client has nothing more to send.
+    /// Keeps reading from the client while a request is being served. Returns when the client has
+    /// closed its sending side.
     pub(super) async fn read_until_client_closes(
         &mut self,
         origin: &HopClientState,
     ) -> io::Result<()> {
-        // Here, because an error drops the request and its upstream connection.
+        // Pass the reset on to the server now. When the error is returned, the request and its
+        // upstream connection are dropped.
         self.read_ahead(origin).await.inspect_err(|error| pass_reset_to_server(error, origin))
     }
 
@@ -164,14 +180,17 @@ impl RequestReader {
     }
 }
 
-/// Passes the client's reset on to the server. An early close is no reset.
+/// After an error on the client's connection, makes the connection to the server end with a reset.
+/// If the client merely closed its connection too early, no reset is sent.
 pub(super) fn pass_reset_to_server(error: &io::Error, origin: &HopClientState) {
     if error.kind() != io::ErrorKind::UnexpectedEof {
         origin.forward_reset();
     }
 }
 
-/// Refuses all framing about which servers disagree (RFC 9112, section 6.3).
+/// Converts httparse's result into a request head and a decoder for the body. Returns `None` for an
+/// unsupported request, including any request whose body framing servers interpret differently (RFC
+/// 9112, section 6.3).
 fn to_head_and_decoder(
     raw: &[u8],
     parsed: &httparse::Request<'_, '_>,

@@ -1,13 +1,15 @@
-//! The state of one client connection in a hop, and every reason for which the hop ends it.
+//! The state of one client connection in the mesh proxy, and all reasons for which the proxy closes
+//! such a connection.
 //!
-//! | event | the client's connection |
+//! | Event | Effect on the client's connection |
 //! |---|---|
-//! | a changed guard refuses its stream, or an open request | is reset; of HTTP/2, only that request is |
-//! | the hop's own pod has ended | is closed between requests, and reset a moment later |
-//! | its Service has no pod left for it | is closed between requests |
+//! | A changed access rule rejects the opaque stream or an open request. | It is reset. With HTTP/2, only that request is reset. |
+//! | The hop's own pod has terminated. | It is closed between requests, and reset a moment later. |
+//! | The Service has no pod left for this client. | It is closed between requests. |
 //!
-//! The end of an upstream connection needs no decision: `stream` passes it on, and so do `http1`
-//! and `upstream::http2` for a tied one. [`crate::silence`] turns silence into such an end.
+//! The end of an upstream connection needs no decision here. `stream` passes it on to the client,
+//! and `http1` and `upstream::http2` do the same for a tied connection. [`crate::silence`] ends an
+//! upstream connection whose peer no longer responds.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -28,12 +30,14 @@ use crate::socket::ResetSwitch;
 use crate::table::{Destination, Dialler};
 use crate::upstream::{HopClientState, pool};
 
-/// Time for the connections of an ended pod to close by themselves. The agent waits a little
-/// longer before it takes the pod's network.
+/// The time that the connections of a terminated pod get to close by themselves. The agent waits a
+/// little longer before it removes the pod's network.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Further time for responses that wait in the hop for a slow client.
+/// The additional time that a terminated pod's connection gets if a response is still waiting in
+/// the proxy for a slow client.
 const RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// A check may wait for an authentication service.
+/// The maximum number of open requests that are authorized again at the same time. The checks run
+/// concurrently, because each may wait for an authentication service.
 const PARALLEL_CHECKS: usize = 64;
 
 pub(crate) struct HopSession {
@@ -41,35 +45,40 @@ pub(crate) struct HopSession {
     pub(crate) dialler: Dialler,
     pub(crate) origin: Arc<HopClientState>,
     pub(super) side: Side,
-    /// Makes the client's socket end with a reset.
+    /// The switch that makes the client's socket close with a TCP reset.
     pub(super) reset: ResetSwitch,
-    /// No endpoint is left that could serve another request.
+    /// Whether the destination has no endpoint left that could serve another request of this
+    /// client.
     pub(super) lacks_endpoints: AtomicBool,
     cached: Mutex<CachedDestination>,
     in_flight: Mutex<Vec<Weak<InFlightTraffic>>>,
-    /// Makes [`Self::watch`] authorize the entries of `in_flight` again.
+    /// Wakes [`Self::wait_until_reset_needed`], which then authorizes the entries of `in_flight`
+    /// again.
     recheck: Notify,
 }
 
-/// The hop's last answer about this connection. It is asked again after each change.
+/// The latest result of `Hop::destination` for this connection. It is requested again after each
+/// configuration change.
 struct CachedDestination {
     changes: watch::Receiver<()>,
-    /// The last one, if the pod has ended.
+    /// The connection's routes and access rules. If the pod has terminated, the last known value is
+    /// kept.
     destination: Arc<Destination>,
     has_pod_ended: bool,
 }
 
-/// A stream or request that has passed the guards. Until it is dropped, it is authorized again
-/// after each change.
+/// An opaque stream or a request that has passed the access rules. Until this value is dropped, the
+/// stream or request is authorized again after each configuration change.
 pub(crate) struct InFlightTraffic {
     connection: Arc<Connection>,
-    /// `None` for a stream.
+    /// The admitted request, or `None` if the traffic is an opaque stream.
     request: Option<tokio::sync::Mutex<Box<AdmittedRequest>>>,
     abort: Option<AbortHandle>,
 }
 
 impl HopSession {
-    /// Fails if the hop refuses the connection.
+    /// Creates the session for a new connection. Returns the reason as an error if the hop rejects
+    /// the connection.
     pub(super) fn new(
         HopListener { side, hop, mut changes }: HopListener,
         connection: &Connection,
@@ -84,7 +93,8 @@ impl HopSession {
             has_pod_ended: false,
         };
         let is_direct = side != Side::Outbound || hop.is_direct(peer);
-        // A dialler of its own keeps other clients off its pooled connections.
+        // A direct connection gets a separate dialler, so that other clients cannot use its pooled
+        // upstream connections.
         let dialler = if is_direct { Dialler::new(hop.dialler(peer)) } else { hop.dialler(peer) };
         let origin = Arc::new(HopClientState::new(is_direct, closing));
         Ok(Self {
@@ -104,7 +114,7 @@ impl HopSession {
         self.side != Side::Outbound
     }
 
-    /// Returns the newest routes and guards.
+    /// Returns the newest routes and access rules for this connection.
     pub(crate) fn destination(&self, peer: &Peer) -> Arc<Destination> {
         let cached = &mut *self.cached.lock();
         if cached.changes.has_changed().unwrap_or(true) {
@@ -117,20 +127,23 @@ impl HopSession {
         cached.destination.clone()
     }
 
-    /// Whether the client meets the loss of its server as it would without a hop. A route answers
-    /// with a status instead, as the Gateway API demands.
+    /// Returns whether the client sees a lost server as a closed or reset connection, as it would
+    /// without the mesh. If the destination has routes, the client gets an HTTP error status
+    /// instead, as the Gateway API requires.
     pub(crate) fn passes_on_server_failures(&self, peer: &Peer) -> bool {
         self.destination(peer).routes.is_none()
     }
 
-    /// Registers a request, or else the connection's stream, so that changed guards check it again.
+    /// Registers a request so that it is checked again when the access rules change. If `request`
+    /// is `None`, registers the connection's opaque stream instead.
     pub(crate) fn track_in_flight(
         &self,
         connection: &Arc<Connection>,
         request: Option<Box<AdmittedRequest>>,
         abort: Option<AbortHandle>,
     ) -> Arc<InFlightTraffic> {
-        // The guards may have changed while the request waited for its authentication.
+        // The access rules may have changed while the request waited for its authentication. If so,
+        // trigger a new check.
         let newest = self.destination(&connection.peer);
         if let Some(admitted) = &request {
             let checked_policies = admitted.routed.gateway_policies.iter().map(Arc::as_ptr);
@@ -142,7 +155,7 @@ impl HopSession {
         let request = request.map(tokio::sync::Mutex::new);
         let entry = Arc::new(InFlightTraffic { connection: connection.clone(), request, abort });
         let mut entries = self.in_flight.lock();
-        // Drop finished entries only when the list would have to grow.
+        // Remove finished entries only when the list is full and would otherwise have to grow.
         if entries.len() == entries.capacity() {
             entries.retain(|entry| entry.strong_count() > 0);
         }
@@ -150,7 +163,8 @@ impl HopSession {
         entry
     }
 
-    /// Notes that a tracked request has switched protocols.
+    /// Records that a tracked request has become a tunnel through a protocol upgrade, and triggers
+    /// a new check of the access rules.
     pub(super) async fn mark_as_tunnel(&self, entry: &InFlightTraffic) {
         if let Some(request) = &entry.request {
             request.lock().await.is_tunnel = true;
@@ -158,11 +172,12 @@ impl HopSession {
         }
     }
 
-    /// Follows the hop's changes. Returns when the connection has to be reset.
+    /// Reacts to each change of the hop's configuration. Returns when the connection must be reset.
     pub(super) async fn wait_until_reset_needed(&self, peer: &Peer) {
         let mut changes = self.cached.lock().changes.clone();
         loop {
-            // If the pod has ended, drain the connection and then reset it.
+            // If the pod has terminated, give the connection time to close gracefully, and then
+            // reset it.
             let destination = self.destination(peer);
             if self.cached.lock().has_pod_ended {
                 self.origin.closing.cancel();
@@ -174,11 +189,12 @@ impl HopSession {
                 }
                 return;
             }
-            // Check the open requests or the stream against the newest guards.
+            // Check the open requests or the opaque stream against the newest access rules.
             if Box::pin(self.reauthorize_all()).await {
                 return;
             }
-            // Wait for the next change. Close gracefully if no endpoint is left.
+            // Wait for the next configuration change. If the destination has no endpoint left,
+            // close the connection gracefully.
             let no_endpoint_left = async {
                 let upstream = destination
                     .required_upstream()
@@ -198,7 +214,7 @@ impl HopSession {
         }
     }
 
-    /// Lets the client's connection and its upstream connections end with a reset.
+    /// Makes the client's connection and its upstream connections close with a TCP reset.
     pub(super) fn reset_client_and_upstream(&self) {
         self.reset.reset_on_drop();
         self.origin.forward_reset();
@@ -207,7 +223,8 @@ impl HopSession {
     /// Closes the upstream connections that no other client can use.
     pub(super) fn close_private_upstreams(&self) {
         self.origin.closing.cancel();
-        // Pooled connections and requests refer to the origin, and would keep this one open.
+        // Drop the client's idle upstream connection explicitly. Pooled connections and requests
+        // still refer to `origin`, and would otherwise keep that connection open.
         self.origin.dedicated_connection.lock().take();
         if self.origin.is_direct || self.cached.lock().has_pod_ended {
             pool::remove_connections_of(&self.dialler);
@@ -218,14 +235,17 @@ impl HopSession {
         self.in_flight.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Returns `true` if the guards refuse anything that only the connection's end can stop.
+    /// Checks all open requests and streams against the newest access rules. Returns `true` if one
+    /// of them is rejected and can be stopped only by resetting the whole connection.
     async fn reauthorize_all(&self) -> bool {
         let verdicts = futures::stream::iter(self.open_in_flight_entries())
             .map(|entry| self.reauthorize(entry));
         verdicts.buffer_unordered(PARALLEL_CHECKS).any(ready).await
     }
 
-    /// As [`Self::reauthorize_all`], for one stream or request. An HTTP/2 request ends alone.
+    /// Checks one stream or request against the newest access rules. Returns `true` if the whole
+    /// connection must be reset. A rejected HTTP/2 request is aborted without affecting the
+    /// connection.
     async fn reauthorize(&self, entry: Arc<InFlightTraffic>) -> bool {
         let InFlightTraffic { connection, request, abort } = &*entry;
         let verdict = match request {
@@ -238,7 +258,8 @@ impl HopSession {
             None => stream::check_opaque_stream_allowed(connection, self)
                 .map_err(|error| error.to_string()),
         };
-        // A request may have ended meanwhile.
+        // Ignore a rejection if the request has ended during the check. In that case, `entry` is
+        // the only remaining reference.
         let Some(reason) = verdict.err().filter(|_| Arc::strong_count(&entry) > 1) else {
             return false;
         };

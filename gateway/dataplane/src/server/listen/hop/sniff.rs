@@ -1,8 +1,10 @@
-//! Protocol sniffing: the end that speaks first decides the protocol of a connection.
+//! Detects the protocol of a connection from the first bytes that the client or the server sends
+//! (protocol sniffing).
 //!
-//! A silent client may wait for the server's greeting, as with MySQL, so the hop soon dials the
-//! server. If the client then speaks HTTP after all, it is served as HTTP: a pause bypasses no
-//! route or guard. The bytes that either end has sent are kept for the code that serves it.
+//! A silent client may be waiting for the server's greeting, as with MySQL. So the hop soon
+//! connects to the server. If the client then sends HTTP after all, the connection is served as
+//! HTTP, so a client cannot bypass a route or an access rule by pausing. The bytes that either side
+//! has sent are kept for the code that serves the connection.
 
 use std::io;
 use std::pin::pin;
@@ -21,12 +23,15 @@ use crate::server::tunnel::TunnelEnd;
 use crate::table::traffic::Guards;
 use crate::table::{AppProtocol, Destination};
 
-/// Most clients that speak first have done so by then, and can use a pooled connection.
+/// The time to wait for a client's first byte before the proxy connects to the server. Most clients
+/// that send first do so within this time, and can then use a pooled connection.
 const FIRST_BYTE_WAIT: Duration = Duration::from_millis(2);
-/// For bytes that are likely to come, if their absence does no harm.
+/// The time to wait for bytes that are likely to arrive, in cases where it is harmless to continue
+/// without them.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the protocol and the upstream connection, if any. Returns `None` if the client is gone.
+/// Detects the connection's protocol. Also returns the upstream connection, if one was opened
+/// during the detection. Returns `None` if reading from the client fails.
 pub(super) async fn sniff_protocol(
     connection: &Connection,
     session: &HopSession,
@@ -40,7 +45,7 @@ pub(super) async fn sniff_protocol(
         return Some((DetectedProtocol::Opaque, None));
     }
 
-    // Let the client speak first. It gets longer if it is expected to.
+    // Wait for the client's first bytes. Wait longer if the client is expected to send first.
     let long_timeout = connection.shared.options.first_request_timeout;
     let first_byte_wait = match session.side {
         Side::Inbound { expects_mesh: true } if may_be_mesh => long_timeout / 2,
@@ -60,8 +65,9 @@ pub(super) async fn sniff_protocol(
         return Some((detected.ok()?, None));
     }
 
-    // The client is silent, so dial the server. A server that accepts only one connection must not
-    // lose it, so dialling gets some time to finish even if the client speaks meanwhile.
+    // The client has sent nothing, so connect to the server. If the client sends data meanwhile,
+    // the attempt still gets some time to finish, because some servers accept only one connection,
+    // which must not be wasted.
     let mut dialling = pin!(stream::connect_upstream(connection, session));
     let mut upstream = tokio::select! {
         upstream = &mut dialling => upstream,
@@ -72,7 +78,8 @@ pub(super) async fn sniff_protocol(
         }
     };
 
-    // Wait for either end. A server's greeting makes the connection opaque, unless it is HTTP/2.
+    // Wait until the client or the server sends data. If the server sends first, the connection is
+    // treated as opaque TCP, unless the server speaks HTTP/2.
     let mut has_failed = false;
     let server_greeting = async {
         has_failed = !upstream.read_greeting().await;
@@ -81,7 +88,8 @@ pub(super) async fn sniff_protocol(
         } else if destination.speaks != AppProtocol::Opaque
             && detect::is_http2_server(upstream.greeting())
         {
-            // gRPC servers send their settings unasked, and no client waits for them.
+            // A gRPC server sends its SETTINGS frame first, but its client does not wait for that
+            // frame. So keep waiting for the client.
             std::future::pending().await
         }
     };
@@ -92,8 +100,9 @@ pub(super) async fn sniff_protocol(
     }
 }
 
-/// The time that a client gets after its upstream connection has failed or closed. An HTTP request
-/// could still be routed, or be answered with a status.
+/// Returns how long to keep waiting for the client's first bytes after the upstream connection has
+/// failed or closed. Waiting is useful because an HTTP request could still be routed, or could get
+/// an error status.
 fn wait_after_upstream_failure(
     connection: &Connection,
     destination: &Destination,
@@ -110,7 +119,9 @@ fn wait_after_upstream_failure(
     }
 }
 
-/// Reads until `detect` knows the protocol. The first byte may take for ever, the others `detection_timeout`.
+/// Reads from the client until `detect` recognizes the protocol. There is no time limit for the
+/// first byte. If the protocol is still unknown `detection_timeout` after the first byte, the
+/// connection is treated as opaque TCP.
 async fn read_and_detect(
     (io, read): &mut TunnelEnd,
     detection_timeout: Duration,

@@ -1,6 +1,7 @@
-//! Relays connections without HTTP as opaque TCP, including their half-closes and resets.
+//! Relays connections without HTTP as opaque TCP, and passes on their half-closes and resets.
 //!
-//! The guards are checked before the hop dials, and again before it relays the first byte.
+//! The access rules are checked before the hop connects to the server, and again before it relays
+//! the first byte.
 
 use std::future::pending;
 use std::io;
@@ -17,14 +18,15 @@ use crate::telemetry::observer::{Flow, Totals};
 use crate::upstream::balance::{self, ChosenEndpoint};
 use crate::upstream::{self, OpenedStream};
 
-/// The connection to an endpoint, or the reason why there is none.
+/// The connection to an endpoint, or the error that prevented the connection.
 pub(super) struct UpstreamConnection {
     pub(super) opened: io::Result<OpenedStream>,
     source: Source,
     endpoint: Option<ChosenEndpoint>,
 }
 
-/// Checks the guards, picks a backend by weight, and connects to one of its endpoints.
+/// Checks the access rules, chooses a backend by weight, and connects to one of the backend's
+/// endpoints.
 pub(super) async fn connect_upstream(
     connection: &Connection,
     session: &HopSession,
@@ -56,12 +58,14 @@ pub(super) async fn connect_upstream(
 }
 
 impl UpstreamConnection {
-    /// Continues a connection that has carried requests.
+    /// Wraps an upstream connection that has already carried HTTP requests, so that it can continue
+    /// as opaque TCP.
     pub(super) fn from_http_connection(opened: OpenedStream, destination: &Destination) -> Self {
         Self { opened: Ok(opened), source: destination.route.source.clone(), endpoint: None }
     }
 
-    /// Waits for the server's first bytes; cancel-safe. Returns `false` if none can come.
+    /// Waits for the server's first bytes. Returns `false` if the connection has failed, or was
+    /// closed without any bytes. This method is cancel-safe.
     pub(super) async fn read_greeting(&mut self) -> bool {
         let Ok(opened) = &mut self.opened else { return false };
         opened.early.reserve(2 << 10);
@@ -76,7 +80,8 @@ impl UpstreamConnection {
     }
 }
 
-/// Relays in both directions. A refused client gets a reset.
+/// Relays opaque TCP between the client and the server in both directions. If the client is
+/// rejected, its connection is reset.
 pub(super) async fn relay_opaque_stream(
     connection: &Arc<Connection>,
     session: &HopSession,
@@ -101,7 +106,7 @@ pub(super) async fn relay_opaque_stream(
         .await;
 }
 
-/// Records a refusal.
+/// Logs that a client was rejected, and reports the rejection to the hop's observer.
 pub(super) fn report_refusal(connection: &Connection, session: &HopSession, reason: &str) {
     report_stream(
         session,
@@ -110,7 +115,8 @@ pub(super) fn report_refusal(connection: &Connection, session: &HopSession, reas
     );
 }
 
-/// Checks whether the newest guards let this client send bytes that the hop does not parse.
+/// Returns an error unless the newest access rules allow this client to send opaque TCP, which the
+/// hop does not parse.
 pub(super) fn check_opaque_stream_allowed(
     connection: &Connection,
     session: &HopSession,

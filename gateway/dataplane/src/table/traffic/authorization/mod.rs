@@ -1,8 +1,12 @@
-//! Authorization: decides whether a client may use a pod's port. Pure.
+//! Authorization in the mesh: decides whether a client may use a pod's port. This module does no
+//! I/O.
 //!
-//! A deny rule of any policy refuses. Otherwise, if any policy has allow rules, one of them
-//! must match. Doubt counts against the client: on a connection without HTTP, an allow rule
-//! with HTTP attributes never matches, and a deny rule ignores those attributes.
+//! A client is rejected if a deny rule of any policy matches. Otherwise, if any policy has allow
+//! rules, at least one allow rule must match.
+//!
+//! If the result of a rule is uncertain, the decision goes against the client. For example, on a
+//! connection without HTTP, an allow rule with HTTP attributes never matches, and a deny rule
+//! ignores those attributes.
 
 mod rule;
 mod translate;
@@ -24,76 +28,81 @@ use crate::message::path;
 use crate::table::Policy;
 use crate::table::template::TemplateVariable;
 
-/// The treatment of clients without a certificate of the mesh.
+/// The mutual TLS mode of a port. It decides what happens to clients that have no mesh certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MutualTls {
-    /// Refuses them.
+    /// Clients without a mesh certificate are rejected.
     Strict,
-    /// Admits them, without an identity.
+    /// Clients without a mesh certificate are accepted, but they have no identity.
     Permissive,
 }
 
-/// The rules of one policy.
+/// The allow and deny rules of one policy.
 #[derive(Clone, Debug, Default)]
 pub struct Authorization {
-    /// A match refuses, whatever other rules allow.
+    /// The deny rules. If one of them matches, the client is rejected, even if an allow rule
+    /// matches too.
     pub deny: Vec<Rule>,
-    /// Refuses all that no policy's list matches. An empty list allows nothing.
+    /// The allow rules. If this is set, a client is rejected unless an allow rule of this or
+    /// another policy matches. So an empty list allows nothing by itself.
     pub allow: Option<Vec<Rule>>,
 }
 
-/// The policies of a pod's port, the most specific first.
+/// The policies that contain the access rules of a pod's port, with the most specific policy first.
 #[derive(Clone, Copy)]
 pub struct Guards<'a>(pub &'a [Arc<Policy>]);
 
-/// The client of a connection.
+/// The client of a connection, as authorization rules see it.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller<'a> {
-    /// The SPIFFE id in its verified certificate.
+    /// The SPIFFE id in the client's verified certificate, if the client has one.
     pub identity: Option<&'a str>,
-    /// Its address.
+    /// The client's IP address.
     pub address: IpAddr,
-    /// The pod's address and port.
+    /// The address and port of the pod to which the client connects.
     pub destination: Option<SocketAddr>,
 }
 
-/// The reason for a refusal. Policies are given by name.
+/// The reason why a client is rejected. Policies are identified by their names.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Denial {
-    /// The client has no identity, and the mode is strict.
+    /// The client has no mesh identity, but the policy's mutual TLS mode is `Strict`.
     #[error("{0} requires mutual TLS")]
     Plain(String),
-    /// A deny rule matches. The first has the number 1.
+    /// A deny rule matches. The fields are the policy's name and the rule's number, counted from 1.
     #[error("deny rule {1} of {0} matches")]
     Denied(String, usize),
-    /// These policies have allow rules, and none matches.
+    /// The listed policies have allow rules, but none of these rules matches.
     #[error("no allow rule of {} matches", .0.join(" or "))]
     NotAllowed(Vec<String>),
-    /// A policy checks or sets credentials that only a request can have.
+    /// The connection does not use HTTP, but the policy checks or sets credentials that only an
+    /// HTTP request can have.
     #[error("{0} admits only HTTP")]
     NeedsHttp(String),
     /// A policy cannot be enforced, or excludes the client's address.
     #[error("{0}")]
     Excluded(String),
-    /// Servers read the path in too many ways, or outside of their root.
+    /// Servers could interpret the path in too many different ways, or as a path outside their
+    /// root.
     #[error("the path is ambiguous")]
     AmbiguousPath,
 }
 
 impl<'a> Guards<'a> {
-    /// Whether clients need a certificate of the mesh.
+    /// Returns whether clients need a mesh certificate.
     pub fn is_strict(self) -> bool {
         self.strict_policy().is_some()
     }
 
-    /// Whether some clients are refused. Limits do not count.
+    /// Returns whether the policies can reject some clients. Rate and size limits do not count.
     pub fn restricts(self) -> bool {
         self.is_strict()
             || self.0.iter().any(|policy| policy.restricts_access() || sets_identity_header(policy))
     }
 
-    /// Whether requests of one connection may fare differently, so that none may pass in a tunnel.
+    /// Returns whether the policies may treat the requests of one connection differently. If so,
+    /// the proxy must check each request, and must not let any pass unread through a tunnel.
     pub fn judges_requests(self) -> bool {
         // The application trusts the headers that a request template sets, so no request may
         // bypass the template.
@@ -106,7 +115,8 @@ impl<'a> Guards<'a> {
             })
     }
 
-    /// Checks the mode, which needs no knowledge of the protocol.
+    /// Checks the client against the mutual TLS mode. This check is possible before the
+    /// connection's protocol is known.
     pub fn admit_connection(self, caller: &Caller<'_>) -> Result<(), Denial> {
         match self.strict_policy() {
             Some(policy) if caller.identity.is_none() => Err(Denial::Plain(policy.name.clone())),
@@ -114,10 +124,11 @@ impl<'a> Guards<'a> {
         }
     }
 
-    /// Checks a connection without HTTP.
+    /// Checks whether a client may open a connection that does not use HTTP.
     pub fn admit_stream(self, caller: &Caller<'_>) -> Result<(), Denial> {
         self.check_mode_and_address(caller)?;
-        // The application may still find a request in bytes that are none for the proxy.
+        // The application might still find an HTTP request in bytes that the proxy does not
+        // recognize as HTTP. So reject the connection if a policy must see every request.
         let must_see_requests =
             |traffic: &Traffic| traffic.authenticates() || traffic.has_fixed_response();
         for policy in self.0 {
@@ -131,8 +142,8 @@ impl<'a> Guards<'a> {
         self.check_rules(caller, None)
     }
 
-    /// Checks a request, apart from its credentials and limits. `claims` are those of a
-    /// verified token, or null.
+    /// Checks whether a request may pass, but does not check its credentials or any limits.
+    /// `claims` contains the claims of a verified token, or is null.
     pub fn admit_request(
         self,
         caller: &Caller<'_>,
@@ -143,7 +154,8 @@ impl<'a> Guards<'a> {
         self.authorize_request(caller, head, claims)
     }
 
-    /// Checks whether some request of a client could pass. For explanations only.
+    /// Checks whether at least some request of this client could pass. Use this only to explain the
+    /// configuration, and never to admit traffic.
     pub fn may_admit(self, caller: &Caller<'_>) -> Result<(), Denial> {
         self.check_mode_and_address(caller)?;
         let denies = |rule: &Rule| rule.matches_call(caller, None, false);
@@ -151,7 +163,8 @@ impl<'a> Guards<'a> {
         self.check_deny_then_allow(&denies, &allows)
     }
 
-    /// Whether a policy checks passwords, keys or tokens.
+    /// Returns whether any of the policies checks credentials, such as passwords, API keys or
+    /// tokens.
     pub fn asks_for_credentials(self) -> bool {
         self.0.iter().any(|policy| {
             policy.basic_auth.is_some()
@@ -159,7 +172,9 @@ impl<'a> Guards<'a> {
         })
     }
 
-    /// The application gets the path as it was sent, so each way to read it has to pass.
+    /// Checks a request against the allow and deny rules. The application receives the path as the
+    /// client sent it, and servers normalize paths differently. So every possible interpretation of
+    /// the path must pass.
     pub(crate) fn authorize_request(
         self,
         caller: &Caller<'_>,
@@ -181,7 +196,7 @@ impl<'a> Guards<'a> {
         readings.iter().try_for_each(|reading| check_path(reading))
     }
 
-    /// Whether a rule has an attribute that passes the test.
+    /// Returns whether any rule checks an attribute for which `test` returns `true`.
     pub(crate) fn uses_attribute(self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
         self.authorizations()
             .flat_map(|(_, authorization)| {
@@ -228,6 +243,7 @@ impl<'a> Guards<'a> {
         Err(Denial::NotAllowed(allow_lists().map(|(policy, _)| policy.name.clone()).collect()))
     }
 
+    /// Returns the first policy that sets a mutual TLS mode, if that mode is `Strict`.
     fn strict_policy(self) -> Option<&'a Policy> {
         let (policy, mode) = self
             .access_settings()
@@ -245,7 +261,8 @@ impl<'a> Guards<'a> {
     }
 }
 
-/// Whether a policy names the client in a header. In unread bytes, the client could name another.
+/// Returns whether a policy writes the client's identity into a request header. If the proxy
+/// forwarded bytes without reading them, the client could forge that header.
 fn sets_identity_header(policy: &Policy) -> bool {
     let headers = policy.traffic.iter().flat_map(|traffic| &traffic.request.headers);
     headers

@@ -1,4 +1,4 @@
-//! Authorization rules: conditions on a connection and its request.
+//! Authorization rules, which are conditions on a connection and its request.
 
 use std::net::IpAddr;
 
@@ -13,50 +13,52 @@ use super::wildcard::WildcardPattern;
 use crate::message::{self, headers};
 use crate::table::{ConfigResult, parse_range};
 
-/// A condition.
+/// A condition on a connection or a request, which an allow rule or a deny rule checks.
 #[derive(Clone, Debug)]
 pub enum Rule {
-    /// Holds if all parts do, and so without any.
+    /// Matches if all of the nested rules match. An empty list always matches.
     All(Vec<Rule>),
-    /// Holds if one part does.
+    /// Matches if at least one of the nested rules matches.
     Any(Vec<Rule>),
-    /// Holds unless its part does.
+    /// Matches if the nested rule does not match.
     Not(Box<Rule>),
-    /// See [`Rule::field`].
+    /// Matches if an attribute has one of the accepted values. See [`Rule::field`].
     Field(Field),
 }
 
-/// A property of a connection or a request.
+/// A property of a connection or a request that a rule can check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Attribute {
     /// The client's SPIFFE id without `spiffe://`.
     Principal,
-    /// The namespace in that id.
+    /// The namespace in the client's SPIFFE id.
     Namespace,
-    /// `NAMESPACE/NAME` from that id.
+    /// The service account in the client's SPIFFE id, as `NAMESPACE/NAME`.
     ServiceAccount,
-    /// The client's address. Values may be CIDR ranges.
+    /// The client's IP address. A rule's values may be CIDR ranges.
     SourceAddress,
-    /// The pod's address. Values may be CIDR ranges.
+    /// The IP address of the destination pod. A rule's values may be CIDR ranges.
     DestinationAddress,
-    /// The pod's port.
+    /// The port of the destination pod.
     Port,
-    /// The method, in any case.
+    /// The HTTP method. It is compared without regard to case.
     Method,
-    /// The path without the query. Values may have the segments `{*}` and `{**}`.
+    /// The request's path without the query. A rule's values may contain the wildcard segments
+    /// `{*}` and `{**}`.
     Path,
-    /// The host in any case, with its port or without.
+    /// The request's host. It is compared without regard to case, both with and without its port.
     Host,
-    /// A header.
+    /// The value of the request header with this name.
     Header(HeaderName),
-    /// `ISSUER/SUBJECT` of the verified token.
+    /// The issuer and the subject of the verified token, as `ISSUER/SUBJECT`.
     TokenPrincipal,
-    /// A claim of the verified token, by the keys that lead to it.
+    /// A claim of the verified token. The strings are the JSON keys on the path to the claim.
     Claim(Vec<String>),
 }
 
-/// An attribute and its accepted values. The attribute decides which list is in use.
+/// An attribute and the values that a rule accepts for it. Depending on the attribute, the values
+/// are address ranges, ports or texts.
 #[derive(Clone, Debug)]
 pub struct Field {
     attribute: Attribute,
@@ -65,7 +67,7 @@ pub struct Field {
     texts: Vec<WildcardPattern>,
 }
 
-/// A request with one reading of its path.
+/// An HTTP request as rules see it, with one of the possible interpretations of its path.
 pub(super) struct HttpRequestView<'a> {
     pub(super) head: &'a Parts,
     pub(super) path: &'a str,
@@ -73,8 +75,8 @@ pub(super) struct HttpRequestView<'a> {
 }
 
 impl Rule {
-    /// Requires one of `values`, unless there are none, and none of `not_values`.
-    /// A text may begin or end with `*`.
+    /// Creates a rule that matches if the attribute has one of `values` and none of `not_values`.
+    /// An empty `values` accepts any value. A text value may begin or end with the wildcard `*`.
     pub fn field(
         attribute: Attribute,
         values: &[String],
@@ -139,7 +141,8 @@ impl Rule {
         }
     }
 
-    /// `in_doubt` is the result for an attribute that is unknown or ambiguous.
+    /// Returns whether the rule matches. If an attribute is unknown or ambiguous, `in_doubt` is
+    /// used as the result of checking that attribute.
     pub(super) fn matches_call(
         &self,
         caller: &Caller<'_>,
@@ -167,7 +170,8 @@ impl Attribute {
 }
 
 impl Field {
-    /// Returns `None` in doubt.
+    /// Returns whether the attribute has one of the accepted values, or `None` if the attribute is
+    /// unknown or ambiguous.
     fn try_match_call(
         &self,
         caller: &Caller<'_>,
@@ -219,7 +223,9 @@ impl Field {
         }))
     }
 
-    /// An application may read any line of a repeated header, and may take `_` for `-`.
+    /// Checks every line of a header, because an application may read any line of a repeated
+    /// header, and may treat `_` in a name like `-`. Returns `None` if the lines give different
+    /// results.
     fn matches_header(&self, head: &Parts, name: &HeaderName) -> Option<bool> {
         let lines = head.headers.iter().filter(|(other, _)| {
             headers::underscores_to_dashes(other.as_str())
@@ -244,6 +250,7 @@ impl Field {
     }
 }
 
+/// Returns the result that all items share, or `None` if the items differ or there are none.
 fn unanimous_result(mut results: impl Iterator<Item = bool>) -> Option<bool> {
     results.next().filter(|&first| results.all(|other| other == first))
 }

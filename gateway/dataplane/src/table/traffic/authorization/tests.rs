@@ -1,4 +1,4 @@
-//! Verdicts for TrafficPolicies in the namespace `shop`.
+//! Tests the authorization decisions for TrafficPolicies in the namespace `shop`.
 
 use serde_json::json;
 
@@ -10,7 +10,9 @@ fn policies_from_yaml(specs: &[&str]) -> Vec<Arc<Policy>> {
     specs.iter().copied().map(policy).map(Arc::new).collect()
 }
 
-/// Judges `NAMESPACE/ACCOUNT` or `plain`, followed for HTTP by method, target and `header=value`s.
+/// Checks a call against the policies in `specs`. `call` begins with the client, which is
+/// `NAMESPACE/ACCOUNT` or `plain`. For an HTTP request, the method, the target and any
+/// `header=value` pairs follow.
 fn authorize_call(specs: &[&str], call: &str) -> Result<(), Denial> {
     let policies = policies_from_yaml(specs);
     let words = Vec::from_iter(call.split(' '));
@@ -31,7 +33,8 @@ fn authorize_call(specs: &[&str], call: &str) -> Result<(), Denial> {
     Guards(&policies).admit_request(&caller, &request.body(()).unwrap().into_parts().0, &claims)
 }
 
-/// A rule is in doubt if it refuses a call both as an allow rule and as a deny rule.
+/// A rule is in doubt about a call if the call is rejected in both cases: when the rule is used as
+/// an allow rule, and when it is used as a deny rule.
 #[test]
 fn rules_match_or_miss_or_are_in_doubt() {
     let tricks = "a/b GET //admin,a/b GET /x/../admin,a/b GET /%61dmin,a/b GET /x/..%2fadmin,\

@@ -1,6 +1,5 @@
-//! Translates the field `authorization` of a TrafficPolicy.
-//!
-//! A value that could never match is a mistake, since it would leave a deny rule without effect.
+//! A value that could never match is reported as a mistake, because a deny rule with such a value
+//! would silently have no effect.
 
 use serde_json::Value;
 
@@ -54,7 +53,8 @@ fn parse_rule(namespace: &str, spec: &Value) -> ConfigResult<Rule> {
     })
 }
 
-/// Joins the rules for the fields of an object.
+/// Builds a rule for each field of a JSON object, and combines them into one rule that requires all
+/// of them.
 fn require_all_fields(
     object: &Value,
     parse_field: &dyn Fn(&str, &Value) -> ConfigResult<Rule>,
@@ -84,6 +84,8 @@ fn parse_accepted_values(
     Rule::one_of(attribute, &values)
 }
 
+/// Returns the requirement that `value` violates, worded to follow "must". Returns `None` if the
+/// value is valid.
 fn violated_requirement(attribute: &Attribute, value: &str) -> Option<&'static str> {
     let literal = value.strip_prefix('*').or(value.strip_suffix('*')).unwrap_or(value);
     match attribute {

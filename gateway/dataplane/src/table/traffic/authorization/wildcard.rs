@@ -1,4 +1,4 @@
-//! Wildcards in the values of authorization rules.
+//! Matches the values of authorization rules, which may contain wildcards.
 
 use percent_encoding::percent_decode_str;
 
@@ -12,9 +12,10 @@ pub(super) enum WildcardPattern {
     Exact(String),
     Prefix(String),
     Suffix(String),
-    /// Any text but the empty one.
+    /// Matches any text that is not empty.
     Present,
-    /// A path with the segments `{*}` for one segment, and `{**}` for any number.
+    /// A path template, in which `{*}` matches one segment and `{**}` matches any number of
+    /// segments.
     Template(String),
 }
 
@@ -28,7 +29,8 @@ impl WildcardPattern {
         }
     }
 
-    /// Parses a path. One with percent escapes also matches in its decoded form.
+    /// Parses a path pattern. If the pattern contains percent escapes, the result also contains its
+    /// decoded form, so that both forms match.
     pub(super) fn parse_path_patterns(text: &str) -> ConfigResult<Vec<Self>> {
         let is_template = text.contains(ONE_SEGMENT) || text.contains(MANY_SEGMENTS);
         let is_valid_segment = |segment: &str| {
@@ -67,7 +69,8 @@ impl WildcardPattern {
     }
 }
 
-/// Returns the rest of a path that starts with a template without `{**}`.
+/// Matches `template` against the start of `path`, and returns the rest of the path. `template`
+/// must not contain `{**}`.
 fn strip_template_prefix<'a>(template: &str, path: &'a str) -> Option<&'a str> {
     let mut literals = template.split(ONE_SEGMENT);
     let rest = path.strip_prefix(literals.next()?)?;
