@@ -207,7 +207,7 @@ impl AccessRuleKind {
             Self::Match => "the matches of an HTTPRoute",
             Self::Unknown => {
                 "a TrafficPolicy or with nginx.ingress.kubernetes.io/auth-url, auth-type or \
-                 allowlist-source-range, or just remove it if it guards nothing"
+                 allowlist-source-range, or just remove it if it does not restrict access"
             }
         }
     }

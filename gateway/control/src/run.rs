@@ -96,7 +96,7 @@ pub async fn run_until_moved(
         // first routing table as usual.
         started = StartupSignal::default();
     }
-    info!(addresses = ?config.addresses, "the gateway starts");
+    info!(addresses = ?config.addresses, "the gateway is starting");
     let mut tasks = JoinSet::new();
     tasks.spawn(crate::scale::serve_scale_requests(client.clone(), scale_rx).boxed());
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| watch_kind(&client, kind)));
@@ -165,7 +165,7 @@ pub async fn run_until_moved(
             }
         }
         if let Some(addresses) = state.changed_node_addresses() {
-            info!(?addresses, "the node has other addresses");
+            info!(?addresses, "the node's addresses have changed");
             state.proxy.drain(DRAIN_TIMEOUT_AFTER_ADDRESS_CHANGE).await;
             let is_stopping = shutdown.wait_for_stop_signal().now_or_never().is_some();
             return Ok((!is_stopping).then_some(addresses));
@@ -302,7 +302,7 @@ impl GatewayState {
                 self.host_ports = ports;
             }
             self.apply_table();
-            debug!(objects = translated.len(), took = ?started_at.elapsed(), "new table");
+            debug!(objects = translated.len(), took = ?started_at.elapsed(), "applied a new routing table");
             self.queue_writes_of_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
         }
         // The proxy now has a routing table, so let the startup probe succeed. The old pod on this
@@ -331,7 +331,7 @@ impl GatewayState {
             let Err(error) = result else { continue };
             self.rebind_at = Some(skiff_clock::after(Instant::now(), REBIND_PAUSE));
             if !had_failed {
-                warn!(address = %socket.bind, %error, "cannot listen, will try again");
+                warn!(address = %socket.bind, %error, "cannot listen on this address, will try again");
             }
         }
         // After a LoadBalancer Service has changed, its port is freed only a moment later. So keep

@@ -24,7 +24,7 @@ pub(crate) async fn serve_scale_requests(client: Client, mut scale_rx: mpsc::Rec
                     scale.namespace,
                     scale.deployment,
                     error = skiff_client::chain(&error),
-                    "cannot scale"
+                    "cannot scale the Deployment"
                 );
                 break;
             }
@@ -53,6 +53,6 @@ async fn scale_deployment(client: &Client, scale: &Scale) -> kube::Result<()> {
     let patch =
         requests.patch_subresource("scale", &name, &PatchParams::default(), &Patch::Merge(&patch));
     client.request::<Value>(patch.map_err(kube::Error::BuildRequest)?).await?;
-    info!(scale.namespace, scale.deployment, replicas, "scaled");
+    info!(scale.namespace, scale.deployment, replicas, "scaled the Deployment");
     Ok(())
 }

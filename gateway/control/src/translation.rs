@@ -89,7 +89,7 @@ pub(crate) fn frontend_service_key(frontend: &Key) -> Key {
 /// Formats a host pattern for messages. A wildcard pattern may be passed with or without its `*`.
 pub(crate) fn describe_host(pattern: &str) -> String {
     match pattern {
-        "" => "all unnamed hosts".to_owned(),
+        "" => "all hosts that are not listed by name".to_owned(),
         domain if domain.starts_with('.') => format!("*{domain}"),
         host => host.to_owned(),
     }

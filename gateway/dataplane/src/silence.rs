@@ -112,7 +112,10 @@ fn plan_next_check(sender: &TcpSendState) -> io::Result<Option<Duration>> {
         && sender.since_answer.saturating_sub(sender.since_sent) >= SILENCE_LIMIT;
     // One unanswered probe proves nothing, because the probe may still be in transit.
     if sender.unanswered >= 2 && (ignores_late_packet || sender.since_answer >= FULL_WINDOW_LIMIT) {
-        return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer's machine is silent"));
+        return Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the machine at the other end of the connection no longer responds",
+        ));
     }
     Ok(sender
         .has_queue

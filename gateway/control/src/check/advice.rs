@@ -18,27 +18,27 @@ pub(super) const USE_NGINX_DEFAULTS_ADVICE: &str =
 /// is appended to every warning that contains the name.
 const ALTERNATIVES: [(&str, &str); 13] = [
     ("modsecurity", "a web application firewall has to run in front of the gateway, or in the pod"),
-    ("FCGI", "put an HTTP server into the pod"),
+    ("FCGI", "run an HTTP server in the pod"),
     ("stream-snippet", "use a TCPRoute or a UDPRoute"),
     ("ssl-ciphers", "the gateway offers only AEAD ciphers of TLS 1.2 and 1.3"),
-    ("limit-rate", "limit-rps and limit-connections work"),
+    ("limit-rate", "the annotations limit-rps and limit-connections are supported"),
     ("limit_req", "use the annotation limit-rps"),
-    ("proxy_cache", "a TrafficPolicy can cache"),
+    ("proxy_cache", "a TrafficPolicy can cache responses"),
     ("error_page", "use the annotations custom-http-errors and default-backend"),
     ("client_max_body_size", "use the annotation proxy-body-size"),
     ("auth_basic", "use the annotation auth-type on an Ingress for that path"),
-    ("proxy_pass", "add a path with a Service, which may be an ExternalName"),
+    ("proxy_pass", "add a path that leads to a Service, which may be of type ExternalName"),
     ("block-cidrs", "use denylist-source-range"),
-    ("access-log", "SKIFF_NO_ACCESS_LOG turns off the whole log"),
+    ("access-log", "SKIFF_NO_ACCESS_LOG turns off the whole access log"),
 ];
 
-const CLUSTER_WIDE_LIMIT_NOTE: &str =
-    "counts for the whole cluster; multiply it by the replicas of ingress-nginx";
+const CLUSTER_WIDE_LIMIT_NOTE: &str = "counts the requests of the whole cluster; multiply the limit by the number of \
+     ingress-nginx's replicas";
 
-const OFF_IS_OBEYED: &str =
-    "obeys \"off\", which ingress-nginx ignores; remove it to keep the default";
-const FALSE_IS_OBEYED: &str =
-    "obeys \"false\", which ingress-nginx ignores; remove it to keep the default";
+const OFF_IS_OBEYED: &str = "is set to \"off\", which Skiff obeys but ingress-nginx ignores; remove the annotation to \
+     keep the default";
+const FALSE_IS_OBEYED: &str = "is set to \"false\", which Skiff obeys but ingress-nginx ignores; remove the annotation to \
+     keep the default";
 
 /// Annotations that work a little differently in Skiff. Each entry has the annotation's name, a
 /// text that its value must contain, and the note to report.
@@ -51,21 +51,38 @@ const ANNOTATION_NOTES: [(&str, &str, &str); 12] = [
     (
         "auth-url",
         "https://",
-        "needs a trusted certificate; name a private CA in skiff.dev/auth-ca-secret",
+        "needs a server with a trusted certificate; specify a private CA in \
+         skiff.dev/auth-ca-secret",
     ),
     ("limit-rps", "", CLUSTER_WIDE_LIMIT_NOTE),
     ("limit-rpm", "", CLUSTER_WIDE_LIMIT_NOTE),
-    ("load-balance", "ewma", "chooses the pod with the fewest open requests, not the fastest"),
-    ("upstream-hash-by", "", "uses another hash, so keys change their pod at the migration"),
-    ("service-upstream", "true", "changes nothing: requests go to the pods, not to the cluster IP"),
-    ("auth-url", "://$", "needs a DNS record of the rule's host"),
+    ("load-balance", "ewma", "chooses the pod with the fewest open requests, not the fastest pod"),
+    (
+        "upstream-hash-by",
+        "",
+        "uses a different hash function, so the migration moves keys to other pods",
+    ),
+    (
+        "service-upstream",
+        "true",
+        "has no effect: requests are sent directly to the pods, not to the cluster IP",
+    ),
+    ("auth-url", "://$", "needs a DNS record for the host of the Ingress rule"),
 ];
 
 /// Annotations that work differently from ingress-nginx only if the Ingress uses Skiff's defaults.
 /// The entries have the same form as in `ANNOTATION_NOTES`.
 const NOTES_FOR_SKIFF_DEFAULTS: [(&str, &str, &str); 2] = [
-    ("enable-cors", "true", "answers only preflights, not every OPTIONS request"),
-    ("proxy-send-timeout", "", "and proxy-read-timeout both get the longer of their values"),
+    (
+        "enable-cors",
+        "true",
+        "responds only to CORS preflight requests, not to every OPTIONS request",
+    ),
+    (
+        "proxy-send-timeout",
+        "",
+        "and proxy-read-timeout are both set to the longer of the two timeouts",
+    ),
 ];
 
 pub(super) fn append_alternatives(warning: &str) -> String {
@@ -114,13 +131,15 @@ pub(super) fn report_known_differences(
     {
         add(
             Effect::Note,
-            "a large or slow upload in chunks gets no length, which PHP needs; set proxy-request-buffering: \"on\"",
+            "a large or slow chunked upload is forwarded without a Content-Length, which PHP \
+             needs; set proxy-request-buffering: \"on\"",
         );
     }
     if has_annotation("custom-http-errors", "") && !has_annotation("default-backend", "") {
         add(
             Effect::Differs,
-            "custom-http-errors gives the gateway's plain pages; name a Service in default-backend",
+            "custom-http-errors shows the gateway's plain error pages; for your own pages, \
+             specify a Service in default-backend",
         );
     }
     let annotations = &ingress["metadata"]["annotations"];
@@ -172,14 +191,18 @@ fn describe_path_difference(
     Some(match path["pathType"].text() {
         "Exact" if has_expressions() => (
             Effect::Differs,
-            "stays exact unless it has a guard; beside use-regex or rewrite-target, ingress-nginx also gives it longer paths; use Prefix for those",
+            "stays exact unless it has an access rule; on a host with use-regex or \
+             rewrite-target, ingress-nginx also matches longer paths; use Prefix to match them",
         ),
-        "Prefix" if text.len() > 1 && text.ends_with('/') && !has_expressions() => {
-            (Effect::Note, "also matches without its last slash, where ingress-nginx redirects")
-        }
+        "Prefix" if text.len() > 1 && text.ends_with('/') && !has_expressions() => (
+            Effect::Note,
+            "also matches without its trailing slash, while ingress-nginx redirects such a \
+             request",
+        ),
         "ImplementationSpecific" if text.ends_with("/*") && !has_expressions() => (
             Effect::Differs,
-            "is a prefix, but ingress-nginx takes the * literally; remove the * or the path",
+            "is a prefix in Skiff, but ingress-nginx matches the * literally; remove the * or \
+             the whole path",
         ),
         _ => return None,
     })

@@ -23,8 +23,8 @@ use crate::policies::Policies;
 use crate::services::Services;
 use crate::settings::Settings;
 
-pub(super) const DUPLICATE_MESSAGE: &str =
-    "it has several definitions, and only the last is checked; check them separately";
+pub(super) const DUPLICATE_MESSAGE: &str = "the input has several definitions of this object, and only the last is checked; check them \
+     separately";
 
 const CHECKED_KINDS: [Kind; 7] = [
     Kind::Ingress,
@@ -70,7 +70,7 @@ impl<'a> SimulatedCluster<'a> {
             match (convert_to_stored_form(object.clone(), created), kind) {
                 (Ok((new, mistakes)), Kind::Ingress) => {
                     for mistake in mistakes {
-                        let message = format!("it is invalid in any cluster: {mistake}");
+                        let message = format!("the Ingress is invalid in any cluster: {mistake}");
                         report.add_finding(&key, Effect::Note, "InvalidObject", &message);
                     }
                     let content = |ingress: &Value| {
@@ -86,7 +86,7 @@ impl<'a> SimulatedCluster<'a> {
                 // Secrets as absent instead of reporting them.
                 (Err(_), Kind::Secret) => {}
                 (Err(error), _) => {
-                    let message = format!("the API server refuses it: {error}");
+                    let message = format!("the API server refuses this object: {error}");
                     report.add_finding(name, Effect::Ignored, "InvalidObject", &message);
                 }
             }
@@ -257,7 +257,7 @@ pub(super) fn backend_services(key: &Key, ingress: &Value) -> impl Iterator<Item
 /// about the invalid and unknown fields of an Ingress.
 fn convert_to_stored_form(mut object: Value, created: i64) -> ConfigResult<(Value, Vec<String>)> {
     if object.get("sops").is_some() {
-        return Err("it is encrypted".into());
+        return Err("the manifest is encrypted".into());
     }
     let (group, version) = meta::split_api_version(object["apiVersion"].text());
     let mut mistakes = Vec::new();

@@ -48,7 +48,8 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
             ),
         };
         let message = format!(
-            "Skiff serves its Ingresses once it is created with the controller {CONTROLLER}{more}"
+            "Skiff serves the Ingresses of this class once the class is created with the \
+             controller {CONTROLLER}{more}"
         );
         report.add_finding(&key, effect, "OtherClass", &message);
         cluster.objects.entry(key).or_default().put(&["spec", "controller"], CONTROLLER);
@@ -104,7 +105,10 @@ pub(super) fn adopt_nginx_settings(cluster: &mut SimulatedCluster<'_>, report: &
                 key,
                 effect,
                 "SettingsNotCopied",
-                &format!("Skiff reads only {skiff_key}; copy these there: {uncopied}"),
+                &format!(
+                    "Skiff reads its settings only from {skiff_key}; copy these keys there: \
+                     {uncopied}"
+                ),
             );
         }
         cluster.objects.entry(skiff_key.clone()).or_insert(json!({"data": map["data"]}));
@@ -129,8 +133,9 @@ fn report_restricted_services(cluster: &SimulatedCluster<'_>, report: &mut Repor
                     || value.text().eq_ignore_ascii_case("internal")
             });
         if is_restricted && selector.contains("nginx") && selector.contains("ingress") {
-            let message = "it is internal or has loadBalancerSourceRanges, but the gateway admits \
-                every client on all nodes; use the setting or annotation allowlist-source-range";
+            let message = "the Service is internal or has loadBalancerSourceRanges, but Skiff's gateway \
+                 accepts every client on all nodes; use the setting or annotation \
+                 allowlist-source-range";
             report.add_finding(key, Effect::Ignored, "SourceRangesIgnored", message);
         }
     }
@@ -146,7 +151,8 @@ fn report_ignored_flags(cluster: &SimulatedCluster<'_>, report: &mut Report) {
             .unwrap_or_default();
         if !ports.is_empty() {
             let message = format!(
-                "these ports are not opened: {ports}; use a TCPRoute, a UDPRoute or a LoadBalancer Service"
+                "Skiff does not open these ports: {ports}; use a TCPRoute, a UDPRoute or a \
+                 LoadBalancer Service"
             );
             report.add_finding(&key, Effect::Ignored, "SettingIgnored", &message);
         }
@@ -155,7 +161,7 @@ fn report_ignored_flags(cluster: &SimulatedCluster<'_>, report: &mut Report) {
     for (workload, flag, value) in nginx_controller_flags(cluster) {
         let advice = match flag {
             "default-ssl-certificate" if settings["data"][flag].is_null() => {
-                "use the setting of that name"
+                "use the gateway's setting with the same name"
             }
             "default-backend-service" => {
                 "use defaultBackend, and the annotation default-backend for error pages"
@@ -163,11 +169,12 @@ fn report_ignored_flags(cluster: &SimulatedCluster<'_>, report: &mut Report) {
             "annotations-prefix"
                 if !["nginx.ingress.kubernetes.io", "ingress.kubernetes.io"].contains(&value) =>
             {
-                "rename the annotations to nginx.ingress.kubernetes.io, or their guards are lost"
+                "rename the annotations to nginx.ingress.kubernetes.io, or their access rules \
+                 are lost"
             }
             "watch-namespace" | "watch-namespace-selector" => "Skiff serves all namespaces",
             "http-port" | "https-port" if !["80", "443"].contains(&value) => {
-                "other ports need a Gateway"
+                "use a Gateway to listen on other ports"
             }
             _ => continue,
         };

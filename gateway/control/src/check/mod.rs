@@ -29,7 +29,7 @@ pub use crate::problem::Effect;
 use crate::problem::Problem;
 
 const OTHER_CLASS_MESSAGE: &str =
-    "its class belongs to another controller, so Skiff does not serve it";
+    "the Ingress's class belongs to another controller, so Skiff does not serve it";
 
 /// The objects to check, and facts about the cluster that will serve them.
 #[derive(Debug, Default)]

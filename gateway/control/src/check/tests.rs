@@ -68,7 +68,7 @@ fn differences_are_found_and_absent_objects_are_not() {
         ("a/1 nginx h.x/; a/1 nginx o.x/", "several definitions"),
         ("Ingress a/1 {apiVersion: extensions/v1beta1, spec: {backend: {serviceName: s, servicePort: http}}}", ""),
         ("Ingress a/1 spec: {rule: []}", "must be specified|unknown field spec.rule"),
-        ("Service n/c spec: {selector: {app: ingress-nginx}, loadBalancerSourceRanges: [10.0.0.0/8]}", "ignored it is internal"),
+        ("Service n/c spec: {selector: {app: ingress-nginx}, loadBalancerSourceRanges: [10.0.0.0/8]}", "ignored the Service is internal"),
         ("Service n/c spec: {selector: {app: ingress-nginx}}; Service n/d spec: {loadBalancerSourceRanges: [10.0.0.0/8]}", ""),
         ("ConfigMap n/nginx-configuration data: {x: z}; ConfigMap n/nginx-configuration data: {}", "several definitions"),
         ("a/1 nginx h.x/; a/2 nginx h.x/", "a/2 note"),
@@ -78,10 +78,10 @@ fn differences_are_found_and_absent_objects_are_not() {
         ("TrafficPolicy a/p spec: {externalAuth: {url: 'http://login.b.svc'}}; ReferenceGrant b/g spec: \
           {from: [{group: gateway.skiff.dev, kind: TrafficPolicy, namespace: a}], to: [{group: '', kind: Service}]}", ""),
         ("a/1 nginx h.x/ auth-url=http://login.b/; a/2 nginx o.x/ auth-url=http://other.b/; Service b/login spec: {}", "a/1 closed"),
-        ("Ingress a/1 spec: {rules: 1}", "refuses it"),
+        ("Ingress a/1 spec: {rules: 1}", "refuses this object"),
         ("a/1 skiff h.x/ tls:h.x:s; ConfigMap n/ingress-nginx-controller data: {hsts: 'true', x: z}", "ignored x|there: hsts"),
         ("ConfigMap n/m data: {'22': 'a/git:22'}; Deployment n/d spec: {template: {spec: {containers: [{args: \
-          [/nginx-ingress-controller, '--tcp-services-configmap=$(POD_NAMESPACE)/m', --annotations-prefix, p]}]}}}", "TCPRoute|guards are lost"),
+          [/nginx-ingress-controller, '--tcp-services-configmap=$(POD_NAMESPACE)/m', --annotations-prefix, p]}]}}}", "TCPRoute|access rules are lost"),
     ];
     for (objects, expected) in cases {
         assert_findings(Input::default(), objects, expected);

@@ -54,7 +54,7 @@ impl RulesBuilder<'_> {
                 let message = "Skiff has no extension filters; attach a TrafficPolicy instead";
                 return Err(self.record_unresolved_ref(Problem::new("InvalidKind", message)));
             }
-            _ => return Err("the type is not supported".into()),
+            _ => return Err("Skiff does not support this type of filter".into()),
         }
         Ok(())
     }
@@ -72,7 +72,11 @@ impl RulesBuilder<'_> {
 
     fn external_auth_filter(&mut self, spec: &Value) -> ConfigResult<Filter> {
         if spec["protocol"] != "HTTP" || spec["forwardBody"]["maxSize"].as_u64() > Some(0) {
-            return Err("only the protocol HTTP without forwardBody is supported".into());
+            return Err(
+                "external authentication is supported only with the protocol HTTP and without \
+                 forwardBody"
+                    .into(),
+            );
         }
         let header_names = |field: &str| {
             spec["http"][field].list().iter().map(parse_json_string).collect::<Result<_, _>>()

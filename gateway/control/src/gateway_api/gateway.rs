@@ -64,12 +64,16 @@ pub(super) fn plan_gateway(scope: Scope<'_>, object: &Value) -> Option<Gateway> 
     let refused = if has_parameters {
         Some(Problem::new(
             "InvalidParameters",
-            "Skiff takes no parameters; remove parametersRef from the Gateway and its class",
+            "Skiff takes no parameters for Gateways; remove parametersRef from the Gateway and \
+             its GatewayClass",
         ))
     } else if addresses.iter().any(has_unsupported_type) {
         Some(Problem::new("UnsupportedAddress", "only addresses of type IPAddress are supported"))
     } else if listeners.iter().all(|listener| listener.blocking_problem().is_some()) {
-        Some(Problem::new("ListenersNotValid", "no listener is valid; see their conditions"))
+        Some(Problem::new(
+            "ListenersNotValid",
+            "no listener is valid; the conditions in status.listeners show why",
+        ))
     } else {
         None
     };

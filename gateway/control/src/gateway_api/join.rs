@@ -156,7 +156,9 @@ fn find_namespaces_by_host<'a>(
             }
             if let Some(&first) = known.first() {
                 let message = format!(
-                    "{first} and {} share {} on {}: the more specific match wins, then the older; a listener's allowedRoutes reserve a host",
+                    "{first} and {} share {} on {}: the more specific match wins, and then the \
+                     older route; to reserve a host for one namespace, set allowedRoutes on a \
+                     listener for that host",
                     route.key,
                     describe_host(host),
                     listener.owner,

@@ -161,7 +161,10 @@ impl Listener {
     fn restrict_route_kinds(&mut self, allowed: &[Value]) {
         let kind_of = |entry| Some(self.owner.resolve_reference(entry, &self.kinds)?.kind);
         if let Some(unfit) = allowed.iter().find(|entry| kind_of(entry).is_none()) {
-            let message = format!("kind {} does not fit the listener's protocol", unfit["kind"]);
+            let message = format!(
+                "the route kind {} in allowedRoutes does not match the listener's protocol",
+                unfit["kind"]
+            );
             self.unresolved = Some(Problem::new("InvalidRouteKinds", message));
         }
         if !allowed.is_empty() {
@@ -187,7 +190,8 @@ impl Listener {
         self.unresolved = problem.or(self.unresolved.take());
         self.is_insecure = validation["mode"] == "AllowInsecureFallback";
         if ca_pem.is_empty() {
-            let message = "no CA for client certificates is valid; see ResolvedRefs";
+            let message = "there is no valid CA certificate to verify client certificates; the condition \
+                 ResolvedRefs shows why";
             self.refused = Some(Problem::new("NoValidCACertificate", message));
         }
         Some(ClientValidation { ca_pem, optional: self.is_insecure })
@@ -237,7 +241,10 @@ impl Listener {
         };
         Some(Problem::new(
             reason,
-            format!("listener {} of {} uses port {}{detail}", other.name, other.owner, self.port),
+            format!(
+                "this listener conflicts with listener {} of {}, which also uses port {}{detail}",
+                other.name, other.owner, self.port
+            ),
         ))
     }
 }
@@ -249,7 +256,10 @@ fn tls_from_ingress_ca(
     validation: Option<ClientValidation>,
 ) -> ConfigResult<Arc<ServerTls>> {
     if hosts.is_empty() {
-        return Err(invalid!("the ingress CA needs a hostname, or the option {HOSTS_OPTION}"));
+        return Err(invalid!(
+            "the ingress CA needs a host name for the certificate; set the listener's hostname, \
+             or the TLS option {HOSTS_OPTION}"
+        ));
     }
     Ok(ServerTls::new(
         vec![(String::new(), reader.issued_certificates().listener_certificate()?)],

@@ -128,7 +128,10 @@ fn select_listeners(
                 && reference.get("port").is_none_or(|port| *port == listener.port)
         }));
     if listeners.is_empty() {
-        let message = format!("{owner} has no such listener; check sectionName and port");
+        let message = format!(
+            "{owner} has no listener that matches this entry of parentRefs; check sectionName \
+             and port"
+        );
         return Err(Problem::new(reasons::NO_MATCHING_PARENT, message));
     }
     listeners.retain(|(_, listener)| {
@@ -138,7 +141,10 @@ fn select_listeners(
     if listeners.is_empty() {
         return Err(Problem::new(
             reasons::NOT_ALLOWED_BY_LISTENERS,
-            format!("no listener of {owner} allows this kind and namespace; check allowedRoutes"),
+            format!(
+                "no listener of {owner} allows routes of this kind from this namespace; check \
+                 allowedRoutes"
+            ),
         ));
     }
     if hosts.is_empty() {

@@ -109,7 +109,10 @@ fn parse_size_bytes(text: &str) -> ConfigResult<u64> {
 fn read_allowed_ranges(annotations: &mut Annotations<'_>) -> ConfigResult<Vec<IpNet>> {
     let [name, older_name] = ["allowlist-source-range", "whitelist-source-range"];
     if annotations.is_blank(name) && annotations.peek(older_name).is_none() {
-        return Err(invalid!("annotation {name} is empty; list the clients, or remove it"));
+        return Err(invalid!(
+            "annotation {name} is empty; list the clients' address ranges, or remove the \
+             annotation"
+        ));
     }
     read_address_ranges(annotations, [name, older_name])
 }
@@ -145,7 +148,7 @@ pub(super) fn object_in_same_namespace(
     let (namespace, name) = text.split_once('/').unwrap_or((&scope.key.namespace, text));
     if *namespace != *scope.key.namespace {
         return Err(invalid!(
-            "{} {text} is in another namespace; copy it to {}",
+            "{} {text} is in another namespace than the Ingress; copy it to {}",
             kind.name(),
             scope.key.namespace
         ));

@@ -151,7 +151,7 @@ impl<'a> Annotations<'a> {
     ) -> ConfigResult<Option<T>> {
         match self.text(name) {
             Some(text) if text.len() > MAX_VALUE_BYTES => {
-                Err(invalid!("annotation {name}: longer than {MAX_VALUE_BYTES} bytes"))
+                Err(invalid!("annotation {name}: the value is longer than {MAX_VALUE_BYTES} bytes"))
             }
             text => text.map(convert).transpose().within(format_args!("annotation {name}")),
         }
@@ -189,7 +189,7 @@ impl<'a> Annotations<'a> {
     }
 
     pub(super) fn ignore_invalid_value(&mut self, error: ConfigError) {
-        self.warn_invalid(Effect::Ignored, error.followed_by("it is ignored"));
+        self.warn_invalid(Effect::Ignored, error.followed_by("this value is ignored"));
     }
 
     pub(super) fn warn_no_effect(&mut self, message: String) {
@@ -234,7 +234,7 @@ impl<'a> Annotations<'a> {
         self.unread.retain(|name, value| {
             let is_on = !value.is_empty() && !means_no(value);
             let checked = if is_on && is_listed_annotation(name, GUARDS) {
-                Err(invalid!("Skiff cannot enforce {name}; replace or remove it"))
+                Err(invalid!("Skiff cannot enforce {name}; replace or remove this annotation"))
             } else if name.starts_with(NGINX_PREFIX) {
                 Ok(())
             } else {
@@ -253,11 +253,13 @@ impl<'a> Annotations<'a> {
             unread.iter().filter(|(name, value)| !is_harmless_to_ignore(name, value))
         {
             let reason = if is_canary {
-                "a canary has the settings of its main Ingress"
+                "a canary has the settings of its main Ingress, and does not use its own"
             } else if value.is_empty() {
-                "it is empty, so it keeps nobody out; fill it in or remove it"
+                "the value is empty, so no client is rejected; set a value or remove the \
+                 annotation"
             } else {
-                "it is not supported, or needs another annotation; see docs/reference/annotations.md"
+                "Skiff does not support this annotation, or it needs another annotation to \
+                 work; see docs/reference/annotations.md"
             };
             self.warn_no_effect(format!("{name} has no effect: {reason}"));
         }

@@ -154,9 +154,12 @@ fn read_basic_auth(annotations: &mut Annotations<'_>) -> ConfigResult<Option<Bas
         };
         Ok(BasicAuth::with_skipped(realm, &String::from_utf8_lossy(&file))?)
     })?;
-    let (auth, skipped) = auth.ok_or("annotation auth-type needs auth-secret")?;
+    let (auth, skipped) = auth.ok_or(
+        "annotation auth-type needs the annotation auth-secret, which specifies the Secret with \
+         the passwords",
+    )?;
     if let Some(problem) = skipped {
-        let error = invalid!("annotation auth-secret: {problem}; the other users can log in");
+        let error = invalid!("annotation auth-secret: {problem}; the other users can still log in");
         annotations.warn_invalid(Effect::Differs, error);
     }
     Ok(Some(auth))

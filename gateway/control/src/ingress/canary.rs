@@ -31,7 +31,8 @@ impl Canary {
         }
         if parse_flag(value).is_none() {
             let error = invalid!(
-                "annotation canary: {value:?} is neither true nor false; it counts as true"
+                "annotation canary: {value:?} is neither true nor false; the Ingress is treated \
+                 as a canary"
             );
             annotations.warn_invalid(Effect::Ignored, error);
         }

@@ -91,7 +91,11 @@ pub(super) fn read_tls_entries(scope: Scope<'_>, tls: &[Value], plan: &mut Ingre
             let host = plan.hosts.iter().find(|host| host.name == name);
             let served = host.and_then(|host| host.certificate.as_ref()).unwrap_or(&loaded);
             if !name.is_empty() && !served.is_valid_for(&name) {
-                let outcome = if is_nginx { "get the default one" } else { "will refuse it" };
+                let outcome = if is_nginx {
+                    "get the default certificate instead"
+                } else {
+                    "will reject this certificate"
+                };
                 let message = format!(
                     "the certificate in {} is not valid for {name}; clients {outcome}",
                     loaded.secret
@@ -160,8 +164,14 @@ impl IngressTls {
             let served =
                 self.served.iter().map(|(host, loaded)| (host.clone(), loaded.certificate.clone()));
             let server = ServerTls::new(served.chain(fallbacks).collect(), None);
-            self.server =
-                server.inspect_err(|error| tracing::error!(error, "cannot serve HTTPS")).ok();
+            self.server = server
+                .inspect_err(|error| {
+                    tracing::error!(
+                        error,
+                        "cannot serve HTTPS for Ingresses, because the TLS settings cannot be built"
+                    )
+                })
+                .ok();
         }
         self.server.clone()
     }
@@ -218,9 +228,9 @@ fn choose_certificates<'a>(
         let wider = wider.filter(|wider| wider.secret.namespace != key.namespace);
         let cause = match (chosen.get(name).copied().or(wider), owner) {
             (Some(first), _) if first.secret == offered.secret => continue,
-            (Some(first), _) => format!("{} was named first", first.secret),
+            (Some(first), _) => format!("{} is already used for this host", first.secret),
             (None, Some(owner)) if is_guest(name, key) && !has_routes => {
-                format!("it belongs to the namespace of {owner}")
+                format!("the host belongs to the namespace of {owner}")
             }
             (None, _) => {
                 chosen.insert(name, offered);

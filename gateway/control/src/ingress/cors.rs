@@ -17,7 +17,10 @@ pub(super) fn read_cors_annotations(annotations: &mut Annotations<'_>) -> Option
     }
     let mut list = |name, default| {
         let text = annotations.checked(name, Ok).unwrap_or_else(|error| {
-            annotations.warn_invalid(Effect::Differs, error.followed_by("it allows nothing"));
+            annotations.warn_invalid(
+                Effect::Differs,
+                error.followed_by("the list is treated as empty, so it allows nothing"),
+            );
             Some("")
         });
         Vec::from_iter(comma_separated_items(text.unwrap_or(default)).map(str::to_owned))

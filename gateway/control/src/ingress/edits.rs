@@ -131,7 +131,7 @@ impl EditsBuilder<'_, '_> {
                     self.add_location_directives(&format!("annotation {name}"), &directives)
                 }
                 _ => self.annotations.ignore_invalid_value(invalid!(
-                    "annotation {name}: {arguments:?} is not a text and its replacement"
+                    "annotation {name}: {arguments:?} must consist of a text and its replacement"
                 )),
             }
         }
@@ -145,7 +145,10 @@ impl EditsBuilder<'_, '_> {
         let is_forbidden = settings.flag("allow-snippet-annotations") == Some(false)
             && server.or(location).or(auth).is_some();
         if is_forbidden {
-            let error = invalid!("the setting allow-snippet-annotations forbids snippets");
+            let error = invalid!(
+                "snippet annotations are not allowed, because the setting \
+                 allow-snippet-annotations forbids them"
+            );
             self.planned.errors.push(error);
         }
         // A forbidden `server-snippet` may contain access rules for other Ingresses on the same
@@ -184,7 +187,10 @@ impl EditsBuilder<'_, '_> {
                 !comma_separated_items(allowed_names)
                     .any(|allowed_name| allowed_name.eq_ignore_ascii_case(name))
             }) {
-                return Err(invalid!("the setting global-allowed-response-headers lacks {name}"));
+                return Err(invalid!(
+                    "the header {name} is not listed in the setting \
+                     global-allowed-response-headers"
+                ));
             }
             Ok(response_header_directive(name, &value.replace('$', "$$")))
         };
@@ -205,7 +211,7 @@ impl EditsBuilder<'_, '_> {
     ) -> ConfigResult<Vec<Directive>> {
         let data = self.scope.reader.decoded_data(key)?;
         if data.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > 32 << 10 {
-            return Err(invalid!("{key} has more than 32 KiB of headers"));
+            return Err(invalid!("{key} has more than 32 KiB of headers, which is the limit"));
         }
         data.iter()
             .map(|(name, value)| to_directive(name, String::from_utf8_lossy(value).trim()))
@@ -234,7 +240,7 @@ impl EditsBuilder<'_, '_> {
         });
         let status = |code: &str| {
             let status = code.parse::<StatusCode>().ok().filter(|status| status.as_u16() >= 300);
-            status.ok_or_else(|| invalid!("{code:?} is not the status of an error"))
+            status.ok_or_else(|| invalid!("{code:?} is not an HTTP status code of 300 or higher"))
         };
         edits.error_statuses = self
             .annotations
@@ -280,7 +286,8 @@ impl EditsBuilder<'_, '_> {
         });
         if !closing.is_empty() {
             let error = invalid!(
-                "{origin}: {closing}; it may be a guard, so its block's requests get a 503; see docs/reference/ingress.md#snippets"
+                "{origin}: {closing}; this may be an access rule, so the requests in its block \
+                 get a 503; see docs/reference/ingress.md#snippets"
             );
             self.annotations.warn_invalid(Effect::Closed, error);
         }
@@ -302,7 +309,7 @@ fn parse_mirror_url(url: &str, compiler: &Compiler) -> ConfigResult<Mirror> {
     let starts_with_path =
         ["/", "$request_uri", "$uri"].iter().any(|start| target.starts_with(start));
     if !(target.is_empty() || starts_with_path) {
-        return Err("the host cannot have variables".into());
+        return Err("the host in the URL cannot have variables".into());
     }
     let mut mirror = Mirror::default();
     mirror.upstream = Upstream::from_url(&url[..url.len() - target.len()])?.0;
@@ -370,7 +377,7 @@ mod tests {
             ("", "server-snippet=location\t/y{auth_basic\tx;}", false, "get a 503"),
             ("", "configuration-snippet=sub_filter\ta\tb;", false, "has no effect"),
             ("", "configuration-snippet=deny\tall; ssl-passthrough=true", true, "would bypass"),
-            ("", "proxy-cookie-path=/\t/;deny\tall", false, "it is ignored"),
+            ("", "proxy-cookie-path=/\t/;deny\tall", false, "this value is ignored"),
             ("", "upstream-vhost=$service_name.$namespace mirror-target=http://m.test$request_uri", false, ""),
             ("", "mirror-target=http://m.$http_a/", false, "cannot have variables"),
             ("", "default-backend=web custom-http-errors=404,503", false, ""),

@@ -85,7 +85,9 @@ impl AuthServer {
         let uses_rule_host = self.split_at_host_variable().is_some();
         if uses_rule_host {
             if host.is_empty() || host.starts_with('*') {
-                return Err("annotation auth-url: $host needs a rule with an exact host".into());
+                return Err(
+                    "annotation auth-url: a URL with $host needs a rule with an exact host".into(),
+                );
             }
             subrequest.service.upstream = self.resolve_upstream(scope, host)?.0;
         }
@@ -176,13 +178,20 @@ fn read_subrequest_headers(
             match directive.words()[..] {
                 ["proxy_set_header", name, value] => headers.push(header(name, value)?),
                 _ if !directive.may_guard() => {}
-                _ => return Err("it can only have proxy_set_header lines".into()),
+                _ => {
+                    return Err(
+                        "Skiff supports only proxy_set_header directives in this snippet".into()
+                    );
+                }
             }
         }
         Ok(())
     })?;
     if headers.len() > 64 {
-        return Err("the request to auth-url may get at most 64 further headers".into());
+        return Err(
+            "the request to auth-url has more than 64 additional headers, which is the limit"
+                .into(),
+        );
     }
     Ok(headers)
 }
@@ -192,8 +201,14 @@ fn read_auth_cache(annotations: &mut Annotations<'_>) -> Option<AuthCache> {
     let key = annotations.with("auth-cache-key", |text| Ok(Text::parse(text)?))?;
     let listed = parse_cache_lifetimes(annotations.text(DURATION).unwrap_or("200 202 401 5m"));
     if listed.is_none() {
-        let error = invalid!("annotation {DURATION} is not like \"200 202 10m, 401 30s\"");
-        annotations.warn_invalid(Effect::Differs, error.followed_by("nothing is cached"));
+        let error = invalid!(
+            "annotation {DURATION} must list status codes and durations, such as \"200 202 10m, \
+             401 30s\""
+        );
+        annotations.warn_invalid(
+            Effect::Differs,
+            error.followed_by("the responses of the authentication service are not cached"),
+        );
     }
     Some(AuthCache::new(key, listed?))
 }

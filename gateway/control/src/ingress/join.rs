@@ -89,7 +89,8 @@ pub(super) fn passthrough_listener(
                 siblings.find(|sibling| !sibling.plan.passes_tls && has_access_rule(sibling))
         {
             let message = format!(
-                "ssl-passthrough is turned off for {host}: it would bypass the guard of {}; give that another host",
+                "ssl-passthrough is turned off for {host}: it would bypass the access rules of \
+                 {}; move that Ingress to another host",
                 other.key
             );
             record_conflict(
@@ -102,7 +103,8 @@ pub(super) fn passthrough_listener(
         for path in member.host.paths.iter().filter(|path| !path.route.backends.is_empty()) {
             if !may_pass || path.text != "/" {
                 let message = format!(
-                    "ssl-passthrough has no effect on {}: it needs the path / of an exact host that no older Ingress has",
+                    "ssl-passthrough has no effect on {}: it needs the path / and a host \
+                     without a wildcard that no older Ingress uses",
                     describe_host_and_path(host, &path.text)
                 );
                 record_conflict(
@@ -128,7 +130,7 @@ pub(super) fn passthrough_listener(
     }
     for other in site.members.iter().filter(|other| listener.is_some() && !other.plan.passes_tls) {
         let message = format!(
-            "HTTPS for {host} bypasses this Ingress: {} has ssl-passthrough",
+            "HTTPS requests for {host} bypass this Ingress, because {} has ssl-passthrough",
             site.owner_ingress()
         );
         record_conflict(conflicts, other.key, Problem::new(reasons::PATH_CONFLICT, message));
@@ -195,7 +197,10 @@ fn choose_served_paths<'a>(
                 ),
                 // ingress-nginx also prefers the older Ingress, so this is only a note.
                 // `check::routing` finds the cases in which the two differ.
-                false => (Effect::Note, format!("is served by the older {older}")),
+                false => (
+                    Effect::Note,
+                    format!("is served by the older {older} instead of this Ingress"),
+                ),
             }
         } else {
             similar.push((member.key, path));
@@ -250,7 +255,8 @@ fn apply_regex_to_all_paths(
             *route = path.route_for_regex_host().clone();
         } else if path.is_regex_read_as_text() {
             let message = format!(
-                "{} looks like a regular expression; that needs use-regex and the pathType ImplementationSpecific",
+                "{} looks like a regular expression; a regular expression needs the annotation \
+                 use-regex and the pathType ImplementationSpecific",
                 describe_host_and_path(host, &path.text)
             );
             record_conflict(conflicts, member.key, Problem::new("InvalidPath", message));
@@ -323,8 +329,13 @@ fn add_canaries(
                     }
                     continue;
                 }
-                Some(_) => format!("{place} has an older canary"),
-                None => format!("no Ingress of this namespace serves {place}; create the main one"),
+                Some(_) => {
+                    format!("this canary is ignored, because {place} already has an older canary")
+                }
+                None => format!(
+                    "no Ingress of this namespace serves {place}, so this canary is ignored; \
+                     create the main Ingress"
+                ),
             };
             record_conflict(
                 conflicts,
@@ -350,7 +361,8 @@ fn check_canary_policies(
         let outcome = if is_access_rule(policy) { ", so the canary is turned off" } else { "" };
         let effect = if is_access_rule(policy) { Effect::Closed } else { Effect::Ignored };
         let message = format!(
-            "{} has no effect on a canary{outcome}; let it target the main Ingress",
+            "{} has no effect on a canary{outcome}; add the main Ingress to the policy's \
+             targetRefs",
             policy.name
         );
         record_conflict(

@@ -25,8 +25,10 @@ pub(super) fn client_certificate_policy(annotations: &mut Annotations<'_>) -> Op
     let check = check.unwrap_or_else(|error| {
         policy.deny = vec![ipnet::Ipv4Net::default().into(), ipnet::Ipv6Net::default().into()];
         policy.name = format!("{} ({error})", policy.name);
-        annotations
-            .warn_invalid(Effect::Closed, error.followed_by("requests for its hosts get a 403"));
+        annotations.warn_invalid(
+            Effect::Closed,
+            error.followed_by("requests for all hosts of this Ingress get a 403"),
+        );
         ClientCertificate::new(Authorities::default())
     });
     policy.traffic_mut().access.client_certificate = Some(check);
@@ -60,7 +62,7 @@ fn read_client_certificate_check(
     let depth = annotations.parsed::<usize>("auth-tls-verify-depth").unwrap_or(1).max(1);
     let error_page = annotations.with("auth-tls-error-page", |url| match url.contains("://") {
         true => Ok(Template::parse(url)?),
-        false => Err(invalid!("{url:?} is not a whole URL")),
+        false => Err(invalid!("{url:?} is not an absolute URL with a scheme such as https://")),
     });
     let is_forwarded = annotations.flag("auth-tls-pass-certificate-to-upstream") == Some(true);
     let subject = annotations.checked("auth-tls-match-cn", |text| Ok(Pattern::anywhere(text)?))?;
@@ -94,7 +96,11 @@ pub(super) fn read_backend_tls(annotations: &mut Annotations<'_>) -> ConfigResul
     // certificate authorities allow.
     annotations.parsed::<u32>("proxy-ssl-verify-depth");
     annotations.with("proxy-ssl-protocols", |text| {
-        text.find("TLSv1.2").ok_or_else(|| "TLS 1.2 and 1.3 are always offered".into())
+        text.find("TLSv1.2").ok_or_else(|| {
+            "the gateway always offers TLS 1.2 and 1.3 to backends, so the list must include \
+             TLSv1.2"
+                .into()
+        })
     });
     // ingress-nginx verifies the certificate only for the value `on`. Skiff also verifies it for
     // `true` and for unknown values.

@@ -152,7 +152,7 @@ impl IngressOptions {
             let Some(url) = annotations.with(name, location) else { continue };
             let status = annotations.with(&format!("{name}-code"), |text| {
                 let status = text.parse().ok().filter(StatusCode::is_redirection);
-                status.ok_or_else(|| invalid!("{text:?} is not a 3xx status"))
+                status.ok_or_else(|| invalid!("{text:?} is not a redirect status (3xx)"))
             });
             self.route.filters.push(Filter::RedirectTo(status.unwrap_or(default), url));
         }
@@ -262,5 +262,10 @@ impl AffinityCookie {
 fn validate_cookie_text(text: &str) -> ConfigResult<String> {
     let is_safe = !text.is_empty()
         && text.bytes().all(|byte| byte.is_ascii_graphic() && !b";,=\"".contains(&byte));
-    is_safe.then(|| text.to_owned()).ok_or_else(|| invalid!("{text:?} cannot be part of a cookie"))
+    is_safe.then(|| text.to_owned()).ok_or_else(|| {
+        invalid!(
+            "{text:?} cannot be part of a cookie; use only visible ASCII characters other than \
+             semicolons, commas, equals signs and double quotes"
+        )
+    })
 }

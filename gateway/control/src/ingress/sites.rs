@@ -193,7 +193,10 @@ fn add_alias<'a>(
 ) -> ConfigResult<()> {
     let Some(site) = sites.get(&requester.host.name) else { return Ok(()) };
     if !site.is_owned_by(requester.key) {
-        return Err(invalid!("the host belongs to the namespace of {}", site.owner_ingress()));
+        return Err(invalid!(
+            "the original host belongs to the namespace of {}",
+            site.owner_ingress()
+        ));
     }
     let others = sites.get(alias).map(|other| other.members.as_slice()).unwrap_or_default();
     if others.first().is_some_and(|other| other.host.name == requester.host.name) {
@@ -209,7 +212,7 @@ fn add_alias<'a>(
             && (rank(other) < rank(&requester) || other.key.namespace == requester.key.namespace)
     };
     if let Some(other) = others.first().filter(takes_precedence) {
-        return Err(invalid!("{} serves that host", other.key));
+        return Err(invalid!("{} already serves that host", other.key));
     }
     let members = [site.members.as_slice(), others].concat();
     *sites.members_mut(alias) = members;
@@ -220,7 +223,8 @@ fn remove_other_namespaces(host: &str, site: &mut Site<'_>, conflicts: &mut Conf
     let owner = site.owner_ingress();
     for guest in site.members.extract_if(.., |member| member.key.namespace != owner.namespace) {
         let message = format!(
-            "{host} is not served: it belongs to the namespace of {owner}, and the gateway has the setting exclusive-hosts; choose another host"
+            "{host} is not served for this Ingress: the host belongs to the namespace of \
+             {owner}, and the gateway has the setting exclusive-hosts; choose another host"
         );
         record_conflict(conflicts, guest.key, Problem::for_ignored_part("HostConflict", message));
     }
@@ -233,7 +237,9 @@ fn warn_about_shared_host(host: &str, site: &Site<'_>, conflicts: &mut Conflicts
     {
         let subject = if host.is_empty() { "rules without a host" } else { host };
         let message = format!(
-            "namespaces share {subject}: {} adds paths to those of {owner}, and each gets the other's cookies; use separate hosts unless they trust each other",
+            "namespaces share {subject}: {} adds paths to those of {owner}, so each namespace \
+             receives the other's cookies; use separate hosts unless the namespaces trust each \
+             other",
             guest.key
         );
         record_conflict(conflicts, owner, Problem::new("HostShared", message.clone()));
@@ -246,7 +252,7 @@ fn warn_about_overridden_wildcards(sites: &SitesByHost<'_>, conflicts: &mut Conf
         let wider = sites.wildcard_site_for(host).map(Site::owner_ingress);
         let Some(wider) = wider.filter(|wider| !site.is_owned_by(wider)) else { continue };
         let message = format!(
-            "{} has {host}, so the wildcard of {wider} gets none of its requests",
+            "{} serves {host}, so the wildcard host of {wider} gets no requests for that host",
             site.owner_ingress()
         );
         record_conflict(conflicts, wider, Problem::new("HostShared", message.clone()));

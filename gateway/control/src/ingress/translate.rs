@@ -174,8 +174,10 @@ fn read_server_aliases(annotations: &mut Annotations<'_>) -> Vec<String> {
         if alias.strip_prefix("*.").unwrap_or(alias).split('.').all(is_label) {
             aliases.push(alias.to_ascii_lowercase());
         } else {
-            let error =
-                invalid!("annotation server-alias: {alias:?} is neither a host nor *.DOMAIN");
+            let error = invalid!(
+                "annotation server-alias: {alias:?} is neither a host name nor a wildcard \
+                 of the form *.DOMAIN"
+            );
             annotations.ignore_invalid_value(error);
         }
     }
@@ -290,7 +292,8 @@ impl IngressPlanBuilder<'_> {
             self.regex_count += 1;
             if self.regex_count > MAX_EXPRESSIONS {
                 return Err(invalid!(
-                    "more than {MAX_EXPRESSIONS} regular expressions; split the Ingress"
+                    "the Ingress has more than {MAX_EXPRESSIONS} regular expressions; split the \
+                     Ingress"
                 ));
             }
         }
@@ -360,7 +363,7 @@ impl IngressPlanBuilder<'_> {
         let refusal = Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
         let (role, problem) = if self.options.route.is_guarded() {
             let error =
-                error.followed_by("all requests that the path could have guarded get a 503");
+                error.followed_by("all requests that the path could have protected get a 503");
             (PathRole::Closed, Problem::for_rejected_requests("InvalidPath", error))
         } else {
             let error = error.followed_by("the path is not served");
@@ -382,7 +385,8 @@ impl IngressPlanBuilder<'_> {
     ) -> ConfigResult<Route> {
         if self.path_count >= self.max_paths {
             return Err(invalid!(
-                "annotations of this size allow {} paths; split the Ingress",
+                "annotations of this size allow at most {} paths in one Ingress; split the \
+                 Ingress",
                 self.max_paths
             ));
         }
@@ -432,7 +436,10 @@ impl IngressPlanBuilder<'_> {
                 let port = port.get("name").unwrap_or(&port["number"]);
                 services.resolve_for_ingress(reader, &service, port)
             }
-            None => Err("a backend is not a Service".into()),
+            None => {
+                Err("the backend is not a Service, and Skiff supports only Services as backends"
+                    .into())
+            }
         };
         let mut upstream = resolved.unwrap_or_else(|error| {
             let policies = self.options.route.policies.iter();

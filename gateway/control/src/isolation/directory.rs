@@ -168,7 +168,8 @@ impl AddressDirectory {
         // list a pod's address in the `externalIPs` of a Service.
         if is_pod && owners.is_empty() {
             return Err(invalid!(
-                "{ip} is a pod address of an unknown namespace; create a Service that selects the pod"
+                "{ip} is the address of a pod whose namespace is unknown; create a Service that \
+                 selects the pod"
             ));
         }
         for &(key, service) in &exposed {

@@ -83,7 +83,7 @@ impl Membership {
     }
 
     fn join_mesh(&mut self, objects: &Objects) -> BoxFuture<'static, Dialler> {
-        info!("joining the mesh; changes of routes wait for the list of pods");
+        info!("joining the mesh; changes of routes are delayed until the list of pods has arrived");
         let certificates = Certificates::new();
         let mut tasks = JoinSet::new();
         let member = MeshDialler {
@@ -136,7 +136,7 @@ impl Dial for MeshDialler {
             }
             if self.directory.get(to.ip()).is_some_and(|pod| pod.is_member) {
                 tokio::time::timeout(PATIENCE, self.certificate.issued()).await.map_err(|_| {
-                    let cause = self.certificate.error().unwrap_or("no master answers".into());
+                    let cause = self.certificate.error().unwrap_or("no master responds".into());
                     io::Error::other(format!("the gateway has no mesh certificate: {cause}"))
                 })?;
             }
@@ -148,9 +148,10 @@ impl Dial for MeshDialler {
         let gateway_identity = self.certificate.identity();
         match self.directory.get(to.ip()) {
             Some(pod) => Ok(pod.is_member.then(|| gateway_identity.client(&pod.spiffe_id()))),
-            None if self.addresses.borrow().is_pod_address(to.ip()) => {
-                Err(io::Error::new(io::ErrorKind::HostUnreachable, format!("no pod is at {to}")))
-            }
+            None if self.addresses.borrow().is_pod_address(to.ip()) => Err(io::Error::new(
+                io::ErrorKind::HostUnreachable,
+                format!("no known pod has the address {to}"),
+            )),
             None => Ok(None),
         }
     }

@@ -76,7 +76,10 @@ impl EndpointLists {
                     .get(&other)
                     .is_some_and(|target| target["spec"]["type"] == "ExternalName") =>
             {
-                Err(invalid!("{key} is an alias of the alias {other}; refer to that one"))
+                Err(invalid!(
+                    "{key} is an ExternalName Service that points to {other}, which is also of \
+                     type ExternalName; refer to {other} directly"
+                ))
             }
             // The DNS name would resolve only to a cluster IP, but mutual TLS needs the address of
             // a pod. So use the endpoints of the other Service.
@@ -180,7 +183,10 @@ fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
         if is_link_local || to.ip().is_loopback() || to.ip().is_unspecified() {
-            return Err(format!("{to} is local to the client; correct the Service's externalName"));
+            return Err(format!(
+                "cannot connect to {to}, because that address is local to the client; correct \
+                 the Service's externalName"
+            ));
         }
         Ok(())
     }));

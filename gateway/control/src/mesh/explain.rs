@@ -85,7 +85,7 @@ impl Explainer {
         match (routes, request) {
             (Some(routes), Some(head)) => match routes.find("", head.uri.path(), head) {
                 Some(found) => routing.add_route(found.route),
-                None => routing.rules.push("no rule matches, so the answer is 404".into()),
+                None => routing.rules.push("no rule matches, so the response is 404".into()),
             },
             (Some(routes), None) => routes.iter().for_each(|route| routing.add_route(route)),
             (None, _) => {
@@ -108,7 +108,7 @@ impl Explainer {
         let [client, server] =
             [address, to.ip()].map(|ip| self.directory.get(ip).filter(|pod| pod.is_member));
         let Some(server) = server else {
-            return client.map(|_| (true, "plain: the server is no member".into()));
+            return client.map(|_| (true, "plain: the server is not a mesh member".into()));
         };
         let identity = client.map(|client| client.spiffe_id());
         let caller = Caller { identity: identity.as_deref(), address, destination: Some(to) };
@@ -122,19 +122,24 @@ impl Explainer {
         let needs_credential_check = guards.asks_for_credentials()
             || (has_token && settings.any(|traffic| !traffic.access.issuers.is_empty()));
         let verdict = match (guards.admit_stream(&caller), request) {
-            _ if policies.is_empty() => Ok("no policy guards the port".to_owned()),
+            _ if policies.is_empty() => Ok("no policy restricts access to the port".to_owned()),
             (verdict, _) if protocol == AppProtocol::Opaque => verdict.map(|()| passes),
             (Ok(()), None) => Ok(passes),
             (_, Some(head)) if !needs_credential_check => {
                 guards.admit_request(&caller, head, &Value::Null).map(|()| passes)
             }
             _ => guards.may_admit(&caller).map(|()| match request {
-                Some(_) => format!("it depends on credentials, which only {names} can verify"),
-                None => format!("only some HTTP requests pass {names}; name a URL to check one"),
+                Some(_) => {
+                    format!("the result depends on credentials, which only {names} can verify")
+                }
+                None => format!(
+                    "only some HTTP requests pass {names}; specify a URL to check one request"
+                ),
             }),
         };
-        let transport = identity
-            .map_or("plain: the client is no member".into(), |id| format!("mutual TLS as {id}"));
+        let transport = identity.map_or("plain: the client is not a mesh member".into(), |id| {
+            format!("mutual TLS as {id}")
+        });
         let is_allowed = verdict.is_ok();
         let reason = verdict.unwrap_or_else(|refusal| refusal.to_string());
         let mode = if guards.is_strict() { "strict" } else { "permissive" };

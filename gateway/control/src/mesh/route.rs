@@ -71,14 +71,15 @@ fn select_parent_ports(
     // API server fills in the group of Gateways, which is wrong for a Service.
     if !matches!(reference["group"].text(), "" | "core") {
         return Err(missing(format!(
-            "{key} is not of group {}; set group: \"\"",
+            "{key} is not in the API group {}; set group: \"\" in parentRefs",
             reference["group"]
         )));
     }
     let service = scope.reader.require(key).map_err(|error| missing(error.message))?;
     if cluster_ips(&service).is_empty() {
         return Err(unsupported(format!(
-            "{key} has no cluster IP that tells its requests from others; use it as a backend of a Service with one"
+            "{key} has no cluster IP, so the mesh cannot recognise requests to it; use it as a \
+             backend of a Service that has a cluster IP"
         )));
     }
     let mut ports = Vec::from_iter(tcp_ports(&service["spec"]).filter(|(number, port)| {
@@ -86,14 +87,17 @@ fn select_parent_ports(
             && reference.get("sectionName").is_none_or(|name| *name == port["name"])
     }));
     if ports.is_empty() {
-        return Err(missing(format!("{key} has no such TCP port; check sectionName and port")));
+        return Err(missing(format!(
+            "{key} has no TCP port that matches parentRefs; check sectionName and port"
+        )));
     }
     ports.retain(|(_, port)| {
         scope.key.kind == Kind::TcpRoute || app_protocol(port) != AppProtocol::Opaque
     });
     if ports.is_empty() {
         return Err(unsupported(format!(
-            "the port of {key} is not HTTP by its name or appProtocol; set appProtocol: http"
+            "the port of {key} is not an HTTP port according to its name or appProtocol; set \
+             appProtocol: http"
         )));
     }
     Ok(ports.into_iter().map(|(number, _)| number).collect())

@@ -32,19 +32,23 @@ pub(super) fn plan_writes(
     let mut desired = None;
     let mut warnings = model.istio.warnings(key);
     if let Some(parents) = model.routes.get(key) {
-        let own = parents.iter().map(|parent| {
+        let desired_entries = parents.iter().map(|parent| {
             let reference = object["spec"]["parentRefs"][parent.index].clone();
             let conflict = model.conflicts.get(&(key.clone(), parent.index)).map(|winner| {
-                let advice = "a port takes one kind of route; set different ports in parentRefs";
-                Problem::new("Conflicted", format!("{winner} has the port, and {advice}"))
+                let advice =
+                    "a port can have only one kind of route; set different ports in parentRefs";
+                Problem::new("Conflicted", format!("{winner} already uses the port, and {advice}"))
             });
-            (
-                reference,
-                route_conditions(parent.refused.as_ref().or(conflict.as_ref()), &parent.rules),
-            )
+            let refused = parent.refused.as_ref().or(conflict.as_ref());
+            (reference, route_conditions(refused, &parent.rules))
         });
-        let entries =
-            merge_status_entries(CONTROLLER, subject, "parents", "parentRef", own.collect());
+        let entries = merge_status_entries(
+            CONTROLLER,
+            subject,
+            "parents",
+            "parentRef",
+            desired_entries.collect(),
+        );
         desired = Some(json!({"parents": entries}));
     } else if let Some(plan) = model.policies.traffic.get(key) {
         let writes_status = mesh_writes_status(objects, plan)
@@ -85,11 +89,12 @@ fn route_policy_warning(model: &MeshModel, plan: &TrafficPolicyPlan) -> Option<P
     let route = plan.targets.iter().map(|(key, _)| key).find(is_attached)?;
     if let Some(cause) = &plan.policy.invalid {
         let hint = if plan.needs_secret { "; the mesh reads no Secrets" } else { "" };
-        let message = format!("{route} answers members with 500: {cause}{hint}");
+        let message = format!("{route} responds to mesh members with 500: {cause}{hint}");
         return Some(Problem::new("Invalid", message));
     }
     let message = format!(
-        "the mesh runs {route} at its clients, which can avoid it; target the Service to guard its pods"
+        "the mesh applies {route} on the client's side, so clients can bypass this policy; \
+         target the Service to protect its pods"
     );
     plan.is_access_rule.then(|| Problem::new("GuardAtClient", message))
 }

@@ -503,7 +503,7 @@ fn a_policy_that_needs_a_secret_is_told_that_the_mesh_reads_none() {
         let policy = format!("spec: {{targetRefs: [{{kind: HTTPRoute, name: r}}], {spec}}}");
         mesh.put(Kind::TrafficPolicy, "a/p", &policy);
         let writes = format!("{:?}", mesh.planned_writes(Kind::TrafficPolicy, "a/p"));
-        assert!(writes.contains("answers members with 500"), "{writes}");
+        assert!(writes.contains("responds to mesh members with 500"), "{writes}");
         assert_eq!(writes.contains("; the mesh reads no Secrets"), is_told, "{writes}");
     }
 }

@@ -112,8 +112,10 @@ pub(super) fn plan_mesh_attachment(
     if let Some((other, _)) = targets.iter().find(|target| !is_mesh_target(target))
         && let Some(name) = MESH_ONLY_FIELDS.iter().find(|name| spec.get(name).is_some())
     {
-        let cause = format!("{other} answers 500, because {name} needs a Service or Namespace");
-        problems.push(Problem::new("Invalid", cause + "; give it a policy of its own"));
+        let cause = format!(
+            "{other} answers 500, because {name} needs a Service or Namespace as the target"
+        );
+        problems.push(Problem::new("Invalid", cause + "; give that target a separate policy"));
     }
     let at_server = at_server.map(Arc::new);
     // If the Service was deleted or has lost its selector, the policy still protects the pods.
@@ -140,7 +142,9 @@ pub(super) fn plan_mesh_attachment(
     }
     problems.extend(GATEWAY_ONLY_FIELDS.iter().filter(|name| spec.get(name).is_some()).map(
         |name| {
-            let message = format!("the mesh ignores {name}; set it on a route of the gateway");
+            let message = format!(
+                "the mesh ignores {name}; set this field in a policy for a route of the gateway"
+            );
             Problem::new("UnsupportedValue", message)
         },
     ));
@@ -285,7 +289,8 @@ fn find_pods(
         let name = &target.name;
         if *name != target.namespace {
             return ResolvedTarget::without_pods(format!(
-                "create the policy for Namespace {name} in that namespace"
+                "a policy can only target its own namespace; create the policy for Namespace \
+                 {name} in that namespace"
             ));
         }
         return ResolvedTarget {
@@ -333,7 +338,11 @@ fn pods_at_port(selection: &ServiceSelection, service: &Key, section: &str) -> R
     let port = selection.ports.get(section).cloned();
     let lacks_port = port.is_none() && !section.is_empty();
     let problem = lacks_port.then(|| {
-        format!("{service} has no port {section}; the policy guards all ports, and allows nothing, until you correct sectionName")
+        format!(
+            "{service} has no port {section}; until you correct sectionName, the policy \
+             protects all ports, its authorization rules allow nothing, and mutualTLS: \
+             Permissive is ignored"
+        )
     });
     ResolvedTarget {
         pods: Some(TargetPods { selector: selection.selector.clone(), port, is_remembered: false }),

@@ -153,7 +153,9 @@ impl BackendTlsPlan {
             None => Trust::Pem(self.ca_pem.clone()),
             Some("System") => Trust::System,
             Some(other) => {
-                return Err(invalid!("wellKnownCACertificates {other} is unknown; use System"));
+                return Err(invalid!(
+                    "wellKnownCACertificates has the unknown value {other}; use System"
+                ));
             }
         };
         let alt_name = |name: &Value| match name["type"].text() {
@@ -194,7 +196,9 @@ fn plan_traffic_policy(
     let spec = &object["spec"];
     let (mut policy, mut error) = translate_traffic_spec(reader, isolation, spec);
     if mesh::MESH_ONLY_FIELDS.into_iter().any(has) {
-        policy.invalid = Some("mutualTLS and authorization need a Service or Namespace".into());
+        policy.invalid = Some(
+            "mutualTLS and authorization need a Service or Namespace as the policy's target".into(),
+        );
         error = None;
     }
     TrafficPolicyPlan {
@@ -258,9 +262,10 @@ fn plan_backend_tls(reader: &Reader<'_>, key: &Key, object: &Value) -> BackendTl
         .find(|other| targets_of(other).iter().any(|target| plan.targets.contains(target)));
     plan.refused = match (oldest.map(|oldest| Key::from_object(key.kind, oldest)), &plan.unresolved)
     {
-        (Some(oldest), _) if oldest != *key => {
-            Some(Problem::new("Conflicted", format!("the older {oldest} has the same target")))
-        }
+        (Some(oldest), _) if oldest != *key => Some(Problem::new(
+            "Conflicted",
+            format!("the older {oldest} has the same target, and takes precedence"),
+        )),
         (_, Some(problem)) => {
             plan.ca_pem.is_empty().then(|| problem.with_reason("NoValidCACertificate"))
         }

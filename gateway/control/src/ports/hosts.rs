@@ -137,10 +137,10 @@ impl<'a> HostClaims<'a> {
             let holder = &claims[0];
             let describe_holder = || {
                 let host = describe_host(pattern);
-                format!("{} has {host} on ports 80 and 443 of the nodes", holder.object)
+                format!("{} serves {host} on ports 80 and 443 of the nodes", holder.object)
             };
             for waiting in waiting_route_claims(claims) {
-                let outcome = "takes over when the holder gives it up";
+                let outcome = "takes over when the current holder gives up the host";
                 notify(
                     &[holder, waiting],
                     format!("{}; {} {outcome}", describe_holder(), waiting.object),
@@ -152,8 +152,11 @@ impl<'a> HostClaims<'a> {
                 && other.frontend != holder.frontend
                 && other.object.namespace != holder.object.namespace
             {
-                let outcome =
-                    format!("{} for {} does not apply", other.object, describe_host(wider));
+                let outcome = format!(
+                    "{} for {} does not apply to this host",
+                    other.object,
+                    describe_host(wider)
+                );
                 // If the wider claim is a rule without a host, warn only that rule's object.
                 // Otherwise, a single such rule would cause an Event for every other host.
                 let affected = &[holder, other][usize::from(wider.is_empty())..];

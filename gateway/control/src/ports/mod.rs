@@ -37,21 +37,21 @@ pub(crate) const BALANCED: &str = "the load balancer of the Ingresses serves it"
 /// The reason why a frontend does not get a port of the node.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum PortUnavailable {
-    #[error("it has not asked for it")]
+    #[error("this port of the node was not requested")]
     NotAsked,
-    #[error("it has addresses of its own")]
+    #[error("the frontend has addresses of its own, so it does not use the node's ports")]
     OwnAddresses,
     #[error("{}", BALANCED)]
     Balanced,
-    #[error("it is reserved for the machine")]
+    #[error("the port is reserved for the machine's own services")]
     Reserved,
     #[error("it is a hostPort of the pod {0}")]
     HostPort(String),
-    #[error("{0} has it")]
+    #[error("{0} already uses this port")]
     HeldByGateway(Key),
-    #[error("the Ingresses have it")]
+    #[error("the Ingresses already use this port")]
     HeldByIngresses,
-    #[error("{0} has its hosts")]
+    #[error("{0} already serves the requested hosts on this port")]
     HostsHeld(Key),
 }
 

@@ -74,7 +74,8 @@ impl Reachability {
             return pending(
                 "Pending",
                 format!(
-                    "waiting for {key}; if this lasts, see the log of daemonset/{NAME} in {NAMESPACE}"
+                    "waiting for {key}; if it does not appear, see the log of daemonset/{NAME} \
+                     in {NAMESPACE}"
                 ),
             );
         };
@@ -82,10 +83,14 @@ impl Reachability {
         if !is_managed_by_gateway(&service) {
             return pending(
                 "AddressNotAssigned",
-                format!("{key} is not Skiff's; rename it or the Gateway"),
+                format!(
+                    "{key} already exists and is not managed by Skiff; rename that Service or \
+                     the Gateway"
+                ),
             );
         }
-        let mut reach = pending("Pending", "waiting for a pod to listen".to_owned());
+        let mut reach =
+            pending("Pending", "waiting for a gateway pod to listen on the ports".to_owned());
         reach.balancer = load_balancer_addresses(objects, &key);
         let cluster_ip = service["spec"]["clusterIP"].text();
         reach.cluster.push(cluster_ip.to_owned());

@@ -79,7 +79,10 @@ impl WritePlanner<'_> {
                 ),
             ))
         } else if listeners.iter().all(|(listener, _)| listener.blocking_problem().is_some()) {
-            Some(Problem::new("ListenersNotValid", "no listener is valid; see their conditions"))
+            Some(Problem::new(
+                "ListenersNotValid",
+                "no listener is valid; see the conditions of the listeners",
+            ))
         } else {
             gateway.refused.as_ref().map(|problem| problem.with_reason("ParentNotAccepted"))
         };

@@ -114,7 +114,8 @@ fn traffic_policy_problem(objects: &Objects, plan: &TrafficPolicyPlan) -> Option
             ));
         }
         let effect = if plan.is_access_rule {
-            "; all of it is guarded until you correct sectionName"
+            "; the policy's access rules apply to the whole target until you correct \
+             sectionName"
         } else {
             ""
         };

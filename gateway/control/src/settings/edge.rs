@@ -38,7 +38,7 @@ impl Settings {
             is_used,
         ) {
             (Some(name), ..) => {
-                Some(format!("{name}: it is not a header's name; no proxy is trusted"))
+                Some(format!("{name}: the value is not a valid header name; no proxy is trusted"))
             }
             (None, Some(ranges), true) => {
                 edge.trusted = ranges;
@@ -47,11 +47,12 @@ impl Settings {
             (None, None, true) => {
                 edge.trusted = DEFAULT_TRUSTED_PROXIES.map(IpNet::from).into();
                 Some(format!(
-                    "{TRUSTED_PROXIES_KEY}: only 127.0.0.1 and ::1 are trusted until it lists your proxies"
+                    "{TRUSTED_PROXIES_KEY}: only 127.0.0.1 and ::1 are trusted until you list your proxies \
+                         in this setting"
                 ))
             }
             (None, Some(_), false) => Some(format!(
-                "{TRUSTED_PROXIES_KEY}: it needs use-forwarded-headers or use-proxy-protocol"
+                "{TRUSTED_PROXIES_KEY}: this setting needs use-forwarded-headers or use-proxy-protocol"
             )),
             (None, None, false) => None,
         };

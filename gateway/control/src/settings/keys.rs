@@ -103,7 +103,7 @@ impl Form {
             }
             Self::Ranges => (
                 parse_ip_ranges(value).is_some_and(|list| !list.is_empty()),
-                "a list of addresses or ranges with commas",
+                "a comma-separated list of addresses or ranges",
             ),
             Self::Text => return None,
         };

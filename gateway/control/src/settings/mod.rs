@@ -128,7 +128,7 @@ impl Settings {
                     return;
                 }
                 Some(Some(expected)) => ("InvalidSetting", format!("{value:?} is not {expected}")),
-                None => ("SettingIgnored", "it is not supported".to_owned()),
+                None => ("SettingIgnored", "Skiff does not support this setting".to_owned()),
             };
         let mut effect = Effect::Ignored;
         let mut outcome = "it has no effect";

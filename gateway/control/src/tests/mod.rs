@@ -361,7 +361,7 @@ fn ingresses_report_their_problems() {
         ("a/z", "ssl-passthrough=true limit-rps=1", "/z", "it would bypass"),
         ("a/z", "auth-url=https://$host/auth", "/z", "needs a rule with an exact host"),
         ("a/z", "auth-url=https://$host.test/auth", "/z", "requests get a 503"),
-        ("a/z", "auth-tls-secret=ca", "/z", "its hosts get a 403"),
+        ("a/z", "auth-tls-secret=ca", "/z", "all hosts of this Ingress get a 403"),
         ("a/z", "auth-type=basic auth-secret=b/users", "/z", "in another namespace"),
     ] {
         let mut cluster = Cluster::new();

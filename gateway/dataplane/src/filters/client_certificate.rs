@@ -76,7 +76,8 @@ impl ClientCertificate {
         if !peer.server_name.is_empty() && peer.server_name != request.host {
             // Browsers reuse one connection for all hosts in the server's certificate. Status 421
             // makes the browser open a separate connection for this host.
-            let reason = "client certificates need a connection with the host as SNI";
+            let reason = "client certificates need a connection whose server name (SNI) is the request's \
+                 host";
             return Err(Refusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
         }
         let earlier_verdict = request.auth_results.earlier_result(self.authorities.id);
@@ -90,7 +91,8 @@ impl ClientCertificate {
             Err(err) => return Err(self.invalid_certificate_refusal(err, request)),
         }
         if self.subject.as_ref().is_some_and(|pattern| !pattern.is_match(&verdict.subject)) {
-            let reason = "the subject of the client's certificate does not match";
+            let reason =
+                "the subject of the client's certificate does not match the required pattern";
             return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
         }
         Ok(verdict)

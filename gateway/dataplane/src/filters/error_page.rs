@@ -95,7 +95,10 @@ pub(crate) async fn replace_with_error_page(
             error.status = page.status();
             error.body = Some(page.into_body());
         }
-        Err(failure) => error.reason = format!("{}; error page: {}", error.reason, failure.reason),
+        Err(failure) => {
+            error.reason =
+                format!("{}; cannot fetch the error page: {}", error.reason, failure.reason)
+        }
     }
     error
 }

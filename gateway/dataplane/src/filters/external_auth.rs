@@ -84,8 +84,8 @@ fn next_subrequest_depth(request: &Request) -> Result<u16, Refusal> {
         .and_then(|text| text.parse().ok());
     let depth: u16 = depth.unwrap_or(0);
     if depth >= MAX_DEPTH {
-        let reason =
-            "external authentication leads to itself; serve its path by a route without it";
+        let reason = "the external authentication URL leads back to a route that itself needs external \
+             authentication; serve the URL's path by a route without it";
         return Err(Refusal::internal(reason));
     }
     Ok(depth + 1)

@@ -14,7 +14,11 @@ pub(super) async fn verify_optional_token(
     key_sets: &KeySets,
     request: &mut Request,
 ) -> Result<(), Refusal> {
-    let mut refusal = Refusal::new(StatusCode::UNAUTHORIZED, "a token would pass unverified");
+    let mut refusal = Refusal::new(
+        StatusCode::UNAUTHORIZED,
+        "a token would pass unverified; send at most one Authorization header, and no \
+         access_token parameter",
+    );
     let mut values = request.head.headers.get_all(AUTHORIZATION).iter();
     let scheme = values.next().and_then(|value| value.as_bytes().get(..6));
     if values.count() > 0 || message::query_parameter(&request.target, "access_token").is_some() {

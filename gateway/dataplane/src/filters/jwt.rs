@@ -60,21 +60,22 @@ impl JwtSettings {
         let headers = &request.head.headers;
         let token = message::authorization_credentials(headers, "Bearer")
             .or_else(|| message::cookie(headers, self.cookie.as_ref()?));
-        let token = token.ok_or_else(|| unauthorized_refusal("no bearer token"))?;
+        let token = token.ok_or_else(|| unauthorized_refusal("the request has no bearer token"))?;
         let claims = match &self.keys {
             JwtKeys::Fixed(keys) => jwt_keys::verify_signed_token(keys, token),
             JwtKeys::Url(source) => {
                 key_sets.verify_with_downloaded_keys(source, &request.dialler, token).await?
             }
         };
-        let claims = claims.ok_or_else(|| unauthorized_refusal("no key verifies the token"))?;
+        let claims =
+            claims.ok_or_else(|| unauthorized_refusal("no key verifies the token's signature"))?;
         self.check_standard_claims(&claims, jiff::Timestamp::now().as_second() as f64)?;
         let method = request.head.method.as_str();
         if let Some(unmet) = self.required.iter().find(|required| !required.is_met(&claims, method))
         {
             return Err(Refusal::new(
                 StatusCode::FORBIDDEN,
-                format!("the claim {} lacks a required value", unmet.claim),
+                format!("the token's claim {} lacks a required value", unmet.claim),
             ));
         }
         Ok(claims)
@@ -90,11 +91,11 @@ impl JwtSettings {
         } else if fails("nbf", &|time| time - CLOCK_SKEW_SECONDS > now) {
             Err(unauthorized_refusal("the token is not valid yet"))
         } else if self.issuer.as_ref().is_some_and(|issuer| claims["iss"] != *issuer) {
-            Err(unauthorized_refusal("the token has another issuer"))
+            Err(unauthorized_refusal("the token has another issuer than the policy requires"))
         } else if !self.audiences.is_empty()
             && !claim_has_any_value(&claims["aud"], &self.audiences)
         {
-            Err(unauthorized_refusal("the token has another audience"))
+            Err(unauthorized_refusal("the token has another audience than the policy requires"))
         } else {
             Ok(())
         }
@@ -169,7 +170,10 @@ impl KeySets {
 
 impl KeySet {
     fn current_keys(&self) -> Result<Arc<[VerificationKey]>, Refusal> {
-        self.keys.lock().clone().unwrap_or_else(|| Err(Refusal::unavailable("not downloaded yet")))
+        self.keys
+            .lock()
+            .clone()
+            .unwrap_or_else(|| Err(Refusal::unavailable("the keys are not downloaded yet")))
     }
 
     /// Starts a download of the keys, unless one is running or the last attempt was less than
@@ -208,7 +212,7 @@ async fn download_keys(
     )
     .await?;
     if !response.status().is_success() {
-        return Err(Refusal::bad_gateway(format!("the server answered {}", response.status())));
+        return Err(Refusal::bad_gateway(format!("the key server answered {}", response.status())));
     }
     Ok(VerificationKey::from_jwks(response.body()).map_err(Refusal::bad_gateway)?.into())
 }

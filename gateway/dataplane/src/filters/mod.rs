@@ -254,7 +254,7 @@ impl Policy {
     fn over_limit_refusal(&self, kind: &str) -> Refusal {
         Refusal::new(
             self.limit_status.unwrap_or(StatusCode::TOO_MANY_REQUESTS),
-            format!("{kind} limit of {}", self.name),
+            format!("the request exceeds the {kind} limit of {}", self.name),
         )
     }
 }
@@ -327,14 +327,14 @@ impl FilterState {
     ) -> Result<(), Refusal> {
         if let Some(limit) = settings.max_concurrent {
             let slot = self.slots.try_acquire(circuit.to_owned(), limit);
-            grant.slots.push(
-                slot.ok_or_else(|| Refusal::unavailable(format!("circuit {circuit} is full")))?,
-            );
+            let reason = || format!("circuit {circuit} is full: it has reached maxConcurrent");
+            grant.slots.push(slot.ok_or_else(|| Refusal::unavailable(reason()))?);
         }
-        let admitted = self.circuits.allows_request(circuit, settings, Instant::now());
-        admitted
-            .then_some(())
-            .ok_or_else(|| Refusal::unavailable(format!("circuit {circuit} is open")))
+        if self.circuits.allows_request(circuit, settings, Instant::now()) {
+            return Ok(());
+        }
+        let reason = format!("circuit {circuit} is open because earlier requests failed");
+        Err(Refusal::unavailable(reason))
     }
 }
 

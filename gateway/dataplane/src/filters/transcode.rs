@@ -65,16 +65,19 @@ impl HttpBinding {
             message::header_text(&trailers, name).or(message::header_text(&head.headers, name))
         };
         let code = trailer("grpc-status")
-            .ok_or_else(|| Refusal::bad_gateway("the response has no gRPC status"))?;
+            .ok_or_else(|| Refusal::bad_gateway("the backend's response has no gRPC status"))?;
         if code != "0" {
             let text =
                 percent_encoding::percent_decode_str(trailer("grpc-message").unwrap_or_default())
                     .decode_utf8_lossy();
             return Err(grpc_error_response(code.parse().unwrap_or(UNKNOWN), &text));
         }
-        let json = self
-            .frames_to_json(&body)
-            .ok_or_else(|| Refusal::bad_gateway("the response does not fit the descriptor set"))?;
+        let json = self.frames_to_json(&body).ok_or_else(|| {
+            Refusal::bad_gateway(
+                "the gRPC response does not fit the descriptor set, so it cannot be converted \
+                 to JSON",
+            )
+        })?;
         describe_new_body(&mut head.headers, "application/json");
         Ok(Response::from_parts(head, Body::Full(json)))
     }

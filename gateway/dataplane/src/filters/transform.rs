@@ -143,7 +143,7 @@ impl MessageTransform {
                     document.is_object() && document.get("Envelope").is_none()
                 })
             {
-                return Err("the answer to a SOAP call is no envelope".into());
+                return Err("the response to a SOAP call is not a SOAP envelope".into());
             }
             body = self.render_body(template, request, &original?)?;
         }
@@ -210,9 +210,10 @@ fn decompress<'a>(bytes: &'a [u8], headers: &HeaderMap) -> Result<Cow<'a, [u8]>,
             decoder.read_to_end(&mut plain).map_err(|error| format!("invalid gzip: {error}"))?;
             Ok(plain.into())
         }
-        "br" | "deflate" | "zstd" => {
-            Err(format!("a template cannot read a body in {coding}").into())
-        }
+        "br" | "deflate" | "zstd" => Err(format!(
+            "a template cannot read a body in {coding} encoding; only gzip is supported"
+        )
+        .into()),
         _ => Ok(bytes.into()),
     }
 }

@@ -29,11 +29,11 @@ pub(crate) enum Body {
 pub(crate) enum BodyError {
     #[error("the body is too large")]
     TooLarge,
-    #[error("the body timed out")]
+    #[error("the body did not arrive within the time limit")]
     TimedOut,
     #[error("the body is incomplete or malformed")]
     Broken,
-    #[error("the stream was reset with {0:?}")]
+    #[error("the HTTP/2 stream was reset with the error code {0:?}")]
     Reset(h2::Reason),
 }
 

@@ -83,13 +83,16 @@ pub(crate) fn sanitize_request_headers(headers: &mut HeaderMap) -> Result<(), Ma
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
     if headers.get_all(AUTHORIZATION).iter().nth(1).is_some() {
-        return Err("several Authorization headers".into());
+        return Err("the request has several Authorization headers, but only one is allowed".into());
     }
     // HTTP/2 may split the cookies into several headers, but HTTP/1 allows only one `Cookie`
     // header.
     if headers.get_all(COOKIE).iter().nth(1).is_some() {
         let cookies: Vec<_> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
-        let joined = cookies.join(&b"; "[..]).try_into().map_err(|_| "invalid cookies")?;
+        let joined = cookies
+            .join(&b"; "[..])
+            .try_into()
+            .map_err(|_| "cannot join the request's Cookie headers into one valid header")?;
         headers.insert(COOKIE, joined);
     }
     Ok(())

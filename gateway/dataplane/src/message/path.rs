@@ -21,7 +21,9 @@ pub(crate) fn normalize(path: &str) -> Result<Cow<'_, str>, MalformedMessage> {
         return Ok(path.into());
     }
     let decoded = decode_unreserved(path).ok_or("the path has an invalid percent escape")?;
-    Ok(resolve_dot_segments(&merge_slashes(&decoded)).ok_or("the path leaves the root")?.into())
+    Ok(resolve_dot_segments(&merge_slashes(&decoded))
+        .ok_or("the path leaves the root, because it has too many .. segments")?
+        .into())
 }
 
 /// Returns whether all servers interpret the path in the same way. Such a path contains none of

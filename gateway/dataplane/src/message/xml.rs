@@ -34,9 +34,11 @@ pub(crate) fn parse(text: &str) -> Result<Document<'_>, MalformedMessage> {
     if BTreeSet::from_iter(prefixes).len() > LIMIT
         || text.split('<').any(|tag| count_attributes(tag) > LIMIT)
     {
-        return Err(
-            format!("the XML has more than {LIMIT} prefixes, or attributes in a tag").into()
-        );
+        return Err(format!(
+            "the XML has more than {LIMIT} namespace prefixes, or more than that many \
+             attributes in one tag"
+        )
+        .into());
     }
     let document = Document::parse(text).map_err(|error| format!("invalid XML: {error}"))?;
     if document.descendants().any(|node| node.ancestors().nth(LIMIT).is_some()) {
@@ -76,8 +78,9 @@ impl JsonTypeHints {
         bytes: &[u8],
         content_type: &str,
     ) -> Result<Value, MalformedMessage> {
-        let text = decode_charset(bytes, content_type)
-            .ok_or("the XML is not UTF-8, UTF-16, Latin-1 or Windows-1252")?;
+        let text = decode_charset(bytes, content_type).ok_or(
+            "cannot decode the XML, because it is not UTF-8, UTF-16, Latin-1 or Windows-1252",
+        )?;
         let document = parse(text.trim_start())?;
         Ok(self.element_to_json(document.root()))
     }

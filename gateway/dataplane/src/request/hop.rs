@@ -55,11 +55,12 @@ impl Request {
         match &destination.routes {
             Some(routes) => self.find_in_routes(routes),
             None => {
-                let matched = destination
-                    .route
-                    .matches
-                    .first()
-                    .ok_or_else(|| Refusal::unavailable("the destination is closed"))?;
+                let matched = destination.route.matches.first().ok_or_else(|| {
+                    Refusal::unavailable(
+                        "the destination accepts no requests, because its default route matches \
+                         nothing",
+                    )
+                })?;
                 Ok(Found { route: &destination.route, matched, position: 0, pattern: None })
             }
         }

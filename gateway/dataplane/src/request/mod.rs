@@ -152,10 +152,10 @@ impl Request {
         let mut host_headers = self.head.headers.get_all(HOST).iter();
         self.authority = match (self.head.uri.authority(), host_headers.next(), host_headers.next())
         {
-            (_, _, Some(_)) => return Err("several Host headers".into()),
+            (_, _, Some(_)) => return Err("the request has several Host headers".into()),
             (Some(authority), ..) => {
-                let authority =
-                    HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid host")?;
+                let authority = HeaderValue::from_str(authority.as_str())
+                    .map_err(|_| "the request has an invalid host")?;
                 self.head.headers.insert(HOST, authority.clone());
                 authority
             }
@@ -164,10 +164,10 @@ impl Request {
                 self.head.headers.insert(HOST, HeaderValue::from_static("_"));
                 HeaderValue::from_static("_")
             }
-            (None, None, _) => return Err("no Host header".into()),
+            (None, None, _) => return Err("the request has no Host header".into()),
         };
         let host = self.authority.to_str().ok().and_then(host_of_authority);
-        self.host = host.ok_or("invalid host")?.to_ascii_lowercase();
+        self.host = host.ok_or("the request has an invalid host")?.to_ascii_lowercase();
         Ok(())
     }
 
@@ -184,7 +184,7 @@ impl Request {
             path.extend([if path.contains('?') { "&" } else { "?" }, query]);
         }
         let uri = Uri::try_from(path).ok().filter(|uri| !path::has_dot_dot_segment(uri.path()));
-        self.head.uri = uri.ok_or_else(|| Refusal::bad_request("the resulting path is invalid"))?;
+        self.head.uri = uri.ok_or_else(|| Refusal::bad_request("the rewritten path is invalid"))?;
         Ok(())
     }
 

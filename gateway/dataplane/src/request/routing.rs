@@ -67,7 +67,9 @@ impl Request {
         let sent = self.sent_target.path();
         let normalized = self.target.path();
         if !is_safe(normalized) {
-            return Err(Refusal::bad_request("the path is ambiguous"));
+            return Err(Refusal::bad_request(
+                "the path is ambiguous, so a backend could interpret it as another path",
+            ));
         }
         if sent != normalized && !is_safe(sent) {
             self.head.uri = self.target.clone();

@@ -97,7 +97,7 @@ impl Request {
             if found.route.source.namespace != run.variables.route.source.namespace {
                 return Err(Refusal::new(
                     StatusCode::NOT_FOUND,
-                    "a rewrite leads to another namespace",
+                    "a snippet's rewrite leads to a route in another namespace",
                 ));
             }
             run.variables.route = found.route.clone();
@@ -138,7 +138,11 @@ impl SnippetRun {
             other.run_route_snippets(request, found).is_err()
         });
         self.run_route_snippets(request, found)?;
-        if is_bypass { Err(Refusal::bad_request("the path is ambiguous")) } else { Ok(()) }
+        if is_bypass {
+            Err(Refusal::bad_request("the path is ambiguous, so it could bypass a snippet"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Runs the snippets of one route. Returns early if a `server` snippet rewrites the path,
@@ -350,7 +354,7 @@ impl SnippetRun {
         status: StatusCode,
         text: Option<&Text>,
     ) -> Refusal {
-        let plain = Refusal::new(status, "a snippet answers");
+        let plain = Refusal::new(status, "an nginx snippet produced the response");
         match (status.as_u16(), text.map(|text| self.variables.render(request, text, None))) {
             (301 | 302 | 303 | 307 | 308, Some(url)) => redirect_response(request, status, &url),
             (204 | 304, _) | (_, None) => plain,
@@ -381,7 +385,7 @@ fn is_acme_challenge_with_allow_list(found: &Found<'_>, path: &str) -> bool {
 }
 
 fn denied_address_refusal() -> Refusal {
-    Refusal::new(StatusCode::FORBIDDEN, "a snippet excludes the client's address")
+    Refusal::new(StatusCode::FORBIDDEN, "an nginx snippet denies access from the client's address")
 }
 
 /// Builds a redirect to `url`. If `url` starts with a slash, the request's scheme and host are put

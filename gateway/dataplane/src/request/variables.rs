@@ -217,8 +217,9 @@ impl SnippetVariables {
             (Ok(groups), Some(line)) if groups.is_empty() => expression.pattern.search_groups(line),
             (groups, _) => groups,
         };
-        let groups =
-            groups.map_err(|_| Refusal::internal("a snippet's expression runs too long"))?;
+        let groups = groups.map_err(|_| {
+            Refusal::internal("a regular expression in an nginx snippet takes too long to match")
+        })?;
         if groups.is_empty() {
             return Ok(false);
         }
@@ -233,7 +234,9 @@ impl SnippetVariables {
 
     pub(super) fn check_size(&self) -> Result<(), Refusal> {
         let fits = self.used_bytes < MAX_BYTES;
-        fits.then_some(()).ok_or_else(|| Refusal::internal("a snippet's values exceed 1 MiB"))
+        fits.then_some(()).ok_or_else(|| {
+            Refusal::internal("the values of an nginx snippet's variables exceed 1 MiB")
+        })
     }
 
     /// Replaces the variables in `text` with their values. `response` provides the headers for

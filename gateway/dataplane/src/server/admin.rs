@@ -83,7 +83,10 @@ async fn handle_admin_request(
                 "/peer/idle" => {
                     json_response(shared.filters.sleepers.idle_for(&parse_json_body(&body)?))
                 }
-                _ => Err(Refusal::new(StatusCode::NOT_FOUND, "unknown path")),
+                _ => Err(Refusal::new(
+                    StatusCode::NOT_FOUND,
+                    "the gateway's admin port does not serve this path",
+                )),
             }
         }
     }
@@ -113,7 +116,7 @@ async fn render_report(
         Some(Bytes::from_owner(ReportWithPermit { text: render(&shared)?, _permit: permit }))
     };
     let report = spawn_blocking(Work::Connection, "a report", render).await;
-    report.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the report"))
+    report.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the requested report"))
 }
 
 struct ReportWithPermit {

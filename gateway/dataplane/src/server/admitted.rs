@@ -39,7 +39,10 @@ impl AdmittedRequest {
         }
         let guards = Guards(&routed.gateway_policies);
         if self.is_tunnel && request.offers_upgrade_to_http() && guards.judges_requests() {
-            return Err(Refusal::new(StatusCode::FORBIDDEN, "a new guard judges each request"));
+            return Err(Refusal::new(
+                StatusCode::FORBIDDEN,
+                "a new access rule must check each request",
+            ));
         }
         request.check_snippet_response()?;
         let old_route = &self.routed.route;
@@ -49,7 +52,9 @@ impl AdmittedRequest {
             (&new_route.source, &new_route.backends),
         );
         if !is_still_valid && connection.hop_session().is_none() {
-            return Err(Refusal::unavailable("the route has lost its backend"));
+            return Err(Refusal::unavailable(
+                "the route changed, and can no longer use the backend of this open request",
+            ));
         }
         let upstream_name = self.upstream.as_ref();
         let same_backend = new_route.backends.iter().find(|backend| {

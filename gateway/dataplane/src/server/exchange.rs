@@ -321,7 +321,9 @@ fn find_listener<'a>(
         Some(handshake) => {
             let server_name = &connection.peer.server_name;
             if !port.is_selected_by_sni(server_name, listener) {
-                return misdirected("SNI and host select different listeners");
+                return misdirected(
+                    "the TLS server name (SNI) and the request's host select different listeners",
+                );
             }
             listener.tls.as_ref().is_some_and(|tls| tls.validation == handshake.validation)
                 && (handshake.has_requested_certificate
@@ -330,7 +332,7 @@ fn find_listener<'a>(
     };
     if !has_current_settings {
         connection.close();
-        return misdirected("the listener's TLS settings changed");
+        return misdirected("the listener's TLS settings changed after the client connected");
     }
     Ok(listener)
 }

@@ -214,7 +214,7 @@ impl Proxy {
         if tokio::time::timeout(grace, self.shared.tasks.wait()).await.is_err() {
             tracing::warn!(
                 connections = self.shared.tasks.len(),
-                "grace period over, closing connections"
+                "the shutdown grace period is over, so the remaining connections are closed"
             );
         }
         if let Some(log) = &self.shared.access_log {

@@ -32,7 +32,7 @@ pub(super) async fn serve_upgraded_connection(
         }
     };
     if relay_and_count(&connection, &mut exchange, client, backend?.take()?, revoked).await? {
-        let reason = reason.as_deref().unwrap_or("the port is gone");
+        let reason = reason.as_deref().unwrap_or("the gateway no longer listens on this port");
         exchange.reason = Some(format!("tunnel closed: {reason}"));
     }
     Some(())

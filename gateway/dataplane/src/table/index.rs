@@ -284,7 +284,8 @@ impl Routes {
             && pattern.try_match_path(search.path, search.decoded).is_err()
         {
             let route = self.rejecting_route.get_or_init(|| {
-                let reason = "the path exceeds the limits of an expression with look-around";
+                let reason = "cannot match the path: it exceeds the backtracking limits of a regular \
+                     expression with look-around";
                 let filters = vec![Filter::Refuse(StatusCode::BAD_REQUEST, reason.to_owned())];
                 Arc::new(Route { matches: vec![Match::default()], filters, ..Route::default() })
             });

@@ -205,7 +205,10 @@ impl Pattern {
     fn new(expression: &str, engine: ConfigResult<RegexEngine>) -> ConfigResult<Self> {
         let regex = engine.within(format_args!("invalid regular expression {expression:?}"))?;
         if regex.captures_len() > 33 {
-            return Err(invalid!("{expression:?} has more than 32 groups; use (?:...)"));
+            return Err(invalid!(
+                "{expression:?} has more than 32 capture groups; use (?:...) for groups that \
+                 need not capture"
+            ));
         }
         Ok(Self {
             regex,
@@ -290,7 +293,10 @@ fn compile_linear(before: &str, expression: &str, after: &str) -> ConfigResult<R
 fn compile_backtracking(before: &str, expression: &str) -> ConfigResult<RegexEngine> {
     let tree = Expr::parse_tree(expression).map_err(|err| err.to_string())?;
     if expression.len() > 1024 || tree.expr.has_descendant_or_self(evades_backtrack_limit) {
-        return Err("it could run too long; shorten it, and nest no repetitions".into());
+        return Err(
+            "matching it could run too long; shorten the expression, and do not nest repetitions"
+                .into(),
+        );
     }
     let built = fancy_regex::RegexBuilder::new(&format!("{before}(?:{expression})"))
         .bytes_mode(BytesMode::Ascii)

@@ -109,7 +109,11 @@ impl BasicAuth {
     pub fn from_htpasswd(realm: &str, file: &str) -> Result<Self, String> {
         let (auth, skipped) = Self::with_skipped(realm, file)?;
         if let Some(cause) = skipped {
-            tracing::warn!(realm, cause, "a user cannot log in");
+            tracing::warn!(
+                realm,
+                cause,
+                "skipped a line of an htpasswd file, so a user cannot log in"
+            );
         }
         Ok(auth)
     }
@@ -134,7 +138,9 @@ impl BasicAuth {
                     }
                     Err(error) => Some(String::from(error)),
                 },
-                _ => Some("a line of the htpasswd file is not user:hash".to_owned()),
+                _ => {
+                    Some("a line of the htpasswd file does not have the form user:hash".to_owned())
+                }
             };
             skipped = skipped.or(problem);
         }

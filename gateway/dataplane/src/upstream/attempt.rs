@@ -87,7 +87,9 @@ impl UpstreamCall<'_> {
             self.wait_for_response(deadline, sending).await.ok_or(AttemptFailure::TimedOut)??;
         let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if upgraded && !self.head.headers.contains_key(UPGRADE) {
-            return Err(AttemptFailure::malformed("it switches protocols unasked"));
+            return Err(AttemptFailure::malformed(
+                "the status is 101 Switching Protocols, but the request has no Upgrade header",
+            ));
         }
         if !upgraded && self.origin.is_none() {
             headers::remove_hop_by_hop(response.headers_mut())

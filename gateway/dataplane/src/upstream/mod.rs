@@ -152,10 +152,11 @@ pub(crate) async fn ensure_http2_connection(
 /// Builds the head of a GET request for `target`. The `Host` header is the name of the upstream.
 pub(crate) fn build_get_request(upstream: &Upstream, target: &str) -> Result<Parts, Refusal> {
     let request = Request::get(target).header(HOST, &upstream.name).body(());
-    Ok(request
-        .map_err(|err| Refusal::internal(format!("invalid request to {}: {err}", upstream.name)))?
-        .into_parts()
-        .0)
+    let request = request.map_err(|err| {
+        Refusal::internal(format!("cannot build the request to {}: {err}", upstream.name))
+    })?;
+    let (head, ()) = request.into_parts();
+    Ok(head)
 }
 
 impl<'a> UpstreamCall<'a> {
@@ -544,16 +545,20 @@ impl From<AttemptFailure> for Refusal {
         let status = failure.status();
         let reason = match failure {
             AttemptFailure::Unreachable(_, err) => err.to_string(),
-            AttemptFailure::Refused(_) => "the backend refused the stream".to_owned(),
+            AttemptFailure::Refused(_) => {
+                "the backend refused the stream without processing the request".to_owned()
+            }
             AttemptFailure::Reset(reason) => {
-                format!("the backend reset the stream with {reason:?}")
+                format!("the backend reset the stream with the HTTP/2 error code {reason:?}")
             }
             AttemptFailure::Broken(_, cause)
             | AttemptFailure::Malformed(cause)
             | AttemptFailure::Invalid(cause) => cause,
             AttemptFailure::Unanswered(_) => CLOSED_WITHOUT_RESPONSE.to_owned(),
             AttemptFailure::TimedOut => "the backend did not answer in time".to_owned(),
-            AttemptFailure::QueueFull => "too many pending requests".to_owned(),
+            AttemptFailure::QueueFull => {
+                "too many pending requests are waiting for a connection to the backend".to_owned()
+            }
         };
         Self::new(status, reason)
     }

@@ -42,7 +42,10 @@ async fn look_up_allowed_addresses(address: &Address) -> io::Result<Vec<SocketAd
         resolved.filter(|address| is_allowed(address.ip())).partition(SocketAddr::is_ipv4);
     allowed.extend(ipv6);
     if allowed.is_empty() {
-        return Err(io::Error::other("the name has only loopback or link-local addresses"));
+        return Err(io::Error::other(
+            "the backend's host name has only loopback or link-local addresses, which are not \
+             allowed",
+        ));
     }
     Ok(allowed)
 }

@@ -140,7 +140,12 @@ fn convert_fault(spec: &Value) -> ConfigResult<Value> {
     let abort = &spec["abort"];
     let grpc_status = abort["grpcStatus"].as_str().map(|name| {
         let code = GRPC_STATUSES.split(' ').position(|known| known == name);
-        code.ok_or_else(|| invalid!("fault.abort.grpcStatus {name:?} is no name like UNAVAILABLE"))
+        code.ok_or_else(|| {
+            invalid!(
+                "fault.abort.grpcStatus {name:?} is not the name of a gRPC status, such as \
+                 UNAVAILABLE"
+            )
+        })
     });
     let status = positive_number(&abort["httpStatus"]);
     let grpc_status = grpc_status.transpose()?;
@@ -182,7 +187,7 @@ fn cors_filter(spec: &Value) -> Filter {
 }
 
 fn parse_header_value(value: &Value) -> ConfigResult<HeaderValue> {
-    value.text().parse().map_err(|_| invalid!("{value} is not the value of a header"))
+    value.text().parse().map_err(|_| invalid!("{value} is not a valid header value"))
 }
 
 /// Escapes each `$` in `text`, so that the result is a template without variables.

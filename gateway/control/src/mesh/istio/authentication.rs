@@ -45,7 +45,7 @@ pub(super) fn plan_peer_authentication(
             _ => {
                 report.add_invalid_field(
                     &path,
-                    "it needs a port's number and spec.selector",
+                    "a port-level mode needs a port number and spec.selector",
                     ALL_PORTS_STRICT,
                 );
                 is_invalid = true;
@@ -98,7 +98,7 @@ fn parse_mutual_tls_mode(
         "" | "UNSET" => None,
         "PERMISSIVE" => Some(MutualTls::Permissive),
         "DISABLE" => {
-            let consequence = "it acts as PERMISSIVE, and members keep using mutual TLS";
+            let consequence = "it acts as PERMISSIVE, and mesh members keep using mutual TLS";
             report.add_unsupported_field(&format!("{path}.mode DISABLE"), consequence);
             Some(MutualTls::Permissive)
         }

@@ -87,7 +87,7 @@ impl RuleTranslator<'_> {
                 )
             }));
             parts.push(if any.is_empty() {
-                self.rule_for_invalid_field(&format!("{path}.{list}"), "it is empty")
+                self.rule_for_invalid_field(&format!("{path}.{list}"), "the list is empty")
             } else {
                 Rule::Any(any)
             });
@@ -98,9 +98,9 @@ impl RuleTranslator<'_> {
             let condition = self.rule_for_unknown_fields(&path);
             let condition =
                 condition.or_else(|| self.translate_condition(when["key"].text(), lists, &path));
-            parts.push(
-                condition.unwrap_or_else(|| self.rule_for_invalid_field(&path, "it has no values")),
-            );
+            parts.push(condition.unwrap_or_else(|| {
+                self.rule_for_invalid_field(&path, "the condition has no values")
+            }));
         }
         parts.extend(self.rule_for_unknown_fields(path));
         Rule::All(parts)
@@ -119,7 +119,7 @@ impl RuleTranslator<'_> {
             parts.extend(self.translate_condition(key, lists, &format!("{path}, {field}")));
         }
         if parts.is_empty() {
-            self.rule_for_invalid_field(path, "it is empty")
+            self.rule_for_invalid_field(path, "the entry is empty")
         } else {
             Rule::All(parts)
         }
@@ -164,7 +164,11 @@ impl RuleTranslator<'_> {
     }
 
     fn fail_closed_message(&self) -> &'static str {
-        if self.allows { "it allows nobody" } else { "the rule denies as if it held for everybody" }
+        if self.allows {
+            "the condition allows nobody"
+        } else {
+            "the rule denies requests as if this condition were always true"
+        }
     }
 }
 

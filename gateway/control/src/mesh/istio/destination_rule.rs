@@ -37,7 +37,7 @@ pub(super) fn plan_destination_rule(
         HostPattern::parse_and_warn_if_missing(reader, "spec.host", spec["host"].text(), report)?;
     let own_namespace = &*reader.subject.namespace;
     if own_namespace != host.namespace && own_namespace != ROOT_NAMESPACE {
-        let consequence = format!("only the routes of {own_namespace} use the rule");
+        let consequence = format!("only the routes in namespace {own_namespace} use the rule");
         report.add_unsupported_field("spec.host in another namespace", &consequence);
     } else if client_namespaces(reader.subject, spec, own_namespace).is_some() {
         report.add_unsupported_field(
@@ -142,7 +142,7 @@ fn report_policy_problems(policy: &Value, path: &str, report: &mut WarningCollec
     if policy["tls"]["mode"] == "DISABLE" {
         report.add_unsupported_field(
             &format!("{path}.tls.mode DISABLE"),
-            "members keep using mutual TLS",
+            "mesh members keep using mutual TLS",
         );
     }
     if let Some(error) = compile_traffic_policy(String::new(), policy).invalid {

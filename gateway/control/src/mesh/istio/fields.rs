@@ -106,8 +106,11 @@ impl HostPattern {
             host.wildcard_count() > 0 || host.matching_services(reader).iter().any(has_address)
         };
         if !host.as_ref().is_some_and(is_served) {
-            let message = format!("{field}: {name:?} is no Service with a cluster IP");
-            report.add_warning("HostNotFound", message + "; calls to it pass unchanged");
+            let message = format!("{field}: {name:?} is not a Service with a cluster IP");
+            report.add_warning(
+                "HostNotFound",
+                message + "; calls to this host are forwarded unchanged",
+            );
         }
         host
     }

@@ -52,7 +52,7 @@ pub(super) fn plan_http_match(spec: &Value, position: usize) -> ConfigResult<Vec
 pub(super) fn parse_header_name(name: &str) -> ConfigResult<HeaderName> {
     match name {
         ":authority" => Ok(HOST),
-        _ => name.parse().map_err(|_| invalid!("{name:?} is not the name of a header")),
+        _ => name.parse().map_err(|_| invalid!("{name:?} is not a valid header name")),
     }
 }
 

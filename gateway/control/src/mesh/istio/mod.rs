@@ -199,7 +199,7 @@ impl<T: Send + Sync + 'static> Memos<TranslatedObject<T>> {
         let conflict = rivals.find_map(|(other, other_result)| {
             let field = overridden_field(plan.result.as_ref()?, other_result)?;
             let message = format!("{field} is ignored: the older {other} has the same target");
-            Some(Problem::new("Conflicted", message + "; merge the two"))
+            Some(Problem::new("Conflicted", message + "; merge the two objects"))
         });
         plan.warnings.iter().cloned().chain(conflict).collect()
     }

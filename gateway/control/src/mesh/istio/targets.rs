@@ -18,7 +18,8 @@ use crate::kind::{Key, Kind};
 use crate::memo::Reader;
 use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
 
-pub(super) const PODS_REFUSE_EVERYTHING: &str = "the selected pods refuse everything";
+pub(super) const PODS_REFUSE_EVERYTHING: &str =
+    "the selected pods refuse all connections and requests";
 
 /// A policy, together with the namespace and the selectors of the pods that it protects.
 pub(super) struct ScopedPolicy {
@@ -49,8 +50,8 @@ impl ScopedPolicy {
         let behind_gateway = selects_istio_gateway(&spec["selector"]["matchLabels"]).then(|| {
             report.add_unsupported_field(
                 "spec.selector for an ingress gateway",
-                "all members in the policy's reach refuse the gateway; replace it with a \
-                 TrafficPolicy for the Gateway",
+                "all mesh members in the policy's scope refuse the gateway; replace the policy \
+                 with a TrafficPolicy for the Gateway",
             );
             let account = format!("{}/{}", gateway::NAMESPACE, gateway::NAME);
             named(deny_policy(Rule::field(Attribute::ServiceAccount, &[account], &[]).ok()))
@@ -110,8 +111,8 @@ fn target_pod_selectors(
         if target["kind"] != "Service" || !is_local || selector == Some(Selector::new()) {
             report.add_unsupported_field(
                 &format!("spec.targetRefs to {} {}", target["kind"].text(), key.name),
-                "all pods in the policy's reach refuse everything; use spec.selector, or a \
-                 Service with a selector in this namespace",
+                "all pods in the policy's scope refuse all connections and requests; use \
+                 spec.selector, or a Service with a selector in this namespace",
             );
             return None;
         }

@@ -238,7 +238,7 @@ fn a_part_that_is_not_obeyed_is_named() {
     let spec = format!("hosts: [web], gateways: [edge], http: [{{{V1}}}]");
     assert_contains(&lesson.put(VirtualService, "a/web", &spec), "spec.gateways edge");
     assert_eq!(lesson.describe_routing(A, 80, "GET /"), "unrouted");
-    assert_contains(&lesson.put(DestinationRule, "a/x", "host: shop.test"), "is no Service");
+    assert_contains(&lesson.put(DestinationRule, "a/x", "host: shop.test"), "is not a Service");
     lesson.put_http_rules(&format!("{{{V1}}}"));
     let spec = format!("host: web, {SUBSETS}, trafficPolicy: {{tls: {{mode: SIMPLE}}}}");
     assert_contains(&lesson.put(DestinationRule, "a/web", &spec), "tls.mode SIMPLE");
@@ -311,7 +311,7 @@ fn issuers_add_up_and_fail_closed() {
     let mut lesson = IstioFixture::new();
     for (path, rule, event, expected) in [
         ("a/p", "issuer: x", "set one of", "---"),
-        ("a/p", "jwks: x", "no key set", "---"),
+        ("a/p", "jwks: x", "not a JSON Web Key Set", "---"),
         ("a/p", "jwksUri: 'http://own.b.svc/'", "ReferenceGrant", "---"),
         ("a/p", "jwksUri: 'http://x.test/', outputPayloadToHeader: x", "outputPayload", "---"),
         ("a/p", "jwksUri: 'http://x.test/', timeout: 1s", "timeout", "+++"),

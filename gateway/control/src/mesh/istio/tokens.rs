@@ -30,7 +30,7 @@ pub(super) fn plan_request_authentication(
         if rule["forwardOriginalToken"] == false {
             report.add_unsupported_field(
                 &format!("{path}.forwardOriginalToken false"),
-                "the pod gets it",
+                "the pod still receives the token",
             );
         }
         let issuer = translate_jwt_rule(reader, isolation, rule);
@@ -81,7 +81,9 @@ fn translate_jwt_rule(
     }
     match policy.invalid.take() {
         None => Ok(policy),
-        Some(_) if rule["jwks"].is_string() => Err("jwks is no key set with a usable key".into()),
+        Some(_) if rule["jwks"].is_string() => {
+            Err("jwks is not a JSON Web Key Set with a usable key".into())
+        }
         Some(error) => Err(error.into()),
     }
 }

@@ -59,7 +59,8 @@ impl VirtualServiceTranslator<'_> {
         let parts = rules.flat_map(|rule| rule["match"].list()).chain([spec]);
         let gateways = Vec::from_iter(parts.flat_map(|part| part["gateways"].texts()));
         for name in gateways.iter().filter(|name| *name != "mesh") {
-            let advice = "route the requests from outside with an HTTPRoute or an Ingress";
+            let advice =
+                "route the requests from outside the cluster with an HTTPRoute or an Ingress";
             self.report.add_unsupported_field(&format!("spec.gateways {name}"), advice);
         }
         if !self.is_for_mesh(spec) && gateways.iter().all(|name| name != "mesh") {
@@ -68,7 +69,7 @@ impl VirtualServiceTranslator<'_> {
         if spec["hosts"].list().is_empty() {
             self.report.add_invalid_field(
                 "spec.hosts",
-                "it is empty",
+                "the list is empty",
                 "the routes apply to nothing",
             );
         }
@@ -89,7 +90,7 @@ impl VirtualServiceTranslator<'_> {
         let mut services = BTreeMap::new();
         for name in self.spec["hosts"].list().iter().map(Value::text) {
             if name == "*" {
-                self.report.add_unsupported_field("spec.hosts *", "name the Services");
+                self.report.add_unsupported_field("spec.hosts *", "list the Services by name");
                 continue;
             }
             let Some(host) =
@@ -100,9 +101,10 @@ impl VirtualServiceTranslator<'_> {
             let [granted, wanted] = [&*host.namespace, own_namespace]
                 .map(|namespace| client_namespaces(reader.subject, self.spec, namespace));
             if granted != wanted {
-                let field = format!("spec.exportTo for the foreign host {name}");
-                let advice =
-                    format!("only clients in {own_namespace} take the routes; set it to [\".\"]");
+                let field = format!("spec.exportTo for the host {name} of another namespace");
+                let advice = format!(
+                    "only clients in {own_namespace} use the routes; set exportTo to [\".\"]"
+                );
                 self.report.add_unsupported_field(&field, &advice);
             }
             for service in host.matching_services(reader) {
@@ -220,7 +222,11 @@ impl VirtualServiceTranslator<'_> {
     ) -> Option<Vec<Match>> {
         let refuses = rule["directResponse"]["status"].as_u64() >= Some(400)
             || rule["fault"]["abort"].is_object();
-        let consequence = if refuses { "the match holds always" } else { "the match never holds" };
+        let consequence = if refuses {
+            "the match is treated as always true"
+        } else {
+            "the match is treated as never true"
+        };
         self.report.report_as_ignored(&format!("{path}.statPrefix"));
         let mut spec = spec.clone();
         if spec["uri"].is_null() && rule["rewrite"]["uri"].is_string() {
@@ -238,7 +244,7 @@ impl VirtualServiceTranslator<'_> {
     /// its requests with status 500.
     fn plan_rule_actions(&mut self, rule: &Value, matched: &Value, path: &str, port: u16) -> Route {
         let route = self.try_plan_rule_actions(rule, matched, path, port).unwrap_or_else(|error| {
-            self.report.add_invalid_field(path, &error.message, "the rule answers 500");
+            self.report.add_invalid_field(path, &error.message, "the rule responds with 500");
             let filters = vec![Filter::Refuse(StatusCode::INTERNAL_SERVER_ERROR, error.message)];
             Route { filters, ..Route::default() }
         });
@@ -273,7 +279,7 @@ impl VirtualServiceTranslator<'_> {
                 Err(error) => self.report.add_invalid_field(
                     path,
                     &error.message,
-                    "it gets no mirrored requests",
+                    "this destination gets no mirrored requests",
                 ),
             }
         }
@@ -285,7 +291,7 @@ impl VirtualServiceTranslator<'_> {
                 self.report.add_invalid_field(
                     path,
                     &error.message,
-                    "its share of the calls fails with 503",
+                    "this destination's share of the calls fails with 503",
                 );
                 filters.push(Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.message));
                 Default::default()
@@ -296,7 +302,10 @@ impl VirtualServiceTranslator<'_> {
         }
         let responds_directly = rule["redirect"].is_object() || rule["directResponse"].is_object();
         if !responds_directly && route.backends.iter().all(|backend| backend.weight == 0) {
-            return Err("it has no destination with a weight, redirect or directResponse".into());
+            return Err(
+                "the rule has no destination with a weight, no redirect and no directResponse"
+                    .into(),
+            );
         }
         Ok(route)
     }
@@ -314,7 +323,8 @@ impl VirtualServiceTranslator<'_> {
         let host = HostPattern::parse(name, &reader.subject.namespace)
             .filter(|host| host.wildcard_count() == 0);
         let service = host.and_then(|host| host.matching_services(reader).pop());
-        let service = service.ok_or_else(|| invalid!("the destination {name:?} is no Service"))?;
+        let service =
+            service.ok_or_else(|| invalid!("the destination {name:?} is not a Service"))?;
         let ports = Vec::from_iter(tcp_ports(&service["spec"]));
         let port = match (spec["port"]["number"].number(), &ports[..]) {
             (Some(port), _) | (None, &[(port, _)]) => port,

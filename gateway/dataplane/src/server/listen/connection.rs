@@ -189,8 +189,11 @@ impl Connection {
         let this = Arc::new(self);
         // The watchdog runs in a separate task, so that its timers are not polled for every
         // request.
-        let watching =
-            guard(Work::Connection, || "a watchdog".into(), this.clone().wait_for_stall_or_stop());
+        let watching = guard(
+            Work::Connection,
+            || "the timeout watchdog of a connection".into(),
+            this.clone().wait_for_stall_or_stop(),
+        );
         let mut watchdog = AbortOnDropHandle::new(tokio::spawn(watching));
         let detected = tokio::select! {
             detected = http2::detect_http2(&mut io, &mut early) => detected,
@@ -276,9 +279,11 @@ impl ActiveRequest {
     }
 
     pub(crate) fn check_within_limit(&self) -> Result<(), Refusal> {
-        self.is_within_limit
-            .then_some(())
-            .ok_or_else(|| Refusal::unavailable("too many open requests"))
+        self.is_within_limit.then_some(()).ok_or_else(|| {
+            Refusal::unavailable(
+                "too many open requests; the proxy has reached its connection limit",
+            )
+        })
     }
 
     /// Records that the request has made progress, and whether it now waits for a backend.

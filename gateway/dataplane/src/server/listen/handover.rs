@@ -56,7 +56,8 @@ pub(super) fn bind_or_take_over(
     let copy = socket.try_clone()?;
     let offering = async move {
         if let Err(error) = async { offer_socket(&copy, listener?).await }.await {
-            tracing::warn!(%address, %error, "the next gateway cannot take this port over");
+            tracing::warn!(%address, %error, "cannot offer this port to the next gateway, so that gateway cannot take the \
+                 port over");
         }
         pending().await
     };

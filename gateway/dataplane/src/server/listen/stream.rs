@@ -88,7 +88,8 @@ async fn identify_client_and_destination(
     }
     let addresses = proxy_protocol::read_proxy_header(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::Other {
-            tracing::warn!(%proxy, %error, "no valid PROXY header, which use-proxy-protocol requires");
+            tracing::warn!(%proxy, %error, "a trusted proxy sent no valid PROXY header, although the setting \
+                 use-proxy-protocol requires one");
         }
     })?;
     match addresses {
@@ -176,7 +177,7 @@ async fn forward_stream(connection: &Connection, client: TunnelEnd) -> Option<()
     .await
     {
         let client = connection.client();
-        tracing::info!(route = %route.source, %client, "closed a connection that its route refuses");
+        tracing::info!(route = %route.source, %client, "closed a connection because the new routing table no longer allows it");
     }
     Some(())
 }
@@ -210,6 +211,6 @@ async fn connect_to_backend(
         upstream::stream::connect_to_upstream(upstream, &[], client, dialler, &mut None).await;
     opened
         .map(|opened| opened.io)
-        .inspect_err(|error| tracing::debug!(route = %route.source, %error, "cannot connect"))
+        .inspect_err(|error| tracing::debug!(route = %route.source, %error, "cannot connect to the route's backend"))
         .ok()
 }

@@ -76,7 +76,7 @@ impl Compiler {
             let words = directive.words();
             let outcome = match (&words[..], &directive.block) {
                 (["location", name], Some(_)) if name.starts_with('@') => {
-                    self.report_ignored(&words, "nothing leads to a named location");
+                    self.report_ignored(&words, "Skiff never routes requests to a named location");
                     Ok(())
                 }
                 (["location", place @ ..], Some(inner)) if is_top => {
@@ -147,7 +147,7 @@ impl Compiler {
             "" | "^~" if path.starts_with('/') => {
                 LocationMatch::Prefix { start: path.to_owned(), is_final: modifier == "^~" }
             }
-            _ => return Err("the path is invalid".into()),
+            _ => return Err("the location's path is invalid".into()),
         })
     }
 
@@ -168,7 +168,7 @@ impl Compiler {
                 let test = IfCondition::IsAmong(methods.split('|').map(str::to_owned).collect());
                 Ok((self.parse_step_argument("$request_method")?, test, true))
             }
-            _ => return Err("Skiff does not understand it".into()),
+            _ => return Err("Skiff does not support this directive or its arguments".into()),
         };
         match condition {
             Ok((value, test, negated)) => Ok(Some(RoutingStep::If {
@@ -208,7 +208,11 @@ impl Compiler {
         Ok(match *words {
             ["set", name, value] => {
                 if name.starts_with("$proxy_") && name.ends_with("upstream_name") {
-                    self.report_ignored(words, "the rules of the Ingress choose the backend");
+                    self.report_ignored(
+                        words,
+                        "this variable has no effect, because the rules of the Ingress choose \
+                         the backend",
+                    );
                 }
                 RoutingStep::Set(self.declare_variable(name)?, self.parse_step_argument(value)?)
             }
@@ -233,7 +237,11 @@ impl Compiler {
             "last" => Some(RewriteFlag::Last),
             "break" => Some(RewriteFlag::Break),
             "" => None,
-            _ => return Err(invalid!("{flag:?} is not last, break, redirect or permanent")),
+            _ => {
+                return Err(invalid!(
+                    "the rewrite flag {flag:?} is not last, break, redirect or permanent"
+                ));
+            }
         };
         let target = to.strip_suffix('?').unwrap_or(to);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -247,7 +255,10 @@ impl Compiler {
     }
 
     pub(super) fn declare_variable(&mut self, word: &str) -> ConfigResult<String> {
-        let name = word.strip_prefix('$').ok_or("a variable starts with $")?.to_ascii_lowercase();
+        let name = word
+            .strip_prefix('$')
+            .ok_or("a variable's name must start with $")?
+            .to_ascii_lowercase();
         self.variables.insert(name.clone());
         Ok(name)
     }
@@ -259,7 +270,9 @@ impl Compiler {
     ) -> ConfigResult<CapturingRegex> {
         self.expression_count += 1;
         if self.expression_count > MAX_EXPRESSIONS {
-            return Err(invalid!("more than {MAX_EXPRESSIONS} regular expressions"));
+            return Err(invalid!(
+                "the snippets have more than {MAX_EXPRESSIONS} regular expressions"
+            ));
         }
         let expression = CapturingRegex::new(text, ignores_case)?;
         self.variables.extend(expression.named_groups.iter().map(|(_, name)| name.clone()));
@@ -335,5 +348,5 @@ fn parse_status(code: &str) -> ConfigResult<StatusCode> {
     let status = if code == "444" { Some(StatusCode::FORBIDDEN) } else { code.parse().ok() };
     status
         .filter(|status| !status.is_informational())
-        .ok_or_else(|| invalid!("{code:?} is not a status"))
+        .ok_or_else(|| invalid!("{code:?} is not a status code that a response can have"))
 }

@@ -100,7 +100,10 @@ impl BlockSettings {
                 ));
             }
             ["proxy_set_header" | "grpc_set_header", _, _] if self.is_server_level() => {
-                compiler.report_ignored(words, "as in ingress-nginx, it works only in a location");
+                compiler.report_ignored(
+                    words,
+                    "as in ingress-nginx, this directive works only in a location block",
+                );
             }
             ["proxy_set_header" | "grpc_set_header", name, value] => {
                 self.request.push(new_header_edit(
@@ -133,8 +136,8 @@ impl BlockSettings {
                 self.response.push(HeaderEdit { statuses, ..added });
             }
             ["expires", time] => {
-                let seconds =
-                    parse_expires_seconds(time).ok_or("the time is not such as 30d or -1")?;
+                let seconds = parse_expires_seconds(time)
+                    .ok_or("the time is invalid; use a value such as 30d or -1")?;
                 let expires =
                     new_header_edit(HeaderAction::Expire(seconds), "expires", Text::default())?;
                 self.response
@@ -159,7 +162,7 @@ impl BlockSettings {
                 self.cookie_flags.push((parse_search_pattern(compiler, name)?, flags));
             }
             ["default_type", name] => self.content_type = Some(name.to_owned()),
-            _ => return Err("Skiff does not understand it".into()),
+            _ => return Err("Skiff does not support this directive or its arguments".into()),
         }
         Ok(())
     }
@@ -182,7 +185,7 @@ impl BlockSettings {
 
 fn parse_range_or_all(text: &str) -> ConfigResult<Option<IpNet>> {
     let range = (text != "all").then(|| parse_range(text));
-    range.transpose().map_err(|_| invalid!("{text:?} is not an address"))
+    range.transpose().map_err(|_| invalid!("{text:?} is not an address or CIDR range"))
 }
 
 fn parse_header_name(name: &str) -> ConfigResult<HeaderName> {
@@ -216,8 +219,12 @@ fn parse_headers_more(
             "-a" => verb = HeaderAction::Append,
             "-t" => types.extend(list().map(str::to_owned)),
             "-s" => statuses.extend(list().map(|status| status.parse::<u16>().unwrap_or(0))),
-            "deny" | "return" | "internal" => return Err("a semicolon is missing".into()),
-            _ if word.starts_with('-') => return Err(invalid!("{word} is not supported")),
+            "deny" | "return" | "internal" => {
+                return Err("a semicolon is missing before the next directive".into());
+            }
+            _ if word.starts_with('-') => {
+                return Err(invalid!("the option {word} is not supported"));
+            }
             _ => pairs.push(word.split_once(':').unwrap_or((word, ""))),
         }
     }
@@ -253,7 +260,7 @@ fn parse_replacement(
 fn parse_cookie_flag(word: &str) -> ConfigResult<&'static str> {
     let flags = ["Secure", "HttpOnly", "SameSite=Strict", "SameSite=Lax", "SameSite=None"];
     let flag = flags.into_iter().find(|flag| flag.eq_ignore_ascii_case(word));
-    flag.ok_or_else(|| invalid!("{word} is not supported"))
+    flag.ok_or_else(|| invalid!("the cookie flag {word} is not supported"))
 }
 
 fn parse_expires_seconds(time: &str) -> Option<i32> {

@@ -33,7 +33,7 @@ impl Directive {
     /// Parses a list of directives. The semicolon after the last directive is optional.
     pub fn parse(text: &str) -> Result<Vec<Self>, String> {
         if text.len() > MAX_SNIPPET_BYTES {
-            return Err(format!("it is longer than {MAX_SNIPPET_BYTES} bytes"));
+            return Err(format!("the snippet is longer than {MAX_SNIPPET_BYTES} bytes"));
         }
         Ok(parse_block(&mut text.chars().peekable(), 0)?)
     }

@@ -181,7 +181,7 @@ impl MeshPeerVerifier {
         match (spiffe_id(leaf), &self.expected) {
             (None, _) => Err(CertificateError::NotValidForName.into()),
             (Some(id), Some(expected)) if id != *expected => {
-                Err(Error::General(format!("the peer is {id}, not {expected}")))
+                Err(Error::General(format!("the peer is {id}, not the expected {expected}")))
             }
             _ => Ok(()),
         }

@@ -231,7 +231,8 @@ impl XmlTemplateElement {
                 each = Some(path.clone());
             } else {
                 return Err(invalid!(
-                    "{EACH_ATTRIBUTE} needs an inner element and one ${{body.PATH}}"
+                    "{EACH_ATTRIBUTE} cannot be on the root element, and its value must be one \
+                     ${{body.PATH}}"
                 ));
             }
         }

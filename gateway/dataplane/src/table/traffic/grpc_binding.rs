@@ -23,7 +23,10 @@ impl Transcoder {
     /// services are bound.
     pub(super) fn new(descriptors: &[u8], services: &[String]) -> ConfigResult<Self> {
         let pool = DescriptorPool::decode(descriptors).map_err(|err| {
-            format!("{err}; create the file with protoc --include_imports --descriptor_set_out")
+            format!(
+                "invalid descriptor set: {err}; create the file with protoc --include_imports \
+                 --descriptor_set_out"
+            )
         })?;
         if let Some(missing) = services.iter().find(|name| pool.get_service_by_name(name).is_none())
         {
@@ -141,8 +144,9 @@ impl HttpBinding {
         let groups = self.path.path_groups(uri.path());
         for (field, group) in self.path_fields.iter().zip(groups.iter().skip(1)) {
             let text = percent_encoding::percent_decode_str(group).decode_utf8_lossy();
-            set_message_field(&mut input, &descriptor, field, &text)
-                .ok_or_else(|| format!("cannot set the field {field}"))?;
+            set_message_field(&mut input, &descriptor, field, &text).ok_or_else(|| {
+                format!("cannot set the field {field} of the gRPC request from the path")
+            })?;
         }
         Ok(input)
     }

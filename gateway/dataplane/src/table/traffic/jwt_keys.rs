@@ -57,7 +57,7 @@ pub(crate) fn verify_signed_token(keys: &[VerificationKey], token: &str) -> Opti
 impl VerificationKey {
     pub(crate) fn from_jwks(json: &[u8]) -> ConfigResult<Vec<Self>> {
         let set: Value = serde_json::from_slice(json).map_err(|_| "the key set is not JSON")?;
-        let keys = set["keys"].as_array().ok_or("the key set has no field keys")?;
+        let keys = set["keys"].as_array().ok_or("the key set has no list in the field keys")?;
         Ok(keys.iter().filter_map(Self::from_jwk).collect())
     }
 

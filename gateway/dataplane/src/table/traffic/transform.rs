@@ -111,7 +111,9 @@ impl FixedResponse {
         }
         let status = match spec["status"].as_u64().unwrap_or(200) {
             code @ (204 | 205 | 304) if content.body.is_some() => {
-                return Err(invalid!("status {code} allows no body"));
+                return Err(invalid!(
+                    "status {code} allows no body; remove the body or choose another status"
+                ));
             }
             code @ 200..600 => StatusCode::from_u16(code as u16).ok(),
             _ => None,

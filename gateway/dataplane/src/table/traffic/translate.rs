@@ -136,7 +136,7 @@ fn parse_mutual_tls(mode: &Value) -> ConfigResult<MutualTls> {
 
 fn parse_rate_limit(spec: &Value) -> ConfigResult<RateLimit> {
     Ok(RateLimit {
-        requests: saturating_u32(&spec["requests"]).ok_or("requests is required")?,
+        requests: saturating_u32(&spec["requests"]).ok_or("the field requests is required")?,
         per: parse_duration(&spec["per"])?,
         burst: saturating_u32(&spec["burst"]),
         key: Template::parse(str_or_empty(&spec["key"]))?,
@@ -145,7 +145,9 @@ fn parse_rate_limit(spec: &Value) -> ConfigResult<RateLimit> {
 
 fn parse_basic_auth(spec: &Value, read: Read<'_>) -> ConfigResult<BasicAuth> {
     let mut secret = read_referenced_data(read, "Secret", &spec["secretRef"])?;
-    let file = secret.remove("auth").ok_or("the Secret has no key auth")?;
+    let file = secret
+        .remove("auth")
+        .ok_or("the Secret has no key auth, which must contain the htpasswd file")?;
     let realm = spec["realm"].as_str().unwrap_or("Restricted");
     Ok(BasicAuth::from_htpasswd(realm, &String::from_utf8_lossy(&file))?)
 }
@@ -210,11 +212,11 @@ fn load_jwt_keys(
             Some("hmac") if kind != "Secret" => {
                 return Err(ConfigError {
                     needs_secret: true,
-                    ..invalid!("{name} belongs in a Secret")
+                    ..invalid!("the HMAC key {name} belongs in a Secret")
                 });
             }
             Some("hmac") if content.len() < 32 => {
-                return Err(invalid!("{name} is shorter than 32 bytes"));
+                return Err(invalid!("the HMAC key {name} is shorter than 32 bytes"));
             }
             Some("hmac") => keys.push(VerificationKey::from_secret(content)),
             _ => {}

@@ -232,7 +232,9 @@ impl Connection {
             // attempt fails.
             return Poll::Ready(Err(match ready!(self.poll_input(cx)) {
                 Ok(0) if self.origin.is_some() && !self.input.trim_ascii().is_empty() => {
-                    AttemptFailure::malformed("it ends within its head")
+                    AttemptFailure::malformed(
+                        "the connection was closed before the headers were complete",
+                    )
                 }
                 // The endpoint is a mesh hop, and this connection is not a trunk. In that case, the
                 // hop closes the connection because its application has closed.
@@ -294,7 +296,8 @@ impl Connection {
             _ if head.status == StatusCode::SWITCHING_PROTOCOLS => {
                 if !is_uploaded {
                     return Err(AttemptFailure::malformed(
-                        "it switches protocols within the request",
+                        "the status 101 Switching Protocols arrived before the whole request \
+                         was sent",
                     ));
                 }
                 head.extensions.insert(UpgradedConnection(Arc::new(Mutex::new(Some(self)))));

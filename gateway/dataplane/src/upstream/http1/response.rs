@@ -48,7 +48,9 @@ pub(super) fn parse_response_head(
         let length = match status {
             Status::Complete(length) => length,
             Status::Partial if allowed.len() < MAX_HEAD_BYTES => break,
-            Status::Partial => return Err("its head is larger than 128 KiB".into()),
+            Status::Partial => {
+                return Err("the status line and the headers are larger than 128 KiB".into());
+            }
         };
         let is_interim = matches!(parsed.code, Some(100 | 102..200));
         let raw = is_hop.then(|| &allowed[..length]);
@@ -73,13 +75,13 @@ fn build_response_head(
     raw: Option<&[u8]>,
 ) -> Result<ResponseHead, MalformedMessage> {
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok());
-    let status = status.ok_or("invalid response status")?;
+    let status = status.ok_or("the status code is not a valid HTTP status")?;
     let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
     let (verbatim, headers) = match raw {
         Some(raw) => VerbatimHead::from_parsed_fields(raw, version, parsed.headers).unzip(),
         None => (None, copy_to_header_map(parsed.headers)),
     };
-    let mut headers = headers.ok_or("invalid header")?;
+    let mut headers = headers.ok_or("a header has an invalid name or value")?;
 
     let mut closes = !keeps_alive(version, &headers);
     let decoder = if method == Method::HEAD || matches!(status.as_u16(), 101 | 204 | 304) {

@@ -93,9 +93,10 @@ impl Connection {
             let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
             Poll::Ready(match (connection.max_concurrent_send_streams() > 0, has_ended) {
                 (false, false) => return Poll::Pending,
-                (false, true) => {
-                    Err(io::Error::new(io::ErrorKind::InvalidData, "it does not speak HTTP/2"))
-                }
+                (false, true) => Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the backend does not speak HTTP/2",
+                )),
                 (true, true) => Err(io::ErrorKind::ConnectionAborted.into()),
                 (true, false) => Ok(()),
             })

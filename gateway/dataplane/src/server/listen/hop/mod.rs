@@ -133,7 +133,7 @@ pub(super) async fn serve_redirected_connection(
     let io = Box::new(Socket::for_relay(stream, &reset, listener.side == Side::Outbound)?);
     listener.hop.ready(&connection.peer).await;
     let session = HopSession::new(listener, &connection, reset.clone()).inspect_err(|reason| {
-        tracing::debug!(client = %connection.peer.address, reason, "refused");
+        tracing::debug!(client = %connection.peer.address, reason, "refused a redirected connection");
         reset.reset_on_drop();
     });
     let session = Arc::new(session.map_err(io::Error::other)?);
@@ -142,7 +142,7 @@ pub(super) async fn serve_redirected_connection(
     // Serve the connection until it ends, or until the session decides that it must be reset.
     let peer = connection.peer.clone();
     let task_session = session.clone();
-    let name = || "a connection of a hop".to_owned();
+    let name = || "a connection of the mesh proxy".to_owned();
     // Serve the connection in a separate task. Otherwise each request would also poll the other
     // branch of the `select!` below.
     let serving = Box::pin(async move {
@@ -253,7 +253,8 @@ async fn accept_mtls(
     let tls = stream.get_mut().1;
     tls.set_buffer_limit(Some(TLS_QUEUE_BYTES));
     let identity = tls.peer_certificates().and_then(|chain| spiffe_id(chain.first()?));
-    let identity = identity.ok_or_else(|| io::Error::other("the client has no SPIFFE id"))?;
+    let identity =
+        identity.ok_or_else(|| io::Error::other("the client's certificate has no SPIFFE id"))?;
     Arc::make_mut(&mut connection.peer).identity = Some(identity.into());
     session.origin.is_trunk.store(tls.alpn_protocol() == Some(MESH_HTTP.as_bytes()), Relaxed);
     Ok(Box::new(stream))

@@ -126,7 +126,8 @@ pub(super) fn check_opaque_stream_allowed(
     guards.admit_stream(&connection.peer.caller()).map_err(io::Error::other)?;
     if destination.speaks == AppProtocol::Http && guards.judges_requests() {
         return Err(io::Error::other(
-            "the port is declared as HTTP, and its policies judge each request",
+            "opaque TCP is not allowed, because the port is declared as HTTP and its policies \
+             must check each request",
         ));
     }
     Ok(())
@@ -134,7 +135,7 @@ pub(super) fn check_opaque_stream_allowed(
 
 fn report_stream(session: &HopSession, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals> {
     if let Some(reason) = refusal {
-        tracing::debug!(client = %flow.peer.address, to = ?flow.peer.destination, reason, "refused");
+        tracing::debug!(client = %flow.peer.address, to = ?flow.peer.destination, reason, "refused a client's connection or request");
     }
     session.hop.observer().map(|observer| observer.stream(flow, refusal)).unwrap_or_default()
 }

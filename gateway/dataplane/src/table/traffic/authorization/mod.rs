@@ -78,7 +78,7 @@ pub enum Denial {
     NotAllowed(Vec<String>),
     /// The connection does not use HTTP, but the policy checks or sets credentials that only an
     /// HTTP request can have.
-    #[error("{0} admits only HTTP")]
+    #[error("{0} admits only HTTP, but the connection does not use HTTP")]
     NeedsHttp(String),
     /// A policy cannot be enforced, or excludes the client's address.
     #[error("{0}")]

@@ -15,7 +15,7 @@ impl Authorization {
         let deny = optional_field(spec, "deny", rules)?;
         let allow = optional_field(spec, "allow", rules)?;
         if deny.is_none() && allow.is_none() {
-            return Err("set allow or deny".into());
+            return Err("set allow or deny, or both".into());
         }
         Ok(Self { deny: deny.unwrap_or_default(), allow })
     }
@@ -47,7 +47,7 @@ fn parse_rule(namespace: &str, spec: &Value) -> ConfigResult<Rule> {
                 });
             }
             "except" => return Ok(Rule::Not(Box::new(parse_rule(namespace, value)?))),
-            _ => return Err("a rule has no such field".into()),
+            _ => return Err("an authorization rule has no such field".into()),
         };
         parse_accepted_values(namespace, attribute, value)
     })
