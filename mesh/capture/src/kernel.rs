@@ -21,15 +21,15 @@ use tokio::sync::OnceCell;
 use tracing::warn;
 
 use crate::ports;
-use crate::rules::{self, Capture, Facts, REPLY_MARK, TABLE};
+use crate::rules::{self, CaptureSettings, LoadTimeInputs, REPLY_MARK, TABLE};
 
 /// Number of the routing table, priority of its rule, and protocol of its route.
-const ROUTING: u8 = 117;
+const ROUTING_ID: u8 = 117;
 /// The index of `lo` in every network namespace.
-const LOOPBACK: u32 = 1;
+const LOOPBACK_INDEX: u32 = 1;
 
 /// Settings `net.netfilter.nf_conntrack_tcp_*` of the pod. They override the pod's own sysctls.
-const CONNTRACK: [(&str, &str); 6] = [
+const CONNTRACK_SYSCTLS: [(&str, &str); 6] = [
     // A packet without an entry is not redirected and would leave in plain. By default that
     // happens outside the expected window, and a minute after one side has closed.
     ("be_liberal", "1"),
@@ -45,95 +45,108 @@ const CONNTRACK: [(&str, &str); 6] = [
 
 /// The state of a pod's table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Table {
+pub(crate) enum TableState {
     Absent,
     Capturing,
     /// It only carries connections that it captured earlier.
     Draining,
 }
 
-pub(crate) async fn observe() -> io::Result<Table> {
+pub(crate) async fn observe_table_state() -> io::Result<TableState> {
     let listing = nft::observe(&["list", "chain", "inet", TABLE, "listeners"]).await;
     Ok(match listing.map_err(io::Error::other)? {
-        None => Table::Absent,
-        Some(chain) if nft::objects(&chain).any(|one| one["rule"].is_object()) => Table::Capturing,
-        Some(_) => Table::Draining,
+        None => TableState::Absent,
+        Some(chain) if nft::objects(&chain).any(|object| object["rule"].is_object()) => {
+            TableState::Capturing
+        }
+        Some(_) => TableState::Draining,
     })
 }
 
 /// Readies a namespace for its first table.
-pub(crate) async fn prepare(own: Vec<IpAddr>) -> io::Result<()> {
+pub(crate) async fn prepare_namespace(pod_addresses: Vec<IpAddr>) -> io::Result<()> {
     if !fs::exists("/proc/sys/net/netfilter/nf_conntrack_max")? {
         // The settings appear when a rule has loaded the module.
-        load(own.clone(), None).await?;
+        load_rules(pod_addresses.clone(), None).await?;
     }
-    for (name, value) in CONNTRACK {
+    for (name, value) in CONNTRACK_SYSCTLS {
         fs::write(format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}"), value)?;
     }
-    ports::forget_ended_flows(&own)?;
-    ports::reserve_those_of_clients()
+    ports::delete_stale_conntrack_entries(&pod_addresses)?;
+    ports::reserve_client_source_ports()
 }
 
-pub(crate) async fn load(own: Vec<IpAddr>, capture: Option<Capture>) -> io::Result<()> {
-    set_routes(&own, true).await?;
-    let is_guarded = capture.as_ref().is_some_and(|one| one.guarded != Default::default());
-    let listening = if is_guarded { ports::listening()? } else { BTreeSet::new() };
+pub(crate) async fn load_rules(
+    pod_addresses: Vec<IpAddr>,
+    capture: Option<CaptureSettings>,
+) -> io::Result<()> {
+    set_reply_routes(&pod_addresses, true).await?;
+    let has_restricted_ports =
+        capture.as_ref().is_some_and(|capture| capture.restricted_ports != Default::default());
+    let listening_ports =
+        if has_restricted_ports { ports::listening_ports()? } else { BTreeSet::new() };
     let secret = RandomState::new().hash_one(()) as u32 | 1;
-    let facts = Facts { listening, finds_sockets: finds_sockets().await?, secret };
-    let script = rules::plan(&own, capture.as_ref(), &facts);
+    let inputs = LoadTimeInputs {
+        listening_ports,
+        supports_socket_expression: supports_socket_expression().await?,
+        secret,
+    };
+    let script = rules::plan_script(&pod_addresses, capture.as_ref(), &inputs);
     nft::apply_script(&script).await.map_err(io::Error::other)
 }
 
 /// Whether the kernel has the expression `socket`. That of WSL 2 lacks it.
-async fn finds_sockets() -> io::Result<bool> {
-    static ANSWER: OnceCell<bool> = OnceCell::const_new();
-    let ask = async || {
-        let Err(error) = nft::check_script(&rules::trial(true)).await else { return Ok(true) };
+async fn supports_socket_expression() -> io::Result<bool> {
+    static IS_SUPPORTED: OnceCell<bool> = OnceCell::const_new();
+    let detect_support = async || {
+        let Err(error) = nft::check_script(&rules::support_test_script(true)).await else {
+            return Ok(true);
+        };
         // Another cause must not weaken the rules for good.
-        nft::check_script(&rules::trial(false)).await.map_err(io::Error::other)?;
+        nft::check_script(&rules::support_test_script(false)).await.map_err(io::Error::other)?;
         warn!(%error, "without nft_socket, the closed ports of members look open");
         Ok(false)
     };
-    ANSWER.get_or_try_init(ask).await.copied()
+    IS_SUPPORTED.get_or_try_init(detect_support).await.copied()
 }
 
-pub(crate) async fn remove(own: Vec<IpAddr>) -> io::Result<()> {
+pub(crate) async fn remove_rules(pod_addresses: Vec<IpAddr>) -> io::Result<()> {
     let script = format!("add table inet {TABLE}\ndelete table inet {TABLE}\n");
     nft::apply_script(&script).await.map_err(io::Error::other)?;
-    set_routes(&own, false).await
+    set_reply_routes(&pod_addresses, false).await
 }
 
-async fn set_routes(own: &[IpAddr], is_desired: bool) -> io::Result<()> {
+async fn set_reply_routes(pod_addresses: &[IpAddr], is_desired: bool) -> io::Result<()> {
     let (mut connection, handle, _) = rtnetlink::new_connection()?;
-    for own in own {
+    for pod_ip in pod_addresses {
         tokio::select! {
-            done = set_route(&handle, Family::of(*own), is_desired) => done?,
+            result = set_reply_route(&handle, Family::of(*pod_ip), is_desired) => result?,
             () = &mut connection => return Err(io::ErrorKind::BrokenPipe.into()),
         }
     }
     Ok(())
 }
 
-async fn set_route(handle: &Handle, family: Family, is_desired: bool) -> io::Result<()> {
-    let route = route::to(IpNet::new_assert(family.unspecified(), 0), None, ROUTING)
+async fn set_reply_route(handle: &Handle, family: Family, is_desired: bool) -> io::Result<()> {
+    let route = route::to(IpNet::new_assert(family.unspecified(), 0), None, ROUTING_ID)
         .kind(RouteType::Local)
         .scope(RouteScope::Host)
-        .output_interface(LOOPBACK)
-        .table_id(ROUTING.into())
+        .output_interface(LOOPBACK_INDEX)
+        .table_id(ROUTING_ID.into())
         .build();
-    let rule = handle.rule().add().priority(ROUTING.into()).fw_mark(REPLY_MARK);
-    let mut rule = rule.action(RuleAction::ToTable).table_id(ROUTING.into());
+    let rule = handle.rule().add().priority(ROUTING_ID.into()).fw_mark(REPLY_MARK);
+    let mut rule = rule.action(RuleAction::ToTable).table_id(ROUTING_ID.into());
     rule.message_mut().header.family = route.header.address_family;
     if is_desired {
-        tolerate(EEXIST, handle.route().add(route).execute().await)?;
-        tolerate(EEXIST, rule.execute().await)
+        ignore_errno(EEXIST, handle.route().add(route).execute().await)?;
+        ignore_errno(EEXIST, rule.execute().await)
     } else {
-        tolerate(ENOENT, handle.rule().del(rule.message_mut().clone()).execute().await)?;
-        tolerate(ESRCH, handle.route().del(route).execute().await)
+        ignore_errno(ENOENT, handle.rule().del(rule.message_mut().clone()).execute().await)?;
+        ignore_errno(ESRCH, handle.route().del(route).execute().await)
     }
 }
 
-fn tolerate(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
+fn ignore_errno(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
     match result {
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -errno => Ok(()),
         other => other.map_err(|error| io::Error::other(format!("cannot route replies: {error}"))),

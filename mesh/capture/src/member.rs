@@ -16,20 +16,20 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
-use crate::kernel::{self, Table};
-use crate::rules::{Capture, TABLE};
+use crate::kernel::{self, TableState};
+use crate::rules::{CaptureSettings, TABLE};
 use crate::{Guarded, Hub, Namespace, Pod, PodInfo, Sockets};
 
 /// Time for all clients to learn that the pod is no member.
-const NOTICE: Duration = Duration::from_secs(3);
+const LEAVE_NOTICE_PERIOD: Duration = Duration::from_secs(3);
 /// Time for the process to accept the last captured connections.
-const LAST_ACCEPT: Duration = Duration::from_secs(1);
+const LAST_ACCEPT_PERIOD: Duration = Duration::from_secs(1);
 /// Time for the kernel to send a dead process's last bytes, or for a living one to reconnect.
-const LAST_BYTES: Duration = Duration::from_secs(10);
+const TABLE_REMOVAL_DELAY: Duration = Duration::from_secs(10);
 /// Delay after a failed pass, and between repairs.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const NO_PROCESS: &str = "waiting for the node's pod of the DaemonSet kube-system/skiff-mesh";
+const NO_PROXY_MESSAGE: &str = "waiting for the node's pod of the DaemonSet kube-system/skiff-mesh";
 
 /// The agent's wish for a pod.
 #[derive(Debug, Clone, PartialEq)]
@@ -60,8 +60,8 @@ pub struct Member {
     hub: Arc<Hub>,
     namespace: Namespace,
     /// Unknown at first.
-    table: Option<Table>,
-    loaded: Option<Capture>,
+    table: Option<TableState>,
+    loaded_capture: Option<CaptureSettings>,
     /// Subscribed while capturing. A pod with `NET_ADMIN` may flush its ruleset.
     notices: Option<TableNotices>,
     /// The running delay of a step out of the mesh, and its end.
@@ -71,7 +71,7 @@ pub struct Member {
 impl Member {
     /// Changes nothing yet.
     pub fn new(hub: Arc<Hub>, namespace: Namespace) -> Self {
-        Self { hub, namespace, table: None, loaded: None, notices: None, timer: None }
+        Self { hub, namespace, table: None, loaded_capture: None, notices: None, timer: None }
     }
 
     /// Follows the wish until its sender is dropped, and tells the phase after each pass. The
@@ -85,64 +85,72 @@ impl Member {
         let mut next_repair = Instant::now();
         while desired_rx.has_changed().is_ok() {
             let desired = desired_rx.borrow_and_update().clone();
-            match self.pass(&desired).await {
+            match self.reconcile(&desired).await {
                 Ok(phase) => on_phase(phase),
                 Err(error) => {
                     warn!(%error, pod = desired.info.name, "mesh rules failed, will be tried again");
                     if desired.is_wanted && self.table.is_some() {
-                        on_phase(self.joining(format!("cannot capture connections: {error}")));
+                        on_phase(
+                            self.member_or_joining(format!("cannot capture connections: {error}")),
+                        );
                     }
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
-            let due = self.timer.map(|(_, due)| due);
+            let deadline = self.timer.map(|(_, deadline)| deadline);
             // Every arm is cancel-safe. A pass, once begun, finishes.
             tokio::select! {
                 _ = desired_rx.changed() => {}
                 _ = hub_rx.changed() => {}
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
-                Some(()) = damage(self.notices.as_mut()) => {
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+                Some(()) = wait_for_rule_removal(self.notices.as_mut()) => {
                     warn!(pod = desired.info.name, "mesh rules were removed, loading them again");
                     sleep_until(next_repair).await;
                     next_repair = Instant::now() + RETRY_DELAY;
-                    (self.loaded, self.notices) = (None, None);
+                    self.loaded_capture = None;
+                    self.notices = None;
                 }
             }
         }
     }
 
-    async fn pass(&mut self, desired: &Desired) -> io::Result<Phase> {
+    async fn reconcile(&mut self, desired: &Desired) -> io::Result<Phase> {
         if self.table.is_none() && self.hub.has_touched(&desired.info.uid) {
-            let _turn = self.hub.loads.acquire().await;
-            self.table = Some(self.namespace.run(kernel::observe()).await?);
+            let _permit = self.hub.load_permits.acquire().await;
+            self.table = Some(self.namespace.run_inside(kernel::observe_table_state()).await?);
         }
-        let table = *self.table.get_or_insert(Table::Absent);
+        let table = *self.table.get_or_insert(TableState::Absent);
         if desired.is_wanted {
             self.timer = None;
-            let obstacle = self.ensure_capture(desired).await?;
-            return Ok(self.joining(obstacle.unwrap_or_else(|| NO_PROCESS.into())));
+            let failure_reason = self.ensure_capture(desired).await?;
+            return Ok(
+                self.member_or_joining(failure_reason.unwrap_or_else(|| NO_PROXY_MESSAGE.into()))
+            );
         }
-        if table == Table::Capturing {
-            self.timer.take_if(|_| desired.is_announced);
-            if desired.is_announced || !self.has_waited(NOTICE) {
+        if table == TableState::Capturing {
+            // The notice period starts only when the API no longer shows the pod as a member.
+            if desired.is_announced {
+                self.timer = None;
+            }
+            if desired.is_announced || !self.has_waited(LEAVE_NOTICE_PERIOD) {
                 self.ensure_capture(desired).await?;
                 return Ok(Phase::Leaving);
             }
-            self.load(&desired.info, None).await?;
+            self.load_table(&desired.info, None).await?;
         }
-        self.clear(&desired.info).await
+        self.finish_leaving(&desired.info).await
     }
 
     /// Offers the pod, and loads its rules once a process serves it. Returns the reason of a
     /// process that refuses.
     async fn ensure_capture(&mut self, desired: &Desired) -> io::Result<Option<String>> {
         // Asked first: a process hands back its listeners before it counts.
-        let has_process = self.hub.has_process();
+        let has_proxy = self.hub.has_proxy();
         let info = Arc::new(PodInfo { is_leaving: !desired.is_wanted, ..desired.info.clone() });
-        let sockets = match self.offered(&info) {
+        let sockets = match self.offered_sockets(&info) {
             Some(sockets) => sockets,
-            None if has_process => {
+            None if has_proxy => {
                 let namespace = self.namespace.clone();
                 let info = info.clone();
                 Arc::new(
@@ -151,79 +159,95 @@ impl Member {
             }
             None => return Ok(None),
         };
-        self.hub.offer(Pod { info, sockets: sockets.clone() })?;
-        let (scope, listed, guarded) = match self.hub.service(sockets.id) {
-            Ok(service) => service,
+        self.hub.offer_to_proxies(Pod { info, sockets: sockets.clone() })?;
+        let (scope, service_ports, restricted_ports) = match self.hub.capture_settings(sockets.id) {
+            Ok(settings) => settings,
             Err(reason) => return Ok(reason),
         };
-        let guarded = if desired.is_wanted { guarded } else { Guarded::default() };
-        let listeners = sockets.addresses()?;
+        let restricted_ports =
+            if desired.is_wanted { restricted_ports } else { Guarded::default() };
+        let listeners = sockets.listener_addresses()?;
         let pod_ranges = self.hub.pod_ranges();
-        let capture = Some(Capture { listeners, scope, listed, pod_ranges, guarded });
-        if capture != self.loaded {
-            self.load(&desired.info, capture).await?;
+        let capture =
+            Some(CaptureSettings { listeners, scope, service_ports, pod_ranges, restricted_ports });
+        if capture != self.loaded_capture {
+            self.load_table(&desired.info, capture).await?;
         }
         Ok(None)
     }
 
     /// Closes the listeners, and removes the table when it can carry no connection any more.
-    async fn clear(&mut self, info: &PodInfo) -> io::Result<Phase> {
-        if self.table == Some(Table::Draining) {
-            if self.offered(info).is_some() && !self.has_waited(LAST_ACCEPT) {
+    async fn finish_leaving(&mut self, info: &PodInfo) -> io::Result<Phase> {
+        if self.table == Some(TableState::Draining) {
+            if self.offered_sockets(info).is_some() && !self.has_waited(LAST_ACCEPT_PERIOD) {
                 return Ok(Phase::Leaving);
             }
-            self.hub.withdraw(&info.uid);
-            let has_process = self.hub.has_process();
-            self.timer.take_if(|_| has_process);
-            if has_process || !self.has_waited(LAST_BYTES) {
+            self.hub.withdraw_from_proxies(&info.uid);
+            // While a proxy runs, it may still forward captured connections, which need the table.
+            let has_proxy = self.hub.has_proxy();
+            if has_proxy {
+                self.timer = None;
+            }
+            if has_proxy || !self.has_waited(TABLE_REMOVAL_DELAY) {
                 return Ok(Phase::Outside);
             }
-            let _turn = self.hub.loads.acquire().await;
-            self.namespace.run(kernel::remove(info.addresses.clone())).await?;
-            self.table = Some(Table::Absent);
+            let _permit = self.hub.load_permits.acquire().await;
+            self.namespace.run_inside(kernel::remove_rules(info.addresses.clone())).await?;
+            self.table = Some(TableState::Absent);
         }
         self.hub.forget(&info.uid);
         Ok(Phase::Outside)
     }
 
-    async fn load(&mut self, info: &PodInfo, capture: Option<Capture>) -> io::Result<()> {
-        let _turn = self.hub.loads.acquire().await;
-        if self.table == Some(Table::Absent) {
-            self.namespace.run(kernel::prepare(info.addresses.clone())).await?;
+    async fn load_table(
+        &mut self,
+        info: &PodInfo,
+        capture: Option<CaptureSettings>,
+    ) -> io::Result<()> {
+        let _permit = self.hub.load_permits.acquire().await;
+        if self.table == Some(TableState::Absent) {
+            self.namespace.run_inside(kernel::prepare_namespace(info.addresses.clone())).await?;
         }
         if capture.is_none() {
             self.notices = None;
         } else if self.notices.is_none() {
             self.notices =
-                Some(self.namespace.run(async { TableNotices::subscribe(TABLE) }).await?);
+                Some(self.namespace.run_inside(async { TableNotices::subscribe(TABLE) }).await?);
         }
-        self.namespace.run(kernel::load(info.addresses.clone(), capture.clone())).await?;
-        self.table = Some(if capture.is_some() { Table::Capturing } else { Table::Draining });
-        self.loaded = capture;
+        self.namespace
+            .run_inside(kernel::load_rules(info.addresses.clone(), capture.clone()))
+            .await?;
+        self.table =
+            Some(if capture.is_some() { TableState::Capturing } else { TableState::Draining });
+        self.loaded_capture = capture;
         Ok(())
     }
 
     /// The pod's listeners, unless they are those of an earlier sandbox.
-    fn offered(&self, info: &PodInfo) -> Option<Arc<Sockets>> {
+    fn offered_sockets(&self, info: &PodInfo) -> Option<Arc<Sockets>> {
         let sockets = self.hub.state_tx.borrow().pods.get(&info.uid)?.sockets.clone();
-        sockets.namespace.is(&self.namespace).then_some(sockets)
+        sockets.namespace.is_same_as(&self.namespace).then_some(sockets)
     }
 
     /// The phase of a wanted pod.
-    fn joining(&self, obstacle: String) -> Phase {
-        if self.table == Some(Table::Capturing) { Phase::Member } else { Phase::Joining(obstacle) }
+    fn member_or_joining(&self, waiting_reason: String) -> Phase {
+        if self.table == Some(TableState::Capturing) {
+            Phase::Member
+        } else {
+            Phase::Joining(waiting_reason)
+        }
     }
 
     /// Starts the timer for `delay`, unless it runs. Returns whether it has ended.
     fn has_waited(&mut self, delay: Duration) -> bool {
-        self.timer.take_if(|(running, _)| *running != delay);
+        self.timer.take_if(|(running_delay, _)| *running_delay != delay);
         self.timer.get_or_insert((delay, Instant::now() + delay));
-        self.timer.take_if(|(_, due)| *due <= Instant::now()).is_some()
+        self.timer.take_if(|(_, deadline)| *deadline <= Instant::now()).is_some()
     }
 }
 
 /// Waits until another program removes a part of the table.
-async fn damage(notices: Option<&mut TableNotices>) -> Option<()> {
+async fn wait_for_rule_removal(notices: Option<&mut TableNotices>) -> Option<()> {
     let notices = notices?;
     while notices.changed().await.is_ok_and(|touched| !touched.own) {}
     Some(())

@@ -17,8 +17,8 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::TcpSocket;
 use tokio::sync::oneshot;
 
-use crate::ports::HOLD;
-use crate::rules::{MESH_TTL, OWN_MARK};
+use crate::ports::HOLD_SOCKET_PREFIX;
+use crate::rules::{MESH_TTL, PROXY_MARK};
 
 /// A pod's network namespace. It lasts as long as any clone.
 #[derive(Debug, Clone)]
@@ -33,8 +33,8 @@ impl Namespace {
     /// A socket for a connection in the pod's name, which is not captured again. With
     /// `is_mutual`, its time to live tells the destination to expect a ClientHello.
     pub fn outbound(&self, to: SocketAddr, is_mutual: bool) -> io::Result<TcpSocket> {
-        let socket = self.socket(to)?;
-        socket.set_mark(OWN_MARK)?;
+        let socket = self.new_tcp_socket(to)?;
+        socket.set_mark(PROXY_MARK)?;
         if is_mutual && to.is_ipv4() {
             socket.set_ttl_v4(MESH_TTL)?;
         } else if is_mutual {
@@ -46,7 +46,7 @@ impl Namespace {
     /// A socket for a connection to the pod's application, which sees `client` as its peer.
     pub fn inbound(&self, client: IpAddr) -> io::Result<TcpSocket> {
         let from = SocketAddr::new(client.to_canonical(), 0);
-        let socket = self.socket(from)?;
+        let socket = self.new_tcp_socket(from)?;
         // Both options also apply to IPv6. A port that `bind` chose would be lost to all of the
         // pod's own connections.
         setsockopt(&socket, sockopt::IpTransparent, &true)?;
@@ -60,57 +60,66 @@ impl Namespace {
     /// Shows the agent that the process has bytes of this pod in memory, until the result is
     /// dropped. The sign is an abstract Unix socket, so it also ends with the process.
     pub fn hold(&self) -> io::Result<std::os::fd::OwnedFd> {
-        let _visit = self.enter()?;
+        let _entered = self.enter()?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        socket.bind(&socket2::SockAddr::unix(format!("\0{HOLD}{}", socket.cookie()?))?)?;
+        socket.bind(&socket2::SockAddr::unix(format!(
+            "\0{HOLD_SOCKET_PREFIX}{}",
+            socket.cookie()?
+        ))?)?;
         Ok(socket.into())
     }
 
-    pub(crate) fn socket(&self, like: SocketAddr) -> io::Result<Socket> {
-        let _visit = self.enter()?;
-        Socket::new(Domain::for_address(like), Type::STREAM.nonblocking(), None)
+    pub(crate) fn new_tcp_socket(&self, family_address: SocketAddr) -> io::Result<Socket> {
+        let _entered = self.enter()?;
+        Socket::new(Domain::for_address(family_address), Type::STREAM.nonblocking(), None)
     }
 
     /// Runs `work` on a thread of its own in the namespace. Child processes inherit it.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub(crate) async fn run_inside<T: Send + 'static>(
         &self,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
         let (output_tx, output_rx) = oneshot::channel();
-        self.run_boxed(Box::pin(async { drop(output_tx.send(work.await)) })).await?;
+        self.run_boxed_inside(Box::pin(async { drop(output_tx.send(work.await)) })).await?;
         output_rx.await.map_err(io::Error::other)?
     }
 
     /// The part of [`Self::run`] that is compiled once, not for each caller.
-    async fn run_boxed(&self, work: Pin<Box<dyn Future<Output = ()> + Send>>) -> io::Result<()> {
+    async fn run_boxed_inside(
+        &self,
+        work: Pin<Box<dyn Future<Output = ()> + Send>>,
+    ) -> io::Result<()> {
         let namespace = self.clone();
-        let inside = move || {
-            let _visit = namespace.enter()?;
+        let enter_and_work = move || {
+            let _entered = namespace.enter()?;
             tokio::runtime::Handle::current().block_on(work);
             Ok(())
         };
-        tokio::task::spawn_blocking(inside).await?
+        tokio::task::spawn_blocking(enter_and_work).await?
     }
 
-    pub(crate) fn is(&self, other: &Self) -> bool {
-        matches!((self.0.metadata(), other.0.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino())
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+        match (self.0.metadata(), other.0.metadata()) {
+            (Ok(metadata), Ok(other_metadata)) => metadata.ino() == other_metadata.ino(),
+            _ => false,
+        }
     }
 
-    fn enter(&self) -> io::Result<Visit> {
-        let home = File::open("/proc/thread-self/ns/net")?;
+    fn enter(&self) -> io::Result<EnteredNamespace> {
+        let original_namespace = File::open("/proc/thread-self/ns/net")?;
         setns(&self.0, CloneFlags::CLONE_NEWNET)?;
-        Ok(Visit { home })
+        Ok(EnteredNamespace { original_namespace })
     }
 }
 
 /// Returns the thread to its own namespace when dropped.
-struct Visit {
-    home: File,
+struct EnteredNamespace {
+    original_namespace: File,
 }
 
-impl Drop for Visit {
+impl Drop for EnteredNamespace {
     fn drop(&mut self) {
-        if let Err(error) = setns(&self.home, CloneFlags::CLONE_NEWNET) {
+        if let Err(error) = setns(&self.original_namespace, CloneFlags::CLONE_NEWNET) {
             // A panic would be caught, and the thread would go on to work inside the pod.
             tracing::error!(%error, "cannot leave a pod's network namespace");
             std::process::abort();

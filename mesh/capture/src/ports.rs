@@ -7,49 +7,55 @@ use std::{fs, io};
 use skiff_hostnet::flows;
 use skiff_ip::Family;
 
-const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
+const RESERVED_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 /// Most reserved ports, of about 28,000. Their list must fit one page.
-const MOST_RESERVED: usize = 512;
+const MAX_RESERVED_PORTS: usize = 512;
 /// The start of the names of [`crate::Namespace::hold`].
-pub(crate) const HOLD: &str = "skiff-mesh-hold-";
+pub(crate) const HOLD_SOCKET_PREFIX: &str = "skiff-mesh-hold-";
 
 /// The ports on which the pod listens.
-pub(crate) fn listening() -> io::Result<BTreeSet<u16>> {
-    Ok(sockets()?.into_iter().filter(|(_, remote)| *remote == 0).map(|(own, _)| own).collect())
+pub(crate) fn listening_ports() -> io::Result<BTreeSet<u16>> {
+    // A listening socket has the remote port 0.
+    let listeners = open_port_pairs()?.into_iter().filter(|(_, remote)| *remote == 0);
+    Ok(listeners.map(|(local, _)| local).collect())
 }
 
 /// Keeps deliveries off the source ports of the pod's present clients. Conntrack does not know
 /// these connections, and a delivery with the same addresses and ports would reset one.
-pub(crate) fn reserve_those_of_clients() -> io::Result<()> {
-    let listening = listening()?;
-    let inbound =
-        sockets()?.into_iter().filter(|(own, remote)| *remote != 0 && listening.contains(own));
-    let before = fs::read_to_string(RESERVED)?;
-    let mut ports = Vec::from_iter(before.trim().split_terminator(',').map(str::to_owned));
-    let room = MOST_RESERVED.saturating_sub(ports.len());
+pub(crate) fn reserve_client_source_ports() -> io::Result<()> {
+    let listening = listening_ports()?;
+    let inbound = open_port_pairs()?
+        .into_iter()
+        .filter(|(local, remote)| *remote != 0 && listening.contains(local));
+    let already_reserved = fs::read_to_string(RESERVED_PORTS_SYSCTL)?;
+    let mut ports =
+        Vec::from_iter(already_reserved.trim().split_terminator(',').map(str::to_owned));
+    let room = MAX_RESERVED_PORTS.saturating_sub(ports.len());
     ports.extend(inbound.take(room).map(|(_, remote)| remote.to_string()));
-    fs::write(RESERVED, ports.join(","))
+    fs::write(RESERVED_PORTS_SYSCTL, ports.join(","))
 }
 
 /// Deletes the conntrack entries of connections that ended unseen, between two tables. Such an
 /// entry lasts for days, and would get the next connection from its port refused.
-pub(crate) fn forget_ended_flows(own: &[IpAddr]) -> io::Result<()> {
-    let open = BTreeSet::from_iter(sockets()?);
-    for &own in own {
-        let is_closed = |near: SocketAddr, far: SocketAddr| {
-            near.ip() == own && !open.contains(&(near.port(), far.port()))
+pub(crate) fn delete_stale_conntrack_entries(pod_addresses: &[IpAddr]) -> io::Result<()> {
+    let open = BTreeSet::from_iter(open_port_pairs()?);
+    for &pod_ip in pod_addresses {
+        let is_closed = |local: SocketAddr, remote: SocketAddr| {
+            local.ip() == pod_ip && !open.contains(&(local.port(), remote.port()))
         };
-        flows::forget_tcp(Family::of(own), &|from, to| is_closed(from, to) || is_closed(to, from))?;
+        flows::forget_tcp(Family::of(pod_ip), &|from, to| {
+            is_closed(from, to) || is_closed(to, from)
+        })?;
     }
     Ok(())
 }
 
 /// Whether a socket has bytes to send, or is in `CLOSE_WAIT`: its reader may still hold some.
-pub(crate) fn has_unsent() -> io::Result<bool> {
-    Ok(listing()?.lines().any(|line| {
+pub(crate) fn has_unsent_bytes() -> io::Result<bool> {
+    Ok(read_tcp_socket_table()?.lines().any(|line| {
         let mut fields = line.split_whitespace().skip(3);
         let state = fields.next();
-        let queues = fields.next().and_then(|it| it.split_once(':'));
+        let queues = fields.next().and_then(|field| field.split_once(':'));
         state == Some("08") || queues.is_some_and(|(unsent, _)| unsent != "00000000")
     }))
 }
@@ -57,27 +63,36 @@ pub(crate) fn has_unsent() -> io::Result<bool> {
 /// Whether bytes wait for a slow peer, in the process or in a socket. A peer that has ignored four
 /// retransmissions, which take 3 s, has probably ended too.
 pub(crate) fn has_slow_peer() -> io::Result<bool> {
-    let waits = |line: &str| {
-        let number = |at| u32::from_str_radix(line.split_whitespace().nth(at)?.get(..8)?, 16).ok();
-        number(4).zip(number(6)).is_some_and(|(unsent, repeats)| unsent > 0 && repeats < 4)
+    let is_waiting_for_peer = |line: &str| {
+        let hex_field = |index| {
+            let digits = line.split_whitespace().nth(index)?.get(..8)?;
+            u32::from_str_radix(digits, 16).ok()
+        };
+        let Some(unsent_bytes) = hex_field(4) else { return false };
+        let Some(retransmissions) = hex_field(6) else { return false };
+        unsent_bytes > 0 && retransmissions < 4
     };
-    let names = fs::read("/proc/thread-self/net/unix")?;
-    Ok(String::from_utf8_lossy(&names).contains(HOLD) || listing()?.lines().any(waits))
+    let unix_sockets = fs::read("/proc/thread-self/net/unix")?;
+    let proxy_has_bytes = String::from_utf8_lossy(&unix_sockets).contains(HOLD_SOCKET_PREFIX);
+    Ok(proxy_has_bytes || read_tcp_socket_table()?.lines().any(is_waiting_for_peer))
 }
 
 /// Whether the peer of any socket has yet to learn of its end: it is not in `FIN_WAIT2`,
 /// `TIME_WAIT` or `LISTEN`.
-pub(crate) fn has_connections() -> io::Result<bool> {
+pub(crate) fn has_open_connections() -> io::Result<bool> {
     let is_open = |state| matches!(state, "01" | "02" | "03" | "04" | "08" | "09" | "0B");
-    Ok(listing()?.lines().filter_map(|line| line.split_whitespace().nth(3)).any(is_open))
+    Ok(read_tcp_socket_table()?
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(3))
+        .any(is_open))
 }
 
 /// The local and remote port of each listening or established socket.
-fn sockets() -> io::Result<Vec<(u16, u16)>> {
-    Ok(listing()?.lines().filter_map(parse).collect())
+fn open_port_pairs() -> io::Result<Vec<(u16, u16)>> {
+    Ok(read_tcp_socket_table()?.lines().filter_map(parse_port_pair).collect())
 }
 
-fn listing() -> io::Result<String> {
+fn read_tcp_socket_table() -> io::Result<String> {
     let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
     // An IPv6 socket also takes IPv4, but a kernel may lack the family.
     let v6 = match read("tcp6") {
@@ -88,9 +103,9 @@ fn listing() -> io::Result<String> {
 }
 
 /// Reads a line such as `0: 00000000:1F90 00000000:0000 0A …`. The fourth field is the state.
-fn parse(line: &str) -> Option<(u16, u16)> {
+fn parse_port_pair(line: &str) -> Option<(u16, u16)> {
     let mut fields = line.split_whitespace().skip(1);
-    let mut port = || u16::from_str_radix(fields.next()?.split_once(':')?.1, 16).ok();
-    let ports = (port()?, port()?);
+    let mut next_port = || u16::from_str_radix(fields.next()?.split_once(':')?.1, 16).ok();
+    let ports = (next_port()?, next_port()?);
     matches!(fields.next()?, "01" | "0A").then_some(ports)
 }

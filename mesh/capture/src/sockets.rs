@@ -38,19 +38,25 @@ impl Sockets {
     /// Binds ports that the pod neither uses nor declares.
     pub(crate) fn bind(namespace: Namespace, pod: &PodInfo) -> io::Result<Self> {
         let mut listeners = Vec::new();
-        for &own in &pod.addresses {
+        for &pod_ip in &pod.addresses {
             let loopback =
-                Family::of(own).pick(Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into());
-            for (role, ip) in [(Role::Outbound, loopback), (Role::Mesh, own), (Role::Plain, own)] {
-                listeners.push(Listener { role, socket: listen(&namespace, ip, pod)? });
+                Family::of(pod_ip).pick(Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into());
+            for (role, ip) in
+                [(Role::Outbound, loopback), (Role::Mesh, pod_ip), (Role::Plain, pod_ip)]
+            {
+                listeners
+                    .push(Listener { role, socket: listen_on_free_port(&namespace, ip, pod)? });
             }
         }
         let first = listeners.first().ok_or_else(|| io::Error::other("the pod has no address"))?;
         Ok(Self { id: rustix::fs::fstat(&first.socket)?.st_ino, namespace, listeners })
     }
 
-    pub(crate) fn addresses(&self) -> io::Result<Vec<(Role, SocketAddr)>> {
-        self.listeners.iter().map(|one| Ok((one.role, one.socket.local_addr()?))).collect()
+    pub(crate) fn listener_addresses(&self) -> io::Result<Vec<(Role, SocketAddr)>> {
+        self.listeners
+            .iter()
+            .map(|listener| Ok((listener.role, listener.socket.local_addr()?)))
+            .collect()
     }
 }
 
@@ -60,11 +66,15 @@ impl PartialEq for Sockets {
     }
 }
 
-fn listen(namespace: &Namespace, ip: IpAddr, pod: &PodInfo) -> io::Result<TcpListener> {
-    for port in LISTENER_PORTS.filter(|port| pod.ports.iter().all(|(_, declared)| declared != port))
-    {
+fn listen_on_free_port(
+    namespace: &Namespace,
+    ip: IpAddr,
+    pod: &PodInfo,
+) -> io::Result<TcpListener> {
+    let is_undeclared = |port: &u16| pod.ports.iter().all(|(_, declared)| declared != port);
+    for port in LISTENER_PORTS.filter(is_undeclared) {
         let address = SocketAddr::new(ip, port);
-        let socket = namespace.socket(address)?;
+        let socket = namespace.new_tcp_socket(address)?;
         socket.set_reuse_address(true)?;
         // Accepted sockets inherit it. Conntrack forgets a redirection after five silent days.
         socket.set_keepalive(true)?;

@@ -17,25 +17,25 @@ use crate::cluster::Cluster;
 use crate::pod::LocalPod;
 
 /// The hop behind a pod's inbound listeners.
-pub(crate) struct Inbound {
+pub(crate) struct InboundHop {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) namespace: Namespace,
     pub(crate) tls: Arc<ServerConfig>,
     /// The pod's outbound dialler.
-    pub(crate) outward: Dialler,
+    pub(crate) outbound_dialler: Dialler,
 }
 
-impl Hop for Inbound {
+impl Hop for InboundHop {
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
-        let table = self.cluster.table()?;
-        let pod = self.pod.living()?;
+        let table = self.cluster.routing_table()?;
+        let pod = self.pod.workload_unless_ended()?;
         let to = peer.destination.filter(|to| pod.addresses.contains(&to.ip()));
         let to = to.ok_or("the original destination is not this pod")?;
         Ok(Arc::new(Destination {
             speaks: table.declared(&pod, to.port()),
-            policies: self.pod.guards(&table, to.port()),
+            policies: self.pod.policies_for_port(&table, to.port()),
             ..Destination::direct(to)
         }))
     }
@@ -49,11 +49,11 @@ impl Hop for Inbound {
     }
 
     fn dialler(&self, peer: &Peer) -> Dialler {
-        Dialler::new(Delivery {
+        Dialler::new(ApplicationDialler {
             namespace: self.namespace.clone(),
             client: peer.address,
             application: peer.destination,
-            outward: self.outward.clone(),
+            outbound_dialler: self.outbound_dialler.clone(),
         })
     }
 
@@ -63,35 +63,35 @@ impl Hop for Inbound {
 }
 
 /// Dials the application for one client. A guard's own calls leave like those of the pod.
-struct Delivery {
+struct ApplicationDialler {
     namespace: Namespace,
     client: IpAddr,
     application: Option<SocketAddr>,
-    outward: Dialler,
+    outbound_dialler: Dialler,
 }
 
-impl Dial for Delivery {
+impl Dial for ApplicationDialler {
     fn is_local(&self, to: SocketAddr) -> bool {
         self.application == Some(to)
     }
 
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
-        if self.is_local(to) { to } else { self.outward.redirect(to) }
+        if self.is_local(to) { to } else { self.outbound_dialler.redirect(to) }
     }
 
     fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
-        if self.is_local(to) { Box::pin(ready(Ok(()))) } else { self.outward.ready(to) }
+        if self.is_local(to) { Box::pin(ready(Ok(()))) } else { self.outbound_dialler.ready(to) }
     }
 
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         if self.is_local(to) {
             self.namespace.inbound(self.client)
         } else {
-            self.outward.socket(to)
+            self.outbound_dialler.socket(to)
         }
     }
 
     fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
-        if self.is_local(to) { Ok(None) } else { self.outward.identity(to) }
+        if self.is_local(to) { Ok(None) } else { self.outbound_dialler.identity(to) }
     }
 }

@@ -19,12 +19,12 @@ use tokio::sync::watch;
 use tracing::info;
 
 use crate::cluster::Cluster;
-use crate::inbound::Inbound;
-use crate::outbound::{FromPod, Outbound};
+use crate::inbound::InboundHop;
+use crate::outbound::{OutboundHop, PodDialler};
 use crate::pod::LocalPod;
 
 /// Pause before another look at a pod that cannot be served.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct Members {
     cluster: Arc<Cluster>,
@@ -33,7 +33,7 @@ pub(crate) struct Members {
     members: BTreeMap<u64, Member>,
     /// By uid. Connections outlast a membership, and the guards of the next one must reach them.
     pods: BTreeMap<String, Weak<LocalPod>>,
-    review_tx: watch::Sender<()>,
+    recheck_tx: watch::Sender<()>,
     is_accepting: bool,
 }
 
@@ -50,8 +50,14 @@ struct Member {
 
 impl Members {
     pub(crate) fn new(cluster: Arc<Cluster>, proxy: Arc<Proxy>) -> Self {
-        let (members, pods, review_tx) = Default::default();
-        Self { cluster, proxy, members, pods, review_tx, is_accepting: true }
+        Self {
+            cluster,
+            proxy,
+            members: BTreeMap::new(),
+            pods: BTreeMap::new(),
+            recheck_tx: watch::Sender::default(),
+            is_accepting: true,
+        }
     }
 
     /// Takes the agent's list, and the sockets' ids of its pods that have ended.
@@ -59,8 +65,8 @@ impl Members {
     pub(crate) fn update(&mut self, desired: Pods, ended: &[u64]) {
         let withdrawn = self.pods.iter().filter(|(uid, _)| !desired.contains_key(*uid));
         for pod in withdrawn.filter_map(|(_, pod)| pod.upgrade()) {
-            if pod.withdraw(&self.cluster.directory) {
-                self.review_connections();
+            if pod.mark_withdrawn(&self.cluster.directory) {
+                self.recheck_open_connections();
             }
         }
         let mut observed = std::mem::take(&mut self.members);
@@ -69,9 +75,10 @@ impl Members {
             let known = self.pods.get(&uid).and_then(Weak::upgrade);
             let pod = known.clone().unwrap_or_default();
             if pod.update(&info, has_ended) && known.is_some() {
-                self.review_connections();
+                self.recheck_open_connections();
             }
-            if let Some(dialler) = observed.get(&sockets.id).and_then(|it| it.dialler.as_ref())
+            if let Some(dialler) =
+                observed.get(&sockets.id).and_then(|member| member.dialler.as_ref())
                 && has_ended
             {
                 self.proxy.forget(dialler);
@@ -81,8 +88,14 @@ impl Members {
                 let mut member = observed.remove(&sockets.id).unwrap_or_else(|| {
                     let certificate =
                         self.cluster.certificates.hold(&info.namespace, &info.account);
-                    let (is_issued, serving, dialler) = Default::default();
-                    Member { pod, sockets, certificate, is_issued, serving, dialler }
+                    Member {
+                        pod,
+                        sockets,
+                        certificate,
+                        is_issued: false,
+                        serving: Vec::new(),
+                        dialler: None,
+                    }
                 });
                 member.is_issued = member.certificate.is_issued();
                 self.members.insert(member.sockets.id, member);
@@ -94,35 +107,39 @@ impl Members {
     /// Serves every pod that can be served, and returns the outcome for each.
     pub(crate) fn ensure_served(&mut self) -> Report {
         let mut report = Report::default();
-        let Ok(table) = self.cluster.table() else { return report };
+        let Ok(table) = self.cluster.routing_table() else { return report };
         for (id, member) in &mut self.members {
             if !member.is_issued {
-                let error = member.certificate.error();
-                report.failures.extend(error.map(|it| (*id, format!("no certificate: {it}"))));
-            } else if let Err(error) = member.serve(&self.cluster, &self.proxy, &self.review_tx) {
+                if let Some(error) = member.certificate.error() {
+                    report.failures.insert(*id, format!("no certificate: {error}"));
+                }
+            } else if let Err(error) =
+                member.ensure_serving(&self.cluster, &self.proxy, &self.recheck_tx)
+            {
                 report.failures.insert(*id, format!("cannot accept connections: {error}"));
             } else {
-                report.served.insert(*id, member.pod.guarded(&table));
+                report.served.insert(*id, member.pod.restricted_ports(&table));
             }
         }
         report
     }
 
     /// Waits until another pass may serve more pods, or report a newer reason.
-    pub(crate) async fn retry(&self) {
+    pub(crate) async fn wait_for_retry(&self) {
         let waiting = self.members.values().filter(|member| !member.is_issued);
-        let mut issued = FuturesUnordered::from_iter(waiting.map(|it| it.certificate.issued()));
+        let mut issued =
+            FuturesUnordered::from_iter(waiting.map(|member| member.certificate.issued()));
         let has_unserved = self.members.values().any(|member| member.serving.is_empty());
         tokio::select! {
             Some(()) = issued.next() => {}
-            () = tokio::time::sleep(RETRY), if has_unserved => {}
+            () = tokio::time::sleep(RETRY_DELAY), if has_unserved => {}
             else => std::future::pending().await,
         }
     }
 
     /// Makes open connections look up their routes and guards again.
-    pub(crate) fn review_connections(&self) {
-        self.review_tx.send_replace(());
+    pub(crate) fn recheck_open_connections(&self) {
+        self.recheck_tx.send_replace(());
     }
 
     /// Leaves all further connections to other processes.
@@ -134,23 +151,23 @@ impl Members {
 
 impl Member {
     /// Safe to repeat.
-    fn serve(
+    fn ensure_serving(
         &mut self,
         cluster: &Arc<Cluster>,
         proxy: &Proxy,
-        review_tx: &watch::Sender<()>,
+        recheck_tx: &watch::Sender<()>,
     ) -> io::Result<()> {
         if !self.serving.is_empty() {
             return Ok(());
         }
-        let (outbound, inbound) = self.hops(cluster);
+        let (outbound, inbound) = self.create_hops(cluster);
         let serve = |Listener { role, socket }: &Listener| {
             let (side, hop) = match role {
                 Role::Outbound => (Side::Outbound, &outbound),
                 Role::Mesh => (Side::Inbound { expects_mesh: true }, &inbound),
                 Role::Plain => (Side::Inbound { expects_mesh: false }, &inbound),
             };
-            proxy.serve(socket.try_clone()?, side, hop.clone(), review_tx.subscribe())
+            proxy.serve(socket.try_clone()?, side, hop.clone(), recheck_tx.subscribe())
         };
         self.serving = self.sockets.listeners.iter().map(serve).collect::<io::Result<_>>()?;
         let pod = self.pod.workload();
@@ -158,26 +175,26 @@ impl Member {
         Ok(())
     }
 
-    fn hops(&mut self, cluster: &Arc<Cluster>) -> (Arc<dyn Hop>, Arc<dyn Hop>) {
-        let dialler = Dialler::new(FromPod {
+    fn create_hops(&mut self, cluster: &Arc<Cluster>) -> (Arc<dyn Hop>, Arc<dyn Hop>) {
+        let dialler = Dialler::new(PodDialler {
             cluster: cluster.clone(),
             namespace: self.sockets.namespace.clone(),
             pod: self.pod.clone(),
             certificate: self.certificate.clone(),
-            recent: Default::default(),
+            tls_cache: Default::default(),
         });
         self.dialler = Some(dialler.clone());
         let pod = self.pod.workload();
         let observer = |side| cluster.telemetry.observer(&pod.namespace, &pod.name, side);
-        let inbound = Inbound {
+        let inbound = InboundHop {
             observer: observer(Destination),
             cluster: cluster.clone(),
             pod: self.pod.clone(),
             namespace: self.sockets.namespace.clone(),
             tls: self.certificate.identity().server(),
-            outward: dialler.clone(),
+            outbound_dialler: dialler.clone(),
         };
-        let outbound = Outbound {
+        let outbound = OutboundHop {
             observer: observer(Source),
             cluster: cluster.clone(),
             pod: self.pod.clone(),

@@ -18,10 +18,10 @@ use crate::cluster::Cluster;
 use crate::pod::LocalPod;
 
 /// Accounts whose TLS settings a pod keeps. A further one displaces the oldest.
-const RECENT: usize = 8;
+const MAX_CACHED_TLS_SETTINGS: usize = 8;
 
 /// The hop behind a pod's outbound listeners. The listener tells the pod, never the packet.
-pub(crate) struct Outbound {
+pub(crate) struct OutboundHop {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) observer: Arc<dyn Observer>,
@@ -29,7 +29,7 @@ pub(crate) struct Outbound {
     pub(crate) dialler: Dialler,
 }
 
-impl Hop for Outbound {
+impl Hop for OutboundHop {
     fn ready<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if let Some(to) = peer.destination {
@@ -41,9 +41,9 @@ impl Hop for Outbound {
     /// An unknown address fails only when it is dialled, so open streams outlive their Service.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
         let to = peer.destination.ok_or("the original destination is unknown")?;
-        let table = self.cluster.table()?;
+        let table = self.cluster.routing_table()?;
         let directory = &self.cluster.directory;
-        if let Some(service) = table.outbound(&*self.pod.living()?, to) {
+        if let Some(service) = table.outbound(&*self.pod.workload_unless_ended()?, to) {
             return Ok(service);
         }
         let to = directory.behind_host_port(to).unwrap_or(to);
@@ -54,7 +54,7 @@ impl Hop for Outbound {
 
     fn is_direct(&self, peer: &Peer) -> bool {
         let service =
-            || self.cluster.table().ok()?.outbound(&self.pod.workload(), peer.destination?);
+            || self.cluster.routing_table().ok()?.outbound(&self.pod.workload(), peer.destination?);
         service().is_none()
     }
 
@@ -68,18 +68,18 @@ impl Hop for Outbound {
 }
 
 /// Dials from a pod's network namespace, so that NetworkPolicies see the pod and the real port.
-pub(crate) struct FromPod {
+pub(crate) struct PodDialler {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) namespace: Namespace,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) certificate: Held,
     /// Settings for the accounts that the pod has called, because each request asks for them.
-    pub(crate) recent: Mutex<Vec<(Arc<Workload>, Arc<ClientTls>)>>,
+    pub(crate) tls_cache: Mutex<Vec<(Arc<Workload>, Arc<ClientTls>)>>,
 }
 
-impl Dial for FromPod {
+impl Dial for PodDialler {
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
-        self.cluster.translate(&self.pod.workload(), to)
+        self.cluster.translate_to_pod_address(&self.pod.workload(), to)
     }
 
     fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
@@ -92,15 +92,15 @@ impl Dial for FromPod {
 
     fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
         let Some(server) = self.cluster.member_at(to.ip())? else { return Ok(None) };
-        let is_same =
-            |it: &Workload| it.account == server.account && it.namespace == server.namespace;
-        let mut recent = self.recent.lock();
-        if let Some((_, tls)) = recent.iter().find(|(known, _)| is_same(known)) {
+        let has_same_account =
+            |pod: &Workload| pod.account == server.account && pod.namespace == server.namespace;
+        let mut tls_cache = self.tls_cache.lock();
+        if let Some((_, tls)) = tls_cache.iter().find(|(known, _)| has_same_account(known)) {
             return Ok(Some(tls.clone()));
         }
         let tls = self.certificate.identity().client(&server.spiffe_id());
-        recent.truncate(RECENT - 1);
-        recent.insert(0, (server, tls.clone()));
+        tls_cache.truncate(MAX_CACHED_TLS_SETTINGS - 1);
+        tls_cache.insert(0, (server, tls.clone()));
         Ok(Some(tls))
     }
 }

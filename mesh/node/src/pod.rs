@@ -13,10 +13,10 @@ use crate::cluster::NotServing;
 
 /// The newest description of a pod, shared by all of its connections.
 #[derive(Default)]
-pub(crate) struct LocalPod(RwLock<State>);
+pub(crate) struct LocalPod(RwLock<LocalPodState>);
 
 #[derive(Default)]
-struct State {
+struct LocalPodState {
     /// `None` once the agent no longer offers the pod.
     info: Option<Arc<PodInfo>>,
     workload: Arc<Workload>,
@@ -27,26 +27,30 @@ impl LocalPod {
     /// Takes the agent's description. Returns whether it differs.
     pub(crate) fn update(&self, info: &Arc<PodInfo>, has_ended: bool) -> bool {
         let state = &mut *self.0.write();
-        let differs = state.info.as_ref() != Some(info) || state.has_ended != has_ended;
-        if differs {
-            let workload = Arc::new(workload(info));
-            *state = State { info: Some(info.clone()), workload, has_ended };
+        let has_changed = state.info.as_ref() != Some(info) || state.has_ended != has_ended;
+        if has_changed {
+            let workload = Arc::new(workload_from_info(info));
+            *state = LocalPodState { info: Some(info.clone()), workload, has_ended };
         }
-        differs
+        has_changed
     }
 
     /// Follows a pod that the agent no longer offers: it has left the mesh, or has ended.
     /// Returns whether that is news.
-    pub(crate) fn withdraw(&self, directory: &Directory) -> bool {
+    pub(crate) fn mark_withdrawn(&self, directory: &Directory) -> bool {
         let state = &mut *self.0.write();
-        let own = &state.workload;
-        let listed = directory.pod(&own.namespace, &own.name).filter(|it| it.uid == own.uid);
-        let has_ended = state.has_ended || listed.is_none();
-        let is_member = listed.is_some_and(|it| it.is_member);
-        let differs = (state.has_ended, own.is_member) != (has_ended, is_member);
-        (state.info, state.has_ended) = (None, has_ended);
+        let workload = &state.workload;
+        // A pod with the same name but another UID is a different pod.
+        let in_directory = directory
+            .pod(&workload.namespace, &workload.name)
+            .filter(|pod| pod.uid == workload.uid);
+        let has_ended = state.has_ended || in_directory.is_none();
+        let is_member = in_directory.is_some_and(|pod| pod.is_member);
+        let has_changed = state.has_ended != has_ended || workload.is_member != is_member;
+        state.info = None;
+        state.has_ended = has_ended;
         Arc::make_mut(&mut state.workload).is_member = is_member;
-        differs
+        has_changed
     }
 
     pub(crate) fn workload(&self) -> Arc<Workload> {
@@ -55,20 +59,20 @@ impl LocalPod {
 
     /// Fails once the pod has ended. Its connections must close while it still has a network, and
     /// would keep its namespace and its key.
-    pub(crate) fn living(&self) -> Result<Arc<Workload>, NotServing> {
+    pub(crate) fn workload_unless_ended(&self) -> Result<Arc<Workload>, NotServing> {
         let state = self.0.read();
         if state.has_ended { Err(NotServing::PodEnded) } else { Ok(state.workload.clone()) }
     }
 
     /// The policies of a port. A leaving pod has none, because its clients turn to plain text.
-    pub(crate) fn guards(&self, table: &Table, port: u16) -> Vec<Arc<Policy>> {
+    pub(crate) fn policies_for_port(&self, table: &Table, port: u16) -> Vec<Arc<Policy>> {
         let pod = self.workload();
         if pod.is_member { table.guards(&pod, port) } else { Vec::new() }
     }
 
     /// The ports on which connections from before the mesh must end.
-    pub(crate) fn guarded(&self, table: &Table) -> Guarded {
-        let restricts = |port| Guards(&self.guards(table, port)).restricts();
+    pub(crate) fn restricted_ports(&self, table: &Table) -> Guarded {
+        let restricts = |port| Guards(&self.policies_for_port(table, port)).restricts();
         // No policy names port 0, so it stands for all ports that none names.
         let by_default = restricts(0);
         let mut except = table.guarded_ports(&self.workload());
@@ -78,7 +82,7 @@ impl LocalPod {
 }
 
 /// The fields by which routes and policies select a pod.
-fn workload(info: &PodInfo) -> Workload {
+fn workload_from_info(info: &PodInfo) -> Workload {
     let PodInfo { uid, namespace, name, account, labels, mut ports, addresses, .. } = info.clone();
     ports.retain(|(name, _)| !name.is_empty());
     Workload {
@@ -111,11 +115,11 @@ mod tests {
         directory.apply(listed("1"));
         for _round in 0..2 {
             assert!(pod.update(&info, false) && !pod.update(&info, false));
-            assert!(pod.living().unwrap().is_member);
-            assert!(pod.withdraw(&directory) && !pod.withdraw(&directory));
-            assert!(!pod.living().unwrap().is_member);
+            assert!(pod.workload_unless_ended().unwrap().is_member);
+            assert!(pod.mark_withdrawn(&directory) && !pod.mark_withdrawn(&directory));
+            assert!(!pod.workload_unless_ended().unwrap().is_member);
         }
         directory.apply(listed("a namesake"));
-        assert!(pod.withdraw(&directory) && pod.living().is_err());
+        assert!(pod.mark_withdrawn(&directory) && pod.workload_unless_ended().is_err());
     }
 }

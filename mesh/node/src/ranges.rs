@@ -15,45 +15,50 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ServiceRanges {
     /// Each with the name of its ServiceCIDR.
-    all: Vec<(String, IpNet)>,
+    ranges: Vec<(String, IpNet)>,
 }
 
 impl ServiceRanges {
     pub(crate) fn iter(&self) -> impl Iterator<Item = IpNet> {
-        self.all.iter().map(|(_, range)| *range)
+        self.ranges.iter().map(|(_, range)| *range)
     }
 
     /// The address of the Service `kubernetes`: the first of the primary range.
-    pub(crate) fn api_server(&self) -> Option<IpAddr> {
-        let (_, range) = self.all.iter().find(|(name, _)| name == "kubernetes")?;
+    pub(crate) fn api_server_ip(&self) -> Option<IpAddr> {
+        let (_, range) = self.ranges.iter().find(|(name, _)| name == "kubernetes")?;
         range.hosts().find(|ip| *ip != range.network())
     }
 
     pub(crate) fn apply(&mut self, change: Change<Value>) {
         match change {
-            Change::Listing => self.all.clear(),
+            Change::Listing => self.ranges.clear(),
             Change::Listed(_) => {}
-            Change::Delete(object) => self.all.retain(|it| object["metadata"]["name"] != it.0),
+            Change::Delete(object) => {
+                self.ranges.retain(|(cidr_name, _)| object["metadata"]["name"] != *cidr_name);
+            }
             Change::Put(object) => {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
-                self.all.retain(|it| it.0 != name);
+                self.ranges.retain(|(cidr_name, _)| cidr_name != name);
                 let ranges = object["spec"]["cidrs"].as_array().into_iter().flatten();
                 let ranges = ranges.filter_map(|range| range.as_str()?.parse().ok());
-                self.all.extend(ranges.map(|range| (name.to_owned(), range)));
+                self.ranges.extend(ranges.map(|range| (name.to_owned(), range)));
             }
         }
     }
 }
 
 /// Sends the ranges forever, but never without the primary one, which the masters create again.
-pub(crate) async fn run(client: kube::Client, ranges_tx: watch::Sender<Option<ServiceRanges>>) {
+pub(crate) async fn watch_service_ranges(
+    client: kube::Client,
+    ranges_tx: watch::Sender<Option<ServiceRanges>>,
+) {
     let api = Api::of_resource(client, "networking.k8s.io", "v1", "servicecidrs", "");
     let events = watch_with(api, Config::default(), Delays::ONE_SECOND);
     let mut changes = Reflector::over("servicecidrs", events).logging(warn_seldom);
     let mut ranges = ServiceRanges::default();
     loop {
         ranges.apply(changes.next().await);
-        if !changes.is_listing() && ranges.api_server().is_some() {
+        if !changes.is_listing() && ranges.api_server_ip().is_some() {
             ranges_tx.send_replace(Some(ranges.clone()));
         }
     }
@@ -70,13 +75,13 @@ mod tests {
         let object = |name, cidrs| json!({"metadata": {"name": name}, "spec": {"cidrs": cidrs}});
         let mut ranges = ServiceRanges::default();
         ranges.apply(Change::Put(object("extra", vec!["10.1.0.0/24"])));
-        assert_eq!(ranges.api_server(), None);
+        assert_eq!(ranges.api_server_ip(), None);
         for (cidrs, expected) in [
             (vec!["10.96.0.0/12", "fd00::/112"], "10.96.0.1"),
             (vec!["fd00::/112", "10.96.0.0/12"], "fd00::1"),
         ] {
             ranges.apply(Change::Put(object("kubernetes", cidrs)));
-            assert_eq!(ranges.api_server(), expected.parse().ok());
+            assert_eq!(ranges.api_server_ip(), expected.parse().ok());
             assert_eq!(ranges.iter().count(), 3);
         }
         ranges.apply(Change::Delete(object("extra", vec![])));

@@ -30,9 +30,9 @@ use crate::ranges;
 /// Connections of all pods together.
 const MAX_CONNECTIONS: usize = 65_536;
 /// Time for open connections at a stop: a little less than the pod's grace period.
-const DRAIN: Duration = Duration::from_secs(59 * 60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(59 * 60);
 /// The heap is trimmed once nothing has changed for this long.
-const TRIM_PAUSE: Duration = Duration::from_secs(1);
+const HEAP_TRIM_DELAY: Duration = Duration::from_secs(1);
 
 /// Configuration of one process.
 #[derive(Debug)]
@@ -52,9 +52,10 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
     let proxy = Arc::new(proxy);
     let mut tasks = JoinSet::new();
     let cluster = start_watches(&client, &config, &mut tasks);
-    let own = cluster.certificates.hold(mesh::NAMESPACE, mesh::NAME);
-    let ports = serve_ports(&cluster, &proxy, &config, own.clone());
-    proxy.set_peer_dialler(Dialler::new(ToProcesses(own)));
+    let proxy_certificate = cluster.certificates.hold(mesh::NAMESPACE, mesh::NAME);
+    let telemetry_server =
+        serve_telemetry_ports(&cluster, &proxy, &config, proxy_certificate.clone());
+    proxy.set_peer_dialler(Dialler::new(PeerProxyDialler(proxy_certificate)));
     let mut members = Members::new(cluster.clone(), proxy.clone());
 
     let retired = async {
@@ -62,19 +63,26 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
         info!("stopping as soon as no pod depends on this process");
         cluster.link.retire().await;
     };
-    let life = async {
+    let serve_and_drain = async {
         tokio::select! {
-            () = follow(&cluster, &mut members, &proxy, &config, retired.boxed()) => {}
+            () = reconcile_until(&cluster, &mut members, &proxy, &config, retired.boxed()) => {}
             // Never ends. The successor gets the ports when this is dropped.
-            () = ports => {}
+            () = telemetry_server => {}
         }
         info!("waiting for open connections");
         members.stop_accepting();
         // Open connections still obey new routes and guards.
-        follow(&cluster, &mut members, &proxy, &config, proxy.drain(DRAIN).boxed()).await;
+        reconcile_until(
+            &cluster,
+            &mut members,
+            &proxy,
+            &config,
+            proxy.drain(DRAIN_TIMEOUT).boxed(),
+        )
+        .await;
     };
     tokio::select! {
-        () = life => Ok(()),
+        () = serve_and_drain => Ok(()),
         // Stale guards must not serve on. The agent starts another process at once.
         ended = tasks.join_next() => Err(io::Error::other(format!("a watch ended: {ended:?}"))),
     }
@@ -83,17 +91,17 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
 fn start_watches(client: &Client, config: &Config, tasks: &mut JoinSet<()>) -> Arc<Cluster> {
     let directory = Directory::default();
     let certificates = Certificates::new();
-    let (link, linking) = Link::open(Path::new(DIRECTORY));
+    let (link, link_task) = Link::open(Path::new(DIRECTORY));
     let (table_tx, table_rx) = watch::channel(None);
     let (ranges_tx, ranges_rx) = watch::channel(None);
     let control = control::Config { node: config.node.clone(), pod: Some(config.pod.clone()) };
     let telemetry = Telemetry::new(directory.clone());
     for task in [
         telemetry.clone().export(client.clone()).boxed(),
-        linking.boxed(),
+        link_task.boxed(),
         directory.clone().run(client.clone()).boxed(),
         certificates.clone().run(client.clone()).boxed(),
-        ranges::run(client.clone(), ranges_tx).boxed(),
+        ranges::watch_service_ranges(client.clone(), ranges_tx).boxed(),
         control::run(client.clone(), control, directory.clone(), table_tx).boxed(),
     ] {
         tasks.spawn(task);
@@ -102,31 +110,37 @@ fn start_watches(client: &Client, config: &Config, tasks: &mut JoinSet<()>) -> A
 }
 
 /// Serves the metrics and admin ports forever, and moves them with the node's addresses.
-async fn serve_ports(cluster: &Cluster, proxy: &Arc<Proxy>, config: &Config, own: Held) {
+async fn serve_telemetry_ports(
+    cluster: &Cluster,
+    proxy: &Arc<Proxy>,
+    config: &Config,
+    proxy_certificate: Held,
+) {
     let mut addresses = config.addresses.clone();
     let mut directory_rx = cluster.directory.changes();
     loop {
-        let tls = own.identity().server();
+        let tls = proxy_certificate.identity().server();
         let serving = cluster.telemetry.clone().serve(addresses.clone(), tls, proxy.clone());
-        let moved = async {
+        let addresses_changed = async {
             while directory_rx.changed().await.is_ok() {
-                let mut all = cluster.directory.processes().into_iter();
-                if let Some(it) = all.find(|it| it.name == config.pod && it.addresses != addresses)
-                {
-                    addresses = it.addresses;
+                let mut proxies = cluster.directory.processes().into_iter();
+                let this_proxy_with_new_addresses = proxies
+                    .find(|process| process.name == config.pod && process.addresses != addresses);
+                if let Some(process) = this_proxy_with_new_addresses {
+                    addresses = process.addresses;
                     break;
                 }
             }
         };
         tokio::select! {
             () = serving => {}
-            () = moved => info!("the node has other addresses"),
+            () = addresses_changed => info!("the node has other addresses"),
         }
     }
 }
 
 /// Makes a pass after every change, until `end`.
-async fn follow(
+async fn reconcile_until(
     cluster: &Cluster,
     members: &mut Members,
     proxy: &Proxy,
@@ -146,48 +160,51 @@ async fn follow(
             (pods.clone(), Vec::from_iter(ended.map(|pod| pod.sockets.id)))
         };
         members.update(pods, &ended);
-        if let Some((scope, listed)) = cluster.scope() {
-            cluster.link.report_with(Report { scope, ..members.ensure_served() }, listed);
+        if let Some((scope, service_ports)) = cluster.capture_scope() {
+            cluster.link.report_with(Report { scope, ..members.ensure_served() }, service_ports);
         }
-        set_peers(proxy, &cluster.directory.processes(), &config.node);
+        set_rate_limit_peers(proxy, &cluster.directory.processes(), &config.node);
         // Every arm is cancel-safe.
         tokio::select! {
             () = &mut end => return,
-            Ok(()) = table_rx.changed() => members.review_connections(),
+            Ok(()) = table_rx.changed() => members.recheck_open_connections(),
             Ok(()) = pods_rx.changed() => {}
             Ok(()) = directory_rx.changed() => {}
             Ok(()) = ranges_rx.changed() => {}
-            () = members.retry() => {}
-            () = trim_heap() => {}
+            () = members.wait_for_retry() => {}
+            () = trim_heap_when_idle() => {}
         }
     }
 }
 
 /// Never returns.
-async fn trim_heap() {
-    sleep(TRIM_PAUSE).await;
+async fn trim_heap_when_idle() {
+    sleep(HEAP_TRIM_DELAY).await;
     skiff_malloc::trim();
     std::future::pending().await
 }
 
 /// Names the processes that share the counters of rate limits.
-fn set_peers(proxy: &Proxy, all: &[Process], node: &str) {
-    let admin = |process: &Process| SocketAddr::new(process.addresses[0], mesh::ADMIN_PORT);
-    if let Some(own) = all.iter().find(|process| process.node == node) {
-        proxy.set_peers(admin(own), all.iter().map(admin).collect());
+fn set_rate_limit_peers(proxy: &Proxy, mesh_proxies: &[Process], node: &str) {
+    let admin_address = |process: &Process| SocketAddr::new(process.addresses[0], mesh::ADMIN_PORT);
+    if let Some(local_proxy) = mesh_proxies.iter().find(|process| process.node == node) {
+        proxy.set_peers(
+            admin_address(local_proxy),
+            mesh_proxies.iter().map(admin_address).collect(),
+        );
     }
 }
 
 /// Dials other processes, which have the same identity as this one.
-struct ToProcesses(Held);
+struct PeerProxyDialler(Held);
 
-impl Dial for ToProcesses {
+impl Dial for PeerProxyDialler {
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         Dialler::PROCESS.socket(to)
     }
 
     fn identity(&self, _to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
-        let own = self.0.identity();
-        Ok(Some(own.client(own.id())))
+        let identity = self.0.identity();
+        Ok(Some(identity.client(identity.id())))
     }
 }

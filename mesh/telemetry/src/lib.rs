@@ -30,9 +30,9 @@ pub use skiff_observability::mesh::Side;
 #[derive(Default)]
 pub struct Telemetry {
     directory: Directory,
-    series: series::Table,
+    series: series::SeriesTable,
     taps: tap::Taps,
-    spans: spans::Spans,
+    spans: spans::SpanExporter,
 }
 
 impl Telemetry {
@@ -43,6 +43,6 @@ impl Telemetry {
 
     /// Follows the mesh's ConfigMap, and sends spans to the collector that it names. Never returns.
     pub async fn export(self: Arc<Self>, client: kube::Client) {
-        tokio::join!(self.spans.follow_settings(client), self.spans.export());
+        tokio::join!(self.spans.watch_settings(client), self.spans.export_forever());
     }
 }

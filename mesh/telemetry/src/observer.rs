@@ -8,114 +8,132 @@ use skiff_gateway::telemetry::observer::{Flow, Memo, Observer, Outcome, Totals};
 use skiff_mesh_identity::directory::Workload;
 use skiff_observability::mesh::tap::{Event, Http};
 
-use crate::sighting::{self, Sighting, Verdict};
-use crate::spans::Ids;
+use crate::sighting::{self, CallEnds, Verdict};
+use crate::spans::SpanIds;
 use crate::{Side, Telemetry, redact};
 
-struct OfPod {
+struct PodObserver {
     telemetry: Arc<Telemetry>,
     side: Side,
     /// Kept, because connections outlive a pod's entry in the directory.
-    known: OnceLock<Arc<Workload>>,
+    cached_pod: OnceLock<Arc<Workload>>,
     /// Stands in until the directory has the pod.
-    bare: Workload,
+    placeholder_pod: Workload,
 }
 
 /// A request that a tap or a span describes.
-struct Followed {
+struct RequestDetails {
     http: Http,
-    span: Option<Ids>,
+    span: Option<SpanIds>,
 }
 
 impl Telemetry {
     /// Returns the observer for the calls of a pod, or for the calls to it.
     pub fn observer(self: &Arc<Self>, namespace: &str, pod: &str, side: Side) -> Arc<dyn Observer> {
-        let [namespace, name, owner_kind, owner] = [namespace, pod, "Pod", pod].map(str::to_owned);
-        let bare = Workload { namespace, name, owner_kind, owner, ..Workload::default() };
-        Arc::new(OfPod { telemetry: self.clone(), side, known: OnceLock::new(), bare })
+        let placeholder_pod = Workload {
+            namespace: namespace.to_owned(),
+            name: pod.to_owned(),
+            owner_kind: "Pod".to_owned(),
+            owner: pod.to_owned(),
+            ..Workload::default()
+        };
+        Arc::new(PodObserver {
+            telemetry: self.clone(),
+            side,
+            cached_pod: OnceLock::new(),
+            placeholder_pod,
+        })
     }
 }
 
-impl Observer for OfPod {
+impl Observer for PodObserver {
     fn begin(&self, head: &mut Parts) -> Option<Memo> {
-        let span = self.telemetry.spans.begin(&mut head.headers);
-        let is_followed = span.is_some() || self.telemetry.taps.cover(&self.bare.namespace);
-        is_followed.then(|| Box::new(Followed { http: redact::request(head), span }) as Memo)
+        let span = self.telemetry.spans.begin_span(&mut head.headers);
+        let needs_details = span.is_some()
+            || self.telemetry.taps.any_covers_namespace(&self.placeholder_pod.namespace);
+        needs_details.then(|| {
+            Box::new(RequestDetails { http: redact::describe_request(head), span }) as Memo
+        })
     }
 
     fn request(&self, flow: Flow<'_>, outcome: Outcome<'_>) {
         let Telemetry { series, taps, spans, .. } = &*self.telemetry;
-        let other = self.other(flow);
-        let verdict = Verdict::of(&outcome);
-        let seen = self.sighting(other.as_deref(), flow);
+        let remote_pod = self.remote_pod(flow);
+        let verdict = Verdict::from_outcome(&outcome);
+        let ends = self.call_ends(remote_pod.as_deref(), flow);
         let notes = outcome.notes;
         let status = outcome.status.as_u16();
         let grpc_status = notes.grpc_status;
         let latency = notes.latency.unwrap_or(outcome.elapsed);
-        series.request(&seen.key, (status, grpc_status), verdict, latency, Instant::now());
+        series.record_request(&ends.key, (status, grpc_status), verdict, latency, Instant::now());
 
-        let Some(Ok(followed)) = notes.memo.map(|memo| memo.downcast::<Followed>()) else { return };
-        let response_headers = notes.response_headers.as_deref().map(redact::headers);
+        let Some(Ok(details)) = notes.memo.map(|memo| memo.downcast::<RequestDetails>()) else {
+            return;
+        };
+        let response_headers = notes.response_headers.as_deref().map(redact::header_lines);
         let http = Some(Http {
             status,
             grpc_status,
             latency_millis: latency.as_micros() as f64 / 1e3,
             response_bytes: outcome.sent_bytes,
             response_headers: response_headers.unwrap_or_default(),
-            ..followed.http
+            ..details.http
         });
         let error = verdict != Verdict::Success;
-        let event = Event { http, error, ..event(&seen, outcome.reason) };
+        let event = Event { http, error, ..new_tap_event(&ends, outcome.reason) };
         taps.publish(&event);
-        if let Some(ids) = followed.span {
-            spans.finish(ids, event, outcome.elapsed);
+        if let Some(ids) = details.span {
+            spans.finish_span(ids, event, outcome.elapsed);
         }
     }
 
     fn stream(&self, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals> {
-        let other = self.other(flow);
-        let seen = self.sighting(other.as_deref(), flow);
-        if self.telemetry.taps.cover(&self.bare.namespace) {
-            self.telemetry.taps.publish(&event(&seen, refusal));
+        let remote_pod = self.remote_pod(flow);
+        let ends = self.call_ends(remote_pod.as_deref(), flow);
+        if self.telemetry.taps.any_covers_namespace(&self.placeholder_pod.namespace) {
+            self.telemetry.taps.publish(&new_tap_event(&ends, refusal));
         }
-        self.telemetry.series.stream(&seen.key, refusal.is_some(), Instant::now())
+        self.telemetry.series.record_connection(&ends.key, refusal.is_some(), Instant::now())
     }
 }
 
-impl OfPod {
-    fn own(&self) -> &Workload {
-        let known = self.known.get().or_else(|| {
-            let found = self.telemetry.directory.pod(&self.bare.namespace, &self.bare.name)?;
-            Some(self.known.get_or_init(|| found))
-        });
-        known.map_or(&self.bare, Arc::as_ref)
+impl PodObserver {
+    fn local_pod(&self) -> &Workload {
+        if let Some(pod) = self.cached_pod.get() {
+            return pod;
+        }
+        let placeholder = &self.placeholder_pod;
+        match self.telemetry.directory.pod(&placeholder.namespace, &placeholder.name) {
+            Some(pod) => self.cached_pod.get_or_init(|| pod).as_ref(),
+            None => placeholder,
+        }
     }
 
-    fn other(&self, flow: Flow<'_>) -> Option<Arc<Workload>> {
+    fn remote_pod(&self, flow: Flow<'_>) -> Option<Arc<Workload>> {
         self.telemetry.directory.get(match self.side {
-            Side::Source => sighting::destination(flow)?.ip(),
+            Side::Source => sighting::destination_address(flow)?.ip(),
             Side::Destination => flow.peer.address,
         })
     }
 
-    fn sighting<'a>(&'a self, other: Option<&'a Workload>, flow: Flow<'a>) -> Sighting<'a> {
+    fn call_ends<'a>(&'a self, remote_pod: Option<&'a Workload>, flow: Flow<'a>) -> CallEnds<'a> {
         match self.side {
-            Side::Source => Sighting::outbound(self.own(), other, flow),
-            Side::Destination => Sighting::inbound(self.own(), other, flow),
+            Side::Source => CallEnds::outbound(self.local_pod(), remote_pod, flow),
+            Side::Destination => CallEnds::inbound(self.local_pod(), remote_pod, flow),
         }
     }
 }
 
-fn event(seen: &Sighting<'_>, reason: Option<&str>) -> Event {
+fn new_tap_event(ends: &CallEnds<'_>, reason: Option<&str>) -> Event {
     Event {
         time: jiff::Timestamp::now(),
-        labels: seen.key.labels(),
-        source_pod: seen.pods[0].into(),
-        source_address: seen.from.to_string(),
-        destination_pod: seen.pods[1].into(),
-        destination_address: seen.to.map(|to| to.to_string()).unwrap_or_default(),
+        labels: ends.key.labels(),
+        source_pod: ends.pod_names[0].into(),
+        source_address: ends.from.to_string(),
+        destination_pod: ends.pod_names[1].into(),
+        destination_address: ends.to.map(|to| to.to_string()).unwrap_or_default(),
         http: None,
         error: reason.is_some(),
-        reason: reason.map(redact::reason),
+        reason: reason.map(redact::error_text),
     }
 }

@@ -33,16 +33,16 @@ use crate::{Telemetry, prometheus};
 
 /// Connections without an identity. A new one displaces the oldest, so that idle ones lock
 /// nobody out.
-const MAX_STRANGERS: usize = 128;
+const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 128;
 /// For a handshake, and for a whole connection to the metrics port.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(20);
 /// The kernel does not announce that a port is free again.
-const BIND_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_BODY_BYTES: usize = 64 << 10;
 const JSON: &str = "application/json";
 
 #[derive(Clone)]
-pub(crate) struct Port {
+pub(crate) struct PortServer {
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) proxy: Arc<Proxy>,
     /// Absent on the metrics port.
@@ -53,11 +53,11 @@ pub(crate) struct Port {
 enum Caller {
     Anyone,
     Master,
-    Process,
+    MeshProxy,
 }
 
 /// A page of metrics may take megabytes, so few exist at a time.
-struct Page {
+struct MetricsPage {
     text: String,
     _permit: SemaphorePermit<'static>,
 }
@@ -73,8 +73,10 @@ impl Telemetry {
         let mut ports = Vec::new();
         for ip in addresses {
             for (number, tls) in [(METRICS_PORT, None), (ADMIN_PORT, Some(tls.clone()))] {
-                let port = Port { telemetry: self.clone(), proxy: proxy.clone(), tls };
-                ports.push(async move { port.accept(bind((ip, number).into()).await).await });
+                let port = PortServer { telemetry: self.clone(), proxy: proxy.clone(), tls };
+                ports.push(async move {
+                    port.accept_connections(bind_with_retry((ip, number).into()).await).await
+                });
             }
         }
         join_all(ports).await;
@@ -82,71 +84,78 @@ impl Telemetry {
     }
 }
 
-async fn bind(address: SocketAddr) -> TcpListener {
-    let mut is_first = true;
+async fn bind_with_retry(address: SocketAddr) -> TcpListener {
+    let mut is_first_failure = true;
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
-            Err(error) if std::mem::take(&mut is_first) => {
+            Err(error) if std::mem::take(&mut is_first_failure) => {
                 tracing::info!(%address, %error, "waiting for the port");
             }
-            Err(_) => sleep(BIND_PAUSE).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }
 
-impl Port {
-    pub(crate) async fn accept(self, listener: TcpListener) {
-        let mut strangers = JoinSet::new();
-        let mut known = JoinSet::new();
-        let mut by_age = VecDeque::<AbortHandle>::new();
+impl PortServer {
+    pub(crate) async fn accept_connections(self, listener: TcpListener) {
+        let mut unauthenticated = JoinSet::new();
+        let mut authenticated = JoinSet::new();
+        let mut newest_first = VecDeque::<AbortHandle>::new();
         let name = || "a connection for telemetry".to_owned();
         loop {
             tokio::select! {
                 accepted = listener.accept() => {
                     let Ok((stream, _)) = accepted else {
-                        sleep(BIND_PAUSE).await;
+                        sleep(RETRY_DELAY).await;
                         continue;
                     };
-                    by_age.retain(|task| !task.is_finished());
-                    let greeting = timeout(TIMEOUT, self.clone().greet(stream));
-                    by_age.push_front(strangers.spawn(guard(Work::Connection, name, greeting)));
-                    by_age.drain(MAX_STRANGERS.min(by_age.len())..).for_each(|task| task.abort());
+                    newest_first.retain(|task| !task.is_finished());
+                    let admission = self.clone().serve_or_authenticate(stream);
+                    let admission = timeout(UNAUTHENTICATED_TIMEOUT, admission);
+                    let task = unauthenticated.spawn(guard(Work::Connection, name, admission));
+                    newest_first.push_front(task);
+                    // Close the oldest connections if there are too many.
+                    let kept_count = MAX_UNAUTHENTICATED_CONNECTIONS.min(newest_first.len());
+                    newest_first.drain(kept_count..).for_each(|task| task.abort());
                 }
-                Some(greeted) = strangers.join_next() => {
-                    if let Ok(Ok(Ok(Some((stream, caller))))) = greeted {
-                        known.spawn(guard(Work::Connection, name, self.clone().http(stream, caller)));
+                Some(result) = unauthenticated.join_next() => {
+                    if let Ok(Ok(Ok(Some((stream, caller))))) = result {
+                        let serving = self.clone().serve_http(stream, caller);
+                        authenticated.spawn(guard(Work::Connection, name, serving));
                     }
                 }
-                Some(_) = known.join_next() => {}
+                Some(_) = authenticated.join_next() => {}
             }
         }
     }
 
     /// Answers a connection to the metrics port, or identifies a caller of the admin port.
-    async fn greet(self, stream: TcpStream) -> Option<(Box<dyn Stream>, Caller)> {
+    async fn serve_or_authenticate(self, stream: TcpStream) -> Option<(Box<dyn Stream>, Caller)> {
         stream.set_nodelay(true).ok()?;
         let Some(tls) = self.tls.clone() else {
-            self.http(Box::new(stream), Caller::Anyone).await;
+            self.serve_http(Box::new(stream), Caller::Anyone).await;
             return None;
         };
         let stream = TlsAcceptor::from(tls).accept(stream).await.ok()?;
         let leaf = stream.get_ref().1.peer_certificates()?.first()?;
         let caller = match skiff_gateway::table::spiffe_id(leaf)? {
             id if id == skiff_api::mesh::MASTER => Caller::Master,
-            id if id == mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME) => Caller::Process,
+            id if id == mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME) => Caller::MeshProxy,
             _ => return None,
         };
         Some((Box::new(stream), caller))
     }
 
-    async fn http(self, stream: Box<dyn Stream>, caller: Caller) {
+    async fn serve_http(self, stream: Box<dyn Stream>, caller: Caller) {
         let service = hyper::service::service_fn(move |request| {
-            let answer = self.clone().answer(caller, request);
+            let handling = self.clone().handle_request(caller, request);
             async move {
                 let mut response = Response::new(Body::empty());
-                if let Some((kind, body)) = answer.await {
-                    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+                if let Some((content_type, body)) = handling.await {
+                    response
+                        .headers_mut()
+                        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
                     *response.body_mut() = body;
                 } else {
                     *response.status_mut() = StatusCode::NOT_FOUND;
@@ -157,13 +166,13 @@ impl Port {
         let mut server = auto::Builder::new(Executor(Work::Connection));
         server.http1().keep_alive(false).max_buf_size(MAX_BODY_BYTES);
         server.http2().timer(TokioTimer::new()).keep_alive_interval(skiff_http::IDLE);
-        let server = if caller == Caller::Process { server } else { server.http1_only() };
+        let server = if caller == Caller::MeshProxy { server } else { server.http1_only() };
         if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
             tracing::debug!(%error, "a connection for telemetry has failed");
         }
     }
 
-    async fn answer(
+    async fn handle_request(
         self,
         caller: Caller,
         request: Request<Incoming>,
@@ -176,19 +185,23 @@ impl Port {
         };
         Some(match (caller, head.uri.path()) {
             (_, "/healthz") => ("text/plain", "ok".into()),
-            (_, "/metrics") => (skiff_metrics::CONTENT_TYPE, metrics(telemetry).await?.into()),
+            (_, "/metrics") => {
+                (skiff_metrics::CONTENT_TYPE, render_metrics_page(telemetry).await?.into())
+            }
             (Caller::Master, "/stats") => {
                 let window = Duration::from_secs(parameter("window").parse().ok()?);
-                let all = telemetry.series.recent(&parameter("namespace"), window, Instant::now());
-                (JSON, serde_json::to_vec(&all).ok()?.into())
+                let series =
+                    telemetry.series.recent_series(&parameter("namespace"), window, Instant::now());
+                (JSON, serde_json::to_vec(&series).ok()?.into())
             }
             (Caller::Master, "/tap") => {
                 let tap = telemetry.taps.open(Filter::new(&parameter));
-                let lines =
-                    futures::stream::unfold(tap, |tap| async { Some((tap.next().await, tap)) });
+                let lines = futures::stream::unfold(tap, |tap| async {
+                    Some((tap.next_batch().await, tap))
+                });
                 (JSON, Body::from_stream(lines))
             }
-            (Caller::Process, path) => {
+            (Caller::MeshProxy, path) => {
                 let body = axum::body::to_bytes(Body::new(body), MAX_BODY_BYTES).await.ok()?;
                 (JSON, self.proxy.answer_peer(path, &body)?.into())
             }
@@ -197,17 +210,18 @@ impl Port {
     }
 }
 
-async fn metrics(telemetry: Arc<Telemetry>) -> Option<Bytes> {
-    static PAGES: Semaphore = Semaphore::const_new(2);
-    let permit = PAGES.acquire().await.ok()?;
+async fn render_metrics_page(telemetry: Arc<Telemetry>) -> Option<Bytes> {
+    static PAGE_PERMITS: Semaphore = Semaphore::const_new(2);
+    let permit = PAGE_PERMITS.acquire().await.ok()?;
     let render = move || {
-        let text = prometheus::render(&telemetry.series, telemetry.spans.dropped.load(Relaxed));
-        Bytes::from_owner(Page { text, _permit: permit })
+        let text =
+            prometheus::render_metrics(&telemetry.series, telemetry.spans.dropped.load(Relaxed));
+        Bytes::from_owner(MetricsPage { text, _permit: permit })
     };
     spawn_blocking(Work::Connection, "the mesh's metrics", render).await.ok()
 }
 
-impl AsRef<[u8]> for Page {
+impl AsRef<[u8]> for MetricsPage {
     fn as_ref(&self) -> &[u8] {
         self.text.as_bytes()
     }

@@ -5,9 +5,9 @@ use std::time::Instant;
 use skiff_metrics::Family;
 use skiff_observability::mesh::{Labels, Side};
 
-use crate::series::{BOUNDS, Table};
+use crate::series::{LATENCY_BUCKET_BOUNDS, SeriesTable};
 
-pub(crate) fn render(series: &Table, dropped_spans: u64) -> String {
+pub(crate) fn render_metrics(series: &SeriesTable, dropped_spans: u64) -> String {
     let mut requests = Family::counter("skiff_mesh_requests_total", "Requests by status.");
     let mut failures = Family::counter("skiff_mesh_failures_total", "Requests that failed.");
     let mut refusals =
@@ -20,8 +20,8 @@ pub(crate) fn render(series: &Table, dropped_spans: u64) -> String {
         Family::gauge("skiff_mesh_tcp_open_connections", "Open connections that are not HTTP.");
     let mut bytes =
         Family::counter("skiff_mesh_tcp_bytes_total", "Bytes from and to their clients.");
-    for (labels, counters, totals) in series.counters(Instant::now()) {
-        let labels = pairs(&labels);
+    for (labels, counters, totals) in series.copy_counters(Instant::now()) {
+        let labels = label_pairs(&labels);
         refusals.add(&labels, counters.refusals);
         for ((status, grpc), count) in counters.statuses {
             let status = status.to_string();
@@ -32,7 +32,12 @@ pub(crate) fn render(series: &Table, dropped_spans: u64) -> String {
         }
         if totals.requests > 0 {
             failures.add(&labels, counters.failures);
-            latencies.add_buckets(&labels, &BOUNDS, &counters.buckets, counters.seconds);
+            latencies.add_buckets(
+                &labels,
+                &LATENCY_BUCKET_BOUNDS,
+                &counters.buckets,
+                counters.latency_sum_seconds,
+            );
         }
         if totals.connections > 0 {
             opened.add(&labels, totals.connections);
@@ -51,7 +56,7 @@ pub(crate) fn render(series: &Table, dropped_spans: u64) -> String {
 }
 
 /// Prometheus takes a missing label for an empty one.
-fn pairs(labels: &Labels) -> Vec<(&'static str, &str)> {
+fn label_pairs(labels: &Labels) -> Vec<(&'static str, &str)> {
     let side = if labels.reporter == Side::Source { "source" } else { "destination" };
     let mut pairs = vec![("reporter", side)];
     for (keys, name) in [
@@ -59,7 +64,8 @@ fn pairs(labels: &Labels) -> Vec<(&'static str, &str)> {
         (["destination_namespace", "destination_kind", "destination"], Some(&labels.destination)),
         (["route_namespace", "route_kind", "route"], labels.route.as_ref()),
     ] {
-        let values = name.into_iter().flat_map(|it| [&*it.namespace, &it.kind, &it.name]);
+        let values =
+            name.into_iter().flat_map(|object| [&*object.namespace, &object.kind, &object.name]);
         pairs.extend(keys.into_iter().zip(values));
     }
     for (key, id) in [

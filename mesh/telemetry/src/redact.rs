@@ -9,7 +9,7 @@ use http::request::Parts;
 use skiff_observability::mesh::tap::Http;
 
 const HIDDEN: &str = "***";
-const HARMLESS: &str = "accept accept-encoding accept-language accept-ranges age allow b3 \
+const HARMLESS_HEADERS: &str = "accept accept-encoding accept-language accept-ranges age allow b3 \
     cache-control connection content-encoding content-language content-length content-range \
     content-type date expect expires grpc-accept-encoding grpc-encoding grpc-status grpc-timeout \
     if-modified-since last-modified range retry-after server te traceparent trailer \
@@ -19,42 +19,49 @@ const HARMLESS: &str = "accept accept-encoding accept-language accept-ranges age
 const MAX_TEXT_BYTES: usize = 256;
 const MAX_HEADERS: usize = 40;
 
-pub(crate) fn request(head: &Parts) -> Http {
+pub(crate) fn describe_request(head: &Parts) -> Http {
     let host = head.uri.authority().map(|authority| authority.as_str());
     let host = host.or_else(|| head.headers.get(HOST)?.to_str().ok()).unwrap_or_default();
     Http {
-        method: cut(head.method.as_str()),
-        host: cut(host.rsplit('@').next().unwrap_or_default()),
-        path: cut(&target(head.uri.path(), head.uri.query())),
-        request_headers: headers(&head.headers),
+        method: truncate_text(head.method.as_str()),
+        host: truncate_text(host.rsplit('@').next().unwrap_or_default()),
+        path: truncate_text(&redact_path_and_query(head.uri.path(), head.uri.query())),
+        request_headers: header_lines(&head.headers),
         ..Http::default()
     }
 }
 
-pub(crate) fn headers(headers: &HeaderMap) -> Vec<String> {
+pub(crate) fn header_lines(headers: &HeaderMap) -> Vec<String> {
     let lines = headers.iter().filter(|(name, _)| *name != HOST).map(|(name, value)| {
-        let is_harmless = HARMLESS.split(' ').any(|known| known == name.as_str());
-        cut(&format!("{name}: {}", value.to_str().ok().filter(|_| is_harmless).unwrap_or(HIDDEN)))
+        let is_harmless = HARMLESS_HEADERS.split(' ').any(|known| known == name.as_str());
+        let shown_value = value.to_str().ok().filter(|_| is_harmless).unwrap_or(HIDDEN);
+        truncate_text(&format!("{name}: {shown_value}"))
     });
     lines.take(MAX_HEADERS).collect()
 }
 
 /// A parser's error quotes the request, and the URL of a key server may carry a key.
-pub(crate) fn reason(text: &str) -> String {
-    let quote = ["\"", "`", " '"].into_iter().filter_map(|mark| text.find(mark)).min();
-    let words = text[..quote.unwrap_or(text.len())].split_whitespace().map(|word| {
-        let word = word.rsplit('@').next().unwrap_or_default();
-        word.split_once('?').map_or_else(|| word.into(), |(url, query)| target(url, Some(query)))
-    });
-    cut(&Vec::from_iter(words.chain(quote.map(|_| HIDDEN.into()))).join(" "))
+pub(crate) fn error_text(text: &str) -> String {
+    let first_quote = ["\"", "`", " '"].into_iter().filter_map(|mark| text.find(mark)).min();
+    let before_quote = &text[..first_quote.unwrap_or(text.len())];
+    let redact_word = |word: &str| {
+        let without_user_info = word.rsplit('@').next().unwrap_or_default();
+        match without_user_info.split_once('?') {
+            Some((url, query)) => redact_path_and_query(url, Some(query)),
+            None => without_user_info.to_owned(),
+        }
+    };
+    let words = before_quote.split_whitespace().map(redact_word);
+    let hidden_quote = first_quote.map(|_| HIDDEN.to_owned());
+    truncate_text(&Vec::from_iter(words.chain(hidden_quote)).join(" "))
 }
 
-fn cut(text: &str) -> String {
-    let kept = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
-    [kept, if kept.len() < text.len() { "…" } else { "" }].concat()
+fn truncate_text(text: &str) -> String {
+    let prefix = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
+    [prefix, if prefix.len() < text.len() { "…" } else { "" }].concat()
 }
 
-fn target(path: &str, query: Option<&str>) -> String {
+fn redact_path_and_query(path: &str, query: Option<&str>) -> String {
     // Servlet containers put the session after a semicolon.
     let segments = path.split('/').map(|segment| match segment.split_once(';') {
         Some((name, _)) => format!("{name};{HIDDEN}"),

@@ -13,149 +13,164 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use skiff_gateway::telemetry::observer;
 use skiff_observability::mesh::{Counts, Labels, MAX_WINDOW_SECONDS, Series, Totals};
 
-use crate::sighting::{Key, Verdict};
+use crate::sighting::{SeriesKey, Verdict};
 
 /// Upper bounds of Prometheus' buckets, in seconds.
-pub(crate) const BOUNDS: [f64; 14] =
+pub(crate) const LATENCY_BUCKET_BOUNDS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
 /// One namespace may take half of these.
 pub(crate) const MAX_SERIES: usize = 4000;
 /// Further statuses of a series count as status 0.
 const MAX_STATUSES: usize = 24;
 pub(crate) const RETENTION: Duration = Duration::from_secs(3600);
-const SLOT: Duration = Duration::from_secs(5);
+const SLOT_DURATION: Duration = Duration::from_secs(5);
 
 /// The HTTP status and the gRPC status.
-type Status = (u16, Option<u8>);
+type ResponseStatus = (u16, Option<u8>);
 
 #[derive(Default)]
-pub(crate) struct Table(Mutex<Entries>);
+pub(crate) struct SeriesTable(Mutex<SeriesEntries>);
 
 #[derive(Default)]
-struct Entries {
+struct SeriesEntries {
     /// By a randomly seeded hash of the key, so that a request copies no names.
-    all: HashMap<u64, Box<Entry>, foldhash::quality::RandomState>,
-    by_namespace: HashMap<String, usize>,
-    pruned: Option<Instant>,
+    by_hash: HashMap<u64, Box<SeriesEntry>, foldhash::quality::RandomState>,
+    count_by_namespace: HashMap<String, usize>,
+    last_pruned: Option<Instant>,
 }
 
-struct Entry {
+struct SeriesEntry {
     labels: Arc<Labels>,
     counters: Counters,
     /// Each with the time of its first traffic.
     slots: VecDeque<(Instant, Counts)>,
-    used: Instant,
+    last_used: Instant,
     /// Each open connection holds a clone.
     bytes: Arc<observer::Totals>,
 }
 
 #[derive(Clone, Default)]
 pub(crate) struct Counters {
-    pub(crate) statuses: BTreeMap<Status, u64>,
+    pub(crate) statuses: BTreeMap<ResponseStatus, u64>,
     pub(crate) failures: u64,
     pub(crate) refusals: u64,
-    pub(crate) buckets: [u64; BOUNDS.len() + 1],
-    pub(crate) seconds: f64,
+    pub(crate) buckets: [u64; LATENCY_BUCKET_BOUNDS.len() + 1],
+    pub(crate) latency_sum_seconds: f64,
     connections: u64,
 }
 
-impl Table {
-    pub(crate) fn request(
+impl SeriesTable {
+    pub(crate) fn record_request(
         &self,
-        key: &Key<'_>,
-        status: Status,
+        key: &SeriesKey<'_>,
+        status: ResponseStatus,
         verdict: Verdict,
         latency: Duration,
         now: Instant,
     ) {
-        let mut entry = self.entry(key, now);
-        entry.count(verdict, now).record(latency);
-        let Counters { statuses, buckets, seconds, .. } = &mut entry.counters;
-        let fits = statuses.len() < MAX_STATUSES || statuses.contains_key(&status);
-        *statuses.entry(if fits { status } else { (0, None) }).or_default() += 1;
-        buckets[BOUNDS.partition_point(|&bound| bound < latency.as_secs_f64())] += 1;
-        *seconds += latency.as_secs_f64();
+        let mut entry = self.lock_entry(key, now);
+        entry.record_verdict(verdict, now).record(latency);
+        let Counters { statuses, buckets, latency_sum_seconds, .. } = &mut entry.counters;
+        let has_room = statuses.len() < MAX_STATUSES || statuses.contains_key(&status);
+        *statuses.entry(if has_room { status } else { (0, None) }).or_default() += 1;
+        buckets[LATENCY_BUCKET_BOUNDS.partition_point(|&bound| bound < latency.as_secs_f64())] += 1;
+        *latency_sum_seconds += latency.as_secs_f64();
     }
 
-    pub(crate) fn stream(
+    pub(crate) fn record_connection(
         &self,
-        key: &Key<'_>,
+        key: &SeriesKey<'_>,
         is_refused: bool,
         now: Instant,
     ) -> Arc<observer::Totals> {
-        let mut entry = self.entry(key, now);
+        let mut entry = self.lock_entry(key, now);
         let verdict = if is_refused { Verdict::Refusal } else { Verdict::Success };
-        entry.count(verdict, now).connections += u32::from(!is_refused);
+        entry.record_verdict(verdict, now).connections += u32::from(!is_refused);
         entry.counters.connections += u64::from(!is_refused);
         entry.bytes.clone()
     }
 
     /// The series with an end in `namespace`.
-    pub(crate) fn recent(&self, namespace: &str, window: Duration, now: Instant) -> Vec<Series> {
+    pub(crate) fn recent_series(
+        &self,
+        namespace: &str,
+        window: Duration,
+        now: Instant,
+    ) -> Vec<Series> {
         let mut entries = self.0.lock();
-        entries.prune(now);
-        let wanted = entries.all.values().filter(|entry| entry.labels.touches(namespace));
-        wanted.map(|entry| entry.series(window, now)).collect()
+        entries.remove_idle_series(now);
+        let wanted = entries.by_hash.values().filter(|entry| entry.labels.touches(namespace));
+        wanted.map(|entry| entry.series_for_window(window, now)).collect()
     }
 
     /// A copy, so that requests do not wait while a page is written.
-    pub(crate) fn counters(&self, now: Instant) -> Vec<(Arc<Labels>, Counters, Totals)> {
+    pub(crate) fn copy_counters(&self, now: Instant) -> Vec<(Arc<Labels>, Counters, Totals)> {
         let mut entries = self.0.lock();
-        entries.prune(now);
+        entries.remove_idle_series(now);
         entries
-            .all
+            .by_hash
             .values()
-            .map(|it| (it.labels.clone(), it.counters.clone(), it.totals()))
+            .map(|entry| (entry.labels.clone(), entry.counters.clone(), entry.totals()))
             .collect()
     }
 
-    fn entry(&self, key: &Key<'_>, now: Instant) -> MappedMutexGuard<'_, Entry> {
+    fn lock_entry(&self, key: &SeriesKey<'_>, now: Instant) -> MappedMutexGuard<'_, SeriesEntry> {
         MutexGuard::map(self.0.lock(), |entries| {
-            let (mut key, mut hash) = (*key, entries.all.hasher().hash_one(key));
-            if !entries.all.contains_key(&hash) && !entries.admit(key.namespace(), now) {
-                key = key.overflow();
-                hash = entries.all.hasher().hash_one(key);
+            let mut hash = entries.by_hash.hasher().hash_one(key);
+            let mut key = *key;
+            if !entries.by_hash.contains_key(&hash)
+                && !entries.admit_new_series(key.reporter_namespace(), now)
+            {
+                key = key.overflow_key();
+                hash = entries.by_hash.hasher().hash_one(key);
             }
-            &mut **entries.all.entry(hash).or_insert_with(|| {
-                let (counters, slots, bytes) = Default::default();
-                Box::new(Entry { labels: key.labels().into(), counters, slots, used: now, bytes })
+            &mut **entries.by_hash.entry(hash).or_insert_with(|| {
+                Box::new(SeriesEntry {
+                    labels: key.labels().into(),
+                    counters: Counters::default(),
+                    slots: VecDeque::new(),
+                    last_used: now,
+                    bytes: Arc::default(),
+                })
             })
         })
     }
 }
 
-impl Entries {
-    fn admit(&mut self, namespace: &str, now: Instant) -> bool {
-        self.prune(now);
-        let own = self.by_namespace.entry(namespace.to_owned()).or_default();
-        *own += 1;
-        *own <= MAX_SERIES / 2 && self.all.len() < MAX_SERIES
+impl SeriesEntries {
+    fn admit_new_series(&mut self, namespace: &str, now: Instant) -> bool {
+        self.remove_idle_series(now);
+        let namespace_count = self.count_by_namespace.entry(namespace.to_owned()).or_default();
+        *namespace_count += 1;
+        *namespace_count <= MAX_SERIES / 2 && self.by_hash.len() < MAX_SERIES
     }
 
-    fn prune(&mut self, now: Instant) {
-        if self.pruned.is_some_and(|pruned| (now - pruned).as_secs() < MAX_WINDOW_SECONDS) {
+    fn remove_idle_series(&mut self, now: Instant) {
+        if self.last_pruned.is_some_and(|pruned| (now - pruned).as_secs() < MAX_WINDOW_SECONDS) {
             return;
         }
-        self.pruned = Some(now);
-        self.by_namespace.clear();
-        self.all.retain(|_, entry| {
+        self.last_pruned = Some(now);
+        self.count_by_namespace.clear();
+        self.by_hash.retain(|_, entry| {
             if Arc::strong_count(&entry.bytes) > 1 {
-                entry.used = now;
+                entry.last_used = now;
             }
-            now - entry.used < RETENTION
+            now - entry.last_used < RETENTION
         });
-        for entry in self.all.values() {
-            *self.by_namespace.entry(entry.labels.own().namespace.clone()).or_default() += 1;
+        for entry in self.by_hash.values() {
+            *self.count_by_namespace.entry(entry.labels.own().namespace.clone()).or_default() += 1;
         }
     }
 }
 
-impl Entry {
+impl SeriesEntry {
     /// Counts a verdict, and returns the current slot.
-    fn count(&mut self, verdict: Verdict, now: Instant) -> &mut Counts {
-        self.used = now;
-        if self.slots.front().is_none_or(|(start, _)| now - *start >= SLOT) {
-            self.slots.retain(|(start, _)| (now - (*start + SLOT)).as_secs() < MAX_WINDOW_SECONDS);
+    fn record_verdict(&mut self, verdict: Verdict, now: Instant) -> &mut Counts {
+        self.last_used = now;
+        if self.slots.front().is_none_or(|(start, _)| now - *start >= SLOT_DURATION) {
+            self.slots.retain(|(start, _)| {
+                (now - (*start + SLOT_DURATION)).as_secs() < MAX_WINDOW_SECONDS
+            });
             self.slots.push_front((now, Counts::default()));
         }
         let slot = &mut self.slots[0].1;
@@ -167,7 +182,7 @@ impl Entry {
         slot
     }
 
-    fn series(&self, window: Duration, now: Instant) -> Series {
+    fn series_for_window(&self, window: Duration, now: Instant) -> Series {
         let mut recent = Counts::default();
         let mut covered_seconds = 0.0;
         let mut earlier_requests = 0.0;
@@ -176,15 +191,15 @@ impl Entry {
             if age <= window {
                 recent.add(counts);
                 covered_seconds = age.as_secs_f64();
-            } else if age < window + SLOT && covered_seconds > 0.0 {
+            } else if age < window + SLOT_DURATION && covered_seconds > 0.0 {
                 // Slots of different series begin at different times, but rates must add up.
-                let share = (window + SLOT - age).div_duration_f64(SLOT);
+                let share = (window + SLOT_DURATION - age).div_duration_f64(SLOT_DURATION);
                 earlier_requests = share * counts.requests() as f64;
                 covered_seconds = window.as_secs_f64();
             }
         }
         let labels = (*self.labels).clone();
-        let idle_seconds = (now - self.used).as_secs_f64();
+        let idle_seconds = (now - self.last_used).as_secs_f64();
         Series {
             labels,
             recent,

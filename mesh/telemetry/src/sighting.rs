@@ -12,28 +12,28 @@ use skiff_observability::mesh::{Labels, Name, Security, Side};
 
 /// UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS.
 const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
-const OUTSIDE: End<'_> = End { name: ["", "", "outside"], account: "" };
+const OUTSIDE: Party<'_> = Party { name: ["", "", "outside"], account: "" };
 
-pub(crate) struct Sighting<'a> {
-    pub(crate) key: Key<'a>,
+pub(crate) struct CallEnds<'a> {
+    pub(crate) key: SeriesKey<'a>,
     /// Source and destination; empty for an end that is no pod.
-    pub(crate) pods: [&'a str; 2],
+    pub(crate) pod_names: [&'a str; 2],
     pub(crate) from: IpAddr,
     pub(crate) to: Option<SocketAddr>,
 }
 
 /// The borrowed form of [`Labels`].
 #[derive(Clone, Copy, Hash)]
-pub(crate) struct Key<'a> {
+pub(crate) struct SeriesKey<'a> {
     reporter: Side,
     /// Source and destination.
-    ends: [End<'a>; 2],
+    ends: [Party<'a>; 2],
     route: Option<[&'a str; 3]>,
     security: Security,
 }
 
 #[derive(Clone, Copy, Hash)]
-struct End<'a> {
+struct Party<'a> {
     /// Namespace, kind and name.
     name: [&'a str; 3],
     account: &'a str,
@@ -48,68 +48,73 @@ pub(crate) enum Verdict {
     Refusal,
 }
 
-impl<'a> Sighting<'a> {
-    /// Describes a call of `own`. `server` is the pod at the endpoint.
+impl<'a> CallEnds<'a> {
+    /// Describes a call of `local_pod`. `server` is the pod at the endpoint.
     pub(crate) fn outbound(
-        own: &'a Workload,
+        local_pod: &'a Workload,
         server: Option<&'a Workload>,
         flow: Flow<'a>,
     ) -> Self {
         let route = flow.route.filter(|route| !route.name.is_empty());
         let route = route.map(|route| [&*route.namespace, route.kind, &*route.name]);
-        let unnamed = route.map_or(OUTSIDE, |name| End { name, account: "" });
+        let unknown_server = route.map_or(OUTSIDE, |name| Party { name, account: "" });
         let security = match (flow.endpoint, server) {
             (None, _) => Security::Unsent,
             (_, Some(server)) if server.is_member => Security::Mutual,
             _ => Security::Plain,
         };
-        let ends = [End::of(own), server.map_or(unnamed, End::of)];
-        let key = Key::new(Side::Source, ends, route, security);
-        let pods = [&*own.name, server.map_or("", |pod| &pod.name)];
-        Self { key, pods, from: flow.peer.address, to: destination(flow) }
+        let ends = [Party::from_pod(local_pod), server.map_or(unknown_server, Party::from_pod)];
+        let key = SeriesKey::new(Side::Source, ends, route, security);
+        let pod_names = [&*local_pod.name, server.map_or("", |pod| &pod.name)];
+        Self { key, pod_names, from: flow.peer.address, to: destination_address(flow) }
     }
 
-    /// Describes a call to `own`. `client` is the pod at the source address; a certificate
+    /// Describes a call to `local_pod`. `client` is the pod at the source address; a certificate
     /// overrules it.
-    pub(crate) fn inbound(own: &'a Workload, client: Option<&'a Workload>, flow: Flow<'a>) -> Self {
-        let proven = flow.peer.identity.as_deref();
-        let proven = proven.and_then(|id| id.split_once("/ns/")?.1.split_once("/sa/"));
-        let client =
-            client.filter(|pod| proven.is_none_or(|id| id == (&*pod.namespace, &*pod.account)));
-        let source = match (client, proven) {
-            (Some(client), _) => End::of(client),
+    pub(crate) fn inbound(
+        local_pod: &'a Workload,
+        client: Option<&'a Workload>,
+        flow: Flow<'a>,
+    ) -> Self {
+        let spiffe_id = flow.peer.identity.as_deref();
+        let proven_account = spiffe_id.and_then(|id| id.split_once("/ns/")?.1.split_once("/sa/"));
+        let client = client
+            .filter(|pod| proven_account.is_none_or(|id| id == (&*pod.namespace, &*pod.account)));
+        let source = match (client, proven_account) {
+            (Some(client), _) => Party::from_pod(client),
             (None, Some(id @ (namespace, account))) => {
                 let is_gateway = id == (gateway::NAMESPACE, gateway::NAME);
                 let kind = if is_gateway { "DaemonSet" } else { "ServiceAccount" };
-                End { name: [namespace, kind, account], account }
+                Party { name: [namespace, kind, account], account }
             }
             (None, None) => OUTSIDE,
         };
-        let security = if proven.is_some() { Security::Mutual } else { Security::Plain };
-        let key = Key::new(Side::Destination, [source, End::of(own)], None, security);
-        let pods = [client.map_or("", |pod| &pod.name), &*own.name];
-        Self { key, pods, from: flow.peer.address, to: flow.peer.destination }
+        let security = if proven_account.is_some() { Security::Mutual } else { Security::Plain };
+        let key =
+            SeriesKey::new(Side::Destination, [source, Party::from_pod(local_pod)], None, security);
+        let pod_names = [client.map_or("", |pod| &pod.name), &*local_pod.name];
+        Self { key, pod_names, from: flow.peer.address, to: flow.peer.destination }
     }
 }
 
 /// The endpoint, or else the address that the client dialled.
-pub(crate) fn destination(flow: Flow<'_>) -> Option<SocketAddr> {
+pub(crate) fn destination_address(flow: Flow<'_>) -> Option<SocketAddr> {
     match flow.endpoint {
         Some(Address::Ip(address)) => Some(*address),
         _ => flow.peer.destination,
     }
 }
 
-impl<'a> Key<'a> {
+impl<'a> SeriesKey<'a> {
     /// Only mutual TLS proves accounts. Keys must not differ in anything that their labels lack.
     fn new(
         reporter: Side,
-        ends: [End<'a>; 2],
+        ends: [Party<'a>; 2],
         route: Option<[&'a str; 3]>,
         security: Security,
     ) -> Self {
         let is_proven = security == Security::Mutual;
-        let ends = if is_proven { ends } else { ends.map(|end| End { account: "", ..end }) };
+        let ends = if is_proven { ends } else { ends.map(|end| Party { account: "", ..end }) };
         Self { reporter, ends, route, security }
     }
 
@@ -131,25 +136,25 @@ impl<'a> Key<'a> {
     }
 
     /// The namespace of the reporting pod.
-    pub(crate) fn namespace(&self) -> &'a str {
+    pub(crate) fn reporter_namespace(&self) -> &'a str {
         self.ends[usize::from(self.reporter == Side::Destination)].name[0]
     }
 
     /// The key under which a namespace's traffic counts once there are too many series.
-    pub(crate) fn overflow(&self) -> Self {
-        let other = End { name: [self.namespace(), "", "other"], account: "" };
+    pub(crate) fn overflow_key(&self) -> Self {
+        let other = Party { name: [self.reporter_namespace(), "", "other"], account: "" };
         Self { ends: [other; 2], route: None, ..*self }
     }
 }
 
-impl<'a> End<'a> {
-    fn of(pod: &'a Workload) -> Self {
+impl<'a> Party<'a> {
+    fn from_pod(pod: &'a Workload) -> Self {
         Self { name: [&pod.namespace, &pod.owner_kind, &pod.owner], account: &pod.account }
     }
 }
 
 impl Verdict {
-    pub(crate) fn of(outcome: &Outcome<'_>) -> Self {
+    pub(crate) fn from_outcome(outcome: &Outcome<'_>) -> Self {
         match (outcome.status.as_u16(), outcome.notes.grpc_status) {
             (401 | 403 | 429, _) if outcome.reason.is_some() => Self::Refusal,
             (499.., _) => Self::Failure,

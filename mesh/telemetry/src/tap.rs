@@ -8,8 +8,8 @@ use skiff_observability::mesh::tap::{Event, Filter, Line};
 use tokio::sync::Notify;
 
 /// A tap sends at most one batch after each pause, which limits its rate.
-pub(crate) const BATCH: usize = 100;
-const PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const MAX_BATCH_EVENTS: usize = 100;
+const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(crate) struct Taps(RwLock<Vec<Weak<Tap>>>);
@@ -19,30 +19,30 @@ pub(crate) struct Tap {
     filter: Filter,
     /// With the number of events that did not fit.
     batch: Mutex<(Vec<Line>, u64)>,
-    filled: Notify,
+    has_events: Notify,
 }
 
 impl Taps {
     pub(crate) fn open(&self, filter: Filter) -> Arc<Tap> {
-        let tap = Arc::new(Tap { filter, batch: Mutex::default(), filled: Notify::new() });
-        let mut all = self.0.write();
-        all.retain(|tap| tap.strong_count() > 0);
-        all.push(Arc::downgrade(&tap));
+        let tap = Arc::new(Tap { filter, batch: Mutex::default(), has_events: Notify::new() });
+        let mut taps = self.0.write();
+        taps.retain(|tap| tap.strong_count() > 0);
+        taps.push(Arc::downgrade(&tap));
         tap
     }
 
-    pub(crate) fn cover(&self, namespace: &str) -> bool {
+    pub(crate) fn any_covers_namespace(&self, namespace: &str) -> bool {
         self.0.read().iter().filter_map(Weak::upgrade).any(|tap| tap.filter.covers(namespace))
     }
 
     pub(crate) fn publish(&self, event: &Event) {
-        let all = self.0.read();
-        for tap in all.iter().filter_map(Weak::upgrade).filter(|tap| tap.filter.matches(event)) {
+        let taps = self.0.read();
+        for tap in taps.iter().filter_map(Weak::upgrade).filter(|tap| tap.filter.matches(event)) {
             let (lines, skipped) = &mut *tap.batch.lock();
             if lines.is_empty() {
-                tap.filled.notify_one();
+                tap.has_events.notify_one();
             }
-            if lines.len() < BATCH {
+            if lines.len() < MAX_BATCH_EVENTS {
                 lines.push(Line::Event(event.clone().into()));
             } else {
                 *skipped += 1;
@@ -53,9 +53,9 @@ impl Taps {
 
 impl Tap {
     /// Waits for the next lines of JSON.
-    pub(crate) async fn next(&self) -> serde_json::Result<String> {
-        self.filled.notified().await;
-        tokio::time::sleep(PAUSE).await;
+    pub(crate) async fn next_batch(&self) -> serde_json::Result<String> {
+        self.has_events.notified().await;
+        tokio::time::sleep(BATCH_DELAY).await;
         let (mut lines, skipped) = std::mem::take(&mut *self.batch.lock());
         if skipped > 0 {
             lines.push(Line::Warning(format!("{skipped} events were left out; narrow the tap")));

@@ -20,15 +20,15 @@ use skiff_test_needs::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::series::{MAX_SERIES, RETENTION, Table};
-use crate::sighting::{Sighting, Verdict};
+use crate::series::{MAX_SERIES, RETENTION, SeriesTable};
+use crate::sighting::{CallEnds, Verdict};
 use crate::{Side, Telemetry, ports, prometheus, redact, tap};
 
 const WEB: [u8; 4] = [10, 244, 0, 1];
 const DB: [u8; 4] = [10, 244, 0, 2];
 const SECOND: Duration = Duration::from_secs(1);
 
-fn shop() -> Arc<Telemetry> {
+fn telemetry_with_shop_pods() -> Arc<Telemetry> {
     let directory = Directory::default();
     directory.apply(Change::Listed([].into()));
     for (name, ip) in [("web", WEB), ("db", DB)] {
@@ -45,7 +45,7 @@ fn shop() -> Arc<Telemetry> {
 }
 
 /// A call from `web` to `db`, as both ends see it. Returns the headers that arrive.
-fn call(
+fn simulate_call(
     telemetry: &Arc<Telemetry>,
     request: http::request::Builder,
     (status, grpc_status): (u16, Option<u8>),
@@ -65,27 +65,27 @@ fn call(
     head.headers
 }
 
-fn summary(series: &Table, now: Instant) -> Summary {
-    Summary::of(&series.recent("", 30 * SECOND, now), "")
+fn summarize_last_30_seconds(series: &SeriesTable, now: Instant) -> Summary {
+    Summary::of(&series.recent_series("", 30 * SECOND, now), "")
 }
 
-fn record(series: &Table, namespace: &str, owner: usize, now: Instant) {
+fn record_successful_request(series: &SeriesTable, namespace: &str, owner: usize, now: Instant) {
     let pod =
         Workload { namespace: namespace.into(), owner: owner.to_string(), ..Workload::default() };
     let flow = Flow { peer: &Peer::new(WEB.into()), route: None, endpoint: None };
-    let key = Sighting::inbound(&pod, None, flow).key;
-    series.request(&key, (200, None), Verdict::Success, SECOND, now);
+    let key = CallEnds::inbound(&pod, None, flow).key;
+    series.record_request(&key, (200, None), Verdict::Success, SECOND, now);
 }
 
 #[test]
 fn server_errors_of_http_and_grpc_are_failures() {
-    let telemetry = shop();
+    let telemetry = telemetry_with_shop_pods();
     for status in [(404, None), (200, Some(5)), (503, None), (200, Some(14))] {
-        call(&telemetry, Request::get("/"), status);
+        simulate_call(&telemetry, Request::get("/"), status);
     }
-    let edges = summary(&telemetry.series, Instant::now() + SECOND).edges;
+    let edges = summarize_last_30_seconds(&telemetry.series, Instant::now() + SECOND).edges;
     assert_eq!((edges.len(), edges[0].totals.requests, edges[0].success_rate), (1, 4, Some(0.5)));
-    let page = prometheus::render(&telemetry.series, 0);
+    let page = prometheus::render_metrics(&telemetry.series, 0);
     assert_eq!(page.matches(r#"security="mTLS",code="200",grpc_status="14"} 1"#).count(), 2);
 }
 
@@ -97,13 +97,15 @@ fn a_certificate_overrules_the_address() {
         (Some(("shop", "cart")), "serviceaccount/cart mTLS"),
         (Some(("kube-system", "skiff-gateway")), "daemonset/skiff-gateway mTLS"),
     ] {
-        let telemetry = shop();
+        let telemetry = telemetry_with_shop_pods();
         let mut peer = Peer::new(WEB.into());
         peer.identity = identity.map(|(space, account)| mesh::spiffe_id(space, account).into());
         let flow = Flow { peer: &peer, route: None, endpoint: None };
         let open = telemetry.observer("shop", "db", Side::Destination).stream(flow, None);
         open.sent.store(7, Relaxed);
-        let edge = summary(&telemetry.series, Instant::now() + 2 * RETENTION).edges.remove(0);
+        let edge = summarize_last_30_seconds(&telemetry.series, Instant::now() + 2 * RETENTION)
+            .edges
+            .remove(0);
         assert_eq!(format!("{} {}", edge.source.unwrap(), edge.security.as_str()), expected);
         assert_eq!((edge.totals.open_connections, edge.totals.sent_bytes), (1, 7));
     }
@@ -111,24 +113,31 @@ fn a_certificate_overrules_the_address() {
 
 #[test]
 fn only_plain_connections_that_pass_make_a_workload_mixed() {
-    let telemetry = shop();
+    let telemetry = telemetry_with_shop_pods();
     let peer = Peer::new(WEB.into());
-    call(&telemetry, Request::get("/"), (200, None));
+    simulate_call(&telemetry, Request::get("/"), (200, None));
     for (refusal, expected) in [(Some("strict"), "mTLS"), (None, "mixed")] {
         let flow = Flow { peer: &peer, route: None, endpoint: None };
         telemetry.observer("shop", "db", Side::Destination).stream(flow, refusal);
-        let row = summary(&telemetry.series, Instant::now() + SECOND).workloads.remove(0);
+        let row = summarize_last_30_seconds(&telemetry.series, Instant::now() + SECOND)
+            .workloads
+            .remove(0);
         assert_eq!((row.security.as_str(), row.refusals), (expected, 1));
     }
 }
 
 #[test]
 fn a_rate_is_right_from_the_start_and_fades() {
-    let series = Table::default();
+    let series = SeriesTable::default();
     let start = Instant::now();
-    let rate = |at| summary(&series, start + at).edges.pop().map(|it| it.requests_per_second);
+    let rate = |elapsed| {
+        summarize_last_30_seconds(&series, start + elapsed)
+            .edges
+            .pop()
+            .map(|edge| edge.requests_per_second)
+    };
     for second in 0..100 {
-        (0..3).for_each(|_| record(&series, "shop", 0, start + second * SECOND));
+        (0..3).for_each(|_| record_successful_request(&series, "shop", 0, start + second * SECOND));
         assert_eq!(rate((second + 1) * SECOND), Some(3.0), "{second}");
     }
     assert_eq!([115 * SECOND, 130 * SECOND, 2 * RETENTION].map(rate), [Some(1.5), Some(0.0), None]);
@@ -136,27 +145,30 @@ fn a_rate_is_right_from_the_start_and_fades() {
 
 #[test]
 fn rates_of_nodes_add_up_although_their_slots_differ() {
-    let nodes = [Table::default(), Table::default()];
+    let nodes = [SeriesTable::default(), SeriesTable::default()];
     let start = Instant::now();
     for (node, first) in nodes.iter().zip([0, 4]) {
-        (first..100).for_each(|second| record(node, "shop", 0, start + second * SECOND));
+        (first..100)
+            .for_each(|second| record_successful_request(node, "shop", 0, start + second * SECOND));
     }
     for window in [10, 60] {
-        let all = nodes.iter().flat_map(|it| it.recent("", window * SECOND, start + 100 * SECOND));
-        assert_eq!(Summary::of(&Vec::from_iter(all), "").edges[0].requests_per_second, 2.0);
+        let series = nodes
+            .iter()
+            .flat_map(|node| node.recent_series("", window * SECOND, start + 100 * SECOND));
+        assert_eq!(Summary::of(&Vec::from_iter(series), "").edges[0].requests_per_second, 2.0);
     }
 }
 
 /// Prometheus drops a sample whose labels it has already read on the page.
 #[test]
 fn a_new_account_repeats_no_series_of_plain_traffic() {
-    let series = Table::default();
+    let series = SeriesTable::default();
     for account in ["old", "new"] {
         let pod = Workload { account: account.into(), ..Workload::default() };
         let flow = Flow { peer: &Peer::new(WEB.into()), route: None, endpoint: None };
-        series.stream(&Sighting::inbound(&pod, None, flow).key, true, Instant::now());
+        series.record_connection(&CallEnds::inbound(&pod, None, flow).key, true, Instant::now());
     }
-    assert_eq!(prometheus::render(&series, 0).matches("refusals_total{").count(), 1);
+    assert_eq!(prometheus::render_metrics(&series, 0).matches("refusals_total{").count(), 1);
 }
 
 #[test]
@@ -168,52 +180,55 @@ fn reasons_quote_neither_requests_nor_keys() {
         ("unknown entity 'SECRET' at 1:4", "unknown entity ***"),
         ("no keys from https://me:SECRET@idp/k?key=SECRET: 404", "no keys from idp/k?key=*** 404"),
     ] {
-        assert_eq!(redact::reason(reason), expected);
+        assert_eq!(redact::error_text(reason), expected);
     }
 }
 
 #[test]
 fn a_namespace_with_too_many_series_leaves_room_for_others() {
-    let series = Table::default();
+    let series = SeriesTable::default();
     let now = Instant::now();
-    (0..MAX_SERIES).for_each(|owner| record(&series, "a", owner, now));
-    record(&series, "b", 0, now);
-    let rows = summary(&series, now).workloads.split_off(MAX_SERIES / 2);
-    let rows = Vec::from_iter(rows.iter().map(|it| (&*it.destination.name, it.totals.requests)));
+    (0..MAX_SERIES).for_each(|owner| record_successful_request(&series, "a", owner, now));
+    record_successful_request(&series, "b", 0, now);
+    let rows = summarize_last_30_seconds(&series, now).workloads.split_off(MAX_SERIES / 2);
+    let rows = Vec::from_iter(rows.iter().map(|row| (&*row.destination.name, row.totals.requests)));
     assert_eq!(rows, [("other", MAX_SERIES as u64 / 2), ("0", 1)]);
 }
 
 #[tokio::test]
 async fn a_tap_hides_credentials_and_counts_what_it_leaves_out() {
-    let telemetry = shop();
+    let telemetry = telemetry_with_shop_pods();
     let tap = telemetry.taps.open(Filter::new(&|_| String::new()));
-    for _ in 0..=tap::BATCH / 2 {
+    for _ in 0..=tap::MAX_BATCH_EVENTS / 2 {
         let request = Request::get("http://me:SECRET@db/a;id=SECRET/b?key=SECRET&SECRET==&SECRET");
         let names = ["authorization", "cookie", "set-cookie", "location", "referer", "x-own"];
         let request = names.iter().fold(request, |request, name| request.header(*name, "SECRET"));
-        call(&telemetry, request.header("user-agent", "curl"), (200, None));
+        simulate_call(&telemetry, request.header("user-agent", "curl"), (200, None));
     }
-    let lines = tap.next().await.unwrap();
+    let lines = tap.next_batch().await.unwrap();
     assert!(!lines.contains("SECRET"), "{lines}");
     for part in ["/a;***/b?key=***&***&***", "cookie: ***", "user-agent: curl", "\"2 events"] {
         assert!(lines.contains(part), "{part}");
     }
     drop(tap);
-    assert!(!telemetry.taps.cover("shop"));
+    assert!(!telemetry.taps.any_covers_namespace("shop"));
 }
 
 #[tokio::test]
 async fn spans_of_both_ends_form_a_chain() {
-    let telemetry = shop();
-    let (listener, address) = listen().await;
+    let telemetry = telemetry_with_shop_pods();
+    let (listener, address) = listen_on_free_port().await;
     for (percent, is_traced) in [("0", false), ("NaN", false), ("101", false), ("1e-30", true)] {
         let url = format!("http://{address}");
         telemetry.spans.configure(&json!({"otlp-endpoint": url, "trace-sample-percent": percent}));
-        assert_eq!(call(&telemetry, Request::get("/"), (200, None)).len(), usize::from(is_traced));
+        assert_eq!(
+            simulate_call(&telemetry, Request::get("/"), (200, None)).len(),
+            usize::from(is_traced)
+        );
     }
     let request = Request::get("/").header("traceparent", format!("00-{:032}-{:016}-01", 1, 2));
-    let arrived = call(&telemetry, request, (500, None));
-    tokio::spawn(async move { telemetry.spans.export().await });
+    let arrived = simulate_call(&telemetry, request, (500, None));
+    tokio::spawn(async move { telemetry.spans.export_forever().await });
 
     let mut stream = listener.accept().await.unwrap().0;
     let mut read = Vec::new();
@@ -225,7 +240,8 @@ async fn spans_of_both_ends_form_a_chain() {
         }
     };
     assert!(read.starts_with(b"POST /v1/traces "));
-    let [client, server] = [0, 1].map(|at| &sent["resourceSpans"][at]["scopeSpans"][0]["spans"][0]);
+    let [client, server] =
+        [0, 1].map(|index| &sent["resourceSpans"][index]["scopeSpans"][0]["spans"][0]);
     assert_eq!(client["parentSpanId"], format!("{:016}", 2));
     assert_eq!(
         (&server["parentSpanId"], &server["status"]["code"]),
@@ -237,9 +253,12 @@ async fn spans_of_both_ends_form_a_chain() {
 
 #[tokio::test]
 async fn the_metrics_port_serves_no_tap_and_outlasts_idle_clients() {
-    let (listener, address) = listen().await;
+    let (listener, address) = listen_on_free_port().await;
     let proxy = Arc::new(Proxy::start(Options::default()).unwrap());
-    tokio::spawn(ports::Port { telemetry: shop(), proxy, tls: None }.accept(listener));
+    tokio::spawn(
+        ports::PortServer { telemetry: telemetry_with_shop_pods(), proxy, tls: None }
+            .accept_connections(listener),
+    );
     let mut idle = Vec::new();
     for _ in 0..150 {
         idle.push(TcpStream::connect(address).await.unwrap());
@@ -247,10 +266,10 @@ async fn the_metrics_port_serves_no_tap_and_outlasts_idle_clients() {
     for (path, status) in [("\0", 400), ("/tap", 404), ("/stats?window=9", 404), ("/metrics", 200)]
     {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        let mut answer = String::new();
+        let mut response = String::new();
         stream.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {answer}");
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
     }
 }
 
@@ -260,29 +279,35 @@ async fn only_a_master_taps_and_its_tap_ends_with_its_connection() {
     let web = mesh::spiffe_id("a", "b");
     let [process, member, master] =
         MeshIdentity::with_own_authority([&process, &web, MASTER]).unwrap();
-    let telemetry = shop();
-    let (listener, address) = listen().await;
+    let telemetry = telemetry_with_shop_pods();
+    let (listener, address) = listen_on_free_port().await;
     let proxy = Proxy::start(Options::default()).unwrap().into();
     let tls = Some(process.server());
-    tokio::spawn(ports::Port { telemetry: telemetry.clone(), proxy, tls }.accept(listener));
+    tokio::spawn(
+        ports::PortServer { telemetry: telemetry.clone(), proxy, tls }.accept_connections(listener),
+    );
     for (caller, expected) in [(&member, ""), (&process, "HTTP/1.1 404"), (&master, "HTTP/1.1 200")]
     {
         let tls = Arc::new(caller.client(process.id()).config.clone());
         let stream = TcpStream::connect(address).await.unwrap();
         let mut stream = skiff_http::connect_tls(tls, address.ip().into(), stream).await.unwrap();
         // The port may already have closed the member's connection.
-        let (_, mut answer) = (stream.write_all(b"GET /tap HTTP/1.1\r\n\r\n").await, String::new());
-        let _ = (&mut stream).take(12).read_to_string(&mut answer).await;
-        assert_eq!((&*answer, telemetry.taps.cover("shop")), (expected, expected.ends_with("200")));
+        let _ = stream.write_all(b"GET /tap HTTP/1.1\r\n\r\n").await;
+        let mut response = String::new();
+        let _ = (&mut stream).take(12).read_to_string(&mut response).await;
+        assert_eq!(
+            (&*response, telemetry.taps.any_covers_namespace("shop")),
+            (expected, expected.ends_with("200"))
+        );
     }
     let deadline = Instant::now() + scaled(60 * SECOND);
-    while telemetry.taps.cover("shop") {
+    while telemetry.taps.any_covers_namespace("shop") {
         assert!(Instant::now() < deadline, "the tap outlives its reader");
         tokio::time::sleep(SECOND / 100).await;
     }
 }
 
-async fn listen() -> (TcpListener, SocketAddr) {
+async fn listen_on_free_port() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)

@@ -16,29 +16,29 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use super::wire::{Message, ProcessState, Reader, send, send_pod, socket_in};
+use super::wire::{Message, MessageReader, ProcessState, send_message, send_pod, socket_path_in};
 use crate::{Guarded, Pod, Pods, Scope, ports};
 
 /// Tables that are loaded at once. A new scope concerns all members, and `nft` mostly waits.
-const LOADS: usize = 8;
+const MAX_CONCURRENT_LOADS: usize = 8;
 /// Pause between looks at the sockets of a pod that has ended. The kernel gives no notice.
-const FLUSH_PAUSE: Duration = Duration::from_millis(50);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The members of a node, and the processes that serve them.
 pub struct Hub {
     pods_dir: PathBuf,
     scope: Scope,
-    pub(crate) state_tx: watch::Sender<State>,
-    pub(crate) loads: Semaphore,
+    pub(crate) state_tx: watch::Sender<HubState>,
+    pub(crate) load_permits: Semaphore,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct HubState {
     pub(crate) pods: Pods,
     /// The UIDs of those pods whose containers have ended for good.
-    ended: BTreeSet<String>,
+    ended_uids: BTreeSet<String>,
     /// In the order of their arrival.
-    processes: BTreeMap<u64, ProcessState>,
+    proxies: BTreeMap<u64, ProcessState>,
 }
 
 impl Hub {
@@ -46,8 +46,8 @@ impl Hub {
     /// addresses that the agent exempts.
     pub fn new(pods_dir: PathBuf, scope: Scope) -> Arc<Self> {
         let state_tx = watch::Sender::default();
-        let loads = Semaphore::new(LOADS);
-        Arc::new(Self { pods_dir, scope, state_tx, loads })
+        let load_permits = Semaphore::new(MAX_CONCURRENT_LOADS);
+        Arc::new(Self { pods_dir, scope, state_tx, load_permits })
     }
 
     /// Binds the socket in `directory`, which only root may enter, and returns the task that
@@ -59,34 +59,34 @@ impl Hub {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let directory = File::open(directory)?;
         // If the socket of an earlier agent stays, `bind` fails.
-        let _ = fs::remove_file(socket_in(&directory));
-        Ok(self.accept(UnixListener::bind(socket_in(&directory))?))
+        let _ = fs::remove_file(socket_path_in(&directory));
+        Ok(self.accept_proxies(UnixListener::bind(socket_path_in(&directory))?))
     }
 
     /// Whether this or an earlier agent may have left listeners or rules in the pod.
     pub fn has_touched(&self, uid: &str) -> bool {
-        self.marker(uid).exists()
+        self.marker_path(uid).exists()
     }
 
     /// Forgets a pod that has no rules or no sandbox any more.
     pub fn forget(&self, uid: &str) {
         // Most pods have no marker, and a stale one only costs a look at the pod's table.
-        let _ = fs::remove_file(self.marker(uid));
-        self.withdraw(uid);
+        let _ = fs::remove_file(self.marker_path(uid));
+        self.withdraw_from_proxies(uid);
     }
 
     /// Waits until the last bytes of a member's ended containers have left, which may be never.
     /// A program can connect, write and exit before the process has even dialled onward.
     pub async fn flushed(&self, uid: &str) {
-        self.wait_while(uid, ports::has_unsent).await;
+        self.poll_pod_while(uid, ports::has_unsent_bytes).await;
     }
 
     /// Waits until slow peers have taken those bytes, for as long as `has_time` holds.
     pub async fn delivered(&self, uid: &str, has_time: impl Fn() -> bool) {
         let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
-        let waits = || pod.sockets.namespace.run(async { ports::has_slow_peer() });
-        while has_time() && waits().await.unwrap_or(false) {
-            tokio::time::sleep(FLUSH_PAUSE.saturating_mul(5)).await;
+        let has_slow_peer = || pod.sockets.namespace.run_inside(async { ports::has_slow_peer() });
+        while has_time() && has_slow_peer().await.unwrap_or(false) {
+            tokio::time::sleep(FLUSH_POLL_INTERVAL.saturating_mul(5)).await;
         }
     }
 
@@ -94,56 +94,55 @@ impl Hub {
     /// connections, which may be never. Without its network, no peer would learn of their end.
     pub async fn end(&self, uid: &str) {
         self.state_tx.send_if_modified(|state| {
-            state.pods.contains_key(uid) && state.ended.insert(uid.to_owned())
+            state.pods.contains_key(uid) && state.ended_uids.insert(uid.to_owned())
         });
-        self.wait_while(uid, ports::has_connections).await;
+        self.poll_pod_while(uid, ports::has_open_connections).await;
     }
 
-    async fn wait_while(&self, uid: &str, holds: fn() -> io::Result<bool>) {
+    async fn poll_pod_while(&self, uid: &str, condition: fn() -> io::Result<bool>) {
         let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
-        while pod.sockets.namespace.run(async move { holds() }).await.unwrap_or(false) {
-            tokio::time::sleep(FLUSH_PAUSE).await;
+        while pod.sockets.namespace.run_inside(async move { condition() }).await.unwrap_or(false) {
+            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
         }
     }
 
-    pub(crate) fn offer(&self, pod: Pod) -> io::Result<()> {
+    pub(crate) fn offer_to_proxies(&self, pod: Pod) -> io::Result<()> {
         let uid = pod.info.uid.clone();
-        let has_ended = self.state_tx.borrow().ended.contains(&uid);
-        let stands = |known: &Pod| *known == pod || (has_ended && known.sockets == pod.sockets);
-        if !self.state_tx.borrow().pods.get(&uid).is_some_and(stands) {
-            File::create(self.marker(&uid))?;
+        let has_ended = self.state_tx.borrow().ended_uids.contains(&uid);
+        let is_unchanged =
+            |known: &Pod| *known == pod || (has_ended && known.sockets == pod.sockets);
+        if !self.state_tx.borrow().pods.get(&uid).is_some_and(is_unchanged) {
+            File::create(self.marker_path(&uid))?;
             self.state_tx.send_modify(|state| {
-                state.ended.remove(&uid);
+                state.ended_uids.remove(&uid);
                 state.pods.insert(uid, pod);
             });
         }
         Ok(())
     }
 
-    pub(crate) fn withdraw(&self, uid: &str) {
+    pub(crate) fn withdraw_from_proxies(&self, uid: &str) {
         self.state_tx.send_if_modified(|state| {
-            state.ended.remove(uid);
+            state.ended_uids.remove(uid);
             state.pods.remove(uid).is_some()
         });
     }
 
-    pub(crate) fn has_process(&self) -> bool {
-        !self.state_tx.borrow().processes.is_empty()
+    pub(crate) fn has_proxy(&self) -> bool {
+        !self.state_tx.borrow().proxies.is_empty()
     }
 
     /// The wishes of the newest process that serves the listeners `id`, or why none does.
-    pub(crate) fn service(
+    pub(crate) fn capture_settings(
         &self,
         id: u64,
     ) -> Result<(Scope, BTreeSet<SocketAddr>, Guarded), Option<String>> {
         let state = self.state_tx.borrow();
-        let serving = state.processes.values().filter(|one| one.serves(id));
-        let Some(ProcessState { report, listed, .. }) = serving.max_by_key(|one| !one.is_retiring)
-        else {
-            return Err(state
-                .processes
-                .values()
-                .find_map(|one| one.report.failures.get(&id).cloned()));
+        let serving = state.proxies.values().filter(|proxy| proxy.serves(id));
+        let preferred = serving.max_by_key(|proxy| !proxy.is_retiring);
+        let Some(ProcessState { report, listed, .. }) = preferred else {
+            let reason = state.proxies.values().find_map(|proxy| proxy.report.failures.get(&id));
+            return Err(reason.cloned());
         };
         let mut scope = report.scope.clone();
         scope.ranges.extend(&self.scope.ranges);
@@ -155,15 +154,15 @@ impl Hub {
         self.scope.ranges.clone()
     }
 
-    fn marker(&self, uid: &str) -> PathBuf {
+    fn marker_path(&self, uid: &str) -> PathBuf {
         self.pods_dir.join(uid).join("mesh")
     }
 
-    async fn accept(self: Arc<Self>, listener: UnixListener) {
+    async fn accept_proxies(self: Arc<Self>, listener: UnixListener) {
         let mut links = JoinSet::new();
-        for number in 0.. {
+        for proxy_id in 0.. {
             match listener.accept().await {
-                Ok((stream, _)) => _ = links.spawn(self.clone().serve(stream, number)),
+                Ok((stream, _)) => _ = links.spawn(self.clone().serve_proxy(stream, proxy_id)),
                 Err(error) => {
                     warn!(%error, "cannot accept the mesh's process");
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -173,82 +172,92 @@ impl Hub {
         }
     }
 
-    async fn serve(self: Arc<Self>, stream: UnixStream, number: u64) {
-        let Err(reason) = self.converse(&stream, number).await;
+    async fn serve_proxy(self: Arc<Self>, stream: UnixStream, proxy_id: u64) {
+        let Err(reason) = self.exchange_messages(&stream, proxy_id).await;
         info!(%reason, "a process of the mesh has left");
-        self.state_tx.send_modify(|state| drop(state.processes.remove(&number)));
+        self.state_tx.send_modify(|state| drop(state.proxies.remove(&proxy_id)));
     }
 
-    async fn converse(&self, stream: &UnixStream, number: u64) -> io::Result<Infallible> {
+    async fn exchange_messages(
+        &self,
+        stream: &UnixStream,
+        proxy_id: u64,
+    ) -> io::Result<Infallible> {
         // Take back the listeners of an earlier agent, to which the pods' rules still lead.
-        let mut reader = Reader::default();
-        let mut held = Pods::new();
-        let mut ended = BTreeSet::new();
-        while let Message::Put(parcel) = reader.next(stream).await? {
-            let has_ended = parcel.has_ended;
-            let pod = reader.unpack(parcel)?;
-            ended.extend(has_ended.then(|| pod.info.uid.clone()));
-            held.insert(pod.info.uid.clone(), pod);
+        let mut reader = MessageReader::default();
+        let mut proxy_pods = Pods::new();
+        let mut proxy_ended_uids = BTreeSet::new();
+        while let Message::Put(pod_message) = reader.next_message(stream).await? {
+            let has_ended = pod_message.has_ended;
+            let pod = reader.assemble_pod(pod_message)?;
+            proxy_ended_uids.extend(has_ended.then(|| pod.info.uid.clone()));
+            proxy_pods.insert(pod.info.uid.clone(), pod);
         }
         self.state_tx.send_modify(|state| {
-            for (uid, pod) in held.iter().filter(|(uid, _)| self.has_touched(uid)) {
+            for (uid, pod) in proxy_pods.iter().filter(|(uid, _)| self.has_touched(uid)) {
                 if !state.pods.contains_key(uid) {
                     state.pods.insert(uid.clone(), pod.clone());
-                    state.ended.extend(ended.get(uid).cloned());
+                    state.ended_uids.extend(proxy_ended_uids.get(uid).cloned());
                 }
             }
         });
-        let read = async {
-            while let Message::State(process) = reader.next(stream).await? {
-                self.state_tx.send_modify(|state| drop(state.processes.insert(number, process)));
+        let receive_states = async {
+            while let Message::State(proxy_state) = reader.next_message(stream).await? {
+                self.state_tx
+                    .send_modify(|state| drop(state.proxies.insert(proxy_id, proxy_state)));
             }
             Err(io::ErrorKind::InvalidData.into())
         };
+        let send_changes = self.send_pod_changes(stream, proxy_id, proxy_pods, proxy_ended_uids);
         tokio::select! {
-            lost = read => lost,
-            lost = self.write(stream, number, held, ended) => lost,
+            result = receive_states => result,
+            result = send_changes => result,
         }
     }
 
     /// Sends the differences between our pods and those that the process holds.
-    async fn write(
+    async fn send_pod_changes(
         &self,
         stream: &UnixStream,
-        number: u64,
-        mut held: Pods,
-        mut held_ended: BTreeSet<String>,
+        proxy_id: u64,
+        mut proxy_pods: Pods,
+        mut proxy_ended_uids: BTreeSet<String>,
     ) -> io::Result<Infallible> {
-        send(stream, Message::PodRanges(self.scope.ranges.clone())).await?;
+        send_message(stream, Message::PodRanges(self.scope.ranges.clone())).await?;
         let mut state_rx = self.state_tx.subscribe();
         loop {
             let (desired, ended) = {
                 let state = state_rx.borrow_and_update();
-                (state.pods.clone(), state.ended.clone())
+                (state.pods.clone(), state.ended_uids.clone())
             };
-            for uid in held.keys().filter(|uid| !desired.contains_key(*uid)) {
-                send(stream, Message::Remove(uid.clone())).await?;
+            for uid in proxy_pods.keys().filter(|uid| !desired.contains_key(*uid)) {
+                send_message(stream, Message::Remove(uid.clone())).await?;
             }
             for (uid, pod) in &desired {
-                if held.get(uid) != Some(pod) || held_ended.contains(uid) != ended.contains(uid) {
+                if proxy_pods.get(uid) != Some(pod)
+                    || proxy_ended_uids.contains(uid) != ended.contains(uid)
+                {
                     send_pod(stream, pod, ended.contains(uid)).await?;
                 }
             }
-            (held, held_ended) = (desired, ended);
-            if state_rx.borrow().is_relieved(number) {
-                send(stream, Message::Relieved).await?;
+            proxy_pods = desired;
+            proxy_ended_uids = ended;
+            if state_rx.borrow().may_stop_accepting(proxy_id) {
+                send_message(stream, Message::Relieved).await?;
             }
             state_rx.changed().await.map_err(io::Error::other)?;
         }
     }
 }
 
-impl State {
+impl HubState {
     /// Whether a process retires, and each of its pods has one that stays.
-    fn is_relieved(&self, number: u64) -> bool {
-        let has_other = |id| self.processes.values().any(|one| !one.is_retiring && one.serves(id));
+    fn may_stop_accepting(&self, proxy_id: u64) -> bool {
+        let Some(proxy) = self.proxies.get(&proxy_id) else { return false };
+        let has_successor =
+            |id| self.proxies.values().any(|other| !other.is_retiring && other.serves(id));
         let mut ids = self.pods.values().map(|pod| pod.sockets.id);
-        let retiring = self.processes.get(&number).filter(|one| one.is_retiring);
-        retiring.is_some_and(|process| ids.all(|id| !process.serves(id) || has_other(id)))
+        proxy.is_retiring && ids.all(|id| !proxy.serves(id) || has_successor(id))
     }
 }
 

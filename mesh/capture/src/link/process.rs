@@ -14,7 +14,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::wire::{Message, ProcessState, Reader, send, send_pod, socket_in};
+use super::wire::{Message, MessageReader, ProcessState, send_message, send_pod, socket_path_in};
 use crate::{Pod, Pods, Report};
 
 /// Delay between attempts to reach an agent that is down.
@@ -36,7 +36,7 @@ impl Link {
     /// any connection: without a process, the agent removes the tables of former members.
     pub fn open(directory: &Path) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let link = Self::default();
-        (link.clone(), link.run(directory.to_owned()))
+        (link.clone(), link.keep_connected(directory.to_owned()))
     }
 
     /// The pods to serve. They stay while the agent is down.
@@ -63,9 +63,10 @@ impl Link {
     /// Like [`Self::report`], with the ports of Services, whose other ports lead nowhere.
     pub fn report_with(&self, report: Report, listed: BTreeSet<SocketAddr>) {
         self.state_tx.send_if_modified(|state| {
-            let differs = *state.report != report || state.listed != listed;
-            (state.report, state.listed) = (Arc::new(report), listed);
-            differs
+            let has_changed = *state.report != report || state.listed != listed;
+            state.report = Arc::new(report);
+            state.listed = listed;
+            has_changed
         });
     }
 
@@ -78,45 +79,47 @@ impl Link {
         }
     }
 
-    async fn run(self, directory: PathBuf) {
-        let mut last = None;
+    async fn keep_connected(self, directory: PathBuf) {
+        let mut last_error_kind = None;
         loop {
-            let Err(error) = self.converse(&directory).await;
-            if last.replace(error.kind()) != Some(error.kind()) {
+            let Err(error) = self.exchange_messages(&directory).await;
+            if last_error_kind.replace(error.kind()) != Some(error.kind()) {
                 warn!(%error, "no link to the agent; the known pods are still served");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn converse(&self, directory: &Path) -> io::Result<Infallible> {
+    async fn exchange_messages(&self, directory: &Path) -> io::Result<Infallible> {
         let directory = File::open(directory)?;
-        let stream = UnixStream::connect(socket_in(&directory)).await?;
-        let held = self.pods_tx.borrow().clone();
-        for pod in held.into_values() {
+        let stream = UnixStream::connect(socket_path_in(&directory)).await?;
+        let known_pods = self.pods_tx.borrow().clone();
+        for pod in known_pods.into_values() {
             send_pod(&stream, &pod, self.has_ended(&pod)).await?;
         }
-        send(&stream, Message::Hello).await?;
+        send_message(&stream, Message::Hello).await?;
         tokio::select! {
-            ended = self.write(&stream) => ended,
-            ended = self.read(&stream) => ended,
+            result = self.send_state_changes(&stream) => result,
+            result = self.receive_messages(&stream) => result,
         }
     }
 
-    async fn write(&self, stream: &UnixStream) -> io::Result<Infallible> {
+    async fn send_state_changes(&self, stream: &UnixStream) -> io::Result<Infallible> {
         let mut state_rx = self.state_tx.subscribe();
         loop {
             let state = state_rx.borrow_and_update().clone();
-            send(stream, Message::State(state)).await?;
+            send_message(stream, Message::State(state)).await?;
             state_rx.changed().await.map_err(io::Error::other)?;
         }
     }
 
-    async fn read(&self, stream: &UnixStream) -> io::Result<Infallible> {
-        let mut reader = Reader::default();
+    async fn receive_messages(&self, stream: &UnixStream) -> io::Result<Infallible> {
+        let mut reader = MessageReader::default();
         loop {
-            match reader.next(stream).await? {
-                Message::Put(parcel) => self.put(parcel.has_ended, reader.unpack(parcel)?),
+            match reader.next_message(stream).await? {
+                Message::Put(pod_message) => {
+                    self.add_or_update_pod(pod_message.has_ended, reader.assemble_pod(pod_message)?)
+                }
                 Message::Remove(uid) => self.pods_tx.send_modify(|pods| drop(pods.remove(&uid))),
                 Message::PodRanges(ranges) => _ = self.pod_ranges_tx.send_replace(ranges),
                 Message::Relieved => _ = self.relieved_tx.send_replace(true),
@@ -125,10 +128,11 @@ impl Link {
         }
     }
 
-    fn put(&self, has_ended: bool, pod: Pod) {
-        let others = self.pods_tx.borrow().values().map(|it| it.sockets.id).collect::<Vec<_>>();
+    fn add_or_update_pod(&self, has_ended: bool, pod: Pod) {
+        let known_ids =
+            self.pods_tx.borrow().values().map(|known| known.sockets.id).collect::<Vec<_>>();
         self.ended_tx.send_modify(|ended| {
-            ended.retain(|id| *id != pod.sockets.id && others.contains(id));
+            ended.retain(|id| *id != pod.sockets.id && known_ids.contains(id));
             ended.extend(has_ended.then_some(pod.sockets.id));
         });
         self.pods_tx.send_modify(|pods| match pods.get_mut(&pod.info.uid) {

@@ -22,9 +22,9 @@ use tokio::net::UnixStream;
 use crate::{Listener, Namespace, Pod, PodInfo, Report, Role, Sockets};
 
 /// Room for a namespace and the listeners of two IP families.
-const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(7));
+const CONTROL_BUFFER_BYTES: usize = rustix::cmsg_space!(ScmRights(7));
 /// Longest message. A report has about 25 bytes for each port in its scope.
-const LINE_BYTES: usize = 16 << 20;
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Message {
@@ -63,12 +63,12 @@ pub(super) struct Parcel {
 }
 
 /// The socket in an open directory. Its real path may exceed the 108 bytes of an address.
-pub(super) fn socket_in(directory: &File) -> String {
+pub(super) fn socket_path_in(directory: &File) -> String {
     format!("/proc/self/fd/{}/link", directory.as_raw_fd())
 }
 
-pub(super) async fn send(stream: &UnixStream, message: Message) -> io::Result<()> {
-    send_with(stream, message, &[]).await
+pub(super) async fn send_message(stream: &UnixStream, message: Message) -> io::Result<()> {
+    send_with_descriptors(stream, message, &[]).await
 }
 
 pub(super) async fn send_pod(
@@ -76,72 +76,79 @@ pub(super) async fn send_pod(
     Pod { info, sockets }: &Pod,
     has_ended: bool,
 ) -> io::Result<()> {
-    let roles = sockets.listeners.iter().map(|one| one.role).collect();
+    let roles = sockets.listeners.iter().map(|listener| listener.role).collect();
     let mut descriptors = vec![sockets.namespace.0.as_fd()];
-    descriptors.extend(sockets.listeners.iter().map(|one| one.socket.as_fd()));
-    let parcel = Parcel { info: info.clone(), id: sockets.id, roles, has_ended };
-    send_with(stream, Message::Put(parcel), &descriptors).await
+    descriptors.extend(sockets.listeners.iter().map(|listener| listener.socket.as_fd()));
+    let pod_message = Parcel { info: info.clone(), id: sockets.id, roles, has_ended };
+    send_with_descriptors(stream, Message::Put(pod_message), &descriptors).await
 }
 
-async fn send_with(
+async fn send_with_descriptors(
     stream: &UnixStream,
     message: Message,
     mut descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     let mut line = serde_json::to_vec(&message)?;
     line.push(b'\n');
-    let mut rest = line.as_slice();
-    while !rest.is_empty() {
+    let mut unsent = line.as_slice();
+    while !unsent.is_empty() {
         let write = || {
-            let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+            let mut space = [MaybeUninit::uninit(); CONTROL_BUFFER_BYTES];
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(descriptors));
-            Ok(sendmsg(stream, &[IoSlice::new(rest)], &mut control, SendFlags::NOSIGNAL)?)
+            Ok(sendmsg(stream, &[IoSlice::new(unsent)], &mut control, SendFlags::NOSIGNAL)?)
         };
         let written = stream.async_io(Interest::WRITABLE, write).await?;
-        (rest, descriptors) = (&rest[written..], &[]);
+        unsent = &unsent[written..];
+        // Only the first write carries the descriptors.
+        descriptors = &[];
     }
     Ok(())
 }
 
 /// Bytes and descriptors that have arrived.
 #[derive(Default)]
-pub(super) struct Reader {
+pub(super) struct MessageReader {
     bytes: Vec<u8>,
     descriptors: VecDeque<OwnedFd>,
 }
 
-impl Reader {
-    pub(super) async fn next(&mut self, stream: &UnixStream) -> io::Result<Message> {
+impl MessageReader {
+    pub(super) async fn next_message(&mut self, stream: &UnixStream) -> io::Result<Message> {
         let mut searched = 0;
-        while searched < LINE_BYTES {
+        while searched < MAX_MESSAGE_BYTES {
             if let Some(end) = self.bytes[searched..].iter().position(|byte| *byte == b'\n') {
-                let rest = self.bytes.split_off(searched + end + 1);
-                return Ok(serde_json::from_slice(&std::mem::replace(&mut self.bytes, rest))?);
+                let after_line = self.bytes.split_off(searched + end + 1);
+                let line = std::mem::replace(&mut self.bytes, after_line);
+                return Ok(serde_json::from_slice(&line)?);
             }
             searched = self.bytes.len();
-            stream.async_io(Interest::READABLE, || self.read(stream)).await?;
+            stream.async_io(Interest::READABLE, || self.receive_chunk(stream)).await?;
         }
         Err(io::Error::other("a message is too long"))
     }
 
     /// Joins a pod with its descriptors.
-    pub(super) fn unpack(&mut self, Parcel { info, id, roles, .. }: Parcel) -> io::Result<Pod> {
-        let mut next = || self.descriptors.pop_front().ok_or(io::ErrorKind::InvalidData);
-        let namespace = Namespace(Arc::new(next()?.into()));
-        let listeners = roles.into_iter().map(|role| Ok(Listener { role, socket: next()?.into() }));
+    pub(super) fn assemble_pod(
+        &mut self,
+        Parcel { info, id, roles, .. }: Parcel,
+    ) -> io::Result<Pod> {
+        let mut next_descriptor = || self.descriptors.pop_front().ok_or(io::ErrorKind::InvalidData);
+        let namespace = Namespace(Arc::new(next_descriptor()?.into()));
+        let listeners =
+            roles.into_iter().map(|role| Ok(Listener { role, socket: next_descriptor()?.into() }));
         let listeners = listeners.collect::<io::Result<_>>()?;
         Ok(Pod { info, sockets: Arc::new(Sockets { id, namespace, listeners }) })
     }
 
-    fn read(&mut self, stream: &UnixStream) -> io::Result<()> {
+    fn receive_chunk(&mut self, stream: &UnixStream) -> io::Result<()> {
         let mut chunk = [0; 4096];
-        let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+        let mut space = [MaybeUninit::uninit(); CONTROL_BUFFER_BYTES];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let buffers = &mut [IoSliceMut::new(&mut chunk)];
-        let read = recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+        let received = recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
         // Going on would give one pod the descriptors of the next.
-        if read.flags.contains(ReturnFlags::CTRUNC) {
+        if received.flags.contains(ReturnFlags::CTRUNC) {
             return Err(io::Error::other("descriptors were lost; raise the limit of open files"));
         }
         for message in control.drain() {
@@ -149,7 +156,7 @@ impl Reader {
                 self.descriptors.extend(descriptors);
             }
         }
-        self.bytes.extend(&chunk[..read.bytes]);
-        if read.bytes == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+        self.bytes.extend(&chunk[..received.bytes]);
+        if received.bytes == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
     }
 }

@@ -15,8 +15,8 @@ use tokio::net::TcpSocket;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const UID: &str = "uid";
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POD_UID: &str = "uid";
 
 /// The addresses of one IP family.
 pub(crate) struct Addresses {
@@ -31,7 +31,7 @@ pub(crate) const V4: Addresses =
 pub(crate) const V6: Addresses =
     Addresses { pod: "fd09::2", peer: "fd09::3", outside: "fd09::103" };
 
-pub(crate) struct World {
+pub(crate) struct TestNetwork {
     pub(crate) pod: Host,
     pub(crate) peer: Host,
     dir: TempDir,
@@ -51,12 +51,12 @@ pub(crate) struct Agent {
     runtime: Runtime,
 }
 
-pub(crate) struct Process {
+pub(crate) struct MeshProxy {
     pub(crate) link: Link,
     pub(crate) runtime: Runtime,
 }
 
-impl World {
+impl TestNetwork {
     pub(crate) fn new() -> Option<Self> {
         if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
             return None;
@@ -65,62 +65,68 @@ impl World {
         let peer = Host::new();
         let dir = TempDir::new().unwrap();
         pod.net.join(("eth0", ""), &peer.net, ("eth0", ""));
-        for (family, rest) in [(V4, "16"), (V6, "64 nodad")] {
+        for (family, prefix_and_flags) in [(V4, "16"), (V6, "64 nodad")] {
             for (host, ip) in [(&pod, family.pod), (&peer, family.peer), (&peer, family.outside)] {
-                host.net.ip(&format!("address add {ip}/{rest} dev eth0"));
+                host.net.ip(&format!("address add {ip}/{prefix_and_flags} dev eth0"));
             }
         }
-        std::fs::create_dir(dir.path().join(UID)).unwrap();
+        std::fs::create_dir(dir.path().join(POD_UID)).unwrap();
         Some(Self { pod, peer, dir })
     }
 
-    pub(crate) fn agent(&self) -> Agent {
-        let runtime = runtime();
+    pub(crate) fn start_agent(&self) -> Agent {
+        let runtime = new_runtime();
         let _entered = runtime.enter();
         let ranges = ["10.9.0.0/24", "fd09::/120"].map(|range| range.parse().unwrap()).into();
         let hub = Hub::new(self.dir.path().into(), Scope { ranges, ..Scope::default() });
         runtime.spawn(hub.clone().listen(self.dir.path()).unwrap());
         let addresses = [V4.pod, V6.pod].map(|ip| ip.parse().unwrap()).into();
-        let info = PodInfo { uid: UID.into(), addresses, ..PodInfo::default() };
+        let info = PodInfo { uid: POD_UID.into(), addresses, ..PodInfo::default() };
         let (desired_tx, desired_rx) =
             watch::channel(Desired { info, is_wanted: true, is_announced: true });
         let (phase_tx, phase_rx) = watch::channel(None);
         let member = Member::new(hub.clone(), self.pod.namespace());
         runtime.spawn(async move {
-            member.run(desired_rx, &|phase| _ = phase_tx.send_replace(Some(printed(phase)))).await
+            member
+                .run(desired_rx, &|phase| _ = phase_tx.send_replace(Some(print_phase(phase))))
+                .await
         });
         Agent { desired_tx, phase_rx, hub, runtime }
     }
 
-    pub(crate) fn process(&self) -> Process {
-        let runtime = runtime();
+    pub(crate) fn start_proxy(&self) -> MeshProxy {
+        let runtime = new_runtime();
         let (link, task) = Link::open(self.dir.path());
         runtime.spawn(task);
-        Process { link, runtime }
+        MeshProxy { link, runtime }
     }
 
     /// Makes the pod a member.
-    pub(crate) fn join(&self, scope: Scope) -> (Agent, Process) {
-        self.join_with(scope, BTreeSet::new())
+    pub(crate) fn join_mesh(&self, scope: Scope) -> (Agent, MeshProxy) {
+        self.join_mesh_with_service_ports(scope, BTreeSet::new())
     }
 
     /// The same with the ports of Services.
-    pub(crate) fn join_with(&self, scope: Scope, listed: BTreeSet<SocketAddr>) -> (Agent, Process) {
-        let agent = self.agent();
-        let process = self.process();
-        let served = [(process.pod().sockets.id, Guarded::default())].into();
-        process.link.report_with(Report { scope, served, ..Report::default() }, listed);
-        agent.reaches(Phase::Member);
-        (agent, process)
+    pub(crate) fn join_mesh_with_service_ports(
+        &self,
+        scope: Scope,
+        listed: BTreeSet<SocketAddr>,
+    ) -> (Agent, MeshProxy) {
+        let agent = self.start_agent();
+        let proxy = self.start_proxy();
+        let served = [(proxy.pod().sockets.id, Guarded::default())].into();
+        proxy.link.report_with(Report { scope, served, ..Report::default() }, listed);
+        agent.wait_for_phase(Phase::Member);
+        (agent, proxy)
     }
 
-    pub(crate) fn rules(&self) -> String {
+    pub(crate) fn pod_ruleset(&self) -> String {
         self.pod.net.exec("nft list ruleset")
     }
 }
 
 /// Keeps the phases in the output of a failed test.
-fn printed(phase: Phase) -> Phase {
+fn print_phase(phase: Phase) -> Phase {
     println!("{phase:?}");
     phase
 }
@@ -138,50 +144,50 @@ impl Host {
     }
 
     pub(crate) fn dial(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        self.net.enter(move || TcpStream::connect_timeout(&to, scaled(PATIENCE)))
+        self.net.enter(move || TcpStream::connect_timeout(&to, scaled(TIMEOUT)))
     }
 
     /// Limits the source ports of new connections.
-    pub(crate) fn dial_from(&self, first: u16, last: u16) {
+    pub(crate) fn limit_source_ports(&self, first: u16, last: u16) {
         let range = format!("{first} {last}");
         self.net.enter(|| std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", range).unwrap());
     }
 
     pub(crate) fn accept(&self) -> TcpStream {
-        wait(|| self.application.accept().ok()).0
+        poll_until_some(|| self.application.accept().ok()).0
     }
 }
 
 impl Agent {
     pub(crate) fn is_delivered(&self, has_time: bool) -> bool {
-        self.finishes(self.hub.delivered(UID, || has_time))
+        self.finishes_soon(self.hub.delivered(POD_UID, || has_time))
     }
 
     pub(crate) fn is_flushed(&self) -> bool {
-        self.finishes(self.hub.flushed(UID))
+        self.finishes_soon(self.hub.flushed(POD_UID))
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        self.finishes(self.hub.end(UID))
+        self.finishes_soon(self.hub.end(POD_UID))
     }
 
-    fn finishes(&self, wait: impl Future) -> bool {
+    fn finishes_soon(&self, wait: impl Future) -> bool {
         let limit = scaled(Duration::from_millis(500));
         self.runtime.block_on(async { tokio::time::timeout(limit, wait).await.is_ok() })
     }
 
     #[track_caller]
-    pub(crate) fn reaches(&self, phase: Phase) {
-        until(|| self.phase_rx.borrow().as_ref() == Some(&phase));
+    pub(crate) fn wait_for_phase(&self, phase: Phase) {
+        wait_until(|| self.phase_rx.borrow().as_ref() == Some(&phase));
     }
 }
 
-impl Process {
+impl MeshProxy {
     pub(crate) fn pod(&self) -> Pod {
-        wait(|| self.link.pods().borrow().get(UID).cloned())
+        poll_until_some(|| self.link.pods().borrow().get(POD_UID).cloned())
     }
 
-    pub(crate) fn serve(&self, scope: Scope, guarded: Guarded) {
+    pub(crate) fn report_pod_served(&self, scope: Scope, guarded: Guarded) {
         let served = [(self.pod().sockets.id, guarded)].into();
         self.link.report(Report { scope, served, ..Report::default() });
     }
@@ -190,11 +196,14 @@ impl Process {
     #[track_caller]
     pub(crate) fn accept(&self, role: Role) -> TcpStream {
         let sockets = self.pod().sockets;
-        let next = || {
-            sockets.listeners.iter().find_map(|one| Some((one.role, one.socket.accept().ok()?.0)))
+        let try_accept = || {
+            sockets
+                .listeners
+                .iter()
+                .find_map(|listener| Some((listener.role, listener.socket.accept().ok()?.0)))
         };
-        let (found, stream) = wait(next);
-        assert_eq!(found, role);
+        let (actual_role, stream) = poll_until_some(try_accept);
+        assert_eq!(actual_role, role);
         stream
     }
 
@@ -208,37 +217,37 @@ impl Process {
     }
 }
 
-pub(crate) fn at(ip: &str, port: u16) -> SocketAddr {
+pub(crate) fn socket_address(ip: &str, port: u16) -> SocketAddr {
     SocketAddr::new(ip.parse().unwrap(), port)
 }
 
 /// Checks that two sockets are the ends of one working connection.
 #[track_caller]
-pub(crate) fn talk(one: &TcpStream, other: &TcpStream) {
-    for (mut from, mut to) in [(one, other), (other, one)] {
+pub(crate) fn assert_connected(first: &TcpStream, second: &TcpStream) {
+    for (mut from, mut to) in [(first, second), (second, first)] {
         from.write_all(b"x").unwrap();
-        to.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
+        to.set_read_timeout(Some(scaled(TIMEOUT))).unwrap();
         to.read_exact(&mut [0]).unwrap();
     }
 }
 
 #[track_caller]
-pub(crate) fn until(holds: impl Fn() -> bool) {
-    wait(|| holds().then_some(()));
+pub(crate) fn wait_until(condition: impl Fn() -> bool) {
+    poll_until_some(|| condition().then_some(()));
 }
 
 #[track_caller]
-fn wait<T>(look: impl Fn() -> Option<T>) -> T {
+fn poll_until_some<T>(poll: impl Fn() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
-        match look() {
-            Some(found) => return found,
-            None => assert!(start.elapsed() < scaled(PATIENCE), "waited in vain"),
+        match poll() {
+            Some(value) => return value,
+            None => assert!(start.elapsed() < scaled(TIMEOUT), "waited in vain"),
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-fn runtime() -> Runtime {
+fn new_runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
 }

@@ -29,34 +29,34 @@ use tracing::{debug, warn};
 use self::plan::plan_renewal;
 
 /// Requests at a time. The others wait, so that a start does not flood the masters.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_REQUESTS: usize = 4;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const FIRST_RETRY: Duration = Duration::from_millis(50);
-const LAST_RETRY: Duration = Duration::from_secs(3);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The certificates of one process. Clones share them.
 #[derive(Clone, Default)]
-pub struct Certificates(Arc<Store>);
+pub struct Certificates(Arc<CertificateStore>);
 
 #[derive(Default)]
-struct Store {
+struct CertificateStore {
     /// By SPIFFE id.
-    held: Mutex<HashMap<String, Weak<Entry>>>,
-    unstarted: Mutex<Vec<Renewal>>,
+    identities: Mutex<HashMap<String, Weak<IdentityEntry>>>,
+    unstarted_renewals: Mutex<Vec<RenewalTask>>,
     wake: Notify,
 }
 
 /// An identity whose certificate is renewed until the last clone is dropped.
 #[derive(Clone)]
-pub struct Held(Arc<Entry>);
+pub struct Held(Arc<IdentityEntry>);
 
-struct Entry {
+struct IdentityEntry {
     identity: Arc<MeshIdentity>,
-    status_rx: watch::Receiver<Status>,
+    status_rx: watch::Receiver<CertificateStatus>,
 }
 
 #[derive(Default)]
-struct Status {
+struct CertificateStatus {
     not_after: Option<Timestamp>,
     error: Option<String>,
 }
@@ -70,28 +70,39 @@ impl Certificates {
     /// Asks for the identity of a ServiceAccount. Its pods share one key.
     pub fn hold(&self, namespace: &str, account: &str) -> Held {
         let id = skiff_api::mesh::spiffe_id(namespace, account);
-        let mut held = self.0.held.lock();
-        if let Some(entry) = held.get(&id).and_then(Weak::upgrade) {
+        let mut identities = self.0.identities.lock();
+        if let Some(entry) = identities.get(&id).and_then(Weak::upgrade) {
             return Held(entry);
         }
-        let (status_tx, status_rx) = watch::channel(Status::default());
+        let (status_tx, status_rx) = watch::channel(CertificateStatus::default());
         let identity = MeshIdentity::new(&id);
-        let entry = Arc::new(Entry { identity: identity.clone(), status_rx });
-        held.retain(|_, entry| entry.strong_count() > 0);
-        held.insert(id, Arc::downgrade(&entry));
+        let entry = Arc::new(IdentityEntry { identity: identity.clone(), status_rx });
+        identities.retain(|_, entry| entry.strong_count() > 0);
+        identities.insert(id, Arc::downgrade(&entry));
         let namespace = namespace.to_owned();
         let account = account.to_owned();
-        self.0.unstarted.lock().push(Renewal { namespace, account, identity, status_tx });
+        self.0.unstarted_renewals.lock().push(RenewalTask {
+            namespace,
+            account,
+            identity,
+            status_tx,
+        });
         self.0.wake.notify_one();
         Held(entry)
     }
 
     /// Keeps the held certificates valid, forever.
     pub async fn run(self, client: Client) {
-        let turns = Semaphore::new(AT_ONCE);
+        let request_permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
         let mut renewals = FuturesUnordered::new();
         loop {
-            renewals.extend(self.0.unstarted.lock().drain(..).map(|it| it.run(&client, &turns)));
+            renewals.extend(
+                self.0
+                    .unstarted_renewals
+                    .lock()
+                    .drain(..)
+                    .map(|renewal| renewal.run(&client, &request_permits)),
+            );
             tokio::select! {
                 () = self.0.wake.notified() => {}
                 Some(()) = renewals.next() => {}
@@ -130,72 +141,78 @@ impl Held {
     }
 }
 
-struct Renewal {
+struct RenewalTask {
     namespace: String,
     account: String,
     identity: Arc<MeshIdentity>,
-    status_tx: watch::Sender<Status>,
+    status_tx: watch::Sender<CertificateStatus>,
 }
 
-impl Renewal {
-    async fn run(self, client: &Client, turns: &Semaphore) {
-        let forever = async {
+impl RenewalTask {
+    async fn run(self, client: &Client, request_permits: &Semaphore) {
+        let renew_forever = async {
             loop {
                 let timer = WallTimer::start();
-                timer.wait_until(self.renew(client, turns).await).await;
+                timer.wait_until(self.renew(client, request_permits).await).await;
             }
         };
         tokio::select! {
             () = self.status_tx.closed() => {}
-            () = forever => {}
+            () = renew_forever => {}
         }
     }
 
     /// Tries until a new certificate is installed. Returns the time of the next renewal.
-    async fn renew(&self, client: &Client, turns: &Semaphore) -> Timestamp {
+    async fn renew(&self, client: &Client, request_permits: &Semaphore) -> Timestamp {
         let identity = self.identity.id();
-        let mut pause = FIRST_RETRY;
+        let mut retry_delay = MIN_RETRY_DELAY;
         loop {
-            let turn = turns.acquire().await;
+            let permit = request_permits.acquire().await;
             // Boxed, so that a waiting renewal is small.
-            let error = match timeout(REQUEST_TIMEOUT, Box::pin(self.request(client))).await {
-                Ok(Ok(due)) => return due,
-                Ok(Err(error)) => chain(&*error),
-                Err(_) => "the API server does not answer".to_owned(),
-            };
-            drop(turn);
+            let error =
+                match timeout(REQUEST_TIMEOUT, Box::pin(self.request_certificate(client))).await {
+                    Ok(Ok(next_renewal)) => return next_renewal,
+                    Ok(Err(error)) => chain(&*error),
+                    Err(_) => "the API server does not answer".to_owned(),
+                };
+            drop(permit);
             if self.status_tx.borrow().error.as_ref() != Some(&error) {
                 warn!(%identity, error, "cannot get a certificate, will try again");
                 self.status_tx.send_modify(|status| status.error = Some(error));
             }
-            sleep(pause).await;
-            pause = LAST_RETRY.min(pause * 2);
+            sleep(retry_delay).await;
+            retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
         }
     }
 
-    async fn request(&self, client: &Client) -> Result<Timestamp, Box<dyn std::error::Error>> {
+    async fn request_certificate(
+        &self,
+        client: &Client,
+    ) -> Result<Timestamp, Box<dyn std::error::Error>> {
         let key = KeyPair::generate()?;
-        let asked =
+        let signing_request =
             json!({"request": CertificateParams::default().serialize_request(&key)?.pem()?});
-        let answer: Value =
+        let response: Value =
             Api::<Value>::of_resource(client.clone(), "", "v1", "serviceaccounts", &self.namespace)
                 .create_subresource(
                     "meshcertificate",
                     &self.account,
                     &PostParams::default(),
-                    &asked,
+                    &signing_request,
                 )
                 .await?;
-        let [leaf, roots] = ["certificate", "roots"].map(|field| text(&answer[field]).as_bytes());
+        let [leaf, roots] = ["certificate", "roots"].map(|field| text(&response[field]).as_bytes());
         let certificate = Certificate::from_pem(leaf, key.serialize_pem().as_bytes())?;
         let not_after = Timestamp::from_second(certificate.not_after)?;
-        let lifetime = answer["lifetimeSeconds"].as_u64().ok_or("the answer has no lifetime")?;
-        let due = plan_renewal(not_after, Duration::from_secs(lifetime), skiff_clock::now())
-            .ok_or("the new certificate is not valid now; compare the clocks of node and master")?;
+        let lifetime = response["lifetimeSeconds"].as_u64().ok_or("the answer has no lifetime")?;
+        let next_renewal =
+            plan_renewal(not_after, Duration::from_secs(lifetime), skiff_clock::now()).ok_or(
+                "the new certificate is not valid now; compare the clocks of node and master",
+            )?;
         self.identity.install(certificate, roots)?;
-        self.status_tx.send_replace(Status { not_after: Some(not_after), error: None });
+        self.status_tx.send_replace(CertificateStatus { not_after: Some(not_after), error: None });
         debug!(identity = %self.identity.id(), %not_after, "new certificate");
-        Ok(due)
+        Ok(next_renewal)
     }
 }
 

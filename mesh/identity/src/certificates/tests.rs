@@ -11,16 +11,17 @@ use super::*;
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
-struct Master {
+struct FakeMaster {
     is_down: AtomicBool,
     signed_keys: Mutex<Vec<Vec<u8>>>,
 }
 
-impl Master {
+impl FakeMaster {
     /// Signs as shop/web, whatever is asked.
     fn sign(&self, body: &[u8]) -> Value {
-        let asked: Value = serde_json::from_slice(body).unwrap();
-        let mut csr = CertificateSigningRequestParams::from_pem(text(&asked["request"])).unwrap();
+        let signing_request: Value = serde_json::from_slice(body).unwrap();
+        let mut csr =
+            CertificateSigningRequestParams::from_pem(text(&signing_request["request"])).unwrap();
         self.signed_keys.lock().push(csr.public_key.der_bytes().to_vec());
         let id = skiff_api::mesh::spiffe_id("shop", "web");
         csr.params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
@@ -31,13 +32,13 @@ impl Master {
         json!({"certificate": certificate, "roots": ca.pem(), "lifetimeSeconds": 24 * 3600})
     }
 
-    fn distinct_keys(&self) -> usize {
+    fn distinct_key_count(&self) -> usize {
         std::collections::BTreeSet::from_iter(self.signed_keys.lock().iter()).len()
     }
 }
 
-fn start() -> (Arc<Master>, Certificates) {
-    let master = Arc::<Master>::default();
+fn start_store_with_fake_master() -> (Arc<FakeMaster>, Certificates) {
+    let master = Arc::<FakeMaster>::default();
     let store = Certificates::new();
     let served = master.clone();
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
@@ -46,8 +47,11 @@ fn start() -> (Arc<Master>, Certificates) {
             if master.is_down.load(Relaxed) {
                 std::future::pending::<()>().await;
             }
-            let answer = master.sign(&request.into_body().collect_bytes().await?).to_string();
-            Ok::<_, kube::Error>(http::Response::new(kube::client::Body::from(answer.into_bytes())))
+            let response_body =
+                master.sign(&request.into_body().collect_bytes().await?).to_string();
+            Ok::<_, kube::Error>(http::Response::new(kube::client::Body::from(
+                response_body.into_bytes(),
+            )))
         }
     });
     tokio::spawn(store.clone().run(Client::new(service, "default")));
@@ -56,24 +60,24 @@ fn start() -> (Arc<Master>, Certificates) {
 
 #[tokio::test(start_paused = true)]
 async fn an_account_has_one_key_that_is_replaced_while_it_is_held() {
-    let (master, store) = start();
+    let (master, store) = start_store_with_fake_master();
     let [first, second] = [(); 2].map(|()| store.hold("shop", "web"));
     first.issued().await;
     drop(first);
     sleep(9 * HOUR).await;
-    assert_eq!(master.distinct_keys(), 1);
+    assert_eq!(master.distinct_key_count(), 1);
     sleep(4 * HOUR).await;
-    assert_eq!(master.distinct_keys(), 2);
+    assert_eq!(master.distinct_key_count(), 2);
 
     let identity = Arc::downgrade(second.identity());
     drop(second);
     sleep(48 * HOUR).await;
-    assert_eq!((master.distinct_keys(), identity.strong_count()), (2, 0));
+    assert_eq!((master.distinct_key_count(), identity.strong_count()), (2, 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_expired_certificate_is_replaced_when_a_master_returns() {
-    let (master, store) = start();
+    let (master, store) = start_store_with_fake_master();
     let held = store.hold("shop", "web");
     held.issued().await;
     master.is_down.store(true, Relaxed);
@@ -83,15 +87,15 @@ async fn an_expired_certificate_is_replaced_when_a_master_returns() {
     assert_eq!(held.error().unwrap(), "the API server does not answer");
 
     master.is_down.store(false, Relaxed);
-    sleep(REQUEST_TIMEOUT + LAST_RETRY).await;
+    sleep(REQUEST_TIMEOUT + MAX_RETRY_DELAY).await;
     assert!(held.not_after().unwrap() > skiff_clock::now());
     assert_eq!(held.error(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_certificate_of_another_account_is_refused() {
-    let held = start().1.hold("shop", "db");
-    assert!(timeout(LAST_RETRY, held.issued()).await.is_err());
+    let held = start_store_with_fake_master().1.hold("shop", "db");
+    assert!(timeout(MAX_RETRY_DELAY, held.issued()).await.is_err());
     assert!(held.error().unwrap().contains("not issued for"));
 }
 

@@ -18,42 +18,43 @@ use serde_json::Value;
 use skiff_client::{Api, Change, Delays, Key, Reflector, watch_with};
 use tokio::sync::watch;
 
-use workload::text;
+use workload::string_or_empty;
 pub use workload::{Labels, Process, Workload};
 
 /// Time that a connection waits for the watch to bring its destination.
 pub const PATIENCE: Duration = Duration::from_secs(3);
 /// Pods in one page of a list, which is in memory as a whole.
-const PAGE: u32 = 50;
+const LIST_PAGE_SIZE: u32 = 50;
 
 /// A handle on the directory.
 #[derive(Clone, Default)]
 pub struct Directory {
-    state: watch::Sender<State>,
+    state: watch::Sender<DirectoryState>,
     changes: watch::Sender<()>,
 }
 
 #[derive(Default)]
-struct State {
+struct DirectoryState {
     /// `None` before the first complete list.
-    pods: Option<Pods>,
-    listing: Option<Pods>,
+    pods: Option<PodIndex>,
+    listing: Option<PodIndex>,
 }
 
 #[derive(Default)]
-struct Pods {
+struct PodIndex {
     by_name: BTreeMap<Key, Arc<Workload>>,
     /// By host port, and by pod address with port 0. A pod's status may still name an address that
     /// a newer pod has, so each has a list, with the latest claim last.
     by_address: HashMap<SocketAddr, Vec<Arc<Workload>>>,
-    processes: HashMap<Key, Process>,
+    proxies: HashMap<Key, Process>,
 }
 
 impl Directory {
     /// Follows the cluster's pods forever.
     pub async fn run(self, client: kube::Client) {
         let api = Api::of_resource(client, "network.skiff.dev", "v1", "podidentities", "");
-        let events = watch_with(api, Config::default().page_size(PAGE), Delays::ONE_SECOND);
+        let events =
+            watch_with(api, Config::default().page_size(LIST_PAGE_SIZE), Delays::ONE_SECOND);
         let mut pods = Reflector::over("podidentities", events).logging(crate::warn_seldom);
         loop {
             self.apply(pods.next().await);
@@ -79,13 +80,13 @@ impl Directory {
 
     /// The pod at an address.
     pub fn get(&self, ip: IpAddr) -> Option<Arc<Workload>> {
-        self.read(|pods| pods.at(SocketAddr::new(ip.to_canonical(), 0)).cloned())
+        self.read_index(|pods| pods.pod_at(SocketAddr::new(ip.to_canonical(), 0)).cloned())
     }
 
     /// The pod at an address. Waits up to [`PATIENCE`]: a client may know it before the watch does.
     pub async fn wait_for(&self, ip: IpAddr) -> io::Result<Arc<Workload>> {
         let mut changes = self.changes();
-        let found = async {
+        let pod_appears = async {
             loop {
                 match self.get(ip) {
                     Some(pod) => return pod,
@@ -93,46 +94,51 @@ impl Directory {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, found).await.map_err(|_| {
+        tokio::time::timeout(PATIENCE, pod_appears).await.map_err(|_| {
             io::Error::new(io::ErrorKind::HostUnreachable, format!("no pod has the address {ip}"))
         })
     }
 
     /// The pod's address behind a host port.
     pub fn behind_host_port(&self, to: SocketAddr) -> Option<SocketAddr> {
-        self.read(|pods| Some(pods.at(to)?.host_ports.iter().find(|it| it.0 == to)?.1))
+        self.read_index(|pods| {
+            let host_ports = &pods.pod_at(to)?.host_ports;
+            let (_, pod_address) =
+                host_ports.iter().find(|(node_address, _)| *node_address == to)?;
+            Some(*pod_address)
+        })
     }
 
     /// The pod with a name.
     pub fn pod(&self, namespace: &str, name: &str) -> Option<Arc<Workload>> {
-        self.read(|pods| pods.by_name.get(&Key::new(namespace, name)).cloned())
+        self.read_index(|pods| pods.by_name.get(&Key::new(namespace, name)).cloned())
     }
 
     /// All pods, by namespace and name. A pod keeps its `Arc` until it changes.
     pub fn all(&self) -> Vec<Arc<Workload>> {
-        self.read(|pods| pods.by_name.values().cloned().collect())
+        self.read_index(|pods| pods.by_name.values().cloned().collect())
     }
 
     /// The mesh's ready processes, oldest first.
     pub fn processes(&self) -> Vec<Process> {
-        let mut all: Vec<_> = self.read(|pods| pods.processes.values().cloned().collect());
-        all.sort();
-        all
+        let mut proxies: Vec<_> = self.read_index(|pods| pods.proxies.values().cloned().collect());
+        proxies.sort();
+        proxies
     }
 
-    fn read<T: Default>(&self, read: impl FnOnce(&Pods) -> T) -> T {
+    fn read_index<T: Default>(&self, read: impl FnOnce(&PodIndex) -> T) -> T {
         self.state.borrow().pods.as_ref().map(read).unwrap_or_default()
     }
 }
 
-impl State {
+impl DirectoryState {
     /// Returns whether readers see a difference.
     fn apply(&mut self, change: Change<Value>) -> bool {
         let (workload, process, pod) = match change {
-            Change::Put(pod) => (Workload::of(&pod), Process::of(&pod), pod),
+            Change::Put(pod) => (Workload::of(&pod), Process::from_ready_proxy_pod(&pod), pod),
             Change::Delete(pod) => (None, None, pod),
             Change::Listing => {
-                self.listing = Some(Pods::default());
+                self.listing = Some(PodIndex::default());
                 return false;
             }
             Change::Listed(_) => {
@@ -141,25 +147,30 @@ impl State {
             }
         };
         let metadata = &pod["metadata"];
-        let key = Key { namespace: text(&metadata["namespace"]), name: text(&metadata["name"]) };
-        let pods = self.listing.as_mut().or(self.pods.as_mut());
-        pods.is_some_and(|pods| pods.put_process(&key, process) | pods.put(key, workload))
-            && self.listing.is_none()
+        let key = Key {
+            namespace: string_or_empty(&metadata["namespace"]),
+            name: string_or_empty(&metadata["name"]),
+        };
+        let Some(pods) = self.listing.as_mut().or(self.pods.as_mut()) else { return false };
+        let proxy_changed = pods.update_proxy(&key, process);
+        let workload_changed = pods.update_workload(key, workload);
+        // Readers see the changes of a running list request only when the list is complete.
+        (proxy_changed || workload_changed) && self.listing.is_none()
     }
 }
 
-impl Pods {
+impl PodIndex {
     /// A member wins a contested address, so that doubt never leads to plain text.
-    fn at(&self, address: SocketAddr) -> Option<&Arc<Workload>> {
+    fn pod_at(&self, address: SocketAddr) -> Option<&Arc<Workload>> {
         self.by_address.get(&address)?.iter().max_by_key(|pod| pod.is_member)
     }
 
-    fn put(&mut self, key: Key, new: Option<Workload>) -> bool {
+    fn update_workload(&mut self, key: Key, new: Option<Workload>) -> bool {
         if self.by_name.get(&key).map(Arc::as_ref) == new.as_ref() {
             return false;
         }
         if let Some(old) = self.by_name.remove(&key) {
-            for address in claims(&old) {
+            for address in claimed_addresses(&old) {
                 let pods = self.by_address.entry(address).or_default();
                 pods.retain(|pod| !Arc::ptr_eq(pod, &old));
                 if pods.is_empty() {
@@ -168,7 +179,7 @@ impl Pods {
             }
         }
         if let Some(new) = new.map(Arc::new) {
-            for address in claims(&new) {
+            for address in claimed_addresses(&new) {
                 self.by_address.entry(address).or_default().push(new.clone());
             }
             self.by_name.insert(key, new);
@@ -176,16 +187,16 @@ impl Pods {
         true
     }
 
-    fn put_process(&mut self, key: &Key, new: Option<Process>) -> bool {
-        let has_changed = self.processes.remove(key) != new;
-        self.processes.extend(new.map(|new| (key.clone(), new)));
+    fn update_proxy(&mut self, key: &Key, new: Option<Process>) -> bool {
+        let has_changed = self.proxies.remove(key) != new;
+        self.proxies.extend(new.map(|new| (key.clone(), new)));
         has_changed
     }
 }
 
-fn claims(pod: &Workload) -> impl Iterator<Item = SocketAddr> {
-    let own = pod.addresses.iter().map(|ip| SocketAddr::new(*ip, 0));
-    own.chain(pod.host_ports.iter().map(|(outer, _)| *outer))
+fn claimed_addresses(pod: &Workload) -> impl Iterator<Item = SocketAddr> {
+    let pod_addresses = pod.addresses.iter().map(|ip| SocketAddr::new(*ip, 0));
+    pod_addresses.chain(pod.host_ports.iter().map(|(node_address, _)| *node_address))
 }
 
 #[cfg(test)]

@@ -7,18 +7,18 @@ use super::*;
 
 const IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 244, 1, 2));
 
-fn pod(name: &str, member: &str) -> Value {
+fn pod(name: &str, member_status: &str) -> Value {
     json!({
         "metadata": {"namespace": "shop", "name": name},
         "spec": {"serviceAccountName": name},
         "status": {
             "phase": "Running", "podIPs": [{"ip": IP}], "hostIPs": [{"ip": "192.0.2.1"}],
-            "conditions": [{"type": mesh::CONDITION, "status": member}],
+            "conditions": [{"type": mesh::CONDITION, "status": member_status}],
         },
     })
 }
 
-fn listed(pods: &[Value]) -> Directory {
+fn synced_directory(pods: &[Value]) -> Directory {
     let directory = Directory::default();
     directory.apply(Change::Listing);
     pods.iter().for_each(|pod| directory.apply(Change::Put(pod.clone())));
@@ -28,7 +28,7 @@ fn listed(pods: &[Value]) -> Directory {
 
 #[test]
 fn an_address_belongs_to_the_latest_member_that_claims_it() {
-    let directory = listed(&[pod("old", "True")]);
+    let directory = synced_directory(&[pod("old", "True")]);
     let mut finished = pod("new", "True");
     finished["status"]["phase"] = "Succeeded".into();
     let steps = [
@@ -52,7 +52,7 @@ fn an_address_belongs_to_the_latest_member_that_claims_it() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unknown_address_waits_for_the_watch() {
-    let directory = listed(&[]);
+    let directory = synced_directory(&[]);
     assert_eq!(directory.wait_for(IP).await.unwrap_err().kind(), io::ErrorKind::HostUnreachable);
     let (found, ()) = tokio::join!(directory.wait_for(IP), async {
         tokio::time::sleep(PATIENCE / 2).await;
@@ -69,7 +69,7 @@ fn host_ports_claim_only_tcp_on_the_own_node() {
         {"containerPort": 8080, "hostPort": 81, "protocol": "UDP"},
         {"containerPort": 8080, "hostPort": 82, "hostIP": "192.0.2.2"},
     ]}]);
-    let directory = listed(&[web]);
+    let directory = synced_directory(&[web]);
     let behind = ["192.0.2.1:80", "192.0.2.1:81", "192.0.2.1:82", "192.0.2.2:82"]
         .map(|to| directory.behind_host_port(to.parse().unwrap()));
     assert_eq!(behind, [Some((IP, 8080).into()), None, None, None]);
@@ -100,11 +100,14 @@ fn processes_are_the_ready_pods_of_the_meshs_account() {
         pod["status"]["conditions"][0]["type"] = "Ready".into();
         pod
     };
-    let directory = listed(&[
+    let directory = synced_directory(&[
         process(mesh::NAMESPACE, "a", "2026", "True"),
         process(mesh::NAMESPACE, "b", "2025", "True"),
         process(mesh::NAMESPACE, "lost", "2024", "False"),
         process("shop", "namesake", "2024", "True"),
     ]);
-    assert_eq!(Vec::from_iter(directory.processes().into_iter().map(|it| it.name)), ["b", "a"]);
+    assert_eq!(
+        Vec::from_iter(directory.processes().into_iter().map(|proxy| proxy.name)),
+        ["b", "a"]
+    );
 }

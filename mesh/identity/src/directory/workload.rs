@@ -62,23 +62,28 @@ impl Workload {
             return None;
         }
         let labels = metadata["labels"].as_object().into_iter().flatten();
-        let named = |port: &Value| {
-            Some((port["name"].as_str()?.to_owned(), number(&port["containerPort"])?))
+        let name_and_number = |port: &Value| {
+            Some((port["name"].as_str()?.to_owned(), parse_port_number(&port["containerPort"])?))
         };
-        let (owner_kind, owner) = owner(metadata);
+        let (owner_kind, owner) = owner_kind_and_name(metadata);
         Some(Self {
-            uid: text(&metadata["uid"]),
-            namespace: text(&metadata["namespace"]),
-            name: text(&metadata["name"]),
-            account: text(&spec["serviceAccountName"]),
-            node: text(&spec["nodeName"]),
+            uid: string_or_empty(&metadata["uid"]),
+            namespace: string_or_empty(&metadata["namespace"]),
+            name: string_or_empty(&metadata["name"]),
+            account: string_or_empty(&spec["serviceAccountName"]),
+            node: string_or_empty(&spec["nodeName"]),
             owner_kind,
             owner,
-            labels: Arc::new(labels.map(|(key, value)| (key.clone(), text(value))).collect()),
-            addresses: addresses(&status["podIPs"]),
-            ports: tcp_ports(spec).filter_map(named).collect(),
-            host_ports: tcp_ports(spec).filter_map(|it| host_ports(it, status)).flatten().collect(),
-            is_member: condition(status, mesh::CONDITION) == Some("True"),
+            labels: Arc::new(
+                labels.map(|(key, value)| (key.clone(), string_or_empty(value))).collect(),
+            ),
+            addresses: parse_ip_list(&status["podIPs"]),
+            ports: tcp_ports(spec).filter_map(name_and_number).collect(),
+            host_ports: tcp_ports(spec)
+                .filter_map(|port| host_port_mappings(port, status))
+                .flatten()
+                .collect(),
+            is_member: condition_status(status, mesh::CONDITION) == Some("True"),
         })
     }
 
@@ -89,7 +94,7 @@ impl Workload {
 }
 
 impl Process {
-    pub(super) fn of(pod: &Value) -> Option<Self> {
+    pub(super) fn from_ready_proxy_pod(pod: &Value) -> Option<Self> {
         let metadata = &pod["metadata"];
         let spec = &pod["spec"];
         let status = &pod["status"];
@@ -97,23 +102,25 @@ impl Process {
             && spec["serviceAccountName"] == mesh::NAME
             && metadata["deletionTimestamp"].is_null()
             && status["phase"] == "Running"
-            && condition(status, "Ready").is_none_or(|status| status == "True");
-        let addresses = addresses(&status["podIPs"]);
+            && condition_status(status, "Ready").is_none_or(|status| status == "True");
+        let addresses = parse_ip_list(&status["podIPs"]);
         (is_ready && !addresses.is_empty()).then(|| Self {
-            created: text(&metadata["creationTimestamp"]),
-            name: text(&metadata["name"]),
-            node: text(&spec["nodeName"]),
+            created: string_or_empty(&metadata["creationTimestamp"]),
+            name: string_or_empty(&metadata["name"]),
+            node: string_or_empty(&spec["nodeName"]),
             addresses,
         })
     }
 }
 
-fn owner(metadata: &Value) -> (String, String) {
-    let Some(owner) = list(&metadata["ownerReferences"]).find(|it| it["controller"] == true) else {
-        return ("Pod".to_owned(), text(&metadata["name"]));
+fn owner_kind_and_name(metadata: &Value) -> (String, String) {
+    let Some(owner) =
+        array_items(&metadata["ownerReferences"]).find(|reference| reference["controller"] == true)
+    else {
+        return ("Pod".to_owned(), string_or_empty(&metadata["name"]));
     };
-    let kind = text(&owner["kind"]);
-    let name = text(&owner["name"]);
+    let kind = string_or_empty(&owner["kind"]);
+    let name = string_or_empty(&owner["name"]);
     let hash = metadata["labels"]["pod-template-hash"].as_str().filter(|_| kind == "ReplicaSet");
     match hash.and_then(|hash| name.strip_suffix(hash)?.strip_suffix('-')) {
         Some(deployment) => ("Deployment".to_owned(), deployment.to_owned()),
@@ -122,47 +129,49 @@ fn owner(metadata: &Value) -> (String, String) {
 }
 
 fn tcp_ports(spec: &Value) -> impl Iterator<Item = &Value> {
-    let containers = list(&spec["containers"]).chain(list(&spec["initContainers"]));
-    let ports = containers.flat_map(|container| list(&container["ports"]));
+    let containers = array_items(&spec["containers"]).chain(array_items(&spec["initContainers"]));
+    let ports = containers.flat_map(|container| array_items(&container["ports"]));
     ports.filter(|port| matches!(port["protocol"].as_str(), None | Some("TCP")))
 }
 
 /// Only the node's own addresses count: `hostIP` is the user's word, and could name any address.
-fn host_ports(port: &Value, status: &Value) -> Option<Vec<(SocketAddr, SocketAddr)>> {
-    let outer = number(&port["hostPort"])?;
-    let inner = number(&port["containerPort"])?;
-    let only = address(&port["hostIP"]);
+fn host_port_mappings(port: &Value, status: &Value) -> Option<Vec<(SocketAddr, SocketAddr)>> {
+    let host_port = parse_port_number(&port["hostPort"])?;
+    let container_port = parse_port_number(&port["containerPort"])?;
+    let host_ip = parse_ip(&port["hostIP"]);
     let is_bound = |node: &IpAddr| {
-        only.is_none_or(|ip| ip == *node || (ip.is_unspecified() && ip.is_ipv4() == node.is_ipv4()))
+        host_ip
+            .is_none_or(|ip| ip == *node || (ip.is_unspecified() && ip.is_ipv4() == node.is_ipv4()))
     };
-    let pods = addresses(&status["podIPs"]);
-    let pairs = addresses(&status["hostIPs"]).into_iter().filter(is_bound).filter_map(|node| {
-        let pod = pods.iter().find(|pod| pod.is_ipv4() == node.is_ipv4())?;
-        Some((SocketAddr::new(node, outer), SocketAddr::new(*pod, inner)))
+    let pod_ips = parse_ip_list(&status["podIPs"]);
+    let pairs = parse_ip_list(&status["hostIPs"]).into_iter().filter(is_bound).filter_map(|node| {
+        let pod = pod_ips.iter().find(|pod| pod.is_ipv4() == node.is_ipv4())?;
+        Some((SocketAddr::new(node, host_port), SocketAddr::new(*pod, container_port)))
     });
     Some(pairs.collect())
 }
 
-fn condition<'a>(status: &'a Value, type_: &str) -> Option<&'a str> {
-    list(&status["conditions"]).find(|condition| condition["type"] == type_)?["status"].as_str()
+fn condition_status<'a>(status: &'a Value, type_: &str) -> Option<&'a str> {
+    array_items(&status["conditions"]).find(|condition| condition["type"] == type_)?["status"]
+        .as_str()
 }
 
-fn addresses(entries: &Value) -> Vec<IpAddr> {
-    list(entries).filter_map(|entry| address(&entry["ip"])).collect()
+fn parse_ip_list(entries: &Value) -> Vec<IpAddr> {
+    array_items(entries).filter_map(|entry| parse_ip(&entry["ip"])).collect()
 }
 
-fn address(value: &Value) -> Option<IpAddr> {
+fn parse_ip(value: &Value) -> Option<IpAddr> {
     Some(value.as_str()?.parse::<IpAddr>().ok()?.to_canonical())
 }
 
-fn number(value: &Value) -> Option<u16> {
+fn parse_port_number(value: &Value) -> Option<u16> {
     u16::try_from(value.as_u64()?).ok().filter(|port| *port != 0)
 }
 
-fn list(value: &Value) -> std::slice::Iter<'_, Value> {
+fn array_items(value: &Value) -> std::slice::Iter<'_, Value> {
     untyped::items(value).iter()
 }
 
-pub(super) fn text(value: &Value) -> String {
+pub(super) fn string_or_empty(value: &Value) -> String {
     untyped::text(value).to_owned()
 }

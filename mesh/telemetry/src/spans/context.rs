@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, HeaderValue};
 
-const W3C: &str = "traceparent";
+const W3C_TRACEPARENT: &str = "traceparent";
 const B3: &str = "b3";
 const B3_TRACE: &str = "x-b3-traceid";
 const B3_SPAN: &str = "x-b3-spanid";
@@ -10,81 +10,97 @@ const B3_SAMPLED: &str = "x-b3-sampled";
 
 /// The place of a span in its trace.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Ids {
+pub(crate) struct SpanIds {
     pub(super) trace: u128,
     pub(super) parent: Option<u64>,
     pub(super) span: u64,
 }
 
-pub(super) fn is_present(headers: &HeaderMap) -> bool {
-    [W3C, B3, B3_TRACE, B3_SAMPLED].into_iter().any(|name| headers.contains_key(name))
+pub(super) fn has_trace_headers(headers: &HeaderMap) -> bool {
+    [W3C_TRACEPARENT, B3, B3_TRACE, B3_SAMPLED].into_iter().any(|name| headers.contains_key(name))
 }
 
 /// Begins a trace. One that is not sampled gets the header too, so that no later hop decides again.
-pub(super) fn start(headers: &mut HeaderMap, is_sampled: bool) -> Option<Ids> {
+pub(super) fn start_trace(headers: &mut HeaderMap, is_sampled: bool) -> Option<SpanIds> {
     let trace = rand::random::<u128>().max(1);
-    let span = new_span();
-    set(headers, W3C, format!("00-{trace:032x}-{span:016x}-0{}", u8::from(is_sampled)));
-    is_sampled.then_some(Ids { trace, parent: None, span })
+    let span = random_span_id();
+    set_header(
+        headers,
+        W3C_TRACEPARENT,
+        format!("00-{trace:032x}-{span:016x}-0{}", u8::from(is_sampled)),
+    );
+    is_sampled.then_some(SpanIds { trace, parent: None, span })
 }
 
-pub(super) fn new_span() -> u64 {
+pub(super) fn random_span_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
 /// Makes `span` the parent in each context that is valid and sampled, and leaves the others alone.
-pub(super) fn join(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
-    [w3c, b3, b3_headers].map(|join| join(headers, span)).into_iter().flatten().next()
+pub(super) fn join_trace(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
+    // Update all three formats, because the next server may read any of them.
+    let from_w3c = join_w3c_trace(headers, span);
+    let from_b3_single = join_b3_single_header(headers, span);
+    let from_b3_multiple = join_b3_multiple_headers(headers, span);
+    from_w3c.or(from_b3_single).or(from_b3_multiple)
 }
 
-fn w3c(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
-    let ["00", trace, parent, flags] = fields(headers, W3C)[..] else { return None };
-    let is_sampled = trace.len() == 32 && hex(flags, &[2])? & 1 == 1;
-    let ids = ids(trace, parent, span).filter(|_| is_sampled)?;
+fn join_w3c_trace(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
+    let ["00", trace, parent, flags] = dash_separated_fields(headers, W3C_TRACEPARENT)[..] else {
+        return None;
+    };
+    let is_sampled = trace.len() == 32 && parse_hex(flags, &[2])? & 1 == 1;
+    let ids = parse_span_ids(trace, parent, span).filter(|_| is_sampled)?;
     let value = format!("00-{trace}-{span:016x}-{flags}");
-    set(headers, W3C, value);
+    set_header(headers, W3C_TRACEPARENT, value);
     Some(ids)
 }
 
-fn b3(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
-    let [trace, parent, state @ ("1" | "d"), ..] = fields(headers, B3)[..] else { return None };
-    let ids = ids(trace, parent, span)?;
+fn join_b3_single_header(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
+    let [trace, parent, state @ ("1" | "d"), ..] = dash_separated_fields(headers, B3)[..] else {
+        return None;
+    };
+    let ids = parse_span_ids(trace, parent, span)?;
     let value = format!("{trace}-{span:016x}-{state}-{parent}");
-    set(headers, B3, value);
+    set_header(headers, B3, value);
     Some(ids)
 }
 
-fn b3_headers(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
-    let mut states = [B3_SAMPLED, "x-b3-flags"].into_iter().filter_map(|name| only(headers, name));
+fn join_b3_multiple_headers(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
+    let mut states = [B3_SAMPLED, "x-b3-flags"]
+        .into_iter()
+        .filter_map(|name| single_header_value(headers, name));
     states.find(|state| matches!(*state, "1" | "true"))?;
-    let parent = only(headers, B3_SPAN)?.to_owned();
-    let ids = ids(only(headers, B3_TRACE)?, &parent, span)?;
-    set(headers, B3_SPAN, format!("{span:016x}"));
-    set(headers, "x-b3-parentspanid", parent);
+    let parent = single_header_value(headers, B3_SPAN)?.to_owned();
+    let ids = parse_span_ids(single_header_value(headers, B3_TRACE)?, &parent, span)?;
+    set_header(headers, B3_SPAN, format!("{span:016x}"));
+    set_header(headers, "x-b3-parentspanid", parent);
     Some(ids)
 }
 
-fn ids(trace: &str, parent: &str, span: u64) -> Option<Ids> {
-    let trace = hex(trace, &[16, 32])?;
-    let parent = hex(parent, &[16])? as u64;
-    (trace != 0 && parent != 0).then_some(Ids { trace, parent: Some(parent), span })
+fn parse_span_ids(trace: &str, parent: &str, span: u64) -> Option<SpanIds> {
+    let trace = parse_hex(trace, &[16, 32])?;
+    let parent = parse_hex(parent, &[16])? as u64;
+    (trace != 0 && parent != 0).then_some(SpanIds { trace, parent: Some(parent), span })
 }
 
-fn hex(text: &str, lengths: &[usize]) -> Option<u128> {
-    let is_plain = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    u128::from_str_radix(text, 16).ok().filter(|_| is_plain && lengths.contains(&text.len()))
+fn parse_hex(text: &str, lengths: &[usize]) -> Option<u128> {
+    let is_lower_case_hex = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    u128::from_str_radix(text, 16)
+        .ok()
+        .filter(|_| is_lower_case_hex && lengths.contains(&text.len()))
 }
 
-fn fields<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str> {
-    only(headers, name).into_iter().flat_map(|value| value.splitn(5, '-')).collect()
+fn dash_separated_fields<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str> {
+    single_header_value(headers, name).into_iter().flat_map(|value| value.splitn(5, '-')).collect()
 }
 
-fn only<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn single_header_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = headers.get_all(name).into_iter();
     values.next().filter(|_| values.next().is_none())?.to_str().ok()
 }
 
-fn set(headers: &mut HeaderMap, name: &'static str, value: String) {
+fn set_header(headers: &mut HeaderMap, name: &'static str, value: String) {
     if let Ok(value) = HeaderValue::try_from(value) {
         headers.insert(name, value);
     }
@@ -95,7 +111,7 @@ mod tests {
     use super::*;
 
     /// Reads `name=value …`, where capitals stand for trace, parent, span and zero.
-    fn headers(text: &str) -> HeaderMap {
+    fn parse_headers(text: &str) -> HeaderMap {
         let ids = [('T', 0xa, 32), ('P', 0xb, 16), ('S', 0xc, 16), ('Z', 0, 16)];
         let text = ids.iter().fold(text.to_owned(), |text, &(letter, id, width)| {
             text.replace(letter, &format!("{id:0width$x}"))
@@ -119,10 +135,10 @@ mod tests {
             ("traceparent=00-T-P-01-x", None),
             ("traceparent=00-T-P-01 traceparent=00-T-P-01", None),
         ] {
-            let mut edited = headers(before);
-            let expected = after.map(|_| Ids { trace: 0xa, parent: Some(0xb), span: 0xc });
-            assert_eq!(join(&mut edited, 0xc), expected, "{before}");
-            assert_eq!(edited, headers(after.unwrap_or(before)), "{before}");
+            let mut edited = parse_headers(before);
+            let expected = after.map(|_| SpanIds { trace: 0xa, parent: Some(0xb), span: 0xc });
+            assert_eq!(join_trace(&mut edited, 0xc), expected, "{before}");
+            assert_eq!(edited, parse_headers(after.unwrap_or(before)), "{before}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-pub(crate) use context::Ids;
+pub(crate) use context::SpanIds;
 use http::{HeaderMap, Uri};
 use kube::runtime::watcher::Config;
 use parking_lot::{Mutex, RwLock};
@@ -22,60 +22,64 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 /// Further spans are dropped until the next export takes these.
-const MAX_QUEUED: usize = 1024;
+const MAX_QUEUED_SPANS: usize = 1024;
 /// Time in which spans gather for one export.
-const PAUSE: Duration = Duration::from_millis(250);
-const TIMEOUT: Duration = Duration::from_secs(5);
+const BATCH_DELAY: Duration = Duration::from_millis(250);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(crate) struct Spans {
-    settings: RwLock<Option<Settings>>,
+pub(crate) struct SpanExporter {
+    settings: RwLock<Option<TracingSettings>>,
     queue: Mutex<Vec<otlp::Span>>,
-    filled: Notify,
+    has_spans: Notify,
     pub(crate) dropped: AtomicU64,
 }
 
 #[derive(Clone)]
-struct Settings {
+struct TracingSettings {
     collector: Uri,
     /// Of the requests without a trace context.
     sampled_share: f64,
 }
 
-impl Spans {
+impl SpanExporter {
     /// Enters a new span in the headers if the request is sampled.
-    pub(crate) fn begin(&self, headers: &mut HeaderMap) -> Option<Ids> {
+    pub(crate) fn begin_span(&self, headers: &mut HeaderMap) -> Option<SpanIds> {
         let share = self.settings.read().as_ref()?.sampled_share;
-        if share > 0.0 && !context::is_present(headers) {
-            return context::start(headers, rand::random_bool(share));
+        if share > 0.0 && !context::has_trace_headers(headers) {
+            return context::start_trace(headers, rand::random_bool(share));
         }
-        context::join(headers, context::new_span())
+        context::join_trace(headers, context::random_span_id())
     }
 
-    pub(crate) fn finish(&self, ids: Ids, mut event: Event, elapsed: Duration) {
+    pub(crate) fn finish_span(&self, ids: SpanIds, mut event: Event, elapsed: Duration) {
         if let Some(http) = &mut event.http {
-            (http.request_headers, http.response_headers) = Default::default();
+            http.request_headers = Vec::new();
+            http.response_headers = Vec::new();
         }
         let mut queue = self.queue.lock();
         if queue.is_empty() {
-            self.filled.notify_one();
+            self.has_spans.notify_one();
         }
-        if queue.len() < MAX_QUEUED {
+        if queue.len() < MAX_QUEUED_SPANS {
             queue.push(otlp::Span { ids, event, elapsed });
         } else {
             self.dropped.fetch_add(1, Relaxed);
         }
     }
 
-    pub(crate) async fn export(&self) {
+    pub(crate) async fn export_forever(&self) {
         let mut is_failing = false;
         loop {
-            self.filled.notified().await;
-            tokio::time::sleep(PAUSE).await;
+            self.has_spans.notified().await;
+            tokio::time::sleep(BATCH_DELAY).await;
             let spans = std::mem::take(&mut *self.queue.lock());
-            let Some(Settings { collector, .. }) = self.settings.read().clone() else { continue };
+            let Some(TracingSettings { collector, .. }) = self.settings.read().clone() else {
+                continue;
+            };
             let count = spans.len() as u64;
-            let sent = tokio::time::timeout(TIMEOUT, otlp::post(&collector, spans)).await;
+            let sent =
+                tokio::time::timeout(EXPORT_TIMEOUT, otlp::post_spans(&collector, spans)).await;
             let error = sent.unwrap_or_else(|_| Err("no answer in time".into())).err();
             if let Some(error) = &error {
                 self.dropped.fetch_add(count, Relaxed);
@@ -88,29 +92,33 @@ impl Spans {
     }
 
     /// The API server shows the mesh only the few ConfigMaps that concern it, and takes no selector.
-    pub(crate) async fn follow_settings(&self, client: kube::Client) {
-        let is_own = |map: &Value| {
+    pub(crate) async fn watch_settings(&self, client: kube::Client) {
+        let is_mesh_config_map = |map: &Value| {
             map["metadata"]["namespace"] == NAMESPACE && map["metadata"]["name"] == NAME
         };
         let api = Api::of_resource(client, "", "v1", "configmaps", "");
         let events = watch_with(api, Config::default(), Delays::ONE_SECOND);
-        let mut maps = Reflector::over("configmaps", events).keyed(is_own).logging(warn_seldom);
+        let mut maps =
+            Reflector::over("configmaps", events).keyed(is_mesh_config_map).logging(warn_seldom);
         loop {
             match maps.next().await {
-                Change::Put(map) if is_own(&map) => self.configure(&map["data"]),
-                Change::Delete(map) if is_own(&map) => self.configure(&Value::Null),
-                Change::Listed(own) if !own.contains(&true) => self.configure(&Value::Null),
+                Change::Put(map) if is_mesh_config_map(&map) => self.configure(&map["data"]),
+                Change::Delete(map) if is_mesh_config_map(&map) => self.configure(&Value::Null),
+                Change::Listed(listed_keys) if !listed_keys.contains(&true) => {
+                    self.configure(&Value::Null)
+                }
                 _ => {}
             }
         }
     }
 
     pub(crate) fn configure(&self, data: &Value) {
-        *self.settings.write() = Settings::read(data).unwrap_or_else(|error| {
-            let error = error.to_string();
-            warn!(error, "no spans are exported; correct the ConfigMap {NAMESPACE}/{NAME}");
-            None
-        });
+        *self.settings.write() =
+            TracingSettings::from_config_map_data(data).unwrap_or_else(|error| {
+                let error = error.to_string();
+                warn!(error, "no spans are exported; correct the ConfigMap {NAMESPACE}/{NAME}");
+                None
+            });
     }
 }
 
@@ -123,16 +131,20 @@ enum InvalidSetting {
     SamplePercent,
 }
 
-impl Settings {
-    fn read(data: &Value) -> Result<Option<Self>, InvalidSetting> {
+impl TracingSettings {
+    fn from_config_map_data(data: &Value) -> Result<Option<Self>, InvalidSetting> {
         let text = |key: &str| data[key].as_str().map(str::trim).filter(|text| !text.is_empty());
         let Some(url) = text("otlp-endpoint") else { return Ok(None) };
-        let collector = (url.parse::<Uri>().ok())
-            .filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")) && !url.contains('@'))
-            .ok_or(InvalidSetting::Endpoint)?;
-        let percent = (text("trace-sample-percent").unwrap_or("0").parse::<f64>().ok())
-            .filter(|percent| (0.0..=100.0).contains(percent))
-            .ok_or(InvalidSetting::SamplePercent)?;
+        let collector = url.parse::<Uri>().map_err(|_| InvalidSetting::Endpoint)?;
+        let is_http = matches!(collector.scheme_str(), Some("http" | "https"));
+        if !is_http || url.contains('@') {
+            return Err(InvalidSetting::Endpoint);
+        }
+        let percent_text = text("trace-sample-percent").unwrap_or("0");
+        let percent = percent_text.parse::<f64>().map_err(|_| InvalidSetting::SamplePercent)?;
+        if !(0.0..=100.0).contains(&percent) {
+            return Err(InvalidSetting::SamplePercent);
+        }
         Ok(Some(Self { collector, sampled_share: percent / 100.0 }))
     }
 }

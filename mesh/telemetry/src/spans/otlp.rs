@@ -14,24 +14,27 @@ use skiff_observability::mesh::tap::Event;
 use skiff_observability::otlp::attribute;
 use tokio::net::TcpStream;
 
-use super::context::{self, Ids};
+use super::context::{self, SpanIds};
 
-const PATH: &str = "/v1/traces";
+const TRACES_PATH: &str = "/v1/traces";
 const KIND_SERVER: u8 = 2;
 const KIND_CLIENT: u8 = 3;
 const STATUS_ERROR: u8 = 2;
 
-static TLS: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
+static TLS_CLIENT_CONFIG: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
     skiff_http::client_config(Trust::bundle(skiff_http::system_certificates()), None, &[]).into()
 });
 
 pub(super) struct Span {
-    pub(super) ids: Ids,
+    pub(super) ids: SpanIds,
     pub(super) event: Event,
     pub(super) elapsed: Duration,
 }
 
-pub(super) async fn post(url: &Uri, spans: Vec<Span>) -> Result<(), Box<dyn Error + Send + Sync>> {
+pub(super) async fn post_spans(
+    url: &Uri,
+    spans: Vec<Span>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let authority = url.authority().ok_or("no host")?;
     let is_tls = url.scheme_str() == Some("https");
     let host = authority.host();
@@ -39,41 +42,47 @@ pub(super) async fn post(url: &Uri, spans: Vec<Span>) -> Result<(), Box<dyn Erro
     let mut stream: Box<dyn Stream> = Box::new(TcpStream::connect(format!("{host}:{port}")).await?);
     if is_tls {
         let name = skiff_http::server_name(host)?;
-        stream = Box::new(skiff_http::connect_tls(TLS.clone(), name, stream).await?);
+        stream = Box::new(skiff_http::connect_tls(TLS_CLIENT_CONFIG.clone(), name, stream).await?);
     }
-    let spans = Vec::from_iter(spans.into_iter().map(|span| encode(span).to_string())).join(",");
-    let base = url.path().trim_end_matches('/').trim_end_matches(PATH);
-    let mut request = Request::post([base, PATH].concat())
+    let spans =
+        Vec::from_iter(spans.into_iter().map(|span| encode_span(span).to_string())).join(",");
+    let base = url.path().trim_end_matches('/').trim_end_matches(TRACES_PATH);
+    let mut request = Request::post([base, TRACES_PATH].concat())
         .header(HOST, authority.as_str())
         .header(CONTENT_TYPE, "application/json")
         .body(Body::from(format!("{{\"resourceSpans\":[{spans}]}}")))?;
     // A collector may be a member, and each export would then cause the next.
-    context::start(request.headers_mut(), false);
+    context::start_trace(request.headers_mut(), false);
     let status = skiff_http::send_once(stream, request).await?.status();
     if status.is_success() { Ok(()) } else { Err(status.to_string().into()) }
 }
 
-fn encode(Span { ids, event, elapsed }: Span) -> Value {
+fn encode_span(Span { ids, event, elapsed }: Span) -> Value {
     let labels = &event.labels;
     let http = event.http.unwrap_or_default();
     let end = event.time;
-    let (kind, pod, other) = match labels.reporter {
+    let (kind, pod, remote) = match labels.reporter {
         Side::Source => (KIND_CLIENT, &event.source_pod, &labels.destination),
         Side::Destination => (KIND_SERVER, &event.destination_pod, &labels.source),
     };
-    let [service, peer] = [labels.own(), other]
-        .map(|it| format!("{}.{}", it.name, it.namespace).trim_end_matches('.').to_owned());
-    let number = |key, value: u16| json!({"key": key, "value": {"intValue": value.to_string()}});
+    let [service, peer] = [labels.own(), remote].map(|object| {
+        format!("{}.{}", object.name, object.namespace).trim_end_matches('.').to_owned()
+    });
+    let int_attribute =
+        |key, value: u16| json!({"key": key, "value": {"intValue": value.to_string()}});
     let mut attributes = vec![
         attribute("http.request.method", &http.method),
         attribute("url.path", http.path.split('?').next().unwrap_or_default()),
         attribute("server.address", &http.host),
         attribute("peer.service", &peer),
         attribute("skiff.mesh.security", labels.security.as_str()),
-        number("http.response.status_code", http.status),
+        int_attribute("http.response.status_code", http.status),
     ];
-    attributes.extend(http.grpc_status.map(|it| number("rpc.grpc.status_code", it.into())));
-    attributes.extend(labels.route.iter().map(|it| attribute("skiff.mesh.route", &it.to_string())));
+    attributes.extend(
+        http.grpc_status.map(|status| int_attribute("rpc.grpc.status_code", status.into())),
+    );
+    attributes
+        .extend(labels.route.iter().map(|route| attribute("skiff.mesh.route", &route.to_string())));
     let span = json!({
         "traceId": format!("{:032x}", ids.trace),
         "spanId": format!("{:016x}", ids.span),
