@@ -1,4 +1,7 @@
-//! Loads and removes rules, routes and settings in the namespace of the calling thread.
+//! Loads and removes the mesh's nftables rules, routes and conntrack settings.
+//!
+//! Each function acts on the network namespace of the calling thread. The following routing rule
+//! and route send an application's replies to the mesh proxy:
 //!
 //! ```text
 //! 117: from all fwmark 0x752 lookup 117      # ip rule
@@ -23,32 +26,38 @@ use tracing::warn;
 use crate::ports;
 use crate::rules::{self, CaptureSettings, LoadTimeInputs, REPLY_MARK, TABLE};
 
-/// Number of the routing table, priority of its rule, and protocol of its route.
+/// The number of the mesh's routing table. It is also the priority of the routing rule and the
+/// protocol number of the route.
 const ROUTING_ID: u8 = 117;
-/// The index of `lo` in every network namespace.
+/// The index of the loopback interface `lo`, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
-/// Settings `net.netfilter.nf_conntrack_tcp_*` of the pod. They override the pod's own sysctls.
+/// The values of the sysctls `net.netfilter.nf_conntrack_tcp_*` in a mesh member. They override the
+/// sysctls that the pod itself sets.
 const CONNTRACK_SYSCTLS: [(&str, &str); 6] = [
-    // A packet without an entry is not redirected and would leave in plain. By default that
-    // happens outside the expected window, and a minute after one side has closed.
+    // A packet without a conntrack entry is not redirected, so it would leave the pod unencrypted.
+    // By default, a packet has no entry if it is outside the expected TCP window, or if one side
+    // closed the connection over a minute ago. The next two settings prevent both cases.
     ("be_liberal", "1"),
     ("timeout_close_wait", "432000"),
-    // An entry must also outlast the longest pause between two retransmissions, of 120 s.
+    // A conntrack entry must also last longer than the longest pause between two TCP
+    // retransmissions, which is 120 s.
     ("timeout_fin_wait", "180"),
     ("timeout_last_ack", "180"),
     ("timeout_time_wait", "180"),
-    // The last ACK of an earlier connection would make an entry, and that would get the next
-    // connection from its port refused.
+    // Do not create conntrack entries in the middle of a connection. Otherwise the last ACK of an
+    // older connection would create an entry, and the next connection from the same port would be
+    // refused.
     ("loose", "0"),
 ];
 
-/// The state of a pod's table.
+/// The state of the mesh's nftables table in a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TableState {
     Absent,
     Capturing,
-    /// It only carries connections that it captured earlier.
+    /// The table captures no new connections. It only keeps the connections working that it
+    /// captured earlier.
     Draining,
 }
 
@@ -63,10 +72,11 @@ pub(crate) async fn observe_table_state() -> io::Result<TableState> {
     })
 }
 
-/// Readies a namespace for its first table.
+/// Prepares the network namespace before the mesh's table is first loaded. Sets the conntrack
+/// sysctls, and prevents port collisions with older connections.
 pub(crate) async fn prepare_namespace(pod_addresses: Vec<IpAddr>) -> io::Result<()> {
     if !fs::exists("/proc/sys/net/netfilter/nf_conntrack_max")? {
-        // The settings appear when a rule has loaded the module.
+        // The conntrack sysctls exist only after an nftables rule has loaded the kernel module.
         load_rules(pod_addresses.clone(), None).await?;
     }
     for (name, value) in CONNTRACK_SYSCTLS {
@@ -76,6 +86,8 @@ pub(crate) async fn prepare_namespace(pod_addresses: Vec<IpAddr>) -> io::Result<
     ports::reserve_client_source_ports()
 }
 
+/// Adds the routes for replies, and replaces all rules of the mesh's nftables table. If `capture`
+/// is `None`, the new rules capture no further connections.
 pub(crate) async fn load_rules(
     pod_addresses: Vec<IpAddr>,
     capture: Option<CaptureSettings>,
@@ -95,14 +107,15 @@ pub(crate) async fn load_rules(
     nft::apply_script(&script).await.map_err(io::Error::other)
 }
 
-/// Whether the kernel has the expression `socket`. That of WSL 2 lacks it.
+/// Whether the kernel supports the nftables expression `socket`. The kernel of WSL 2 does not.
 async fn supports_socket_expression() -> io::Result<bool> {
     static IS_SUPPORTED: OnceCell<bool> = OnceCell::const_new();
     let detect_support = async || {
         let Err(error) = nft::check_script(&rules::support_test_script(true)).await else {
             return Ok(true);
         };
-        // Another cause must not weaken the rules for good.
+        // The result is cached forever, and `false` makes the rules weaker. So first make sure that
+        // the same script works without `socket`, which excludes other causes of the error.
         nft::check_script(&rules::support_test_script(false)).await.map_err(io::Error::other)?;
         warn!(%error, "without nft_socket, the closed ports of members look open");
         Ok(false)

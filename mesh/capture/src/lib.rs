@@ -1,14 +1,18 @@
-//! Redirects the TCP connections of member pods to the mesh's process.
+//! Captures the TCP connections of mesh members, which means redirecting them to the mesh proxy.
 //!
-//! Owns these objects in a member's network namespace: the nftables table `inet skiff-mesh`,
-//! routing rule and table 117, and three listeners for each IP family. Owns nothing in the
-//! node's namespace, so everything ends with the pod's sandbox.
+//! In each member's network namespace, this crate owns the nftables table `inet skiff-mesh`, the
+//! routing rule and routing table 117, and three listeners for each IP family. It owns nothing in
+//! the node's network namespace, so everything is removed together with the pod's sandbox.
 //!
-//! In reading order: `rules` plans the table and `kernel` loads it. `sockets` binds the
-//! listeners, and `namespace` makes sockets that the rules let pass. `link` hands both from the
-//! agent to the process. `member` takes one pod into the mesh and out again.
+//! Read the modules in this order:
 //!
-//! Left out: the API. The agent says which pods are wanted, the process which addresses.
+//! - `rules` plans the nftables table, and `kernel` loads it.
+//! - `sockets` binds the listeners, and `namespace` creates sockets that the rules do not capture.
+//! - `link` passes the listeners and the namespace from the agent to the mesh proxy.
+//! - `member` takes one pod into the mesh and out again.
+//!
+//! This crate does not use the Kubernetes API. The agent decides which pods should be members, and
+//! the mesh proxy decides which destination addresses are captured.
 
 mod model;
 mod rules;

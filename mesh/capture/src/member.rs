@@ -1,11 +1,12 @@
-//! Takes one sandbox into the mesh and out again, without a failed connection.
+//! Takes one pod's sandbox into the mesh and out again, in such an order that no connection fails.
 //!
 //! ```text
-//! in:   listeners ─▶ a process serves them ─▶ rules ─▶ clients are told
-//! out:  clients are told ─▶ capture ends ─▶ listeners close ─▶ no process: the table goes
+//! join:   bind listeners ─▶ the proxy serves them ─▶ load rules ─▶ tell clients
+//! leave:  tell clients ─▶ stop capturing ─▶ close listeners ─▶ delete the table once no proxy runs
 //! ```
 //!
-//! Each pass compares the wish with the table, so the wish may change at any step.
+//! Each pass compares the desired state with the pod's nftables table, so the desired state may
+//! change at any step.
 
 use std::io;
 use std::sync::Arc;
@@ -20,62 +21,68 @@ use crate::kernel::{self, TableState};
 use crate::rules::{CaptureSettings, TABLE};
 use crate::{Guarded, Hub, Namespace, Pod, PodInfo, Sockets};
 
-/// Time for all clients to learn that the pod is no member.
+/// The time that all clients get to learn that the pod is no longer a mesh member.
 const LEAVE_NOTICE_PERIOD: Duration = Duration::from_secs(3);
-/// Time for the process to accept the last captured connections.
+/// The time that the mesh proxy gets to accept the last captured connections of a leaving pod.
 const LAST_ACCEPT_PERIOD: Duration = Duration::from_secs(1);
-/// Time for the kernel to send a dead process's last bytes, or for a living one to reconnect.
+/// The delay between the loss of the last mesh proxy and the removal of a former member's table. If
+/// the proxy has exited, the kernel can send its last bytes in this time. If the proxy still runs,
+/// it can reconnect to the agent.
 const TABLE_REMOVAL_DELAY: Duration = Duration::from_secs(10);
-/// Delay after a failed pass, and between repairs.
+/// The delay after a failed pass. It is also the minimum time between two reloads of removed rules.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const NO_PROXY_MESSAGE: &str = "waiting for the node's pod of the DaemonSet kube-system/skiff-mesh";
 
-/// The agent's wish for a pod.
+/// The desired state of a pod's mesh membership, as the agent has decided it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Desired {
-    /// The pod. Its addresses do not change.
+    /// The description of the pod. The pod's addresses never change.
     pub info: PodInfo,
-    /// Whether it should be a member.
+    /// Whether the pod should be a mesh member.
     pub is_wanted: bool,
-    /// Whether the API shows it as a member, so that clients send it mutual TLS.
+    /// Whether the API shows the pod as a mesh member. While it does, clients use mutual TLS to
+    /// connect to the pod.
     pub is_announced: bool,
 }
 
-/// The membership of a pod.
+/// The current phase of a pod's mesh membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Phase {
-    /// New connections are not captured.
+    /// The pod is not in the mesh, so its new connections are not captured.
     Outside,
-    /// It waits for this reason.
+    /// The pod should be a member, but has to wait. The string gives the reason.
     Joining(String),
-    /// New connections are captured, whether a process runs or not.
+    /// The pod is a member. Its new connections are captured, even while no mesh proxy runs.
     Member,
-    /// It still accepts mutual TLS.
+    /// The pod is leaving the mesh, but still accepts mutual TLS.
     Leaving,
 }
 
-/// Reconciles the capture in one sandbox.
+/// Reconciles the mesh's listeners and nftables rules in one pod's sandbox.
 pub struct Member {
     hub: Arc<Hub>,
     namespace: Namespace,
-    /// Unknown at first.
+    /// The state of the pod's nftables table, or `None` until a pass has determined it.
     table: Option<TableState>,
     loaded_capture: Option<CaptureSettings>,
-    /// Subscribed while capturing. A pod with `NET_ADMIN` may flush its ruleset.
+    /// Notifications about changes to the nftables table, subscribed to while the table captures.
+    /// They are needed because a pod with `NET_ADMIN` can flush its own ruleset.
     notices: Option<TableNotices>,
-    /// The running delay of a step out of the mesh, and its end.
+    /// The timer that delays the next step out of the mesh, as the delay's length and its deadline.
     timer: Option<(Duration, Instant)>,
 }
 
 impl Member {
-    /// Changes nothing yet.
+    /// Creates the reconciler for a sandbox. Nothing in the sandbox changes until [`Self::run`] is
+    /// called.
     pub fn new(hub: Arc<Hub>, namespace: Namespace) -> Self {
         Self { hub, namespace, table: None, loaded_capture: None, notices: None, timer: None }
     }
 
-    /// Follows the wish until its sender is dropped, and tells the phase after each pass. The
-    /// rules stay for the next agent.
+    /// Reconciles the sandbox until the sender of `desired_rx` is dropped, and calls `on_phase`
+    /// after each pass. The nftables rules are left in place, so that the next agent can take them
+    /// over.
     pub async fn run(
         mut self,
         mut desired_rx: watch::Receiver<Desired>,
@@ -99,7 +106,8 @@ impl Member {
                 }
             }
             let deadline = self.timer.map(|(_, deadline)| deadline);
-            // Every arm is cancel-safe. A pass, once begun, finishes.
+            // Every arm is cancel-safe. The pass runs outside the `select!`, so it is never
+            // cancelled halfway.
             tokio::select! {
                 _ = desired_rx.changed() => {}
                 _ = hub_rx.changed() => {}
@@ -142,10 +150,11 @@ impl Member {
         self.finish_leaving(&desired.info).await
     }
 
-    /// Offers the pod, and loads its rules once a process serves it. Returns the reason of a
-    /// process that refuses.
+    /// Offers the pod to the mesh proxies, and loads the pod's nftables rules once a proxy serves
+    /// the pod. Returns `Some` with the reason if a proxy reports that it cannot serve the pod.
     async fn ensure_capture(&mut self, desired: &Desired) -> io::Result<Option<String>> {
-        // Asked first: a process hands back its listeners before it counts.
+        // Check for a proxy before looking for existing listeners. A proxy hands back its listeners
+        // before it counts as connected, so this order never binds a second set of listeners.
         let has_proxy = self.hub.has_proxy();
         let info = Arc::new(PodInfo { is_leaving: !desired.is_wanted, ..desired.info.clone() });
         let sockets = match self.offered_sockets(&info) {
@@ -176,7 +185,8 @@ impl Member {
         Ok(None)
     }
 
-    /// Closes the listeners, and removes the table when it can carry no connection any more.
+    /// Closes the pod's listeners, and removes the nftables table once no captured connection can
+    /// need it any more.
     async fn finish_leaving(&mut self, info: &PodInfo) -> io::Result<Phase> {
         if self.table == Some(TableState::Draining) {
             if self.offered_sockets(info).is_some() && !self.has_waited(LAST_ACCEPT_PERIOD) {
@@ -223,13 +233,15 @@ impl Member {
         Ok(())
     }
 
-    /// The pod's listeners, unless they are those of an earlier sandbox.
+    /// Returns the listeners that the hub has for the pod. Returns `None` if there are none, or if
+    /// they belong to an earlier sandbox of the pod.
     fn offered_sockets(&self, info: &PodInfo) -> Option<Arc<Sockets>> {
         let sockets = self.hub.state_tx.borrow().pods.get(&info.uid)?.sockets.clone();
         sockets.namespace.is_same_as(&self.namespace).then_some(sockets)
     }
 
-    /// The phase of a wanted pod.
+    /// Returns the phase of a pod that should be a member: `Member` if its connections are
+    /// captured, and otherwise `Joining` with `waiting_reason`.
     fn member_or_joining(&self, waiting_reason: String) -> Phase {
         if self.table == Some(TableState::Capturing) {
             Phase::Member
@@ -238,7 +250,8 @@ impl Member {
         }
     }
 
-    /// Starts the timer for `delay`, unless it runs. Returns whether it has ended.
+    /// Returns whether the timer for `delay` has expired. Starts that timer if it is not running
+    /// yet.
     fn has_waited(&mut self, delay: Duration) -> bool {
         self.timer.take_if(|(running_delay, _)| *running_delay != delay);
         self.timer.get_or_insert((delay, Instant::now() + delay));
@@ -246,7 +259,8 @@ impl Member {
     }
 }
 
-/// Waits until another program removes a part of the table.
+/// Waits until another process removes a part of the mesh's nftables table. Returns `None`
+/// immediately if there is no subscription to notifications.
 async fn wait_for_rule_removal(notices: Option<&mut TableNotices>) -> Option<()> {
     let notices = notices?;
     while notices.changed().await.is_ok_and(|touched| !touched.own) {}

@@ -1,4 +1,4 @@
-//! The data that the agent and the process exchange.
+//! The data types that the agent and the mesh proxy send to each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -6,64 +6,67 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// The agent's description of a pod. It is ahead of the pod's status in the API.
+/// The agent's description of a pod. It can be newer than the pod's status in the API.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodInfo {
-    /// Its UID.
+    /// The pod's UID.
     pub uid: String,
-    /// Its namespace in the API.
+    /// The pod's Kubernetes namespace.
     pub namespace: String,
-    /// Its name.
+    /// The pod's name.
     pub name: String,
-    /// Its ServiceAccount.
+    /// The name of the pod's ServiceAccount.
     pub account: String,
-    /// Its labels.
+    /// The pod's labels.
     pub labels: BTreeMap<String, String>,
-    /// Kind and name of its controller.
+    /// The kind and name of the controller that owns the pod, if there is one.
     pub owner: Option<(String, String)>,
-    /// Its declared TCP ports. A name may be empty.
+    /// The name and number of each TCP port that the pod declares. A name may be empty.
     pub ports: Vec<(String, u16)>,
-    /// Its addresses, the primary first.
+    /// The pod's IP addresses. The address of the primary IP family comes first.
     pub addresses: Vec<IpAddr>,
-    /// Whether it leaves the mesh, so that its guards no longer apply.
+    /// Whether the pod is leaving the mesh. The access rules of a leaving pod no longer apply.
     pub is_leaving: bool,
 }
 
-/// The state of a process.
+/// A mesh proxy's report to the agent: which pods it serves, and which destinations to capture.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// The destinations to capture, beside the pod range.
+    /// The destinations to capture, in addition to the cluster's pod address ranges.
     pub scope: Scope,
-    /// The pods that it serves, by [`crate::Sockets::id`].
+    /// The pods that the proxy serves, each with its restricted ports. The key is
+    /// [`crate::Sockets::id`].
     pub served: BTreeMap<u64, Guarded>,
-    /// The reasons why it does not serve others.
+    /// For the pods that the proxy cannot serve, the reason why. The key is [`crate::Sockets::id`].
     pub failures: BTreeMap<u64, String>,
 }
 
-/// The destinations of outbound connections that concern the mesh.
+/// The destinations for which a member's outbound connections are captured, left alone or refused.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scope {
-    /// Captured ranges.
+    /// The address ranges to which connections are captured.
     #[serde(with = "ranges")]
     pub ranges: Vec<IpNet>,
-    /// Addresses that are never captured.
+    /// The addresses to which connections are never captured.
     pub exempt: BTreeSet<IpAddr>,
-    /// Captured ports outside the ranges.
+    /// Further addresses and ports, outside `ranges`, to which connections are captured.
     pub captured: BTreeSet<SocketAddr>,
-    /// Service ports that lead nowhere. A listener would make them look open.
+    /// The Service ports that have no backend. The rules refuse connections to these ports, because
+    /// the proxy's listener would accept them and make the ports look open.
     pub refused: BTreeSet<SocketAddr>,
 }
 
-/// The ports of a pod on which connections from before the mesh are reset.
+/// The ports of a pod that access rules restrict. On these ports, connections that were opened
+/// before the pod joined the mesh are reset.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Guarded {
-    /// Whether a port is guarded.
+    /// Whether a port is restricted if `except` does not list it.
     pub by_default: bool,
-    /// The ports for which the opposite holds.
+    /// The ports that are exceptions to `by_default`.
     pub except: BTreeSet<u16>,
 }
 
@@ -73,18 +76,19 @@ impl Guarded {
     }
 }
 
-/// The connections that a listener gets.
+/// The role of a listener, which determines the captured connections that it receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// Those that the pod opens.
+    /// The listener receives the connections that the pod opens.
     Outbound,
-    /// Inbound ones whose time to live suggests a member. It proves nothing.
+    /// The listener receives inbound connections whose IP time to live (TTL) suggests that the
+    /// client is a mesh member. The TTL is only a hint, and proves no identity.
     Mesh,
-    /// All other inbound ones.
+    /// The listener receives all inbound connections that the `Mesh` listener does not receive.
     Plain,
 }
 
-/// Address ranges as text.
+/// Serializes and deserializes address ranges as strings in CIDR notation.
 pub(crate) mod ranges {
     use ipnet::IpNet;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};

@@ -1,7 +1,7 @@
-//! Makes sockets in a pod's network namespace.
+//! Creates sockets in a pod's network namespace.
 //!
-//! A socket stays in the namespace in which it was created, so a thread enters only for that
-//! one call.
+//! A socket always belongs to the namespace in which it was created. A thread therefore enters the
+//! pod's namespace only for the system call that creates the socket.
 
 use std::fs::File;
 use std::io;
@@ -20,18 +20,22 @@ use tokio::sync::oneshot;
 use crate::ports::HOLD_SOCKET_PREFIX;
 use crate::rules::{MESH_TTL, PROXY_MARK};
 
-/// A pod's network namespace. It lasts as long as any clone.
+/// A handle to a pod's network namespace. The namespace exists as long as any clone of the handle
+/// does.
 #[derive(Debug, Clone)]
 pub struct Namespace(pub(crate) Arc<File>);
 
 impl Namespace {
-    /// Opens a file such as `/proc/PID/ns/net`.
+    /// Opens a network namespace by the path of its file, such as `/proc/PID/ns/net`.
     pub fn open(path: &Path) -> io::Result<Self> {
         Ok(Self(Arc::new(File::open(path)?)))
     }
 
-    /// A socket for a connection in the pod's name, which is not captured again. With
-    /// `is_mutual`, its time to live tells the destination to expect a ClientHello.
+    /// Creates a socket with which the mesh proxy connects to `to` on behalf of the pod. The rules
+    /// do not capture this connection again.
+    ///
+    /// If `is_mutual` is true, the socket gets a special IP time to live, which tells the
+    /// destination to expect a TLS ClientHello.
     pub fn outbound(&self, to: SocketAddr, is_mutual: bool) -> io::Result<TcpSocket> {
         let socket = self.new_tcp_socket(to)?;
         socket.set_mark(PROXY_MARK)?;
@@ -43,22 +47,27 @@ impl Namespace {
         Ok(TcpSocket::from_std_stream(socket.into()))
     }
 
-    /// A socket for a connection to the pod's application, which sees `client` as its peer.
+    /// Creates a socket with which the mesh proxy connects to the pod's application. The
+    /// application sees `client` as the source address.
     pub fn inbound(&self, client: IpAddr) -> io::Result<TcpSocket> {
         let from = SocketAddr::new(client.to_canonical(), 0);
         let socket = self.new_tcp_socket(from)?;
-        // Both options also apply to IPv6. A port that `bind` chose would be lost to all of the
-        // pod's own connections.
+        // Both options also apply to IPv6. The second option delays the choice of a port until
+        // `connect`. If `bind` chose the port, none of the pod's own connections could use that
+        // port.
         setsockopt(&socket, sockopt::IpTransparent, &true)?;
         setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
-        // After five silent days conntrack would forget it, and replies would leave in plain.
+        // Conntrack forgets a connection after five days without traffic, and replies would then
+        // leave the pod unencrypted. TCP keep-alive prevents that.
         socket.set_keepalive(true)?;
         socket.bind(&from.into())?;
         Ok(TcpSocket::from_std_stream(socket.into()))
     }
 
-    /// Shows the agent that the process has bytes of this pod in memory, until the result is
-    /// dropped. The sign is an abstract Unix socket, so it also ends with the process.
+    /// Signals to the agent that the mesh proxy still has bytes of this pod in memory. The signal
+    /// lasts until the returned descriptor is dropped.
+    ///
+    /// The signal is an abstract Unix socket, so it also disappears if the proxy exits.
     pub fn hold(&self) -> io::Result<std::os::fd::OwnedFd> {
         let _entered = self.enter()?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -74,7 +83,8 @@ impl Namespace {
         Socket::new(Domain::for_address(family_address), Type::STREAM.nonblocking(), None)
     }
 
-    /// Runs `work` on a thread of its own in the namespace. Child processes inherit it.
+    /// Runs `work` on a separate thread that has entered this network namespace. Child processes of
+    /// `work` inherit the namespace.
     pub(crate) async fn run_inside<T: Send + 'static>(
         &self,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
@@ -84,7 +94,8 @@ impl Namespace {
         output_rx.await.map_err(io::Error::other)?
     }
 
-    /// The part of [`Self::run`] that is compiled once, not for each caller.
+    /// The non-generic part of [`Self::run_inside`]. It is compiled only once, instead of once for
+    /// each caller.
     async fn run_boxed_inside(
         &self,
         work: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -112,7 +123,7 @@ impl Namespace {
     }
 }
 
-/// Returns the thread to its own namespace when dropped.
+/// Moves the thread back to its original network namespace when it is dropped.
 struct EnteredNamespace {
     original_namespace: File,
 }
@@ -120,7 +131,8 @@ struct EnteredNamespace {
 impl Drop for EnteredNamespace {
     fn drop(&mut self) {
         if let Err(error) = setns(&self.original_namespace, CloneFlags::CLONE_NEWNET) {
-            // A panic would be caught, and the thread would go on to work inside the pod.
+            // Abort instead of panicking. A panic would be caught, and the thread would then do
+            // other work inside the pod's network namespace.
             tracing::error!(%error, "cannot leave a pod's network namespace");
             std::process::abort();
         }

@@ -1,4 +1,6 @@
-//! Reads the TCP ports in use in the calling thread's namespace, and prevents collisions with them.
+//! Finds out which TCP ports and connections a pod uses, and prevents collisions with them.
+//!
+//! Each function acts on the network namespace of the calling thread.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -8,9 +10,10 @@ use skiff_hostnet::flows;
 use skiff_ip::Family;
 
 const RESERVED_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
-/// Most reserved ports, of about 28,000. Their list must fit one page.
+/// The maximum number of reserved ports, out of about 28,000 ephemeral ports. The list of reserved
+/// ports must fit into one memory page.
 const MAX_RESERVED_PORTS: usize = 512;
-/// The start of the names of [`crate::Namespace::hold`].
+/// The prefix of the names of the abstract Unix sockets that [`crate::Namespace::hold`] creates.
 pub(crate) const HOLD_SOCKET_PREFIX: &str = "skiff-mesh-hold-";
 
 /// The ports on which the pod listens.
@@ -20,8 +23,11 @@ pub(crate) fn listening_ports() -> io::Result<BTreeSet<u16>> {
     Ok(listeners.map(|(local, _)| local).collect())
 }
 
-/// Keeps deliveries off the source ports of the pod's present clients. Conntrack does not know
-/// these connections, and a delivery with the same addresses and ports would reset one.
+/// Reserves the source ports of the clients that are already connected to the pod.
+///
+/// The mesh proxy connects to the application from the client's address. Conntrack does not know
+/// the existing connections, so a new connection with the same addresses and ports would reset one
+/// of them.
 pub(crate) fn reserve_client_source_ports() -> io::Result<()> {
     let listening = listening_ports()?;
     let inbound = open_port_pairs()?
@@ -35,8 +41,10 @@ pub(crate) fn reserve_client_source_ports() -> io::Result<()> {
     fs::write(RESERVED_PORTS_SYSCTL, ports.join(","))
 }
 
-/// Deletes the conntrack entries of connections that ended unseen, between two tables. Such an
-/// entry lasts for days, and would get the next connection from its port refused.
+/// Deletes the conntrack entries of connections that closed while the pod had no mesh table.
+///
+/// Conntrack did not see these connections close. Such an entry lasts for days, and the next
+/// connection from the same port would be refused.
 pub(crate) fn delete_stale_conntrack_entries(pod_addresses: &[IpAddr]) -> io::Result<()> {
     let open = BTreeSet::from_iter(open_port_pairs()?);
     for &pod_ip in pod_addresses {
@@ -50,18 +58,22 @@ pub(crate) fn delete_stale_conntrack_entries(pod_addresses: &[IpAddr]) -> io::Re
     Ok(())
 }
 
-/// Whether a socket has bytes to send, or is in `CLOSE_WAIT`: its reader may still hold some.
+/// Whether any socket has bytes to send or is in the state `CLOSE_WAIT`. In that state, the process
+/// that reads the socket may still have bytes to forward.
 pub(crate) fn has_unsent_bytes() -> io::Result<bool> {
     Ok(read_tcp_socket_table()?.lines().any(|line| {
         let mut fields = line.split_whitespace().skip(3);
         let state = fields.next();
         let queues = fields.next().and_then(|field| field.split_once(':'));
+        // The state `08` is `CLOSE_WAIT`.
         state == Some("08") || queues.is_some_and(|(unsent, _)| unsent != "00000000")
     }))
 }
 
-/// Whether bytes wait for a slow peer, in the process or in a socket. A peer that has ignored four
-/// retransmissions, which take 3 s, has probably ended too.
+/// Whether bytes are waiting for a slow peer, either in the mesh proxy or in a socket.
+///
+/// A peer that has ignored four retransmissions (about 3 s) does not count, because it has probably
+/// terminated too.
 pub(crate) fn has_slow_peer() -> io::Result<bool> {
     let is_waiting_for_peer = |line: &str| {
         let hex_field = |index| {
@@ -77,8 +89,8 @@ pub(crate) fn has_slow_peer() -> io::Result<bool> {
     Ok(proxy_has_bytes || read_tcp_socket_table()?.lines().any(is_waiting_for_peer))
 }
 
-/// Whether the peer of any socket has yet to learn of its end: it is not in `FIN_WAIT2`,
-/// `TIME_WAIT` or `LISTEN`.
+/// Whether any connection is still open from the peer's point of view. That is the case for a
+/// socket in any state other than `FIN_WAIT2`, `TIME_WAIT` or `LISTEN`.
 pub(crate) fn has_open_connections() -> io::Result<bool> {
     let is_open = |state| matches!(state, "01" | "02" | "03" | "04" | "08" | "09" | "0B");
     Ok(read_tcp_socket_table()?
@@ -87,14 +99,15 @@ pub(crate) fn has_open_connections() -> io::Result<bool> {
         .any(is_open))
 }
 
-/// The local and remote port of each listening or established socket.
+/// Returns the local and the remote port of each listening or established TCP socket.
 fn open_port_pairs() -> io::Result<Vec<(u16, u16)>> {
     Ok(read_tcp_socket_table()?.lines().filter_map(parse_port_pair).collect())
 }
 
 fn read_tcp_socket_table() -> io::Result<String> {
     let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
-    // An IPv6 socket also takes IPv4, but a kernel may lack the family.
+    // IPv6 sockets can also carry IPv4 connections, so read both files. The file `tcp6` is missing
+    // if the kernel has no IPv6 support.
     let v6 = match read("tcp6") {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         other => other?,
@@ -102,7 +115,11 @@ fn read_tcp_socket_table() -> io::Result<String> {
     Ok(read("tcp")? + &v6)
 }
 
-/// Reads a line such as `0: 00000000:1F90 00000000:0000 0A …`. The fourth field is the state.
+/// Parses the local and the remote port from a line of `/proc/net/tcp`, such as
+/// `0: 00000000:1F90 00000000:0000 0A …`.
+///
+/// The fourth field is the socket's state. Returns `None` unless the state is `ESTABLISHED` (`01`)
+/// or `LISTEN` (`0A`).
 fn parse_port_pair(line: &str) -> Option<(u16, u16)> {
     let mut fields = line.split_whitespace().skip(1);
     let mut next_port = || u16::from_str_radix(fields.next()?.split_once(':')?.1, 16).ok();

@@ -1,4 +1,5 @@
-//! Listeners in a pod's network namespace, to which the rules redirect.
+//! The listeners in a pod's network namespace, to which the nftables rules redirect captured
+//! connections.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -8,34 +9,37 @@ use skiff_ip::Family;
 
 use crate::{Namespace, PodInfo, Role};
 
-/// Candidates for listeners. The kernel would choose from 32768 to 60999, where applications
-/// listen too, as gRPC does on 50051.
+/// The ports that the mesh's listeners may use. They lie above the range from which the kernel
+/// would choose (32768 to 60999), because applications listen in that range too, such as gRPC on
+/// 50051.
 pub const LISTENER_PORTS: Range<u16> = 61_871..62_000;
-/// Connections that wait while no process accepts. Further clients repeat their SYN.
+/// The maximum number of connections that can wait in a listener while no mesh proxy accepts them.
+/// Further clients have to retransmit their SYN.
 const BACKLOG: i32 = 4096;
 
-/// The namespace and listeners of one member.
+/// The network namespace and the listeners of one mesh member.
 #[derive(Debug)]
 pub struct Sockets {
-    /// Identifies these listeners on the node.
+    /// A number that identifies this set of listeners on the node. It is the inode of the first
+    /// listener.
     pub id: u64,
     /// The pod's network namespace.
     pub namespace: Namespace,
-    /// One for each role and IP family.
+    /// One listener for each combination of role and IP family.
     pub listeners: Vec<Listener>,
 }
 
-/// A non-blocking listener that several processes share.
+/// A non-blocking TCP listener that the agent and the mesh proxies share.
 #[derive(Debug)]
 pub struct Listener {
-    /// The connections that it gets.
+    /// The kind of connections that this listener receives.
     pub role: Role,
-    /// The socket.
+    /// The listening socket.
     pub socket: TcpListener,
 }
 
 impl Sockets {
-    /// Binds ports that the pod neither uses nor declares.
+    /// Binds the pod's mesh listeners, on ports that the pod neither uses nor declares.
     pub(crate) fn bind(namespace: Namespace, pod: &PodInfo) -> io::Result<Self> {
         let mut listeners = Vec::new();
         for &pod_ip in &pod.addresses {
@@ -76,7 +80,8 @@ fn listen_on_free_port(
         let address = SocketAddr::new(ip, port);
         let socket = namespace.new_tcp_socket(address)?;
         socket.set_reuse_address(true)?;
-        // Accepted sockets inherit it. Conntrack forgets a redirection after five silent days.
+        // Conntrack forgets a redirection after five days without traffic. TCP keep-alive prevents
+        // that, and accepted sockets inherit the option.
         socket.set_keepalive(true)?;
         match socket.bind(&address.into()).and_then(|()| socket.listen(BACKLOG)) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}

@@ -1,4 +1,7 @@
-//! SPIFFE identities: certificates, their renewal, and the directory of members.
+//! The identities of mesh members, in the form that the SPIFFE standard defines.
+//!
+//! This crate obtains and renews the members' certificates. Its directory tells which pod, and so
+//! which identity, is at each address.
 
 pub mod directory;
 

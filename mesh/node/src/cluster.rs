@@ -1,6 +1,7 @@
-//! The process's knowledge of the cluster, and the choice between mutual TLS and plain text.
+//! The mesh proxy's view of the cluster, with which it chooses between mutual TLS and plaintext.
 //!
-//! It covers all Services, so the process's size and the time of an update grow with their number.
+//! The view includes all Services, so the proxy's memory use and the duration of an update grow
+//! with the number of Services.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,10 +19,11 @@ use tokio::sync::watch;
 
 use crate::ranges::ServiceRanges;
 
-/// Every member's table lists the Services' ports. With more, unlisted ports look open instead.
+/// The maximum number of Service ports that are listed in each member's nftables table. If the
+/// cluster has more, none are listed, and ports that a Service does not have then look open.
 const MAX_LISTED_SERVICE_PORTS: usize = 1000;
 
-/// The state that all pods share.
+/// The mesh proxy's state that all pods on the node share.
 pub(crate) struct Cluster {
     pub(crate) link: Link,
     pub(crate) directory: Directory,
@@ -31,7 +33,7 @@ pub(crate) struct Cluster {
     pub(crate) ranges_rx: watch::Receiver<Option<ServiceRanges>>,
 }
 
-/// The reason why a pod's connections are not served.
+/// The reason why the mesh proxy does not serve a pod's connections.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NotServing {
     #[error("the policies are not listed yet")]
@@ -47,13 +49,14 @@ impl From<NotServing> for String {
 }
 
 impl Cluster {
-    /// The newest routes and guards.
+    /// Returns the newest routing table, which contains the routes and the access rules.
     pub(crate) fn routing_table(&self) -> Result<Arc<Table>, NotServing> {
         self.table_rx.borrow().clone().ok_or(NotServing::PoliciesNotLoaded)
     }
 
-    /// The destinations that the agent has to capture, and the ports of Services; `None`
-    /// until everything is listed.
+    /// Returns the destinations that the agent has to capture, and the address and port of each
+    /// Service port. Returns `None` until the routing table and the Service address ranges have
+    /// been loaded.
     pub(crate) fn capture_scope(&self) -> Option<(Scope, BTreeSet<SocketAddr>)> {
         let table = self.routing_table().ok()?;
         let ranges = self.ranges_rx.borrow().clone()?;
@@ -71,8 +74,11 @@ impl Cluster {
         Some((scope, table.listed_addresses().take_while(|_| is_within_limit).collect()))
     }
 
-    /// The pod behind a host port or a Service's address, or else `to` itself. Hand-made endpoints
-    /// and the URLs in policies name such addresses, and a node would translate them unseen.
+    /// Translates a Service's address or a member's host port into the address of a pod. Returns
+    /// any other address unchanged.
+    ///
+    /// Manually created endpoints and the URLs in policies can refer to such addresses. If the node
+    /// translated them instead, the proxy would not know which pod it connects to.
     pub(crate) fn translate_to_pod_address(&self, client: &Workload, to: SocketAddr) -> SocketAddr {
         let random_service_endpoint = || {
             let is_captured = |table: &Arc<Table>| {
@@ -90,8 +96,11 @@ impl Cluster {
         self.directory.behind_host_port(to).filter(is_member).unwrap_or(to)
     }
 
-    /// The member at an address; `None` for plain text. Fails for an address that could lead
-    /// to a member unnoticed: that of an unknown pod, or one that the node translates.
+    /// Returns the mesh member at an address, or `None` if the connection should use plaintext.
+    ///
+    /// Fails if the address could lead to a member without the proxy noticing. That is true for a
+    /// pod address that the directory does not know, and for a Service address, which the node
+    /// would translate.
     pub(crate) fn member_at(&self, ip: IpAddr) -> io::Result<Option<Arc<Workload>>> {
         let reason = match self.directory.get(ip) {
             Some(pod) => return Ok(pod.is_member.then_some(pod)),
@@ -102,7 +111,8 @@ impl Cluster {
         Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
     }
 
-    /// Gives the watch a moment to bring the pod at an address, if it is one for pods.
+    /// If `ip` is in a pod address range, waits a short time until the directory knows the pod.
+    /// Fails if the pod does not appear.
     pub(crate) async fn wait_for_pod(&self, ip: IpAddr) -> io::Result<()> {
         if self.directory.get(ip).is_none() && self.is_pod_address(ip) {
             self.directory.wait_for(ip).await?;
@@ -110,18 +120,21 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives the watch a moment to bring the Service at an address, if it is one for Services.
+    /// If `ip` is in a Service address range, waits a short time until the routing table contains
+    /// the Service.
     pub(crate) async fn wait_for_service(&self, ip: IpAddr) {
         if self.is_in_service_range(ip) {
             let mut table_rx = self.table_rx.clone();
             let known = table_rx
                 .wait_for(|table| table.as_ref().is_some_and(|table| table.is_cluster_ip(ip)));
-            // `member_at` refuses an address that stays unknown.
+            // A timeout is ignored here, because `member_at` later rejects an address that is still
+            // unknown.
             let _ = tokio::time::timeout(PATIENCE, known).await;
         }
     }
 
-    /// A node's end of the tunnel is in the pods' range too.
+    /// Whether `ip` is an address for pods. A node's tunnel address does not count, although it
+    /// lies in a pod address range too.
     fn is_pod_address(&self, ip: IpAddr) -> bool {
         self.link.pod_ranges().iter().any(|range| range.contains(&ip.to_canonical()))
             && !self.routing_table().is_ok_and(|table| table.is_tunnel_end(ip))

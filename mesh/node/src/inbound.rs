@@ -1,4 +1,7 @@
-//! Connections that enter a pod: checked by its guards, then delivered from the client's address.
+//! Handles the connections that enter a pod.
+//!
+//! The pod's access rules check each connection. The proxy then connects to the application, and
+//! uses the client's address as the source.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,14 +19,15 @@ use tokio::net::TcpSocket;
 use crate::cluster::Cluster;
 use crate::pod::LocalPod;
 
-/// The hop behind a pod's inbound listeners.
+/// The server's side of the mesh proxy for one pod. It handles the connections from the pod's
+/// inbound listeners.
 pub(crate) struct InboundHop {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) namespace: Namespace,
     pub(crate) tls: Arc<ServerConfig>,
-    /// The pod's outbound dialler.
+    /// The dialler for connections that leave the pod.
     pub(crate) outbound_dialler: Dialler,
 }
 
@@ -62,7 +66,8 @@ impl Hop for InboundHop {
     }
 }
 
-/// Dials the application for one client. A guard's own calls leave like those of the pod.
+/// Connects to the pod's application on behalf of one client. If an access rule calls another
+/// server, that call leaves in the same way as the pod's own outbound connections.
 struct ApplicationDialler {
     namespace: Namespace,
     client: IpAddr,

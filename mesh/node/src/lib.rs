@@ -1,15 +1,18 @@
-//! The mesh's process on a node: serves the connections of its member pods.
+//! The mesh proxy: the process on each node that forwards the connections of the node's mesh
+//! members.
 //!
 //! ```text
-//!  agent ── pods, listeners ─▶ members ─▶ outbound, inbound ◀─ asked by the gateway's proxy
-//!  API ──── routes, guards, pods, ranges ─▶ cluster ─┘
+//!  agent ── pods, listeners ─▶ members ─▶ outbound, inbound ◀─ called by the gateway's proxy code
+//!  API ──── routes, policies, pods, ranges ─▶ cluster ─┘
 //! ```
 //!
-//! `run` joins the parts and `members` follows the agent's pods. For each connection the proxy
-//! asks `outbound` or `inbound` for the destination and for a socket to it.
+//! `run` connects the parts, and `members` tracks the pods that the agent sends. The forwarding
+//! code is shared with the gateway. For each connection, that code calls `outbound` or `inbound` to
+//! get the destination and a socket to the destination.
 //!
-//! Everything is in memory. A running process serves on without its agent and without masters;
-//! a new one needs both, and connections wait in the listeners' queues until then.
+//! All state is in memory. A running mesh proxy keeps serving even if its agent and the masters are
+//! down. A new mesh proxy needs both the agent and a master. Until it has reached them, connections
+//! wait in the listeners' queues.
 
 mod run;
 

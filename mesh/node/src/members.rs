@@ -1,7 +1,8 @@
-//! Serves the pods that the agent offers.
+//! Starts and stops serving the pods that the agent sends to the mesh proxy.
 //!
-//! A pod's listeners are served only once its certificate and the policies are there. The agent
-//! loads the pod's rules after that report, so no connection meets a half-ready hop.
+//! The proxy serves a pod's listeners only after it has the pod's certificate and the policies. It
+//! then reports the pod as served, and only then does the agent load the pod's nftables rules. So
+//! no connection is captured before the proxy is ready for it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,15 +24,17 @@ use crate::inbound::InboundHop;
 use crate::outbound::{OutboundHop, PodDialler};
 use crate::pod::LocalPod;
 
-/// Pause before another look at a pod that cannot be served.
+/// The delay before the proxy tries again to serve a pod that it could not serve.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct Members {
     cluster: Arc<Cluster>,
     proxy: Arc<Proxy>,
-    /// By the id of their sockets.
+    /// The members whose connections this proxy accepts or is about to accept, by `Sockets::id`.
     members: BTreeMap<u64, Member>,
-    /// By uid. Connections outlast a membership, and the guards of the next one must reach them.
+    /// The pods that are members or still have open connections, by UID. A connection can stay open
+    /// after its pod has left the mesh. If the pod joins again, its access rules must apply to that
+    /// connection too.
     pods: BTreeMap<String, Weak<LocalPod>>,
     recheck_tx: watch::Sender<()>,
     is_accepting: bool,
@@ -41,10 +44,12 @@ struct Member {
     pod: Arc<LocalPod>,
     sockets: Arc<Sockets>,
     certificate: Held,
-    /// As of the last update, so that `retry` cannot miss a certificate.
+    /// Whether the certificate had been issued at the last `update`. The value is recorded, so that
+    /// `wait_for_retry` cannot miss a certificate that has arrived since then.
     is_issued: bool,
     serving: Vec<Serving>,
-    /// The origin of its pooled connections, once it is served.
+    /// The dialler that opens the pod's pooled outbound connections, or `None` until the pod is
+    /// served.
     dialler: Option<Dialler>,
 }
 
@@ -60,8 +65,10 @@ impl Members {
         }
     }
 
-    /// Takes the agent's list, and the sockets' ids of its pods that have ended.
-    /// The open connections of a pod that it lacks may finish.
+    /// Updates the members to match the agent's list of pods. `ended` contains the `Sockets::id` of
+    /// each listed pod that has terminated.
+    ///
+    /// If a pod is no longer in the list, its open connections may still finish.
     pub(crate) fn update(&mut self, desired: Pods, ended: &[u64]) {
         let withdrawn = self.pods.iter().filter(|(uid, _)| !desired.contains_key(*uid));
         for pod in withdrawn.filter_map(|(_, pod)| pod.upgrade()) {
@@ -104,7 +111,8 @@ impl Members {
         self.pods.retain(|_, pod| pod.strong_count() > 0);
     }
 
-    /// Serves every pod that can be served, and returns the outcome for each.
+    /// Starts serving every pod that can be served. Returns a report of the served pods, and of the
+    /// reasons why other pods cannot be served.
     pub(crate) fn ensure_served(&mut self) -> Report {
         let mut report = Report::default();
         let Ok(table) = self.cluster.routing_table() else { return report };
@@ -124,7 +132,8 @@ impl Members {
         report
     }
 
-    /// Waits until another pass may serve more pods, or report a newer reason.
+    /// Waits until it is worth calling `ensure_served` again: either a missing certificate has
+    /// arrived, or a pod is still not served after the retry delay.
     pub(crate) async fn wait_for_retry(&self) {
         let waiting = self.members.values().filter(|member| !member.is_issued);
         let mut issued =
@@ -137,12 +146,13 @@ impl Members {
         }
     }
 
-    /// Makes open connections look up their routes and guards again.
+    /// Makes all open connections look up their routes and access rules again.
     pub(crate) fn recheck_open_connections(&self) {
         self.recheck_tx.send_replace(());
     }
 
-    /// Leaves all further connections to other processes.
+    /// Stops accepting connections, so that other mesh proxies on the node receive all new
+    /// connections.
     pub(crate) fn stop_accepting(&mut self) {
         self.is_accepting = false;
         self.members.clear();
@@ -150,7 +160,8 @@ impl Members {
 }
 
 impl Member {
-    /// Safe to repeat.
+    /// Starts accepting connections on the pod's listeners. Does nothing if they are already being
+    /// served.
     fn ensure_serving(
         &mut self,
         cluster: &Arc<Cluster>,
@@ -175,6 +186,7 @@ impl Member {
         Ok(())
     }
 
+    /// Creates the pod's two sides of the proxy, and returns them as (outbound, inbound).
     fn create_hops(&mut self, cluster: &Arc<Cluster>) -> (Arc<dyn Hop>, Arc<dyn Hop>) {
         let dialler = Dialler::new(PodDialler {
             cluster: cluster.clone(),

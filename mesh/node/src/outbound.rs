@@ -1,4 +1,7 @@
-//! Connections that leave a pod: routed by their original destination, sent with its identity.
+//! Handles the connections that leave a pod.
+//!
+//! The proxy routes each connection by its original destination. If the server is a mesh member,
+//! the proxy authenticates with the pod's identity.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,15 +20,18 @@ use tokio::net::TcpSocket;
 use crate::cluster::Cluster;
 use crate::pod::LocalPod;
 
-/// Accounts whose TLS settings a pod keeps. A further one displaces the oldest.
+/// The maximum number of server ServiceAccounts for which a pod caches TLS settings. When the cache
+/// is full, a new entry replaces the oldest entry.
 const MAX_CACHED_TLS_SETTINGS: usize = 8;
 
-/// The hop behind a pod's outbound listeners. The listener tells the pod, never the packet.
+/// The client's side of the mesh proxy for one pod. It handles the connections from the pod's
+/// outbound listeners. The client is identified by the listener that accepted the connection, never
+/// by the packet's source address.
 pub(crate) struct OutboundHop {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) observer: Arc<dyn Observer>,
-    /// A [`FromPod`].
+    /// The dialler for connections that leave the pod. It wraps a [`PodDialler`].
     pub(crate) dialler: Dialler,
 }
 
@@ -38,7 +44,9 @@ impl Hop for OutboundHop {
         })
     }
 
-    /// An unknown address fails only when it is dialled, so open streams outlive their Service.
+    /// Returns the destination of a connection. An unknown address is no error here, and fails only
+    /// when the proxy connects to it. Open connections therefore survive the deletion of their
+    /// Service.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
         let to = peer.destination.ok_or("the original destination is unknown")?;
         let table = self.cluster.routing_table()?;
@@ -67,13 +75,15 @@ impl Hop for OutboundHop {
     }
 }
 
-/// Dials from a pod's network namespace, so that NetworkPolicies see the pod and the real port.
+/// Opens connections from inside a pod's network namespace, so that NetworkPolicies see the pod's
+/// address and the real destination port.
 pub(crate) struct PodDialler {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) namespace: Namespace,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) certificate: Held,
-    /// Settings for the accounts that the pod has called, because each request asks for them.
+    /// The TLS settings for the ServiceAccounts that the pod has recently called, newest first.
+    /// They are cached because every request needs them.
     pub(crate) tls_cache: Mutex<Vec<(Arc<Workload>, Arc<ClientTls>)>>,
 }
 

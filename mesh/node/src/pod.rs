@@ -1,4 +1,7 @@
-//! A pod of this node, as its agent describes it. The directory may not know it yet.
+//! The mesh proxy's record of a pod on its own node.
+//!
+//! The record is based on the agent's description, because the directory of all pods may not know
+//! the pod yet.
 
 use std::sync::Arc;
 
@@ -11,20 +14,20 @@ use skiff_mesh_identity::directory::{Directory, Workload};
 
 use crate::cluster::NotServing;
 
-/// The newest description of a pod, shared by all of its connections.
+/// The newest description of a pod on this node. All connections of the pod share it.
 #[derive(Default)]
 pub(crate) struct LocalPod(RwLock<LocalPodState>);
 
 #[derive(Default)]
 struct LocalPodState {
-    /// `None` once the agent no longer offers the pod.
+    /// The agent's description of the pod, or `None` after the agent has withdrawn the pod.
     info: Option<Arc<PodInfo>>,
     workload: Arc<Workload>,
     has_ended: bool,
 }
 
 impl LocalPod {
-    /// Takes the agent's description. Returns whether it differs.
+    /// Stores the agent's latest description of the pod. Returns whether anything has changed.
     pub(crate) fn update(&self, info: &Arc<PodInfo>, has_ended: bool) -> bool {
         let state = &mut *self.0.write();
         let has_changed = state.info.as_ref() != Some(info) || state.has_ended != has_ended;
@@ -35,8 +38,9 @@ impl LocalPod {
         has_changed
     }
 
-    /// Follows a pod that the agent no longer offers: it has left the mesh, or has ended.
-    /// Returns whether that is news.
+    /// Updates a pod that the agent no longer offers, because the pod has either left the mesh or
+    /// terminated. The directory tells which is the case. Returns whether the pod's state has
+    /// changed.
     pub(crate) fn mark_withdrawn(&self, directory: &Directory) -> bool {
         let state = &mut *self.0.write();
         let workload = &state.workload;
@@ -57,23 +61,28 @@ impl LocalPod {
         self.0.read().workload.clone()
     }
 
-    /// Fails once the pod has ended. Its connections must close while it still has a network, and
-    /// would keep its namespace and its key.
+    /// Returns the pod's description, or an error if the pod has terminated.
+    ///
+    /// The error makes the proxy close the pod's connections. They must close while the pod still
+    /// has a network, and they would otherwise keep the pod's network namespace and private key in
+    /// memory.
     pub(crate) fn workload_unless_ended(&self) -> Result<Arc<Workload>, NotServing> {
         let state = self.0.read();
         if state.has_ended { Err(NotServing::PodEnded) } else { Ok(state.workload.clone()) }
     }
 
-    /// The policies of a port. A leaving pod has none, because its clients turn to plain text.
+    /// Returns the policies that apply to a port of the pod. A pod that is leaving the mesh has
+    /// none, because its clients are switching to plaintext.
     pub(crate) fn policies_for_port(&self, table: &Table, port: u16) -> Vec<Arc<Policy>> {
         let pod = self.workload();
         if pod.is_member { table.guards(&pod, port) } else { Vec::new() }
     }
 
-    /// The ports on which connections from before the mesh must end.
+    /// Returns the pod's ports that access rules restrict. On these ports, connections that were
+    /// opened before the pod joined the mesh must be reset.
     pub(crate) fn restricted_ports(&self, table: &Table) -> Guarded {
         let restricts = |port| Guards(&self.policies_for_port(table, port)).restricts();
-        // No policy names port 0, so it stands for all ports that none names.
+        // No policy can refer to port 0, so this port represents all ports that no policy mentions.
         let by_default = restricts(0);
         let mut except = table.guarded_ports(&self.workload());
         except.retain(|port| restricts(*port) != by_default);
@@ -81,7 +90,8 @@ impl LocalPod {
     }
 }
 
-/// The fields by which routes and policies select a pod.
+/// Converts the agent's description of a pod into a `Workload`, with the fields by which routes and
+/// policies select the pod.
 fn workload_from_info(info: &PodInfo) -> Workload {
     let PodInfo { uid, namespace, name, account, labels, mut ports, addresses, .. } = info.clone();
     ports.retain(|(name, _)| !name.is_empty());

@@ -1,6 +1,7 @@
-//! Follows the ranges of cluster IPs.
+//! Watches the ServiceCIDRs, which define the address ranges of cluster IPs.
 //!
-//! Whole ranges are captured, so the first connection to a new Service cannot overtake the rules.
+//! The mesh captures whole ranges and not single addresses. So even the first connection to a new
+//! Service is captured, without waiting for an update of the nftables rules.
 
 use std::net::IpAddr;
 
@@ -11,10 +12,10 @@ use skiff_client::{Api, Change, Delays, Reflector, watch_with};
 use skiff_mesh_identity::warn_seldom;
 use tokio::sync::watch;
 
-/// The ranges of all ServiceCIDRs.
+/// The address ranges of all ServiceCIDRs in the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ServiceRanges {
-    /// Each with the name of its ServiceCIDR.
+    /// Each address range, together with the name of its ServiceCIDR.
     ranges: Vec<(String, IpNet)>,
 }
 
@@ -23,7 +24,8 @@ impl ServiceRanges {
         self.ranges.iter().map(|(_, range)| *range)
     }
 
-    /// The address of the Service `kubernetes`: the first of the primary range.
+    /// Returns the cluster IP of the Service `kubernetes`, which is the first address of the
+    /// primary range. Returns `None` while that range is unknown.
     pub(crate) fn api_server_ip(&self) -> Option<IpAddr> {
         let (_, range) = self.ranges.iter().find(|(name, _)| name == "kubernetes")?;
         range.hosts().find(|ip| *ip != range.network())
@@ -47,7 +49,11 @@ impl ServiceRanges {
     }
 }
 
-/// Sends the ranges forever, but never without the primary one, which the masters create again.
+/// Watches the ServiceCIDRs, and sends their ranges to `ranges_tx` after each change. Never
+/// returns.
+///
+/// Nothing is sent while the primary range is missing, because the masters will create that range
+/// again.
 pub(crate) async fn watch_service_ranges(
     client: kube::Client,
     ranges_tx: watch::Sender<Option<ServiceRanges>>,

@@ -1,4 +1,5 @@
-//! Runs one process: its watches, its link to the agent and its proxy.
+//! Runs the mesh proxy: its watches of the API, its link to the agent, and the forwarding of
+//! connections.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -27,25 +28,28 @@ use crate::cluster::Cluster;
 use crate::members::Members;
 use crate::ranges;
 
-/// Connections of all pods together.
+/// The maximum number of open connections, for all pods of the node together.
 const MAX_CONNECTIONS: usize = 65_536;
-/// Time for open connections at a stop: a little less than the pod's grace period.
+/// The time that open connections get to finish when the proxy shuts down. It is a little shorter
+/// than the grace period of the proxy's pod.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(59 * 60);
-/// The heap is trimmed once nothing has changed for this long.
+/// The proxy returns unused heap memory to the operating system after nothing has changed for this
+/// long.
 const HEAP_TRIM_DELAY: Duration = Duration::from_secs(1);
 
-/// Configuration of one process.
+/// The configuration of a mesh proxy.
 #[derive(Debug)]
 pub struct Config {
     /// The node's name.
     pub node: String,
-    /// The node's addresses, one for each family.
+    /// The node's IP addresses, one for each IP family.
     pub addresses: Vec<IpAddr>,
-    /// The name of its own pod.
+    /// The name of the pod in which the proxy runs.
     pub pod: String,
 }
 
-/// Serves until `stop` and until a successor has taken over, then lets open connections finish.
+/// Runs the mesh proxy until `stop` has completed and a new proxy has taken over its pods. Then
+/// waits for the open connections to finish.
 pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -> io::Result<()> {
     info!(node = config.node, "the mesh starts");
     let proxy = Proxy::start(Options { max_connections: MAX_CONNECTIONS, ..Options::default() })?;
@@ -66,12 +70,14 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
     let serve_and_drain = async {
         tokio::select! {
             () = reconcile_until(&cluster, &mut members, &proxy, &config, retired.boxed()) => {}
-            // Never ends. The successor gets the ports when this is dropped.
+            // This future never completes. Dropping it frees the metrics port and the admin port
+            // for the next proxy.
             () = telemetry_server => {}
         }
         info!("waiting for open connections");
         members.stop_accepting();
-        // Open connections still obey new routes and guards.
+        // Keep reconciling while draining, so that new routes and access rules still apply to the
+        // open connections.
         reconcile_until(
             &cluster,
             &mut members,
@@ -83,7 +89,8 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
     };
     tokio::select! {
         () = serve_and_drain => Ok(()),
-        // Stale guards must not serve on. The agent starts another process at once.
+        // If a watch stops, exit instead of serving with stale access rules. The agent starts a new
+        // proxy immediately.
         ended = tasks.join_next() => Err(io::Error::other(format!("a watch ended: {ended:?}"))),
     }
 }
@@ -109,7 +116,8 @@ fn start_watches(client: &Client, config: &Config, tasks: &mut JoinSet<()>) -> A
     Arc::new(Cluster { link, directory, certificates, telemetry, table_rx, ranges_rx })
 }
 
-/// Serves the metrics and admin ports forever, and moves them with the node's addresses.
+/// Serves the metrics port and the admin port, and binds them again whenever the node's addresses
+/// change. Never returns.
 async fn serve_telemetry_ports(
     cluster: &Cluster,
     proxy: &Arc<Proxy>,
@@ -139,7 +147,7 @@ async fn serve_telemetry_ports(
     }
 }
 
-/// Makes a pass after every change, until `end`.
+/// Reconciles the served pods after every change, until the future `end` completes.
 async fn reconcile_until(
     cluster: &Cluster,
     members: &mut Members,
@@ -152,9 +160,11 @@ async fn reconcile_until(
     let mut table_rx = cluster.table_rx.clone();
     let mut ranges_rx = cluster.ranges_rx.clone();
     loop {
-        // Certificates are requested while the first lists still run.
+        // Update the members even before the watches have listed everything, so that the
+        // certificates are requested early.
         let (pods, ended) = {
-            // The link forgets the end of a pod that it has removed, so both are read at once.
+            // The link forgets that a pod has terminated once the pod is removed. So read the pods
+            // and their termination during the same borrow.
             let pods = pods_rx.borrow_and_update();
             let ended = pods.values().filter(|pod| cluster.link.has_ended(pod));
             (pods.clone(), Vec::from_iter(ended.map(|pod| pod.sockets.id)))
@@ -177,14 +187,16 @@ async fn reconcile_until(
     }
 }
 
-/// Never returns.
+/// Returns unused heap memory to the operating system after a delay. Then waits forever, so that it
+/// does not trigger another pass.
 async fn trim_heap_when_idle() {
     sleep(HEAP_TRIM_DELAY).await;
     skiff_malloc::trim();
     std::future::pending().await
 }
 
-/// Names the processes that share the counters of rate limits.
+/// Tells this proxy the admin addresses of all mesh proxies, with which it shares the counters of
+/// rate limits.
 fn set_rate_limit_peers(proxy: &Proxy, mesh_proxies: &[Process], node: &str) {
     let admin_address = |process: &Process| SocketAddr::new(process.addresses[0], mesh::ADMIN_PORT);
     if let Some(local_proxy) = mesh_proxies.iter().find(|process| process.node == node) {
@@ -195,7 +207,7 @@ fn set_rate_limit_peers(proxy: &Proxy, mesh_proxies: &[Process], node: &str) {
     }
 }
 
-/// Dials other processes, which have the same identity as this one.
+/// Opens connections to the other mesh proxies. All mesh proxies have the same identity.
 struct PeerProxyDialler(Held);
 
 impl Dial for PeerProxyDialler {

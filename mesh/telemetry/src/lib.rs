@@ -1,10 +1,13 @@
-//! The mesh's metrics, taps and spans on a node.
+//! Collects the mesh's metrics, taps and tracing spans on one node. A *tap* is a live stream of
+//! events about requests.
 //!
-//! The proxy shows each request to an `observer`, which names both ends from the directory and
-//! passes the result to `series`, `tap` and `spans`. `ports` serves the first two to Prometheus
-//! and to the API server, which adds up the nodes and checks users' rights.
+//! The mesh proxy passes each request to an `observer`. The observer looks up the client and the
+//! server in the directory of pods, and passes the result to `series`, `tap` and `spans`. The
+//! module `ports` serves the metrics to Prometheus, and the statistics and taps to the API server.
+//! The API server combines the data of all nodes, and checks the users' permissions.
 //!
-//! No request waits for any of this: what a reader is too slow for is dropped and counted.
+//! Telemetry never delays a request. If a reader is too slow, data is dropped, and the dropped
+//! items are counted.
 
 mod ports;
 
@@ -26,7 +29,7 @@ use std::sync::Arc;
 use skiff_mesh_identity::directory::Directory;
 pub use skiff_observability::mesh::Side;
 
-/// The measurements of one process.
+/// The metrics, taps and tracing spans of one mesh proxy.
 #[derive(Default)]
 pub struct Telemetry {
     directory: Directory,
@@ -36,12 +39,13 @@ pub struct Telemetry {
 }
 
 impl Telemetry {
-    /// Names pods by `directory`.
+    /// Creates the telemetry of a mesh proxy. It uses `directory` to find the pod at each address.
     pub fn new(directory: Directory) -> Arc<Self> {
         Arc::new(Self { directory, ..Self::default() })
     }
 
-    /// Follows the mesh's ConfigMap, and sends spans to the collector that it names. Never returns.
+    /// Watches the mesh's ConfigMap, and sends spans to the collector that the ConfigMap specifies.
+    /// Never returns.
     pub async fn export(self: Arc<Self>, client: kube::Client) {
         tokio::join!(self.spans.watch_settings(client), self.spans.export_forever());
     }

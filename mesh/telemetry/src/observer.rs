@@ -1,4 +1,5 @@
-//! The observer of one pod's traffic in one direction.
+//! Observes either the inbound or the outbound traffic of one pod, and records it as metrics, tap
+//! events and spans.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -15,20 +16,23 @@ use crate::{Side, Telemetry, redact};
 struct PodObserver {
     telemetry: Arc<Telemetry>,
     side: Side,
-    /// Kept, because connections outlive a pod's entry in the directory.
+    /// The observed pod's record from the directory. It is cached here, because a connection can
+    /// stay open after the directory has removed the pod.
     cached_pod: OnceLock<Arc<Workload>>,
-    /// Stands in until the directory has the pod.
+    /// A record with only the pod's namespace and name. It is used until the directory knows the
+    /// pod.
     placeholder_pod: Workload,
 }
 
-/// A request that a tap or a span describes.
+/// The details of a request that are kept until it finishes, because a tap or a span needs them.
 struct RequestDetails {
     http: Http,
     span: Option<SpanIds>,
 }
 
 impl Telemetry {
-    /// Returns the observer for the calls of a pod, or for the calls to it.
+    /// Returns an observer for a pod. With `Side::Source` it observes the calls that the pod makes,
+    /// and with `Side::Destination` the calls that the pod receives.
     pub fn observer(self: &Arc<Self>, namespace: &str, pod: &str, side: Side) -> Arc<dyn Observer> {
         let placeholder_pod = Workload {
             namespace: namespace.to_owned(),

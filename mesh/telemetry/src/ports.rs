@@ -1,7 +1,8 @@
-//! The metrics port, open to all, and the admin port behind mutual TLS.
+//! Serves the mesh proxy's metrics port, which is open to everyone, and its admin port, which
+//! requires mutual TLS.
 //!
-//! Only a master may read statistics and taps, and only the mesh's other processes may use the
-//! shared rate limits. Each port has its own limit of connections.
+//! Only a master may read statistics and taps, and only the other mesh proxies may use the shared
+//! rate limits. Each port has its own limit on the number of connections.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -31,12 +32,14 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::{Telemetry, prometheus};
 
-/// Connections without an identity. A new one displaces the oldest, so that idle ones lock
-/// nobody out.
+/// The maximum number of unauthenticated connections to one port. At the limit, a new connection
+/// replaces the oldest one, so that idle connections cannot lock other clients out.
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 128;
-/// For a handshake, and for a whole connection to the metrics port.
+/// The time limit for a TLS handshake on the admin port, and for a whole connection to the metrics
+/// port.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(20);
-/// The kernel does not announce that a port is free again.
+/// The delay before another attempt to bind a port or to accept a connection. Binding has to be
+/// retried, because the kernel sends no notification when a port becomes free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_BODY_BYTES: usize = 64 << 10;
 const JSON: &str = "application/json";
@@ -45,7 +48,7 @@ const JSON: &str = "application/json";
 pub(crate) struct PortServer {
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) proxy: Arc<Proxy>,
-    /// Absent on the metrics port.
+    /// The TLS settings of the admin port, or `None` for the metrics port.
     pub(crate) tls: Option<Arc<ServerConfig>>,
 }
 
@@ -56,14 +59,16 @@ enum Caller {
     MeshProxy,
 }
 
-/// A page of metrics may take megabytes, so few exist at a time.
+/// A rendered page of Prometheus metrics. A page can take megabytes, so each page holds a semaphore
+/// permit that limits how many pages exist at the same time.
 struct MetricsPage {
     text: String,
     _permit: SemaphorePermit<'static>,
 }
 
 impl Telemetry {
-    /// Serves both ports until the future is dropped. Waits for a predecessor to free them.
+    /// Serves the metrics port and the admin port until the future is dropped. If an older mesh
+    /// proxy still uses the ports, waits until they are free.
     pub async fn serve(
         self: Arc<Self>,
         addresses: Vec<IpAddr>,
@@ -130,7 +135,9 @@ impl PortServer {
         }
     }
 
-    /// Answers a connection to the metrics port, or identifies a caller of the admin port.
+    /// On the metrics port, serves the whole connection and returns `None`. On the admin port,
+    /// performs the TLS handshake, and returns the stream and the caller if the caller is a master
+    /// or a mesh proxy.
     async fn serve_or_authenticate(self, stream: TcpStream) -> Option<(Box<dyn Stream>, Caller)> {
         stream.set_nodelay(true).ok()?;
         let Some(tls) = self.tls.clone() else {
@@ -172,6 +179,8 @@ impl PortServer {
         }
     }
 
+    /// Returns the content type and the body of the response, or `None` if the response should be
+    /// 404 Not Found.
     async fn handle_request(
         self,
         caller: Caller,

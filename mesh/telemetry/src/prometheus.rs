@@ -1,4 +1,4 @@
-//! The series in Prometheus' text format.
+//! Renders the mesh's metrics in Prometheus' text format.
 
 use std::time::Instant;
 
@@ -55,7 +55,8 @@ pub(crate) fn render_metrics(series: &SeriesTable, dropped_spans: u64) -> String
     skiff_metrics::page(traffic.into_iter().chain(process).chain(skiff_metrics::process()))
 }
 
-/// Prometheus takes a missing label for an empty one.
+/// Returns the name and value of each Prometheus label of a series. Empty labels are left out,
+/// because Prometheus treats a missing label like an empty one.
 fn label_pairs(labels: &Labels) -> Vec<(&'static str, &str)> {
     let side = if labels.reporter == Side::Source { "source" } else { "destination" };
     let mut pairs = vec![("reporter", side)];

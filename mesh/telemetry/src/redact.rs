@@ -1,7 +1,7 @@
-//! Describes requests without their credentials.
+//! Redacts credentials from the descriptions of requests that taps and spans show.
 //!
-//! Any header or query parameter may hold a key, so values are hidden unless they are known to be
-//! harmless.
+//! Any header or query parameter may contain a secret, so each value is hidden unless it is known
+//! to be harmless.
 
 use http::HeaderMap;
 use http::header::HOST;
@@ -15,7 +15,8 @@ const HARMLESS_HEADERS: &str = "accept accept-encoding accept-language accept-ra
     if-modified-since last-modified range retry-after server te traceparent trailer \
     transfer-encoding upgrade user-agent vary via x-b3-parentspanid x-b3-sampled x-b3-spanid \
     x-b3-traceid x-forwarded-for x-forwarded-port x-forwarded-proto x-real-ip x-request-id";
-/// These limits bound the memory of queued events.
+/// The limits on the length of each text and on the number of headers bound the memory that queued
+/// events use.
 const MAX_TEXT_BYTES: usize = 256;
 const MAX_HEADERS: usize = 40;
 
@@ -40,7 +41,11 @@ pub(crate) fn header_lines(headers: &HeaderMap) -> Vec<String> {
     lines.take(MAX_HEADERS).collect()
 }
 
-/// A parser's error quotes the request, and the URL of a key server may carry a key.
+/// Hides possible secrets in the text of an error.
+///
+/// A parser's error can quote the request, so everything from the first quotation mark on is
+/// hidden. A URL, such as the URL of a key server, can contain credentials, so its user name,
+/// password and query values are hidden too.
 pub(crate) fn error_text(text: &str) -> String {
     let first_quote = ["\"", "`", " '"].into_iter().filter_map(|mark| text.find(mark)).min();
     let before_quote = &text[..first_quote.unwrap_or(text.len())];
@@ -62,14 +67,15 @@ fn truncate_text(text: &str) -> String {
 }
 
 fn redact_path_and_query(path: &str, query: Option<&str>) -> String {
-    // Servlet containers put the session after a semicolon.
+    // Java servlet containers put the session ID after a semicolon in the path, so hide that part.
     let segments = path.split('/').map(|segment| match segment.split_once(';') {
         Some((name, _)) => format!("{name};{HIDDEN}"),
         None => segment.to_owned(),
     });
     let path = Vec::from_iter(segments).join("/");
     let Some(query) = query else { return path };
-    // A name without a value may be a token, and `=` its padding.
+    // A query parameter without a value may itself be a token, and a trailing `=` may be the
+    // token's Base64 padding. Hide such a parameter completely.
     let pairs = query.split('&').map(|pair| match pair.trim_end_matches('=').split_once('=') {
         Some((name, _)) => format!("{name}={HIDDEN}"),
         None => HIDDEN.to_owned(),

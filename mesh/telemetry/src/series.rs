@@ -1,7 +1,10 @@
-//! Counters for each set of labels: totals for Prometheus, and the last minute for rates.
+//! Counts the mesh's traffic. Each combination of labels has its own *series* of counters.
 //!
-//! No timer runs. Traffic starts a new slot of the minute when it needs one, and readers and new
-//! series remove the series that have long been idle.
+//! A series has totals for Prometheus, and counts for the last minute from which rates are
+//! computed. The last minute is divided into time slots.
+//!
+//! This module needs no timer. New traffic starts a new time slot when necessary. Series that have
+//! been idle for a long time are removed when the counters are read, or when a series is added.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::BuildHasher;
@@ -15,17 +18,18 @@ use skiff_observability::mesh::{Counts, Labels, MAX_WINDOW_SECONDS, Series, Tota
 
 use crate::sighting::{SeriesKey, Verdict};
 
-/// Upper bounds of Prometheus' buckets, in seconds.
+/// The upper bounds of the buckets of the latency histogram, in seconds.
 pub(crate) const LATENCY_BUCKET_BOUNDS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
-/// One namespace may take half of these.
+/// The maximum number of series. One namespace may use at most half of this number.
 pub(crate) const MAX_SERIES: usize = 4000;
-/// Further statuses of a series count as status 0.
+/// The maximum number of different statuses in one series. Further statuses are counted as status
+/// 0.
 const MAX_STATUSES: usize = 24;
 pub(crate) const RETENTION: Duration = Duration::from_secs(3600);
 const SLOT_DURATION: Duration = Duration::from_secs(5);
 
-/// The HTTP status and the gRPC status.
+/// The HTTP status of a response, and its gRPC status if it has one.
 type ResponseStatus = (u16, Option<u8>);
 
 #[derive(Default)]
@@ -33,7 +37,8 @@ pub(crate) struct SeriesTable(Mutex<SeriesEntries>);
 
 #[derive(Default)]
 struct SeriesEntries {
-    /// By a randomly seeded hash of the key, so that a request copies no names.
+    /// All series, by a randomly seeded hash of their key. The map uses the hash instead of the
+    /// key, so that counting a request copies no strings.
     by_hash: HashMap<u64, Box<SeriesEntry>, foldhash::quality::RandomState>,
     count_by_namespace: HashMap<String, usize>,
     last_pruned: Option<Instant>,
@@ -42,10 +47,12 @@ struct SeriesEntries {
 struct SeriesEntry {
     labels: Arc<Labels>,
     counters: Counters,
-    /// Each with the time of its first traffic.
+    /// The counts of the recent time slots, newest first. Each slot starts at the time of its first
+    /// traffic.
     slots: VecDeque<(Instant, Counts)>,
     last_used: Instant,
-    /// Each open connection holds a clone.
+    /// The byte counters. Each open connection owns a clone of this `Arc`, so the reference count
+    /// tells how many connections are open.
     bytes: Arc<observer::Totals>,
 }
 
@@ -77,6 +84,8 @@ impl SeriesTable {
         *latency_sum_seconds += latency.as_secs_f64();
     }
 
+    /// Counts a connection that is not HTTP, and returns its byte counters. The connection counts
+    /// as open until the caller drops the counters.
     pub(crate) fn record_connection(
         &self,
         key: &SeriesKey<'_>,
@@ -90,7 +99,8 @@ impl SeriesTable {
         entry.bytes.clone()
     }
 
-    /// The series with an end in `namespace`.
+    /// Returns the series whose source or destination is in `namespace`, with their counts for the
+    /// last `window`.
     pub(crate) fn recent_series(
         &self,
         namespace: &str,
@@ -103,7 +113,8 @@ impl SeriesTable {
         wanted.map(|entry| entry.series_for_window(window, now)).collect()
     }
 
-    /// A copy, so that requests do not wait while a page is written.
+    /// Returns a copy of all counters. With a copy, requests do not have to wait for the lock while
+    /// the metrics page is rendered.
     pub(crate) fn copy_counters(&self, now: Instant) -> Vec<(Arc<Labels>, Counters, Totals)> {
         let mut entries = self.0.lock();
         entries.remove_idle_series(now);
@@ -114,6 +125,8 @@ impl SeriesTable {
             .collect()
     }
 
+    /// Locks the table and returns the series for `key`, which is created if necessary. If there
+    /// are too many series, returns the overflow series of the key's namespace instead.
     fn lock_entry(&self, key: &SeriesKey<'_>, now: Instant) -> MappedMutexGuard<'_, SeriesEntry> {
         MutexGuard::map(self.0.lock(), |entries| {
             let mut hash = entries.by_hash.hasher().hash_one(key);
@@ -138,6 +151,7 @@ impl SeriesTable {
 }
 
 impl SeriesEntries {
+    /// Counts a new series for `namespace`. Returns whether the series is within the limits.
     fn admit_new_series(&mut self, namespace: &str, now: Instant) -> bool {
         self.remove_idle_series(now);
         let namespace_count = self.count_by_namespace.entry(namespace.to_owned()).or_default();
@@ -164,7 +178,8 @@ impl SeriesEntries {
 }
 
 impl SeriesEntry {
-    /// Counts a verdict, and returns the current slot.
+    /// Counts a failure or a refusal if `verdict` is one. Returns the counts of the current time
+    /// slot, and starts a new slot if necessary.
     fn record_verdict(&mut self, verdict: Verdict, now: Instant) -> &mut Counts {
         self.last_used = now;
         if self.slots.front().is_none_or(|(start, _)| now - *start >= SLOT_DURATION) {
@@ -192,7 +207,9 @@ impl SeriesEntry {
                 recent.add(counts);
                 covered_seconds = age.as_secs_f64();
             } else if age < window + SLOT_DURATION && covered_seconds > 0.0 {
-                // Slots of different series begin at different times, but rates must add up.
+                // This slot lies only partly inside the window, so count a matching share of its
+                // requests. The slots of different series begin at different times, but their rates
+                // must cover the same period so that they can be added up.
                 let share = (window + SLOT_DURATION - age).div_duration_f64(SLOT_DURATION);
                 earlier_requests = share * counts.requests() as f64;
                 covered_seconds = window.as_secs_f64();

@@ -1,6 +1,8 @@
-//! The two ends of a request or connection. Pure, and without allocations.
+//! Identifies the client and the server of a request or connection. This module does no I/O, and
+//! identifies both without allocating memory.
 //!
-//! All names come from objects and certificates, so no request can make up a series.
+//! All names come from API objects and certificates. So a client cannot create new metric series
+//! through the content of its requests.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,23 +12,27 @@ use skiff_gateway::telemetry::observer::{Flow, Outcome};
 use skiff_mesh_identity::directory::Workload;
 use skiff_observability::mesh::{Labels, Name, Security, Side};
 
-/// UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS.
+/// The gRPC status codes that count as server errors: `UNKNOWN`, `DEADLINE_EXCEEDED`,
+/// `UNIMPLEMENTED`, `INTERNAL`, `UNAVAILABLE` and `DATA_LOSS`.
 const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
 const OUTSIDE: Party<'_> = Party { name: ["", "", "outside"], account: "" };
 
+/// The client and the server of one observed request or connection.
 pub(crate) struct CallEnds<'a> {
     pub(crate) key: SeriesKey<'a>,
-    /// Source and destination; empty for an end that is no pod.
+    /// The names of the source pod and the destination pod. A name is empty if that end is not a
+    /// known pod.
     pub(crate) pod_names: [&'a str; 2],
     pub(crate) from: IpAddr,
     pub(crate) to: Option<SocketAddr>,
 }
 
-/// The borrowed form of [`Labels`].
+/// The key that identifies a metric series. It has the same content as [`Labels`], but borrows its
+/// strings.
 #[derive(Clone, Copy, Hash)]
 pub(crate) struct SeriesKey<'a> {
     reporter: Side,
-    /// Source and destination.
+    /// The source and the destination of the call, in this order.
     ends: [Party<'a>; 2],
     route: Option<[&'a str; 3]>,
     security: Security,
@@ -34,7 +40,7 @@ pub(crate) struct SeriesKey<'a> {
 
 #[derive(Clone, Copy, Hash)]
 struct Party<'a> {
-    /// Namespace, kind and name.
+    /// The namespace, kind and name of the object that represents this client or server.
     name: [&'a str; 3],
     account: &'a str,
 }
@@ -42,14 +48,15 @@ struct Party<'a> {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Verdict {
     Success,
-    /// A server's error, or a client that gave up waiting.
+    /// The server responded with an error, or the client gave up waiting.
     Failure,
-    /// A guard of the mesh has answered.
+    /// An access rule or a rate limit of the mesh rejected the call.
     Refusal,
 }
 
 impl<'a> CallEnds<'a> {
-    /// Describes a call of `local_pod`. `server` is the pod at the endpoint.
+    /// Describes a call that `local_pod` makes. `server` is the pod at the chosen endpoint, if that
+    /// pod is known.
     pub(crate) fn outbound(
         local_pod: &'a Workload,
         server: Option<&'a Workload>,
@@ -69,8 +76,9 @@ impl<'a> CallEnds<'a> {
         Self { key, pod_names, from: flow.peer.address, to: destination_address(flow) }
     }
 
-    /// Describes a call to `local_pod`. `client` is the pod at the source address; a certificate
-    /// overrules it.
+    /// Describes a call that `local_pod` receives. `client` is the pod at the source address. If
+    /// the client's certificate shows another identity, the certificate is trusted and `client` is
+    /// ignored.
     pub(crate) fn inbound(
         local_pod: &'a Workload,
         client: Option<&'a Workload>,
@@ -97,7 +105,8 @@ impl<'a> CallEnds<'a> {
     }
 }
 
-/// The endpoint, or else the address that the client dialled.
+/// Returns the address of the endpoint that the proxy chose. If there is no such address, returns
+/// the address to which the client connected.
 pub(crate) fn destination_address(flow: Flow<'_>) -> Option<SocketAddr> {
     match flow.endpoint {
         Some(Address::Ip(address)) => Some(*address),
@@ -106,7 +115,11 @@ pub(crate) fn destination_address(flow: Flow<'_>) -> Option<SocketAddr> {
 }
 
 impl<'a> SeriesKey<'a> {
-    /// Only mutual TLS proves accounts. Keys must not differ in anything that their labels lack.
+    /// Creates a key. The ServiceAccounts are kept only for mutual TLS, because only certificates
+    /// prove them.
+    ///
+    /// Two keys must not differ in anything that their labels do not show, because the same series
+    /// would then appear twice.
     fn new(
         reporter: Side,
         ends: [Party<'a>; 2],
@@ -135,12 +148,13 @@ impl<'a> SeriesKey<'a> {
         }
     }
 
-    /// The namespace of the reporting pod.
+    /// Returns the namespace of the pod whose side of the proxy reports the call.
     pub(crate) fn reporter_namespace(&self) -> &'a str {
         self.ends[usize::from(self.reporter == Side::Destination)].name[0]
     }
 
-    /// The key under which a namespace's traffic counts once there are too many series.
+    /// Returns the key of the overflow series, which counts a namespace's further traffic when
+    /// there are too many series.
     pub(crate) fn overflow_key(&self) -> Self {
         let other = Party { name: [self.reporter_namespace(), "", "other"], account: "" };
         Self { ends: [other; 2], route: None, ..*self }

@@ -1,4 +1,6 @@
-//! The open taps of a process. Without one, a request pays for one look at an empty list.
+//! The open taps of a mesh proxy. A tap streams events about requests and connections to a reader.
+//!
+//! If no tap is open, the only cost for a request is one check of an empty list.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,17 +9,19 @@ use parking_lot::{Mutex, RwLock};
 use skiff_observability::mesh::tap::{Event, Filter, Line};
 use tokio::sync::Notify;
 
-/// A tap sends at most one batch after each pause, which limits its rate.
+/// The maximum number of events in one batch. A tap waits before it sends each batch, so this
+/// number limits the tap's rate.
 pub(crate) const MAX_BATCH_EVENTS: usize = 100;
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(crate) struct Taps(RwLock<Vec<Weak<Tap>>>);
 
-/// Dropping the tap ends it.
+/// One reader's subscription to events. Dropping the tap cancels the subscription.
 pub(crate) struct Tap {
     filter: Filter,
-    /// With the number of events that did not fit.
+    /// The lines that wait to be sent, and the number of events that were dropped because the batch
+    /// was full.
     batch: Mutex<(Vec<Line>, u64)>,
     has_events: Notify,
 }
@@ -31,6 +35,7 @@ impl Taps {
         tap
     }
 
+    /// Whether any open tap wants the events of pods in `namespace`.
     pub(crate) fn any_covers_namespace(&self, namespace: &str) -> bool {
         self.0.read().iter().filter_map(Weak::upgrade).any(|tap| tap.filter.covers(namespace))
     }
@@ -52,7 +57,7 @@ impl Taps {
 }
 
 impl Tap {
-    /// Waits for the next lines of JSON.
+    /// Waits for the next batch of events, and returns it as lines of JSON.
     pub(crate) async fn next_batch(&self) -> serde_json::Result<String> {
         self.has_events.notified().await;
         tokio::time::sleep(BATCH_DELAY).await;

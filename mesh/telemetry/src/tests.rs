@@ -1,4 +1,5 @@
-//! Drives observers as the proxy does, and reads the results as users do.
+//! Tests the telemetry. The tests call the observers as the mesh proxy does, and read the results
+//! as users do.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,7 +45,8 @@ fn telemetry_with_shop_pods() -> Arc<Telemetry> {
     Telemetry::new(directory)
 }
 
-/// A call from `web` to `db`, as both ends see it. Returns the headers that arrive.
+/// Simulates a call from the pod `web` to the pod `db`, and reports it to the observers of both
+/// pods. Returns the headers that arrive at `db`.
 fn simulate_call(
     telemetry: &Arc<Telemetry>,
     request: http::request::Builder,
@@ -159,7 +161,8 @@ fn rates_of_nodes_add_up_although_their_slots_differ() {
     }
 }
 
-/// Prometheus drops a sample whose labels it has already read on the page.
+/// A series must not appear twice on the metrics page, because Prometheus drops a sample whose
+/// labels it has already read.
 #[test]
 fn a_new_account_repeats_no_series_of_plain_traffic() {
     let series = SeriesTable::default();
@@ -291,7 +294,7 @@ async fn only_a_master_taps_and_its_tap_ends_with_its_connection() {
         let tls = Arc::new(caller.client(process.id()).config.clone());
         let stream = TcpStream::connect(address).await.unwrap();
         let mut stream = skiff_http::connect_tls(tls, address.ip().into(), stream).await.unwrap();
-        // The port may already have closed the member's connection.
+        // Ignore I/O errors, because the server may already have closed the member's connection.
         let _ = stream.write_all(b"GET /tap HTTP/1.1\r\n\r\n").await;
         let mut response = String::new();
         let _ = (&mut stream).take(12).read_to_string(&mut response).await;

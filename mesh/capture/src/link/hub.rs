@@ -1,4 +1,6 @@
-//! The agent's end of the link. During a roll-out two processes are connected.
+//! The agent's end of the Unix socket to the mesh proxies.
+//!
+//! Usually one proxy is connected. During a rollout, the old and the new proxy are both connected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -19,12 +21,14 @@ use tracing::{info, warn};
 use super::wire::{Message, MessageReader, ProcessState, send_message, send_pod, socket_path_in};
 use crate::{Guarded, Pod, Pods, Scope, ports};
 
-/// Tables that are loaded at once. A new scope concerns all members, and `nft` mostly waits.
+/// The maximum number of nftables tables that are loaded at the same time. A change of the captured
+/// destinations affects all members, and `nft` spends most of its time waiting.
 const MAX_CONCURRENT_LOADS: usize = 8;
-/// Pause between looks at the sockets of a pod that has ended. The kernel gives no notice.
+/// The interval for polling the sockets of a terminated pod. Polling is needed because the kernel
+/// sends no notification when they have been flushed.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The members of a node, and the processes that serve them.
+/// The agent's record of the node's mesh members, and of the mesh proxies that serve them.
 pub struct Hub {
     pods_dir: PathBuf,
     scope: Scope,
@@ -35,53 +39,60 @@ pub struct Hub {
 #[derive(Default)]
 pub(crate) struct HubState {
     pub(crate) pods: Pods,
-    /// The UIDs of those pods whose containers have ended for good.
+    /// The UIDs of the pods whose containers have terminated and will not restart.
     ended_uids: BTreeSet<String>,
-    /// In the order of their arrival.
+    /// The latest state of each connected mesh proxy. The key numbers the proxies in the order in
+    /// which they connected.
     proxies: BTreeMap<u64, ProcessState>,
 }
 
 impl Hub {
-    /// `pods_dir` has a directory for each pod's UID. `scope` has the pod ranges and the
-    /// addresses that the agent exempts.
+    /// Creates the hub. `pods_dir` contains one directory for each pod, named after the pod's UID.
+    /// `scope` contains the cluster's pod address ranges, and the addresses that the agent exempts
+    /// from capture.
     pub fn new(pods_dir: PathBuf, scope: Scope) -> Arc<Self> {
         let state_tx = watch::Sender::default();
         let load_permits = Semaphore::new(MAX_CONCURRENT_LOADS);
         Arc::new(Self { pods_dir, scope, state_tx, load_permits })
     }
 
-    /// Binds the socket in `directory`, which only root may enter, and returns the task that
-    /// serves it.
+    /// Binds the Unix socket in `directory`, which only root may enter. Returns the task that
+    /// accepts mesh proxies on this socket.
     pub fn listen(
         self: Arc<Self>,
         directory: &Path,
     ) -> io::Result<impl Future<Output = ()> + Send + use<>> {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let directory = File::open(directory)?;
-        // If the socket of an earlier agent stays, `bind` fails.
+        // Remove the socket file of an earlier agent, because `bind` fails if the file exists.
         let _ = fs::remove_file(socket_path_in(&directory));
         Ok(self.accept_proxies(UnixListener::bind(socket_path_in(&directory))?))
     }
 
-    /// Whether this or an earlier agent may have left listeners or rules in the pod.
+    /// Whether this agent or an earlier agent may have left mesh listeners or rules in the pod.
     pub fn has_touched(&self, uid: &str) -> bool {
         self.marker_path(uid).exists()
     }
 
-    /// Forgets a pod that has no rules or no sandbox any more.
+    /// Forgets a pod whose mesh rules or whose sandbox no longer exist.
     pub fn forget(&self, uid: &str) {
-        // Most pods have no marker, and a stale one only costs a look at the pod's table.
+        // The error is ignored, because most pods have no marker file. A stale marker only causes
+        // one needless check of the pod's nftables table.
         let _ = fs::remove_file(self.marker_path(uid));
         self.withdraw_from_proxies(uid);
     }
 
-    /// Waits until the last bytes of a member's ended containers have left, which may be never.
-    /// A program can connect, write and exit before the process has even dialled onward.
+    /// Waits until the last bytes that a member's terminated containers wrote have left the pod.
+    /// This may never happen, so the caller needs a timeout.
+    ///
+    /// The wait is needed because an application can connect, write and exit before the mesh proxy
+    /// has even connected to the destination.
     pub async fn flushed(&self, uid: &str) {
         self.poll_pod_while(uid, ports::has_unsent_bytes).await;
     }
 
-    /// Waits until slow peers have taken those bytes, for as long as `has_time` holds.
+    /// Waits until slow peers have received the last bytes of a terminated member. Stops waiting as
+    /// soon as `has_time` returns false.
     pub async fn delivered(&self, uid: &str, has_time: impl Fn() -> bool) {
         let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
         let has_slow_peer = || pod.sockets.namespace.run_inside(async { ports::has_slow_peer() });
@@ -90,8 +101,11 @@ impl Hub {
         }
     }
 
-    /// Tells the processes that a member has ended, and waits until they have closed its
-    /// connections, which may be never. Without its network, no peer would learn of their end.
+    /// Tells the mesh proxies that a member has terminated, and waits until they have closed its
+    /// connections. This may never happen, so the caller needs a timeout.
+    ///
+    /// The connections must close before the pod's network is removed, because afterwards no peer
+    /// could learn that they have closed.
     pub async fn end(&self, uid: &str) {
         self.state_tx.send_if_modified(|state| {
             state.pods.contains_key(uid) && state.ended_uids.insert(uid.to_owned())
@@ -106,6 +120,8 @@ impl Hub {
         }
     }
 
+    /// Adds or updates a pod that the mesh proxies should serve. If the pod has terminated, it is
+    /// updated only when it has new listeners.
     pub(crate) fn offer_to_proxies(&self, pod: Pod) -> io::Result<()> {
         let uid = pod.info.uid.clone();
         let has_ended = self.state_tx.borrow().ended_uids.contains(&uid);
@@ -132,7 +148,12 @@ impl Hub {
         !self.state_tx.borrow().proxies.is_empty()
     }
 
-    /// The wishes of the newest process that serves the listeners `id`, or why none does.
+    /// Returns the capture settings for the pod whose listeners have this `id`: the scope, the
+    /// ports of Services, and the pod's restricted ports.
+    ///
+    /// The settings come from the newest mesh proxy that serves the pod, preferably one that is not
+    /// shutting down. If no proxy serves the pod, the error contains the reason that a proxy has
+    /// reported, if any.
     pub(crate) fn capture_settings(
         &self,
         id: u64,
@@ -154,6 +175,7 @@ impl Hub {
         self.scope.ranges.clone()
     }
 
+    /// The path of the marker file, which records that the pod may contain mesh listeners or rules.
     fn marker_path(&self, uid: &str) -> PathBuf {
         self.pods_dir.join(uid).join("mesh")
     }
@@ -183,7 +205,8 @@ impl Hub {
         stream: &UnixStream,
         proxy_id: u64,
     ) -> io::Result<Infallible> {
-        // Take back the listeners of an earlier agent, to which the pods' rules still lead.
+        // The proxy first hands back the pods that it already has. Their listeners may come from an
+        // earlier agent, and the pods' rules still redirect to these listeners.
         let mut reader = MessageReader::default();
         let mut proxy_pods = Pods::new();
         let mut proxy_ended_uids = BTreeSet::new();
@@ -215,7 +238,8 @@ impl Hub {
         }
     }
 
-    /// Sends the differences between our pods and those that the process holds.
+    /// Keeps a mesh proxy up to date, by sending it each difference between the agent's pods and
+    /// the proxy's pods.
     async fn send_pod_changes(
         &self,
         stream: &UnixStream,
@@ -251,7 +275,8 @@ impl Hub {
 }
 
 impl HubState {
-    /// Whether a process retires, and each of its pods has one that stays.
+    /// Whether this proxy is shutting down and may stop accepting connections. It may stop once
+    /// each of its pods is also served by a proxy that is not shutting down.
     fn may_stop_accepting(&self, proxy_id: u64) -> bool {
         let Some(proxy) = self.proxies.get(&proxy_id) else { return false };
         let has_successor =

@@ -1,8 +1,11 @@
-//! The Unix socket between the agent ([`Hub`]) and the mesh's processes ([`Link`]).
+//! The link: a Unix socket between the agent ([`Hub`]) and the node's mesh proxies ([`Link`]).
 //!
-//! The agent sends pods with the descriptors of their namespaces and listeners; a process
-//! reports which of them it serves. Both keep the descriptors, so either may restart: new
-//! connections wait for the next process, and a process hands its pods to the next agent.
+//! The agent sends pods, together with the file descriptors of their network namespaces and
+//! listeners. A proxy reports which of these pods it serves.
+//!
+//! Both sides keep the descriptors, so either side may restart. If the proxy restarts, new
+//! connections wait in the listeners for the next proxy. If the agent restarts, the proxy hands its
+//! pods back to the next agent.
 
 mod hub;
 mod process;
@@ -16,17 +19,17 @@ pub use process::Link;
 
 use crate::{PodInfo, Sockets};
 
-/// The place of the socket's directory in the mesh's container.
+/// The path in the mesh proxy's container of the directory that contains the agent's Unix socket.
 pub const DIRECTORY: &str = "/run/skiff-mesh";
 
-/// The pods to serve, by UID.
+/// The pods that the mesh proxy should serve, by pod UID.
 pub type Pods = BTreeMap<String, Pod>;
 
-/// A pod to serve.
+/// A pod that the mesh proxy should serve.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Pod {
-    /// Its description.
+    /// The agent's description of the pod.
     pub info: Arc<PodInfo>,
-    /// Its namespace and listeners.
+    /// The pod's network namespace and listeners.
     pub sockets: Arc<Sockets>,
 }

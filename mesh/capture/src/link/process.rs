@@ -1,4 +1,4 @@
-//! The process's end of the link.
+//! The mesh proxy's end of the Unix socket to the agent.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -17,14 +17,15 @@ use tracing::warn;
 use super::wire::{Message, MessageReader, ProcessState, send_message, send_pod, socket_path_in};
 use crate::{Pod, Pods, Report};
 
-/// Delay between attempts to reach an agent that is down.
+/// The delay between attempts to connect to the agent while the agent is down.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// A process's connection to its node's agent.
+/// The mesh proxy's connection to the agent of its node.
 #[derive(Clone, Default)]
 pub struct Link {
     pods_tx: watch::Sender<Pods>,
-    /// The sockets' ids of the pods that have ended. It changes before `pods_tx`.
+    /// The `Sockets::id` of each pod that has terminated. This set is always updated before
+    /// `pods_tx`.
     ended_tx: watch::Sender<BTreeSet<u64>>,
     pod_ranges_tx: watch::Sender<Vec<IpNet>>,
     state_tx: watch::Sender<ProcessState>,
@@ -32,35 +33,41 @@ pub struct Link {
 }
 
 impl Link {
-    /// Returns the link, and the task that keeps it connected. The task must last as long as
-    /// any connection: without a process, the agent removes the tables of former members.
+    /// Returns the link, and the task that keeps it connected to the agent.
+    ///
+    /// The task must run as long as the proxy forwards any connection. If no proxy is connected,
+    /// the agent removes the nftables tables of former members, which their open connections still
+    /// need.
     pub fn open(directory: &Path) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let link = Self::default();
         (link.clone(), link.keep_connected(directory.to_owned()))
     }
 
-    /// The pods to serve. They stay while the agent is down.
+    /// Subscribes to the pods that the proxy should serve. The list is kept while the agent is
+    /// down.
     pub fn pods(&self) -> watch::Receiver<Pods> {
         self.pods_tx.subscribe()
     }
 
-    /// Whether the containers of one of these pods have ended for good, so that its connections
-    /// have to close. The receivers of [`Self::pods`] see a change when that happens.
+    /// Whether the pod's containers have terminated and will not restart, in which case the pod's
+    /// connections must be closed. The receivers of [`Self::pods`] are notified when a pod
+    /// terminates.
     pub fn has_ended(&self, pod: &Pod) -> bool {
         self.ended_tx.borrow().contains(&pod.sockets.id)
     }
 
-    /// The ranges of all pods in the cluster. They are known before the first pod.
+    /// The cluster's pod address ranges. The agent sends them before it sends the first pod.
     pub fn pod_ranges(&self) -> Vec<IpNet> {
         self.pod_ranges_tx.borrow().clone()
     }
 
-    /// Replaces the last report.
+    /// Sends a report to the agent, which replaces the previous report.
     pub fn report(&self, report: Report) {
         self.report_with(report, BTreeSet::new());
     }
 
-    /// Like [`Self::report`], with the ports of Services, whose other ports lead nowhere.
+    /// Like [`Self::report`], but also sends `listed`, which contains the address and port of each
+    /// Service port. Connections to any other port of these addresses are refused.
     pub fn report_with(&self, report: Report, listed: BTreeSet<SocketAddr>) {
         self.state_tx.send_if_modified(|state| {
             let has_changed = *state.report != report || state.listed != listed;
@@ -70,11 +77,12 @@ impl Link {
         });
     }
 
-    /// Waits until no pod depends on this process for new connections.
+    /// Tells the agent that this proxy is shutting down. Then waits until no pod depends on this
+    /// proxy for new connections.
     pub async fn retire(&self) {
         self.state_tx.send_modify(|state| state.is_retiring = true);
         if !self.pods_tx.borrow().is_empty() {
-            // The sender is our own.
+            // `wait_for` cannot fail, because `self` owns the channel's sender.
             let _ = self.relieved_tx.subscribe().wait_for(|is_relieved| *is_relieved).await;
         }
     }

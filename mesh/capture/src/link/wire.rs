@@ -1,6 +1,9 @@
-//! Messages of the link: lines of JSON, with descriptors attached to a line's first byte.
+//! The messages between the agent and a mesh proxy, and their encoding.
 //!
-//! During an upgrade the two ends differ in version. Add only fields that have a default.
+//! Each message is one line of JSON. File descriptors are attached to the first byte of the line.
+//!
+//! During an upgrade, the agent and the proxy have different versions. Therefore add only fields
+//! that have a default value.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -21,24 +24,27 @@ use tokio::net::UnixStream;
 
 use crate::{Listener, Namespace, Pod, PodInfo, Report, Role, Sockets};
 
-/// Room for a namespace and the listeners of two IP families.
+/// The size of the buffer for the file descriptors of one message: one network namespace, and three
+/// listeners for each of two IP families.
 const CONTROL_BUFFER_BYTES: usize = rustix::cmsg_space!(ScmRights(7));
-/// Longest message. A report has about 25 bytes for each port in its scope.
+/// The maximum size of a message. A report needs about 25 bytes for each port in its scope.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Message {
-    /// A new or changed pod. A process sends those that it holds, before `Hello`.
+    /// A new or changed pod. The agent sends this message, and so does a proxy that hands back its
+    /// pods before `Hello`.
     Put(Parcel),
-    /// From the agent: the pod with this UID is no longer captured.
+    /// The agent tells a proxy that the connections of the pod with this UID are no longer
+    /// captured.
     Remove(String),
-    /// From the agent: the range of all pods.
+    /// The agent tells a proxy the cluster's pod address ranges.
     PodRanges(#[serde(with = "crate::model::ranges")] Vec<IpNet>),
-    /// From the agent: a retiring process may stop accepting.
+    /// The agent tells a proxy that is shutting down that it may stop accepting connections.
     Relieved,
-    /// From a process: it has handed back all its pods.
+    /// A proxy tells the agent that it has handed back all of its pods.
     Hello,
-    /// From a process.
+    /// A proxy sends its current state to the agent.
     State(ProcessState),
 }
 
@@ -46,23 +52,26 @@ pub(super) enum Message {
 pub(super) struct ProcessState {
     pub(super) report: Arc<Report>,
     pub(super) is_retiring: bool,
-    /// Ports of Services. The other ports of these addresses lead nowhere.
+    /// The address and port of each Service port. Connections to any other port of these addresses
+    /// are refused.
     #[serde(default)]
     pub(super) listed: BTreeSet<SocketAddr>,
 }
 
-/// A pod without its descriptors.
+/// The JSON part of a message about a pod. The pod's file descriptors are attached separately.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Parcel {
     info: Arc<PodInfo>,
     id: u64,
     roles: Vec<Role>,
-    /// Whether its containers have ended for good, so that its connections have to close.
+    /// Whether the pod's containers have terminated and will not restart, in which case the pod's
+    /// connections must be closed.
     #[serde(default)]
     pub(super) has_ended: bool,
 }
 
-/// The socket in an open directory. Its real path may exceed the 108 bytes of an address.
+/// Returns a short path to the Unix socket in the open `directory`. The socket's real path may
+/// exceed the limit of 108 bytes for a socket address.
 pub(super) fn socket_path_in(directory: &File) -> String {
     format!("/proc/self/fd/{}/link", directory.as_raw_fd())
 }
@@ -106,7 +115,8 @@ async fn send_with_descriptors(
     Ok(())
 }
 
-/// Bytes and descriptors that have arrived.
+/// Reads messages from the Unix socket. It buffers the bytes and file descriptors that have arrived
+/// but were not used yet.
 #[derive(Default)]
 pub(super) struct MessageReader {
     bytes: Vec<u8>,
@@ -128,7 +138,7 @@ impl MessageReader {
         Err(io::Error::other("a message is too long"))
     }
 
-    /// Joins a pod with its descriptors.
+    /// Builds a pod from its message and from the file descriptors that arrived with that message.
     pub(super) fn assemble_pod(
         &mut self,
         Parcel { info, id, roles, .. }: Parcel,
@@ -147,7 +157,8 @@ impl MessageReader {
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let buffers = &mut [IoSliceMut::new(&mut chunk)];
         let received = recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
-        // Going on would give one pod the descriptors of the next.
+        // Stop if the kernel has dropped file descriptors. Otherwise one pod would get the
+        // descriptors of the next pod.
         if received.flags.contains(ReturnFlags::CTRUNC) {
             return Err(io::Error::other("descriptors were lost; raise the limit of open files"));
         }

@@ -1,29 +1,34 @@
-//! Plans the rules by which `connect()` to a pod succeeds only if that pod's port is open.
+//! Plans the rules that let `connect()` to another pod succeed only if that pod's port is open.
 //!
-//! The process's listener would accept every connection. So the application's first SYN, the
-//! *knock*, goes to the pod itself:
+//! The mesh proxy's listener would accept every connection, so a closed port would look open. The
+//! rules therefore let the application's first SYN, the *knock*, go to the other pod:
 //!
 //! ```text
 //!  application          rules              pod
 //!      SYN ──────────────────────────────────▶     a reset or silence goes back unchanged
 //!          ◀─ wrong acknowledgement ─ SYN, ACK
-//!      RST ──────────── put right ───────────▶
-//!      SYN ─▶ the process's listener
+//!      RST ─────── number corrected ─────────▶
+//!      SYN ─▶ the proxy's listener
 //! ```
 //!
-//! Linux answers a wrong acknowledgement with a reset, and since 5.6 it repeats the SYN two ticks
-//! later. The knock never becomes a connection, so no byte of the application leaves in plain. To
-//! get past that, a forged answer would have to guess the secret by which the number is changed.
+//! If the pod accepts, the rules change the acknowledgement number in its SYN-ACK. Linux responds
+//! to a wrong acknowledgement with a reset, and since version 5.6 it repeats the SYN two timer
+//! ticks later. This second SYN is captured.
 //!
-//! Left out: Services. The process may know a better endpoint than the node's rules would choose.
-//! Host ports and SYNs with unusual options, or without timestamps, get no knock either.
+//! The knock never becomes a connection, so none of the application's bytes leave unencrypted. To
+//! turn a knock into a connection, a forged SYN-ACK would have to guess the secret with which the
+//! rules change the number.
+//!
+//! There is no knock for Services, because the proxy may know a better endpoint than the node's
+//! rules would choose. There is also no knock for host ports, or for a SYN that has unusual TCP
+//! options or no timestamps.
 
 use ipnet::IpNet;
 use skiff_ip::Family;
 
 use super::{NftScript, RESET, SYN, TABLE};
 
-/// Conntrack mark of a knock.
+/// The conntrack mark of a knock, which is the first SYN that tests whether a pod's port is open.
 const KNOCK_MARK: u32 = 0x753;
 const SYN_ACK: &str = "tcp flags & (syn | ack) == syn | ack";
 
@@ -33,19 +38,23 @@ impl NftScript {
         let port = format!("{ip} daddr . tcp dport");
         let flow = format!("{ip} daddr . tcp dport . tcp sport");
         let key = format!("{}_addr . inet_service", family.pick("ipv4", "ipv6"));
-        // Ports that have just answered, so that a burst of connections knocks once.
+        // This set remembers the ports that have just accepted a knock, so that a burst of
+        // connections needs only one knock.
         self.add_dynamic_set(&format!("open-{ip}"), &key, "1s");
-        // Connections whose next SYN is redirected. It may come two minutes later.
+        // This set remembers the connections whose knock was accepted, so that their next SYN is
+        // redirected. That SYN may come up to two minutes later.
         self.add_dynamic_set(&format!("answered-{ip}"), &format!("{key} . inet_service"), "3m");
 
-        // The usual options and no data: with TCP Fast Open, a SYN can carry some.
+        // Only a SYN with the usual TCP options and no data may be a knock. With TCP Fast Open, a
+        // SYN can carry data.
         let is_syn_without_data = format!("{SYN} tcp doff 10 {ip} length {}", family.pick(60, 40));
         let is_unknown = format!("{port} != @open-{ip} {flow} != @answered-{ip}");
         for range in pod_ranges.iter().filter(|range| Family::of(**range) == family) {
             let knock = format!("{ip} daddr {} {is_syn_without_data} {is_unknown}", range.trunc());
             self.add_rule("outbound", format!("{knock} ct mark set {KNOCK_MARK} accept"));
         }
-        // Before Linux 6.5, `delete` would never free the element's place.
+        // Let the set element expire instead of deleting it. Before Linux 6.5, `delete` never frees
+        // the element's space in the set.
         let forget = format!("update @answered-{ip} {{ {flow} timeout 1ms }}");
         self.add_rule("outbound", format!("{SYN} {flow} @answered-{ip} {forget}"));
         self.add_rule(
@@ -65,9 +74,11 @@ impl NftScript {
             format!("{is_knock_reply} {remember_reply} {corrupt_ack} accept"),
         );
         self.add_rule("handshakes", format!("{is_knock_reply} {RESET}"));
-        // An answer whose knock conntrack has forgotten. A reset would hit the redirected connection.
+        // Drop a late SYN-ACK for a knock that conntrack has already forgotten. Responding with a
+        // reset would close the redirected connection.
         self.add_rule("handshakes", format!("iif != lo ct state invalid {SYN_ACK} drop"));
-        // Before conntrack, for which the reset must end the knock.
+        // Correct the sequence number of the reset. The chain `deliver` runs before conntrack,
+        // which must see a valid reset in order to close the knock's entry.
         let correct_sequence = format!("tcp sequence set tcp sequence ^ {secret}");
         self.add_rule(
             "deliver",

@@ -1,15 +1,19 @@
-//! Plans the nftables table in a member's network namespace. Pure.
+//! Plans the nftables table in a mesh member's network namespace. This module does no I/O.
 //!
 //! ```text
-//!  application ─ outbound ─▶ process ═══ eth0 ═══ inbound ─▶ process ─ deliver ─▶ application
+//!  application ─ outbound ─▶ proxy ═══ eth0 ═══ inbound ─▶ proxy ─ deliver ─▶ application
 //! ```
 //!
-//! Only a SYN is redirected, so connections from before the table go on. The NAT chains see
-//! only the first packet of a conntrack entry; the two `guard` chains stop a SYN that an older
-//! entry carries past them. `knock` first tries the port of another pod.
+//! A *delivery* is the connection from the mesh proxy to the server's application.
 //!
-//! The rules are text because that is the form in which `nft list ruleset` shows them. They
-//! contain only addresses and numbers.
+//! Only SYN packets are redirected, so connections that are older than the table continue
+//! unchanged. The NAT chains see only the first packet of a conntrack entry, so a SYN that matches
+//! an older entry bypasses them. The chains `outbound-guard` and `inbound-guard` stop such a SYN.
+//! The module `knock` adds rules that test whether another pod's port is open before a connection
+//! is captured.
+//!
+//! The rules are built as text, because `nft list ruleset` shows them in the same form. The only
+//! values that are inserted into the text are addresses and numbers.
 
 mod knock;
 
@@ -22,25 +26,31 @@ use skiff_ip::Family;
 use crate::{Guarded, Role, Scope};
 
 pub(crate) const TABLE: &str = "skiff-mesh";
-/// Packet mark of the process's outbound sockets. A pod that sets it loses its identity.
+/// The packet mark of the mesh proxy's outbound sockets, whose connections are not captured. If an
+/// application sets this mark, it bypasses the proxy and so has no mesh identity.
 pub(crate) const PROXY_MARK: u32 = 0x751;
-/// Packet mark that routes an application's replies to the process.
+/// The packet mark that routes an application's replies to the mesh proxy.
 pub(crate) const REPLY_MARK: u32 = 0x752;
-/// Time to live of connections that begin with the mesh's ClientHello.
+/// The IP time to live (TTL) of connections that begin with the mesh's TLS ClientHello.
 pub(crate) const MESH_TTL: u32 = 192;
 
-/// [`MESH_TTL`] and the gateway's 255, less a few hops.
+/// The TTLs with which mutual TLS connections arrive. Members send with [`MESH_TTL`] and the
+/// gateway sends with 255, and each router on the way subtracts 1.
 const MESH_TTLS: &str = "{ 176-192, 252-255 }";
-/// Conntrack zone of deliveries. One may have the addresses and ports of the client's connection.
+/// The conntrack zone for the proxy's connections to the application. They need their own zone,
+/// because such a connection can have the same addresses and ports as the client's connection.
 const DELIVERY_ZONE: u16 = 117;
 const SYN: &str = "tcp flags & (syn | ack) == syn";
 const RESET: &str = "reject with tcp reset";
-/// Holds if any socket would take the packet.
+/// The nftables condition that matches if any local socket would receive the packet.
 const HAS_SOCKET: &str = "socket transparent <= 1";
-/// Holds for a SYN that met the NAT chains just before they changed. It is sent again.
+/// The nftables condition that matches the first packet of a conntrack entry. It detects a SYN that
+/// passed the NAT chains just before they changed. Such a SYN is dropped, so that the client sends
+/// it again.
 const IS_FIRST_PACKET: &str = "ct status & confirmed == 0";
 
-/// Name and hook of each chain. The NAT chains come before those that a pod may add.
+/// The name and the hook of each nftables chain. The NAT chains run before any NAT chains that the
+/// pod itself may add.
 const CHAINS: [(&str, &str); 8] = [
     ("outbound", "type nat hook output priority -110;"),
     ("outbound-guard", "type filter hook output priority 0;"),
@@ -52,42 +62,47 @@ const CHAINS: [(&str, &str); 8] = [
     ("deliver-replies", "type route hook output priority -150;"),
 ];
 
-/// The inputs of the rules that redirect.
+/// The settings from which the rules that capture connections are built.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct CaptureSettings {
     pub(crate) listeners: Vec<(Role, SocketAddr)>,
     pub(crate) scope: Scope,
-    /// Ports of Services. The other ports of these addresses lead nowhere.
+    /// The address and port of each Service port. Connections to any other port of these addresses
+    /// are refused.
     pub(crate) service_ports: BTreeSet<SocketAddr>,
     pub(crate) pod_ranges: Vec<IpNet>,
     pub(crate) restricted_ports: Guarded,
 }
 
-/// The inputs that are gathered for each load.
+/// Further inputs of the rules, which are gathered again each time that the table is loaded.
 pub(crate) struct LoadTimeInputs {
     /// The ports on which the pod listens.
     pub(crate) listening_ports: BTreeSet<u16>,
-    /// Whether the kernel has the expression `socket`.
+    /// Whether the kernel supports the nftables expression `socket`.
     pub(crate) supports_socket_expression: bool,
-    /// A random number other than zero.
+    /// A random number other than zero, with which the knock rules change TCP sequence numbers.
     pub(crate) secret: u32,
 }
 
-/// A script with or without the expression `socket`.
+/// Returns a small nftables script for testing what the kernel supports. The script uses the
+/// expression `socket` only if `has_socket` is true.
 pub(crate) fn support_test_script(has_socket: bool) -> String {
     let rule = if has_socket { HAS_SOCKET } else { SYN };
     let chain = format!("chain c {{ type filter hook input priority 0; {rule}; }}");
     format!("table inet skiff-trial {{ {chain}; }}\n")
 }
 
-/// One transaction that replaces all rules. Without `capture` the table only carries open
-/// connections.
+/// Returns an nftables script that replaces all rules of the table in one transaction.
+///
+/// If `capture` is `None`, the table captures no new connections, and only keeps the open
+/// connections working.
 pub(crate) fn plan_script(
     pod_addresses: &[IpAddr],
     capture: Option<&CaptureSettings>,
     inputs: &LoadTimeInputs,
 ) -> String {
-    // The chains stay: without a NAT chain the kernel stops translating open connections.
+    // Keep all chains even when nothing is captured. Without a NAT chain, the kernel would stop
+    // translating the addresses of open connections.
     let mut script = NftScript(format!("add table inet {TABLE}\nflush table inet {TABLE}\n"));
     for (chain, hook) in CHAINS {
         script.0 += &format!("add chain inet {TABLE} {chain} {{ {hook} }}\n");
@@ -108,7 +123,8 @@ impl NftScript {
         CaptureSettings { listeners, scope, service_ports, pod_ranges, .. }: &CaptureSettings,
         inputs: &LoadTimeInputs,
     ) {
-        // A pod that reaches itself through a Service is a client like any other.
+        // If a pod connects to itself through a Service, treat that connection like an inbound
+        // connection from any other client.
         self.add_rule("outbound", format!("meta mark {PROXY_MARK} oif lo {SYN} goto listeners"));
         for chain in ["outbound", "outbound-guard"] {
             self.add_rule(chain, "tcp flags & (syn | ack) != syn accept".into());
@@ -148,11 +164,13 @@ impl NftScript {
         CaptureSettings { listeners, restricted_ports, .. }: &CaptureSettings,
         inputs: &LoadTimeInputs,
     ) {
-        // A closed port is not redirected, so that the client is refused. Where the kernel cannot
-        // tell, the process accepts the connection and resets it.
+        // Do not redirect connections to a closed port, so that the client is refused. If the
+        // kernel cannot check whether the port is open, the proxy accepts the connection and then
+        // resets it.
         let is_open = if inputs.supports_socket_expression { HAS_SOCKET } else { "" };
         self.add_rule("inbound", format!("{SYN} {is_open} goto listeners"));
-        // Nobody may dial a listener itself: the process would deliver to it for ever.
+        // Refuse direct connections to the mesh's listeners. The proxy would forward such a
+        // connection to the same listener again, in an endless loop.
         for (_, listener) in listeners {
             let address = listener.ip();
             let port = listener.port();
@@ -175,10 +193,13 @@ impl NftScript {
         self.add_rule("handshakes", "iif lo accept".into());
         self.add_rule("handshakes", format!("{SYN} {IS_FIRST_PACKET} {is_open} drop"));
         self.add_rule("handshakes", format!("{SYN} {RESET}"));
-        // A chain of their own, so that no other packet pays for these rules.
+        // The handshake rules are in a separate chain, so that they do not slow down packets
+        // without the SYN flag.
         self.add_rule("inbound-guard", "tcp flags & syn == syn jump handshakes".into());
         self.add_rule("inbound-guard", "iif lo accept".into());
-        // Conntrack cannot tell who opened a connection from before the table; its port can.
+        // Reset inbound connections to restricted ports if they are older than the table. Conntrack
+        // cannot tell which side opened such a connection, so a connection counts as inbound if the
+        // pod listens on its local port.
         let is_mesh_listener = |port| listeners.iter().any(|(_, listener)| listener.port() == port);
         let ports = inputs
             .listening_ports
@@ -192,7 +213,8 @@ impl NftScript {
         }
     }
 
-    /// The process dials the application from the client's address. Replies must not leave.
+    /// Adds the rules for the proxy's connections to the application. These connections use the
+    /// client's address as their source, so the rules must keep the replies from leaving the pod.
     fn add_delivery_rules(&mut self, pod_addresses: &[IpAddr], inputs: &LoadTimeInputs) {
         for pod_ip in pod_addresses {
             let family = Family::of(*pod_ip);
@@ -207,8 +229,10 @@ impl NftScript {
         }
         let reply = format!("ct direction reply ct original zone {DELIVERY_ZONE}");
         self.add_rule("deliver-replies", format!("{reply} meta mark set {REPLY_MARK}"));
-        // IPv4 sends no reset from a foreign address, so the application would repeat a late reply
-        // for minutes. Each repetition renews the conntrack entry that keeps it inside the pod.
+        // Reset a reply that arrives after the proxy's socket has closed. With IPv4, the kernel
+        // sends no reset from a non-local address, so the application would retransmit the reply
+        // for minutes. Each retransmission renews the conntrack entry that keeps the reply inside
+        // the pod.
         if inputs.supports_socket_expression {
             let reply = format!("iif lo meta mark {REPLY_MARK}");
             self.add_rule("inbound-guard", format!("{reply} {HAS_SOCKET} accept"));
@@ -221,7 +245,9 @@ impl NftScript {
     }
 }
 
-/// `ip daddr . tcp dport { 10.96.0.7 . 80, … }`
+/// Returns the nftables condition that matches the given destinations, such as
+/// `ip daddr . tcp dport { 10.96.0.7 . 80, … }`. Returns `None` if no destination has this IP
+/// family.
 fn destinations_condition(family: Family, destinations: &BTreeSet<SocketAddr>) -> Option<String> {
     Some(format!(
         "{} daddr . tcp dport {}",
@@ -230,7 +256,9 @@ fn destinations_condition(family: Family, destinations: &BTreeSet<SocketAddr>) -
     ))
 }
 
-/// `ip daddr { 10.96.0.7, … } ip daddr . tcp dport != { 10.96.0.7 . 80, … }`
+/// Returns the nftables condition that matches the unlisted ports of the listed addresses, or
+/// `None` if no address has this IP family. For example: `ip daddr { 10.96.0.7, … } ip daddr . tcp
+/// dport != { 10.96.0.7 . 80, … }`
 fn unlisted_ports_condition(family: Family, listed: &BTreeSet<SocketAddr>) -> Option<String> {
     let mut addresses = Vec::from_iter(listed.iter().map(SocketAddr::ip));
     addresses.retain(|address| Family::of(*address) == family);

@@ -1,4 +1,5 @@
-//! Real connections through the rules, the link and a member's steps.
+//! Tests capture with real TCP connections: the nftables rules, the link between agent and mesh
+//! proxy, and the steps of joining and leaving the mesh.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -82,7 +83,7 @@ fn a_connection_to_a_pod_succeeds_only_if_its_port_is_open() {
 fn a_late_answer_to_a_knock_spares_the_captured_connection() {
     let Some(world) = TestNetwork::new() else { return };
     let (_agent, proxy) = world.join_mesh(Scope::default());
-    // The peer misses the reset that ends the knock, and repeats its answer.
+    // Make the peer drop the reset that aborts the knock, so that the peer retransmits its SYN-ACK.
     world.peer.net.nft(
         "add table inet t { chain i { type filter hook input priority 0; tcp flags rst drop; }; \
          chain o { type filter hook output priority 0; tcp flags & syn == syn counter; }; }",
@@ -114,7 +115,8 @@ fn inbound_connections_reach_the_application_with_the_clients_address() {
             let client = proxy.dial(socket, to).unwrap();
             let hop = proxy.accept(role);
             assert_eq!(original_destination(&hop).unwrap(), to);
-            // The worst case: the delivery gets the client's port too.
+            // Force the worst case, in which the proxy's connection to the application has the same
+            // source port as the client's connection.
             let from = hop.peer_addr().unwrap();
             world.pod.limit_source_ports(from.port(), from.port());
             let delivery = proxy.dial(sockets.namespace.inbound(from.ip()), to).unwrap();
@@ -173,7 +175,8 @@ fn the_port_of_an_earlier_connection_collides_with_nothing() {
     let served = world.pod.accept();
     let (_agent, proxy) = world.join_mesh(Scope::default());
 
-    // The kernel prefers the even port.
+    // Allow the ports 40000 and 40001. The kernel prefers the even port, unless that port is
+    // reserved.
     world.pod.limit_source_ports(40_000, 40_001);
     let delivery = proxy.pod().sockets.namespace.inbound(client.local_addr().unwrap().ip());
     assert_eq!(proxy.dial(delivery, to).unwrap().local_addr().unwrap().port(), 40_001);
@@ -192,13 +195,13 @@ fn agent_and_process_restart_without_a_plain_connection() {
     let id = proxy.pod().sockets.id;
     let to = socket_address(V4.peer, 80);
 
-    // A connection waits for the next process.
+    // While no proxy runs, a new connection waits for the next proxy.
     drop(proxy);
     let client = world.pod.dial(to).unwrap();
     let proxy = world.start_proxy();
     assert_connected(&client, &proxy.accept(Role::Outbound));
 
-    // The next agent gets the same listeners.
+    // After a restart, the new agent takes over the same listeners.
     drop(agent);
     assert_connected(&world.pod.dial(to).unwrap(), &proxy.accept(Role::Outbound));
     let agent = world.start_agent();
@@ -206,7 +209,8 @@ fn agent_and_process_restart_without_a_plain_connection() {
     wait_until(|| proxy.pod().info.name == "adopted");
     assert_eq!(proxy.pod().sockets.id, id);
 
-    // Without both the pod is closed, and still a member.
+    // If the agent and the proxy are both down, the pod's connections are refused, but the pod is
+    // still a mesh member.
     drop((agent, proxy));
     wait_until(|| {
         world.pod.dial(to).is_err() && world.peer.dial(socket_address(V4.pod, 80)).is_err()
@@ -239,7 +243,7 @@ fn rules_wait_for_the_process_and_return_after_a_flush() {
     agent.wait_for_phase(Phase::Joining("no certificate".into()));
     assert_eq!(world.pod_ruleset(), "");
 
-    // A report of many reads.
+    // Send a report that is so long that the agent needs many reads to receive it.
     let refused = (1..2000).map(|port| socket_address("10.9.0.9", port)).collect();
     proxy.report_pod_served(Scope { refused, ..Scope::default() }, Guarded::default());
     agent.wait_for_phase(Phase::Member);
@@ -276,7 +280,8 @@ fn open_connections_outlast_the_membership_and_nothing_remains() {
     wait_until(|| routing() == before);
     assert_eq!(world.pod_ruleset(), "");
 
-    // Conntrack misses this end. The port must work in the next membership.
+    // Close the connection while the pod has no rules, so that conntrack does not notice. The
+    // client's port must still work after the pod has joined the mesh again.
     drop(served);
     assert_eq!(tracked.peek(&mut [0]).unwrap(), 0);
     drop((tracked, agent));
@@ -325,12 +330,12 @@ fn an_ended_pod_keeps_its_network_until_the_process_has_closed_everything() {
     assert!(proxy.link.has_ended(&proxy.pod()));
 }
 
-/// The address that the client of a redirected connection dialled.
+/// Returns the address to which the client connected before the connection was redirected.
 fn original_destination(accepted: &impl std::os::fd::AsFd) -> std::io::Result<SocketAddr> {
     let socket = socket2::SockRef::from(accepted);
     let is_v4 = socket.local_addr()?.is_ipv4();
     let address = if is_v4 { socket.original_dst_v4()? } else { socket.original_dst_v6()? };
     let address = address.as_socket().ok_or(std::io::ErrorKind::InvalidData)?;
-    // Without the flow label, which would make equal addresses differ.
+    // Leave out the IPv6 flow label, because it would make equal addresses compare as different.
     Ok(SocketAddr::new(address.ip(), address.port()))
 }

@@ -1,4 +1,6 @@
-//! A pod and a peer in namespaces, with an agent's part. Each test plays the process.
+//! The test setup: a pod and a peer in two network namespaces, and the agent's part of the mesh.
+//!
+//! Each test takes the role of the mesh proxy.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -18,11 +20,11 @@ use tokio::sync::watch;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POD_UID: &str = "uid";
 
-/// The addresses of one IP family.
+/// The addresses that the tests use in one IP family.
 pub(crate) struct Addresses {
     pub(crate) pod: &'static str,
     pub(crate) peer: &'static str,
-    /// The peer's address outside the pod range.
+    /// A second address of the peer, which lies outside the pod address range.
     pub(crate) outside: &'static str,
 }
 
@@ -37,13 +39,13 @@ pub(crate) struct TestNetwork {
     dir: TempDir,
 }
 
-/// A namespace whose application listens on port 80 of both families.
+/// A network namespace with an application that listens on port 80 for both IPv4 and IPv6.
 pub(crate) struct Host {
     pub(crate) net: skiff_test_netns::Namespace,
     application: TcpListener,
 }
 
-/// Ends like a killed program when dropped. So does [`Process`].
+/// A simulated agent. Dropping it has the same effect as killing the agent's process.
 pub(crate) struct Agent {
     pub(crate) desired_tx: watch::Sender<Desired>,
     phase_rx: watch::Receiver<Option<Phase>>,
@@ -51,6 +53,7 @@ pub(crate) struct Agent {
     runtime: Runtime,
 }
 
+/// A simulated mesh proxy. Dropping it has the same effect as killing the proxy's process.
 pub(crate) struct MeshProxy {
     pub(crate) link: Link,
     pub(crate) runtime: Runtime,
@@ -101,12 +104,12 @@ impl TestNetwork {
         MeshProxy { link, runtime }
     }
 
-    /// Makes the pod a member.
+    /// Starts an agent and a mesh proxy, and waits until the pod is a mesh member.
     pub(crate) fn join_mesh(&self, scope: Scope) -> (Agent, MeshProxy) {
         self.join_mesh_with_service_ports(scope, BTreeSet::new())
     }
 
-    /// The same with the ports of Services.
+    /// Like `join_mesh`, but the proxy also reports the Service ports in `listed`.
     pub(crate) fn join_mesh_with_service_ports(
         &self,
         scope: Scope,
@@ -125,7 +128,7 @@ impl TestNetwork {
     }
 }
 
-/// Keeps the phases in the output of a failed test.
+/// Prints the phase and returns it, so that the output of a failed test shows all phases.
 fn print_phase(phase: Phase) -> Phase {
     println!("{phase:?}");
     phase
@@ -147,7 +150,7 @@ impl Host {
         self.net.enter(move || TcpStream::connect_timeout(&to, scaled(TIMEOUT)))
     }
 
-    /// Limits the source ports of new connections.
+    /// Restricts the source ports of new connections to the range from `first` to `last`.
     pub(crate) fn limit_source_ports(&self, first: u16, last: u16) {
         let range = format!("{first} {last}");
         self.net.enter(|| std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", range).unwrap());
@@ -192,7 +195,8 @@ impl MeshProxy {
         self.link.report(Report { scope, served, ..Report::default() });
     }
 
-    /// The next connection, which must arrive at a listener of this role.
+    /// Accepts the next captured connection, and asserts that it arrived at a listener with this
+    /// role.
     #[track_caller]
     pub(crate) fn accept(&self, role: Role) -> TcpStream {
         let sockets = self.pod().sockets;
@@ -221,7 +225,7 @@ pub(crate) fn socket_address(ip: &str, port: u16) -> SocketAddr {
     SocketAddr::new(ip.parse().unwrap(), port)
 }
 
-/// Checks that two sockets are the ends of one working connection.
+/// Asserts that the two sockets are the two ends of one working connection.
 #[track_caller]
 pub(crate) fn assert_connected(first: &TcpStream, second: &TcpStream) {
     for (mut from, mut to) in [(first, second), (second, first)] {

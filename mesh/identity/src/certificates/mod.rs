@@ -1,8 +1,11 @@
-//! Gets and renews the certificates of ServiceAccounts.
+//! Obtains and renews the mesh certificates of ServiceAccounts.
 //!
-//! Keys are made here and never leave memory; the API server only signs. A certificate is renewed
-//! before half of its lifetime is over, and when the clock jumps. The request authenticates with
-//! the pod's token, so it also works after the certificate has expired.
+//! The private keys are generated here and never leave memory. The API server only signs the
+//! certificates. A certificate is renewed before half of its lifetime has passed, and also when the
+//! system clock jumps.
+//!
+//! The signing request authenticates with the token of the proxy's pod, so it also works after the
+//! certificate has expired.
 
 mod plan;
 
@@ -28,25 +31,27 @@ use tracing::{debug, warn};
 
 use self::plan::plan_renewal;
 
-/// Requests at a time. The others wait, so that a start does not flood the masters.
+/// The maximum number of concurrent certificate requests. Further requests wait, so that a starting
+/// proxy does not overload the masters.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// The certificates of one process. Clones share them.
+/// The mesh certificates that one process uses. All clones share the same certificates.
 #[derive(Clone, Default)]
 pub struct Certificates(Arc<CertificateStore>);
 
 #[derive(Default)]
 struct CertificateStore {
-    /// By SPIFFE id.
+    /// The identities that are in use, by SPIFFE ID.
     identities: Mutex<HashMap<String, Weak<IdentityEntry>>>,
     unstarted_renewals: Mutex<Vec<RenewalTask>>,
     wake: Notify,
 }
 
-/// An identity whose certificate is renewed until the last clone is dropped.
+/// A handle to the mesh identity of a ServiceAccount. The identity's certificate is renewed until
+/// the last clone of the handle is dropped.
 #[derive(Clone)]
 pub struct Held(Arc<IdentityEntry>);
 
@@ -62,12 +67,14 @@ struct CertificateStatus {
 }
 
 impl Certificates {
-    /// An empty store, which [`Self::run`] fills.
+    /// Creates an empty certificate store. Certificates are requested only while [`Self::run`] is
+    /// running.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Asks for the identity of a ServiceAccount. Its pods share one key.
+    /// Returns a handle to the identity of a ServiceAccount, and requests its certificate if that
+    /// is necessary. All pods with this ServiceAccount share one private key.
     pub fn hold(&self, namespace: &str, account: &str) -> Held {
         let id = skiff_api::mesh::spiffe_id(namespace, account);
         let mut identities = self.0.identities.lock();
@@ -91,7 +98,7 @@ impl Certificates {
         Held(entry)
     }
 
-    /// Keeps the held certificates valid, forever.
+    /// Obtains and renews the certificate of each identity that is in use. Never returns.
     pub async fn run(self, client: Client) {
         let request_permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
         let mut renewals = FuturesUnordered::new();
@@ -112,17 +119,18 @@ impl Certificates {
 }
 
 impl Held {
-    /// The TLS settings. They stay the same through renewals.
+    /// The TLS settings of this identity. The returned object stays the same when the certificate
+    /// is renewed.
     pub fn identity(&self) -> &Arc<MeshIdentity> {
         &self.0.identity
     }
 
-    /// Whether the first certificate has come.
+    /// Whether the first certificate for this identity has been issued.
     pub fn is_issued(&self) -> bool {
         self.not_after().is_some()
     }
 
-    /// Waits for the first certificate.
+    /// Waits until the first certificate for this identity has been issued.
     pub async fn issued(&self) {
         let mut status_rx = self.0.status_rx.clone();
         if status_rx.wait_for(|status| status.not_after.is_some()).await.is_err() {
@@ -130,12 +138,13 @@ impl Held {
         }
     }
 
-    /// The expiry of the current certificate.
+    /// The time at which the current certificate expires, or `None` if no certificate has been
+    /// issued yet.
     pub fn not_after(&self) -> Option<Timestamp> {
         self.0.status_rx.borrow().not_after
     }
 
-    /// The reason why the last request failed, if it did.
+    /// The reason why the last certificate request failed, or `None` if it did not fail.
     pub fn error(&self) -> Option<String> {
         self.0.status_rx.borrow().error.clone()
     }
@@ -162,13 +171,14 @@ impl RenewalTask {
         }
     }
 
-    /// Tries until a new certificate is installed. Returns the time of the next renewal.
+    /// Requests a new certificate, and retries until one is installed. Returns the time of the next
+    /// renewal.
     async fn renew(&self, client: &Client, request_permits: &Semaphore) -> Timestamp {
         let identity = self.identity.id();
         let mut retry_delay = MIN_RETRY_DELAY;
         loop {
             let permit = request_permits.acquire().await;
-            // Boxed, so that a waiting renewal is small.
+            // The request's future is boxed, so that a renewal uses little memory while it waits.
             let error =
                 match timeout(REQUEST_TIMEOUT, Box::pin(self.request_certificate(client))).await {
                     Ok(Ok(next_renewal)) => return next_renewal,
@@ -185,6 +195,8 @@ impl RenewalTask {
         }
     }
 
+    /// Generates a new key, has the API server sign its certificate, and installs both. Returns the
+    /// time of the next renewal.
     async fn request_certificate(
         &self,
         client: &Client,

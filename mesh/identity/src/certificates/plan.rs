@@ -1,14 +1,18 @@
-//! Plans the renewal of a certificate. Pure.
+//! Decides when to renew a certificate. This module does no I/O.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// The API server's certificates are valid from this long before their issue.
+/// The API server backdates its certificates: they are valid from this long before they were
+/// issued.
 const BACKDATE: Duration = Duration::from_secs(24 * 3600);
 
-/// The time to renew a new certificate: early enough for the master's clock and for this node's,
-/// and spread so that those of one start drift apart. `None` if it is not valid now.
+/// Returns the time at which to renew a new certificate, or `None` if the certificate is not valid
+/// now.
+///
+/// The time is early enough by both the master's clock and this node's clock. It is also
+/// randomized, so that certificates that were issued together are not renewed together.
 pub(super) fn plan_renewal(
     not_after: Timestamp,
     lifetime: Duration,

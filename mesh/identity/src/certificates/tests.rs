@@ -1,4 +1,4 @@
-//! Renewal against a fake API server, on a paused clock.
+//! Tests certificate renewal against a fake API server, with Tokio's clock paused.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::SystemTime;
@@ -17,7 +17,8 @@ struct FakeMaster {
 }
 
 impl FakeMaster {
-    /// Signs as shop/web, whatever is asked.
+    /// Signs the request. The certificate is always for the ServiceAccount `shop/web`, whichever
+    /// account was requested.
     fn sign(&self, body: &[u8]) -> Value {
         let signing_request: Value = serde_json::from_slice(body).unwrap();
         let mut csr =

@@ -1,9 +1,12 @@
-//! Directory of the cluster's pods: the identity and membership at each address.
+//! A directory of the cluster's pods. For each address, it tells the pod's identity and whether the
+//! pod is a mesh member.
 //!
-//! Reads `podidentities`, which have no commands or environment. A client uses mutual TLS exactly
-//! if the directory calls the destination a member, and accepts only the identity named here.
+//! The directory reads the resource `podidentities`, which shows pods without their commands and
+//! environment variables. A client uses mutual TLS if and only if the directory lists the
+//! destination as a member. The client then accepts only the identity that the directory lists.
 //!
-//! The directory keeps its content while the masters are away, and until a new list is complete.
+//! The directory keeps its old content while the masters are unreachable, and until a new list of
+//! all pods is complete.
 
 mod workload;
 
@@ -21,12 +24,12 @@ use tokio::sync::watch;
 use workload::string_or_empty;
 pub use workload::{Labels, Process, Workload};
 
-/// Time that a connection waits for the watch to bring its destination.
+/// The maximum time that a connection waits until a watch reports the connection's destination.
 pub const PATIENCE: Duration = Duration::from_secs(3);
-/// Pods in one page of a list, which is in memory as a whole.
+/// The number of pods in each page of a list request. A whole page is in memory at once.
 const LIST_PAGE_SIZE: u32 = 50;
 
-/// A handle on the directory.
+/// A handle to the directory of the cluster's pods. All clones share the same content.
 #[derive(Clone, Default)]
 pub struct Directory {
     state: watch::Sender<DirectoryState>,
@@ -35,22 +38,26 @@ pub struct Directory {
 
 #[derive(Default)]
 struct DirectoryState {
-    /// `None` before the first complete list.
+    /// The pods that readers see, or `None` until the first list request has completed.
     pods: Option<PodIndex>,
+    /// The pods that a running list request has returned so far. They replace `pods` when the list
+    /// is complete.
     listing: Option<PodIndex>,
 }
 
 #[derive(Default)]
 struct PodIndex {
     by_name: BTreeMap<Key, Arc<Workload>>,
-    /// By host port, and by pod address with port 0. A pod's status may still name an address that
-    /// a newer pod has, so each has a list, with the latest claim last.
+    /// The pods at each address. The key is either a host port, or a pod's IP address with port 0.
+    ///
+    /// A pod's status may still show an address that now belongs to a newer pod. Each address
+    /// therefore has a list of pods, in which the pod that was updated last comes last.
     by_address: HashMap<SocketAddr, Vec<Arc<Workload>>>,
     proxies: HashMap<Key, Process>,
 }
 
 impl Directory {
-    /// Follows the cluster's pods forever.
+    /// Watches the cluster's pods and keeps the directory up to date. Never returns.
     pub async fn run(self, client: kube::Client) {
         let api = Api::of_resource(client, "network.skiff.dev", "v1", "podidentities", "");
         let events =
@@ -61,29 +68,30 @@ impl Directory {
         }
     }
 
-    /// Applies a change of a Pod or PodIdentity.
+    /// Updates the directory with a change to a Pod or a PodIdentity.
     pub fn apply(&self, change: Change<Value>) {
         if self.state.send_if_modified(|state| state.apply(change)) {
             self.changes.send_replace(());
         }
     }
 
-    /// Whether a list was ever complete.
+    /// Whether the directory has received a complete list of pods at least once.
     pub fn is_synced(&self) -> bool {
         self.state.borrow().pods.is_some()
     }
 
-    /// Signals each later change.
+    /// Returns a receiver that is notified of each future change to the directory.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// The pod at an address.
+    /// Returns the pod that has this IP address, if the directory knows one.
     pub fn get(&self, ip: IpAddr) -> Option<Arc<Workload>> {
         self.read_index(|pods| pods.pod_at(SocketAddr::new(ip.to_canonical(), 0)).cloned())
     }
 
-    /// The pod at an address. Waits up to [`PATIENCE`]: a client may know it before the watch does.
+    /// Returns the pod that has this IP address. Waits up to [`PATIENCE`] for the pod to appear,
+    /// because a client may learn a new pod's address before the watch reports it.
     pub async fn wait_for(&self, ip: IpAddr) -> io::Result<Arc<Workload>> {
         let mut changes = self.changes();
         let pod_appears = async {
@@ -99,7 +107,8 @@ impl Directory {
         })
     }
 
-    /// The pod's address behind a host port.
+    /// If `to` is a host port of a pod, returns the pod's address and port to which the host port
+    /// forwards.
     pub fn behind_host_port(&self, to: SocketAddr) -> Option<SocketAddr> {
         self.read_index(|pods| {
             let host_ports = &pods.pod_at(to)?.host_ports;
@@ -109,17 +118,18 @@ impl Directory {
         })
     }
 
-    /// The pod with a name.
+    /// Returns the pod that has this namespace and name, if the directory knows one.
     pub fn pod(&self, namespace: &str, name: &str) -> Option<Arc<Workload>> {
         self.read_index(|pods| pods.by_name.get(&Key::new(namespace, name)).cloned())
     }
 
-    /// All pods, by namespace and name. A pod keeps its `Arc` until it changes.
+    /// Returns all pods, sorted by namespace and name. The same `Arc` is returned for a pod until
+    /// the pod changes.
     pub fn all(&self) -> Vec<Arc<Workload>> {
         self.read_index(|pods| pods.by_name.values().cloned().collect())
     }
 
-    /// The mesh's ready processes, oldest first.
+    /// Returns the mesh proxies that are ready, oldest first.
     pub fn processes(&self) -> Vec<Process> {
         let mut proxies: Vec<_> = self.read_index(|pods| pods.proxies.values().cloned().collect());
         proxies.sort();
@@ -132,7 +142,7 @@ impl Directory {
 }
 
 impl DirectoryState {
-    /// Returns whether readers see a difference.
+    /// Applies a change from the watch. Returns whether the content that readers see has changed.
     fn apply(&mut self, change: Change<Value>) -> bool {
         let (workload, process, pod) = match change {
             Change::Put(pod) => (Workload::of(&pod), Process::from_ready_proxy_pod(&pod), pod),
@@ -160,11 +170,13 @@ impl DirectoryState {
 }
 
 impl PodIndex {
-    /// A member wins a contested address, so that doubt never leads to plain text.
+    /// Returns the pod at an address. If several pods claim the address, a mesh member is
+    /// preferred, so that an ambiguous address never leads to an unencrypted connection.
     fn pod_at(&self, address: SocketAddr) -> Option<&Arc<Workload>> {
         self.by_address.get(&address)?.iter().max_by_key(|pod| pod.is_member)
     }
 
+    /// Replaces a pod, or removes it if `new` is `None`. Returns whether anything has changed.
     fn update_workload(&mut self, key: Key, new: Option<Workload>) -> bool {
         if self.by_name.get(&key).map(Arc::as_ref) == new.as_ref() {
             return false;
@@ -187,6 +199,8 @@ impl PodIndex {
         true
     }
 
+    /// Replaces a mesh proxy, or removes it if `new` is `None`. Returns whether anything has
+    /// changed.
     fn update_proxy(&mut self, key: &Key, new: Option<Process>) -> bool {
         let has_changed = self.proxies.remove(key) != new;
         self.proxies.extend(new.map(|new| (key.clone(), new)));

@@ -1,4 +1,4 @@
-//! The parts of a pod that the directory keeps. Pure.
+//! Extracts the fields of a pod that the directory stores. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,52 +7,60 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_api::{mesh, untyped};
 
-/// Labels of a pod.
+/// The labels of a pod.
 pub type Labels = Arc<BTreeMap<String, String>>;
 
-/// A pod with a network namespace of its own.
+/// The directory's record of a pod that has its own network namespace, and so does not use the
+/// host's network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Workload {
-    /// The pod's uid.
+    /// The pod's UID.
     pub uid: String,
     /// The pod's namespace.
     pub namespace: String,
     /// The pod's name.
     pub name: String,
-    /// Name of its ServiceAccount.
+    /// The name of the pod's ServiceAccount.
     pub account: String,
-    /// Name of its node.
+    /// The name of the node on which the pod runs.
     pub node: String,
-    /// Kind of its controller, with `Deployment` for that of a ReplicaSet; else `Pod`.
+    /// The kind of the controller that owns the pod, or `Pod` if there is no controller. For a pod
+    /// of a Deployment, the kind is `Deployment` and not `ReplicaSet`.
     pub owner_kind: String,
-    /// Name of that controller, or of the pod.
+    /// The name of the controller that owns the pod, or the pod's own name if there is no
+    /// controller.
     pub owner: String,
     /// The pod's labels.
     pub labels: Labels,
-    /// One for each family; none before the agent reports them.
+    /// The pod's IP addresses, one for each IP family. The list is empty until the agent reports
+    /// them.
     pub addresses: Vec<IpAddr>,
-    /// Named TCP ports of its containers.
+    /// The name and number of each named TCP port of the pod's containers.
     pub ports: Vec<(String, u16)>,
-    /// TCP host ports: the node's address, and the pod's address behind it.
+    /// The pod's TCP host ports. Each pair has the address on the node, and then the pod's address
+    /// to which it forwards.
     pub host_ports: Vec<(SocketAddr, SocketAddr)>,
-    /// Whether members must send it mutual TLS.
+    /// Whether the pod is a mesh member, so that other members must use mutual TLS to connect to
+    /// it.
     pub is_member: bool,
 }
 
-/// A ready pod of the mesh's DaemonSet. The oldest sorts first.
+/// A mesh proxy, which is a ready pod of the mesh's DaemonSet. Older proxies sort before newer
+/// ones.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Process {
     created: String,
-    /// The pod's name.
+    /// The name of the proxy's pod.
     pub name: String,
-    /// Name of its node.
+    /// The name of the node on which the proxy runs.
     pub node: String,
-    /// The node's addresses; at least one.
+    /// The IP addresses of the proxy's node. There is at least one.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Workload {
-    /// Reads a Pod or PodIdentity, unless it has finished or is in the host's network.
+    /// Builds the record from a Pod or a PodIdentity. Returns `None` if the pod has finished or
+    /// uses the host's network.
     pub fn of(pod: &Value) -> Option<Self> {
         let metadata = &pod["metadata"];
         let spec = &pod["spec"];
@@ -87,13 +95,14 @@ impl Workload {
         })
     }
 
-    /// The identity that its certificate names.
+    /// Returns the pod's SPIFFE ID, which is the identity in its certificate.
     pub fn spiffe_id(&self) -> String {
         mesh::spiffe_id(&self.namespace, &self.account)
     }
 }
 
 impl Process {
+    /// Returns `None` unless the pod is a ready pod of the mesh's DaemonSet that has an address.
     pub(super) fn from_ready_proxy_pod(pod: &Value) -> Option<Self> {
         let metadata = &pod["metadata"];
         let spec = &pod["spec"];
@@ -134,7 +143,11 @@ fn tcp_ports(spec: &Value) -> impl Iterator<Item = &Value> {
     ports.filter(|port| matches!(port["protocol"].as_str(), None | Some("TCP")))
 }
 
-/// Only the node's own addresses count: `hostIP` is the user's word, and could name any address.
+/// Returns the pairs of node address and pod address for a container port, or `None` if the port
+/// has no `hostPort`.
+///
+/// Only the node's own addresses are used, because the user sets `hostIP` and could enter any
+/// address.
 fn host_port_mappings(port: &Value, status: &Value) -> Option<Vec<(SocketAddr, SocketAddr)>> {
     let host_port = parse_port_number(&port["hostPort"])?;
     let container_port = parse_port_number(&port["containerPort"])?;

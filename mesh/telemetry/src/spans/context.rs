@@ -1,4 +1,6 @@
-//! Trace context in headers: W3C's `traceparent`, and Zipkin's `b3` and `x-b3-…`.
+//! Reads and writes the trace context in HTTP headers.
+//!
+//! The supported headers are W3C's `traceparent`, and Zipkin's `b3` and `x-b3-…`.
 
 use http::{HeaderMap, HeaderValue};
 
@@ -8,7 +10,7 @@ const B3_TRACE: &str = "x-b3-traceid";
 const B3_SPAN: &str = "x-b3-spanid";
 const B3_SAMPLED: &str = "x-b3-sampled";
 
-/// The place of a span in its trace.
+/// The IDs that place a span in its trace: those of the trace, the parent span and the span itself.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct SpanIds {
     pub(super) trace: u128,
@@ -20,7 +22,11 @@ pub(super) fn has_trace_headers(headers: &HeaderMap) -> bool {
     [W3C_TRACEPARENT, B3, B3_TRACE, B3_SAMPLED].into_iter().any(|name| headers.contains_key(name))
 }
 
-/// Begins a trace. One that is not sampled gets the header too, so that no later hop decides again.
+/// Starts a new trace by setting the header `traceparent`. Returns the IDs of the first span if the
+/// trace is sampled.
+///
+/// A trace that is not sampled gets the header too, so that no later hop makes the sampling
+/// decision again.
 pub(super) fn start_trace(headers: &mut HeaderMap, is_sampled: bool) -> Option<SpanIds> {
     let trace = rand::random::<u128>().max(1);
     let span = random_span_id();
@@ -36,7 +42,10 @@ pub(super) fn random_span_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// Makes `span` the parent in each context that is valid and sampled, and leaves the others alone.
+/// Adds `span` to the request's existing trace, by making it the parent span in each trace header
+/// that is valid and sampled. Other trace headers are not changed.
+///
+/// Returns the IDs from the first header that was changed, or `None` if no header was changed.
 pub(super) fn join_trace(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
     // Update all three formats, because the next server may read any of them.
     let from_w3c = join_w3c_trace(headers, span);
@@ -84,6 +93,8 @@ fn parse_span_ids(trace: &str, parent: &str, span: u64) -> Option<SpanIds> {
     (trace != 0 && parent != 0).then_some(SpanIds { trace, parent: Some(parent), span })
 }
 
+/// Parses a lower-case hexadecimal number. Returns `None` unless the number of digits is one of
+/// `lengths`.
 fn parse_hex(text: &str, lengths: &[usize]) -> Option<u128> {
     let is_lower_case_hex = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     u128::from_str_radix(text, 16)
@@ -95,6 +106,7 @@ fn dash_separated_fields<'a>(headers: &'a HeaderMap, name: &str) -> Vec<&'a str>
     single_header_value(headers, name).into_iter().flat_map(|value| value.splitn(5, '-')).collect()
 }
 
+/// Returns the header's value, or `None` if the header is missing, is repeated or is not text.
 fn single_header_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = headers.get_all(name).into_iter();
     values.next().filter(|_| values.next().is_none())?.to_str().ok()
@@ -110,7 +122,8 @@ fn set_header(headers: &mut HeaderMap, name: &'static str, value: String) {
 mod tests {
     use super::*;
 
-    /// Reads `name=value …`, where capitals stand for trace, parent, span and zero.
+    /// Parses headers from a text of the form `name=value …`. The letters `T`, `P` and `S` are
+    /// replaced by a trace ID, a parent ID and a span ID, and `Z` by an ID of zeros.
     fn parse_headers(text: &str) -> HeaderMap {
         let ids = [('T', 0xa, 32), ('P', 0xb, 16), ('S', 0xc, 16), ('Z', 0, 16)];
         let text = ids.iter().fold(text.to_owned(), |text, &(letter, id, width)| {

@@ -1,6 +1,7 @@
-//! Distributed tracing: a client span and a server span for each sampled request.
+//! Distributed tracing: records a client span and a server span for each sampled request.
 //!
-//! Reads the ConfigMap `kube-system/skiff-mesh`. Without a collector there, no header changes.
+//! The settings come from the ConfigMap `kube-system/skiff-mesh`. If the ConfigMap specifies no
+//! collector, tracing is off, and the headers of requests are not changed.
 
 mod context;
 mod otlp;
@@ -21,9 +22,10 @@ use skiff_observability::mesh::tap::Event;
 use tokio::sync::Notify;
 use tracing::warn;
 
-/// Further spans are dropped until the next export takes these.
+/// The maximum number of spans that wait for export. While the queue is full, new spans are
+/// dropped.
 const MAX_QUEUED_SPANS: usize = 1024;
-/// Time in which spans gather for one export.
+/// The time for which spans are collected before they are exported as one batch.
 const BATCH_DELAY: Duration = Duration::from_millis(250);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -38,12 +40,14 @@ pub(crate) struct SpanExporter {
 #[derive(Clone)]
 struct TracingSettings {
     collector: Uri,
-    /// Of the requests without a trace context.
+    /// The fraction (0 to 1) of requests that are sampled, among the requests that arrive without a
+    /// trace context.
     sampled_share: f64,
 }
 
 impl SpanExporter {
-    /// Enters a new span in the headers if the request is sampled.
+    /// Starts a span if the request is sampled, and writes the span's ID into the request's trace
+    /// headers. Returns `None` if tracing is off or the request is not sampled.
     pub(crate) fn begin_span(&self, headers: &mut HeaderMap) -> Option<SpanIds> {
         let share = self.settings.read().as_ref()?.sampled_share;
         if share > 0.0 && !context::has_trace_headers(headers) {
@@ -91,7 +95,10 @@ impl SpanExporter {
         }
     }
 
-    /// The API server shows the mesh only the few ConfigMaps that concern it, and takes no selector.
+    /// Watches the mesh's ConfigMap, and applies its tracing settings. Never returns.
+    ///
+    /// The watch requests all ConfigMaps, because the API server accepts no selector from the mesh
+    /// proxy. The API server shows the proxy only the few ConfigMaps that concern the mesh.
     pub(crate) async fn watch_settings(&self, client: kube::Client) {
         let is_mesh_config_map = |map: &Value| {
             map["metadata"]["namespace"] == NAMESPACE && map["metadata"]["name"] == NAME
@@ -122,7 +129,7 @@ impl SpanExporter {
     }
 }
 
-/// The key of the ConfigMap whose value is not valid.
+/// An error that tells which tracing setting in the mesh's ConfigMap has an invalid value.
 #[derive(Debug, thiserror::Error)]
 enum InvalidSetting {
     #[error("otlp-endpoint must be a URL such as http://collector.tracing:4318")]
@@ -132,6 +139,8 @@ enum InvalidSetting {
 }
 
 impl TracingSettings {
+    /// Parses the `data` of the mesh's ConfigMap. Returns `Ok(None)` if it specifies no collector,
+    /// which turns tracing off.
     fn from_config_map_data(data: &Value) -> Result<Option<Self>, InvalidSetting> {
         let text = |key: &str| data[key].as_str().map(str::trim).filter(|text| !text.is_empty());
         let Some(url) = text("otlp-endpoint") else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! Spans in the JSON encoding of OTLP, and their way to a collector.
+//! Encodes spans as JSON for the OpenTelemetry Protocol (OTLP), and sends them to a collector.
 
 use std::error::Error;
 use std::sync::{Arc, LazyLock};
@@ -51,7 +51,8 @@ pub(super) async fn post_spans(
         .header(HOST, authority.as_str())
         .header(CONTENT_TYPE, "application/json")
         .body(Body::from(format!("{{\"resourceSpans\":[{spans}]}}")))?;
-    // A collector may be a member, and each export would then cause the next.
+    // Mark the export request as not sampled. The collector may be a mesh member, and tracing one
+    // export would then cause the next export.
     context::start_trace(request.headers_mut(), false);
     let status = skiff_http::send_once(stream, request).await?.status();
     if status.is_success() { Ok(()) } else { Err(status.to_string().into()) }
