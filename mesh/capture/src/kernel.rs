@@ -117,7 +117,11 @@ async fn supports_socket_expression() -> io::Result<bool> {
         // The result is cached forever, and `false` makes the rules weaker. So first make sure that
         // the same script works without `socket`, which excludes other causes of the error.
         nft::check_script(&rules::support_test_script(false)).await.map_err(io::Error::other)?;
-        warn!(%error, "without nft_socket, the closed ports of members look open");
+        warn!(
+            %error,
+            "the kernel lacks the module nft_socket, so closed ports of mesh members will look \
+             open to clients"
+        );
         Ok(false)
     };
     IS_SUPPORTED.get_or_try_init(detect_support).await.copied()
@@ -162,6 +166,10 @@ async fn set_reply_route(handle: &Handle, family: Family, is_desired: bool) -> i
 fn ignore_errno(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
     match result {
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -errno => Ok(()),
-        other => other.map_err(|error| io::Error::other(format!("cannot route replies: {error}"))),
+        other => other.map_err(|error| {
+            io::Error::other(format!(
+                "cannot change the routing of replies to the mesh proxy: {error}"
+            ))
+        }),
     }
 }

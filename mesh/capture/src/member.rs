@@ -32,7 +32,8 @@ const TABLE_REMOVAL_DELAY: Duration = Duration::from_secs(10);
 /// The delay after a failed pass. It is also the minimum time between two reloads of removed rules.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const NO_PROXY_MESSAGE: &str = "waiting for the node's pod of the DaemonSet kube-system/skiff-mesh";
+const NO_PROXY_MESSAGE: &str =
+    "waiting for the mesh proxy, which is this node's pod of the DaemonSet kube-system/skiff-mesh";
 
 /// The desired state of a pod's mesh membership, as the agent has decided it.
 #[derive(Debug, Clone, PartialEq)]
@@ -95,7 +96,11 @@ impl Member {
             match self.reconcile(&desired).await {
                 Ok(phase) => on_phase(phase),
                 Err(error) => {
-                    warn!(%error, pod = desired.info.name, "mesh rules failed, will be tried again");
+                    warn!(
+                        %error,
+                        pod = desired.info.name,
+                        "cannot update the pod's mesh rules, will try again"
+                    );
                     if desired.is_wanted && self.table.is_some() {
                         on_phase(
                             self.member_or_joining(format!("cannot capture connections: {error}")),
@@ -113,7 +118,10 @@ impl Member {
                 _ = hub_rx.changed() => {}
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
                 Some(()) = wait_for_rule_removal(self.notices.as_mut()) => {
-                    warn!(pod = desired.info.name, "mesh rules were removed, loading them again");
+                    warn!(
+                        pod = desired.info.name,
+                        "another process removed the pod's mesh rules, loading them again"
+                    );
                     sleep_until(next_repair).await;
                     next_repair = Instant::now() + RETRY_DELAY;
                     self.loaded_capture = None;

@@ -89,6 +89,7 @@ fn listen_on_free_port(
         }
     }
     Err(io::Error::other(format!(
-        "the pod leaves none of the ports {LISTENER_PORTS:?} to the mesh"
+        "cannot bind a listener for the mesh, because the pod uses or declares all of the ports \
+         {LISTENER_PORTS:?}"
     )))
 }

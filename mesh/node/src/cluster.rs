@@ -36,7 +36,7 @@ pub(crate) struct Cluster {
 /// The reason why the mesh proxy does not serve a pod's connections.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NotServing {
-    #[error("the policies are not listed yet")]
+    #[error("the mesh proxy has not loaded the routes and policies yet")]
     PoliciesNotLoaded,
     #[error("the pod has ended")]
     PodEnded,
@@ -105,7 +105,9 @@ impl Cluster {
         let reason = match self.directory.get(ip) {
             Some(pod) => return Ok(pod.is_member.then_some(pod)),
             None if self.is_pod_address(ip) => format!("no pod has the address {ip}"),
-            None if self.is_in_service_range(ip) => format!("no endpoint serves this port of {ip}"),
+            None if self.is_in_service_range(ip) => {
+                format!("no endpoint serves this port of the Service address {ip}")
+            }
             None => return Ok(None),
         };
         Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))

@@ -36,7 +36,7 @@ impl Hop for InboundHop {
         let table = self.cluster.routing_table()?;
         let pod = self.pod.workload_unless_ended()?;
         let to = peer.destination.filter(|to| pod.addresses.contains(&to.ip()));
-        let to = to.ok_or("the original destination is not this pod")?;
+        let to = to.ok_or("the connection's original destination is not an address of this pod")?;
         Ok(Arc::new(Destination {
             speaks: table.declared(&pod, to.port()),
             policies: self.pod.policies_for_port(&table, to.port()),

@@ -182,7 +182,12 @@ impl Member {
         };
         self.serving = self.sockets.listeners.iter().map(serve).collect::<io::Result<_>>()?;
         let pod = self.pod.workload();
-        info!(namespace = pod.namespace, pod = pod.name, account = pod.account, "serving");
+        info!(
+            namespace = pod.namespace,
+            pod = pod.name,
+            account = pod.account,
+            "started serving the pod's connections"
+        );
         Ok(())
     }
 

@@ -48,7 +48,7 @@ impl Hop for OutboundHop {
     /// when the proxy connects to it. Open connections therefore survive the deletion of their
     /// Service.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
-        let to = peer.destination.ok_or("the original destination is unknown")?;
+        let to = peer.destination.ok_or("the connection's original destination is unknown")?;
         let table = self.cluster.routing_table()?;
         let directory = &self.cluster.directory;
         if let Some(service) = table.outbound(&*self.pod.workload_unless_ended()?, to) {

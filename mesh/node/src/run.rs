@@ -51,7 +51,7 @@ pub struct Config {
 /// Runs the mesh proxy until `stop` has completed and a new proxy has taken over its pods. Then
 /// waits for the open connections to finish.
 pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -> io::Result<()> {
-    info!(node = config.node, "the mesh starts");
+    info!(node = config.node, "the mesh proxy is starting");
     let proxy = Proxy::start(Options { max_connections: MAX_CONNECTIONS, ..Options::default() })?;
     let proxy = Arc::new(proxy);
     let mut tasks = JoinSet::new();
@@ -64,7 +64,7 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
 
     let retired = async {
         stop.await;
-        info!("stopping as soon as no pod depends on this process");
+        info!("the mesh proxy will stop as soon as no pod depends on it");
         cluster.link.retire().await;
     };
     let serve_and_drain = async {
@@ -74,7 +74,7 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
             // for the next proxy.
             () = telemetry_server => {}
         }
-        info!("waiting for open connections");
+        info!("waiting for open connections to finish before stopping");
         members.stop_accepting();
         // Keep reconciling while draining, so that new routes and access rules still apply to the
         // open connections.
@@ -91,7 +91,10 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
         () = serve_and_drain => Ok(()),
         // If a watch stops, exit instead of serving with stale access rules. The agent starts a new
         // proxy immediately.
-        ended = tasks.join_next() => Err(io::Error::other(format!("a watch ended: {ended:?}"))),
+        ended = tasks.join_next() => {
+            let message = format!("a watch of the mesh proxy stopped unexpectedly: {ended:?}");
+            Err(io::Error::other(message))
+        }
     }
 }
 
@@ -142,7 +145,9 @@ async fn serve_telemetry_ports(
         };
         tokio::select! {
             () = serving => {}
-            () = addresses_changed => info!("the node has other addresses"),
+            () = addresses_changed => {
+                info!("the node's addresses have changed, moving the metrics and admin ports");
+            }
         }
     }
 }

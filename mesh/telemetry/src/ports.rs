@@ -95,7 +95,11 @@ async fn bind_with_retry(address: SocketAddr) -> TcpListener {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
             Err(error) if std::mem::take(&mut is_first_failure) => {
-                tracing::info!(%address, %error, "waiting for the port");
+                tracing::info!(
+                    %address,
+                    %error,
+                    "cannot bind the metrics or admin port yet, waiting until it is free"
+                );
             }
             Err(_) => sleep(RETRY_DELAY).await,
         }
@@ -175,7 +179,7 @@ impl PortServer {
         server.http2().timer(TokioTimer::new()).keep_alive_interval(skiff_http::IDLE);
         let server = if caller == Caller::MeshProxy { server } else { server.http1_only() };
         if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-            tracing::debug!(%error, "a connection for telemetry has failed");
+            tracing::debug!(%error, "a connection to the metrics or admin port has failed");
         }
     }
 

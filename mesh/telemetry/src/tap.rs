@@ -63,7 +63,10 @@ impl Tap {
         tokio::time::sleep(BATCH_DELAY).await;
         let (mut lines, skipped) = std::mem::take(&mut *self.batch.lock());
         if skipped > 0 {
-            lines.push(Line::Warning(format!("{skipped} events were left out; narrow the tap")));
+            lines.push(Line::Warning(format!(
+                "{skipped} events were left out because there were too many; narrow the tap \
+                 with a filter"
+            )));
         }
         lines.iter().map(|line| Ok(serde_json::to_string(line)? + "\n")).collect()
     }

@@ -305,7 +305,10 @@ async fn only_a_master_taps_and_its_tap_ends_with_its_connection() {
     }
     let deadline = Instant::now() + scaled(60 * SECOND);
     while telemetry.taps.any_covers_namespace("shop") {
-        assert!(Instant::now() < deadline, "the tap outlives its reader");
+        assert!(
+            Instant::now() < deadline,
+            "the tap is still open after its reader has disconnected"
+        );
         tokio::time::sleep(SECOND / 100).await;
     }
 }

@@ -186,7 +186,7 @@ impl Hub {
             match listener.accept().await {
                 Ok((stream, _)) => _ = links.spawn(self.clone().serve_proxy(stream, proxy_id)),
                 Err(error) => {
-                    warn!(%error, "cannot accept the mesh's process");
+                    warn!(%error, "cannot accept a connection from the mesh proxy");
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             }
@@ -196,7 +196,7 @@ impl Hub {
 
     async fn serve_proxy(self: Arc<Self>, stream: UnixStream, proxy_id: u64) {
         let Err(reason) = self.exchange_messages(&stream, proxy_id).await;
-        info!(%reason, "a process of the mesh has left");
+        info!(%reason, "a mesh proxy has disconnected from the agent");
         self.state_tx.send_modify(|state| drop(state.proxies.remove(&proxy_id)));
     }
 

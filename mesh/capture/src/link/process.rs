@@ -92,7 +92,11 @@ impl Link {
         loop {
             let Err(error) = self.exchange_messages(&directory).await;
             if last_error_kind.replace(error.kind()) != Some(error.kind()) {
-                warn!(%error, "no link to the agent; the known pods are still served");
+                warn!(
+                    %error,
+                    "the mesh proxy has no connection to the agent; it keeps serving the pods \
+                     that it already knows"
+                );
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -135,7 +135,7 @@ impl MessageReader {
             searched = self.bytes.len();
             stream.async_io(Interest::READABLE, || self.receive_chunk(stream)).await?;
         }
-        Err(io::Error::other("a message is too long"))
+        Err(io::Error::other("a message between the agent and the mesh proxy is too long"))
     }
 
     /// Builds a pod from its message and from the file descriptors that arrived with that message.
@@ -160,7 +160,10 @@ impl MessageReader {
         // Stop if the kernel has dropped file descriptors. Otherwise one pod would get the
         // descriptors of the next pod.
         if received.flags.contains(ReturnFlags::CTRUNC) {
-            return Err(io::Error::other("descriptors were lost; raise the limit of open files"));
+            return Err(io::Error::other(
+                "file descriptors were lost between the agent and the mesh proxy; raise the \
+                 limit of open files",
+            ));
         }
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(descriptors) = message {

@@ -246,7 +246,10 @@ fn poll_until_some<T>(poll: impl Fn() -> Option<T>) -> T {
     loop {
         match poll() {
             Some(value) => return value,
-            None => assert!(start.elapsed() < scaled(TIMEOUT), "waited in vain"),
+            None => assert!(
+                start.elapsed() < scaled(TIMEOUT),
+                "timed out while waiting for the expected state"
+            ),
         }
         std::thread::sleep(Duration::from_millis(20));
     }

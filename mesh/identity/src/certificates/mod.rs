@@ -183,11 +183,15 @@ impl RenewalTask {
                 match timeout(REQUEST_TIMEOUT, Box::pin(self.request_certificate(client))).await {
                     Ok(Ok(next_renewal)) => return next_renewal,
                     Ok(Err(error)) => chain(&*error),
-                    Err(_) => "the API server does not answer".to_owned(),
+                    Err(_) => "the API server does not answer the certificate request".to_owned(),
                 };
             drop(permit);
             if self.status_tx.borrow().error.as_ref() != Some(&error) {
-                warn!(%identity, error, "cannot get a certificate, will try again");
+                warn!(
+                    %identity,
+                    error,
+                    "cannot get a certificate for a mesh identity, will try again"
+                );
                 self.status_tx.send_modify(|status| status.error = Some(error));
             }
             sleep(retry_delay).await;
@@ -216,14 +220,17 @@ impl RenewalTask {
         let [leaf, roots] = ["certificate", "roots"].map(|field| text(&response[field]).as_bytes());
         let certificate = Certificate::from_pem(leaf, key.serialize_pem().as_bytes())?;
         let not_after = Timestamp::from_second(certificate.not_after)?;
-        let lifetime = response["lifetimeSeconds"].as_u64().ok_or("the answer has no lifetime")?;
+        let lifetime = response["lifetimeSeconds"]
+            .as_u64()
+            .ok_or("the API server's response does not contain the certificate's lifetime")?;
         let next_renewal =
             plan_renewal(not_after, Duration::from_secs(lifetime), skiff_clock::now()).ok_or(
-                "the new certificate is not valid now; compare the clocks of node and master",
+                "the new certificate is not valid now; compare the clocks of this node and the \
+                 masters",
             )?;
         self.identity.install(certificate, roots)?;
         self.status_tx.send_replace(CertificateStatus { not_after: Some(not_after), error: None });
-        debug!(identity = %self.identity.id(), %not_after, "new certificate");
+        debug!(identity = %self.identity.id(), %not_after, "installed a new certificate");
         Ok(next_renewal)
     }
 }

@@ -85,7 +85,7 @@ async fn an_expired_certificate_is_replaced_when_a_master_returns() {
     skiff_clock::move_clock(SignedDuration::from_hours(48));
     sleep(HOUR / 60).await;
     assert!(held.not_after().unwrap() < skiff_clock::now());
-    assert_eq!(held.error().unwrap(), "the API server does not answer");
+    assert_eq!(held.error().unwrap(), "the API server does not answer the certificate request");
 
     master.is_down.store(false, Relaxed);
     sleep(REQUEST_TIMEOUT + MAX_RETRY_DELAY).await;

@@ -84,11 +84,17 @@ impl SpanExporter {
             let count = spans.len() as u64;
             let sent =
                 tokio::time::timeout(EXPORT_TIMEOUT, otlp::post_spans(&collector, spans)).await;
-            let error = sent.unwrap_or_else(|_| Err("no answer in time".into())).err();
+            let error =
+                sent.unwrap_or_else(|_| Err("the collector did not respond in time".into())).err();
             if let Some(error) = &error {
                 self.dropped.fetch_add(count, Relaxed);
                 if !is_failing {
-                    warn!(%collector, error = chain(&**error), "spans are dropped; check otlp-endpoint");
+                    warn!(
+                        %collector,
+                        error = chain(&**error),
+                        "spans are dropped because they cannot be sent to the collector; check \
+                         otlp-endpoint in the mesh's ConfigMap"
+                    );
                 }
             }
             is_failing = error.is_some();
@@ -123,7 +129,11 @@ impl SpanExporter {
         *self.settings.write() =
             TracingSettings::from_config_map_data(data).unwrap_or_else(|error| {
                 let error = error.to_string();
-                warn!(error, "no spans are exported; correct the ConfigMap {NAMESPACE}/{NAME}");
+                warn!(
+                    error,
+                    "no spans are exported because a tracing setting is invalid; correct the \
+                     ConfigMap {NAMESPACE}/{NAME}"
+                );
                 None
             });
     }

@@ -35,7 +35,7 @@ pub(super) async fn post_spans(
     url: &Uri,
     spans: Vec<Span>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let authority = url.authority().ok_or("no host")?;
+    let authority = url.authority().ok_or("the collector's URL has no host")?;
     let is_tls = url.scheme_str() == Some("https");
     let host = authority.host();
     let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
