@@ -12,19 +12,20 @@ const LLD_TARGET: &str = "x86_64-unknown-linux-gnu";
 
 /// Functions newer than glibc 2.34, which Rust's library uses only if they exist. Linking
 /// against a glibc that has them would still make its version a requirement.
-const OPTIONAL: [&str; 3] = ["pidfd_spawnp", "pidfd_getpid", "posix_spawn_file_actions_addchdir"];
+const OPTIONAL_GLIBC_FUNCTIONS: [&str; 3] =
+    ["pidfd_spawnp", "pidfd_getpid", "posix_spawn_file_actions_addchdir"];
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    let variable = |name| std::env::var(name).unwrap_or_default();
-    if variable("TARGET").ends_with("linux-gnu") {
-        for function in OPTIONAL {
+    let env_var = |name| std::env::var(name).unwrap_or_default();
+    if env_var("TARGET").ends_with("linux-gnu") {
+        for function in OPTIONAL_GLIBC_FUNCTIONS {
             // The weak reference goes to `__wrap_NAME`, which nothing defines.
             println!("cargo:rustc-link-arg-bins=-Wl,--wrap={function}");
         }
     }
-    let is_release = variable("PROFILE") == "release";
-    if is_release && variable("TARGET") == LLD_TARGET && includes_lld(&variable("RUSTC")) {
+    let is_release = env_var("PROFILE") == "release";
+    if is_release && env_var("TARGET") == LLD_TARGET && includes_lld(&env_var("RUSTC")) {
         println!("cargo:rustc-link-arg-bin=skiff=-Wl,--icf=all");
         if Command::new("ld.bfd").arg("--version").output().is_ok() {
             println!("cargo:rustc-link-arg-bin=skiffctl=-fuse-ld=bfd");

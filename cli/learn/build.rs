@@ -3,21 +3,21 @@
 use std::path::Path;
 use std::{env, fs, io};
 
-const ROOT: &str = "../..";
+const REPOSITORY_ROOT: &str = "../..";
 
 fn main() -> io::Result<()> {
-    let lessons = Path::new(ROOT).join("lessons");
+    let lessons = Path::new(REPOSITORY_ROOT).join("lessons");
     println!("cargo:rerun-if-changed={}", lessons.display());
     let mut files = Vec::new();
-    collect(&lessons, "", &mut files)?;
+    collect_lesson_files(&lessons, "", &mut files)?;
     files.sort();
 
     let pages = files.iter().filter(|(path, _)| path.ends_with("/lesson.md"));
     let sources =
-        pages.filter_map(|(_, page)| page.lines().find_map(|it| it.strip_prefix("source: ")));
+        pages.filter_map(|(_, page)| page.lines().find_map(|line| line.strip_prefix("source: ")));
     // A renamed function fails a test, and not the build.
     let functions: Vec<_> =
-        sources.filter_map(|source| Some((source, function(source)?))).collect();
+        sources.filter_map(|source| Some((source, extract_function_code(source)?))).collect();
     let code = format!(
         "static FILES: &[(&str, &str)] = &{files:?};\nstatic FUNCTIONS: &[(&str, &str)] = &{functions:?};"
     );
@@ -25,7 +25,11 @@ fn main() -> io::Result<()> {
     fs::write(Path::new(&out).join("built_in.rs"), code)
 }
 
-fn collect(dir: &Path, prefix: &str, files: &mut Vec<(String, String)>) -> io::Result<()> {
+fn collect_lesson_files(
+    dir: &Path,
+    prefix: &str,
+    files: &mut Vec<(String, String)>,
+) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -35,7 +39,7 @@ fn collect(dir: &Path, prefix: &str, files: &mut Vec<(String, String)>) -> io::R
             continue;
         }
         if entry.path().is_dir() {
-            collect(&entry.path(), &format!("{prefix}{name}/"), files)?;
+            collect_lesson_files(&entry.path(), &format!("{prefix}{name}/"), files)?;
         } else {
             files.push((format!("{prefix}{name}"), fs::read_to_string(entry.path())?));
         }
@@ -44,10 +48,10 @@ fn collect(dir: &Path, prefix: &str, files: &mut Vec<(String, String)>) -> io::R
 }
 
 /// Cuts `NAME in FILE` out of its formatted file, with its doc comment and line numbers.
-fn function(source: &str) -> Option<String> {
+fn extract_function_code(source: &str) -> Option<String> {
     let (name, file) = source.split_once(" in ")?;
-    println!("cargo:rerun-if-changed={ROOT}/{file}");
-    let code = fs::read_to_string(Path::new(ROOT).join(file)).ok()?;
+    println!("cargo:rerun-if-changed={REPOSITORY_ROOT}/{file}");
+    let code = fs::read_to_string(Path::new(REPOSITORY_ROOT).join(file)).ok()?;
     let lines: Vec<&str> = code.lines().collect();
     let heads = [format!("fn {name}("), format!("fn {name}<")];
     let head = lines.iter().position(|line| heads.iter().any(|head| line.contains(head)))?;
@@ -55,6 +59,7 @@ fn function(source: &str) -> Option<String> {
     let is_doc = |line: &&&str| line.trim_start().starts_with(['/', '#']);
     let first = head - lines[..head].iter().rev().take_while(is_doc).count();
     let last = head + lines[head..].iter().position(|line| line.get(indent..) == Some("}"))?;
-    let numbered = |at: usize| format!("{:4}  {}", at + 1, lines[at].get(indent..).unwrap_or(""));
+    let numbered =
+        |index: usize| format!("{:4}  {}", index + 1, lines[index].get(indent..).unwrap_or(""));
     Some(Vec::from_iter((first..=last).map(numbered)).join("\n"))
 }

@@ -7,41 +7,41 @@ use skiff_advice::{DATA_DIR, LAB_DIR, LEARN_DIR, as_root, program, quote};
 use crate::published;
 
 /// The words that start `skiff` as root from the user's shell.
-pub(crate) fn skiff() -> String {
+pub(crate) fn skiff_as_root() -> String {
     as_root(&program("skiff"))
 }
 
 /// The way to start the cluster of a data directory, to follow "start it".
-pub(crate) fn start(dir: &Path) -> String {
-    if let Some(command) = for_lesson(dir, "start") {
+pub(crate) fn how_to_start(dir: &Path) -> String {
+    if let Some(command) = lesson_command(dir, "start") {
         return format!("with `{command}`");
     }
-    match published::container() {
+    match published::container_name() {
         // The entry point runs Skiff, and there is no systemd.
         Some(name) if dir == DATA_DIR.default_path() => {
             format!("with `docker restart {name}` on the container's host")
         }
         _ if dir == LAB_DIR.default_path() || dir.join("lab.json").exists() => {
-            format!("with `{} lab up{}`", skiff(), LAB_DIR.with(dir))
+            format!("with `{} lab up{}`", skiff_as_root(), LAB_DIR.with(dir))
         }
-        _ => format!("with `{} up{}`", skiff(), DATA_DIR.with(dir)),
+        _ => format!("with `{} up{}`", skiff_as_root(), DATA_DIR.with(dir)),
     }
 }
 
 /// The command that merges the access to a master or a lab into a user's kubeconfig.
-pub(crate) fn give_access(dir: &Path, user: &str) -> String {
-    format!("{} kubeconfig --user {}{}", skiff(), quote(user), DATA_DIR.with(dir))
+pub(crate) fn give_access_command(dir: &Path, user: &str) -> String {
+    format!("{} kubeconfig --user {}{}", skiff_as_root(), quote(user), DATA_DIR.with(dir))
 }
 
 /// The command `skiff learn VERB` for the lesson whose lab is in `dir`; `None` for other labs.
-pub(crate) fn for_lesson(dir: &Path, verb: &str) -> Option<String> {
+pub(crate) fn lesson_command(dir: &Path, verb: &str) -> Option<String> {
     let learn = dir.parent().filter(|_| dir.ends_with("lab"))?;
     let is_lesson = learn == LEARN_DIR.default_path() || learn.join("skiff-learn.json").exists();
-    is_lesson.then(|| format!("{} learn {verb}{}", skiff(), LEARN_DIR.with(learn)))
+    is_lesson.then(|| format!("{} learn {verb}{}", skiff_as_root(), LEARN_DIR.with(learn)))
 }
 
 /// The error for a `KUBECONFIG` that names only a missing file.
-pub(crate) fn stale_kubeconfig(file: &Path) -> String {
+pub(crate) fn stale_kubeconfig_message(file: &Path) -> String {
     format!(
         "KUBECONFIG names {}, which does not exist; correct it, or run `unset KUBECONFIG`",
         file.display()
@@ -55,14 +55,15 @@ mod tests {
     #[test]
     fn labs_and_lessons_get_their_own_commands() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, lab) = (dir.path(), dir.path().join("lab"));
-        assert!(start(&lab).ends_with(&format!(" up --data-dir {}`", quote(&lab))));
+        let dir = dir.path();
+        let lab = dir.join("lab");
+        assert!(how_to_start(&lab).ends_with(&format!(" up --data-dir {}`", quote(&lab))));
         std::fs::create_dir(&lab).unwrap();
         std::fs::write(lab.join("lab.json"), "").unwrap();
-        assert!(start(&lab).ends_with(&format!(" lab up --dir {}`", quote(&lab))));
-        assert_eq!(for_lesson(&lab, "shell"), None);
+        assert!(how_to_start(&lab).ends_with(&format!(" lab up --dir {}`", quote(&lab))));
+        assert_eq!(lesson_command(&lab, "shell"), None);
         std::fs::write(dir.join("skiff-learn.json"), "").unwrap();
-        let shell = for_lesson(&lab, "shell").unwrap();
+        let shell = lesson_command(&lab, "shell").unwrap();
         assert!(shell.ends_with(&format!(" learn shell --dir {}", quote(dir))), "{shell}");
     }
 }

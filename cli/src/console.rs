@@ -13,7 +13,7 @@ use std::os::fd::AsFd;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 /// Exit code after standard output was closed. Shells report the same for SIGPIPE.
-pub(crate) const CLOSED: u8 = 141;
+pub(crate) const EXIT_STDOUT_CLOSED: u8 = 141;
 
 macro_rules! print {
     ($($text:tt)+) => { $crate::console::write(format!($($text)+)) };
@@ -38,14 +38,14 @@ pub(crate) fn write(bytes: impl AsRef<[u8]>) {
     let mut stdout = io::stdout().lock();
     let Err(error) = stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()) else { return };
     if error.kind() == ErrorKind::BrokenPipe {
-        std::process::exit(CLOSED.into());
+        std::process::exit(EXIT_STDOUT_CLOSED.into());
     }
     eprintln!("error: cannot write to standard output: {error}");
     std::process::exit(1);
 }
 
 /// Prints a line that scripts read, with its commands completed only on a terminal.
-pub(crate) fn advise(line: &str) {
+pub(crate) fn print_advice(line: &str) {
     match io::stdout().is_terminal() {
         true => println!("{}", skiff_advice::complete(line)),
         false => println!("{line}"),
@@ -61,16 +61,16 @@ pub(crate) fn report_if_piped(message: &str) {
 
 /// Writes a message to standard error, with its commands completed.
 pub(crate) fn write_error(message: &str) {
-    relay_error(&skiff_advice::complete(message));
+    write_error_verbatim(&skiff_advice::complete(message));
 }
 
 /// Writes text to standard error unchanged. There is no place to report a failure.
-pub(crate) fn relay_error(text: &str) {
+pub(crate) fn write_error_verbatim(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
 }
 
 /// Whether a command that streams failed at a closed standard output, and not at a socket.
-pub(crate) fn is_closed(error: &anyhow::Error) -> bool {
+pub(crate) fn is_stdout_closed(error: &anyhow::Error) -> bool {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
     let stdout = io::stdout();
     // Without flags, only an error or a hang-up counts as an event.

@@ -7,7 +7,7 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 
 /// Completions of `program` for a shell.
-pub(crate) fn completions(mut program: Command, shell: Shell) -> Vec<u8> {
+pub(crate) fn completion_script(mut program: Command, shell: Shell) -> Vec<u8> {
     let name = program.get_name().to_owned();
     let mut text = Vec::new();
     clap_complete::generate(shell, &mut program, name, &mut text);
@@ -54,7 +54,7 @@ mod tests {
         assert!(up.contains("CONTAINERS") && up.contains("sudo skiff up"), "{up}");
         assert!(!pages.iter().any(|(file, _)| file.contains("front")), "a hidden command");
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-            let text = String::from_utf8(completions(skiff.clone(), shell)).unwrap();
+            let text = String::from_utf8(completion_script(skiff.clone(), shell)).unwrap();
             assert!(text.contains("node-labels"), "{shell}");
         }
     }

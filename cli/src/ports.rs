@@ -12,12 +12,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// Time-out for one request to the front proxy.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const FRONT_PROXY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Protocols that no browser speaks: usual names of ports, and usual numbers.
-const OTHER_NAMES: &str = "amqp amqps dns ftp grpc imap kafka ldap mariadb memcache memcached mongo \
+const NON_HTTP_PORT_NAMES: &str = "amqp amqps dns ftp grpc imap kafka ldap mariadb memcache memcached mongo \
     mongodb mqtt mysql nats nfs postgres postgresql redis smtp ssh syslog";
-const OTHER_NUMBERS: [u64; 26] = [
+const NON_HTTP_PORT_NUMBERS: [u64; 26] = [
     21, 22, 25, 53, 143, 389, 465, 514, 587, 636, 993, 1433, 1521, 1883, 2049, 2181, 3306, 4222,
     5432, 5672, 6379, 9042, 9092, 11211, 27017, 50051,
 ];
@@ -50,40 +50,41 @@ pub(crate) enum Request {
     Reload,
 }
 
-pub(crate) type Answer = Result<u16, String>;
+pub(crate) type FrontProxyResponse = Result<u16, String>;
 
 /// The front proxy that has this port for the API.
 #[derive(Clone, Copy)]
-pub(crate) struct Front(pub(crate) u16);
+pub(crate) struct FrontProxyClient(pub(crate) u16);
 
-impl Front {
+impl FrontProxyClient {
     /// The front proxy behind a kubeconfig's server, if that is a lab on this machine.
-    pub(crate) async fn behind(server: &http::Uri) -> Option<Self> {
+    pub(crate) async fn for_api_server(server: &http::Uri) -> Option<Self> {
         let is_local = matches!(server.host(), Some("127.0.0.1" | "localhost"));
         let front = Self(server.port_u16().filter(|_| is_local)?);
         front.connect().await.is_ok().then_some(front)
     }
 
-    pub(crate) fn socket(self) -> String {
+    pub(crate) fn socket_name(self) -> String {
         format!("\0skiff-lab-{}", self.0)
     }
 
-    pub(crate) async fn ask(self, request: &Request) -> anyhow::Result<u16> {
-        let ask = async {
+    pub(crate) async fn send_request(self, request: &Request) -> anyhow::Result<u16> {
+        let exchange = async {
             let mut stream = self.connect().await?;
-            let mut answer = Vec::new();
+            let mut response = Vec::new();
             stream.write_all(&serde_json::to_vec(request)?).await?;
             stream.shutdown().await?;
-            stream.read_to_end(&mut answer).await?;
-            anyhow::Ok(serde_json::from_slice::<Answer>(&answer)?)
+            stream.read_to_end(&mut response).await?;
+            anyhow::Ok(serde_json::from_slice::<FrontProxyResponse>(&response)?)
         };
-        let silent = "the lab's front proxy does not answer; `skiff lab up` starts it";
-        let answer = tokio::time::timeout(TIMEOUT, ask).await.context(silent)?;
-        answer.context(silent)?.map_err(anyhow::Error::msg)
+        let no_response = "the lab's front proxy does not answer; `skiff lab up` starts it";
+        let response =
+            tokio::time::timeout(FRONT_PROXY_TIMEOUT, exchange).await.context(no_response)?;
+        response.context(no_response)?.map_err(anyhow::Error::msg)
     }
 
     async fn connect(self) -> anyhow::Result<UnixStream> {
-        let stream = UnixStream::connect(self.socket()).await?;
+        let stream = UnixStream::connect(self.socket_name()).await?;
         ensure!(stream.peer_cred()?.uid() == 0, "a user other than root has its socket");
         Ok(stream)
     }
@@ -91,7 +92,7 @@ impl Front {
 
 impl Target {
     /// The target for a port of a Service; none without TCP and a cluster IP.
-    pub(crate) fn of(service: &Value, port: &Value) -> Option<Self> {
+    pub(crate) fn for_service_port(service: &Value, port: &Value) -> Option<Self> {
         service["spec"]["clusterIP"].as_str()?.parse::<std::net::IpAddr>().ok()?;
         Some(Self {
             namespace: service["metadata"]["namespace"].as_str()?.to_owned(),
@@ -103,18 +104,22 @@ impl Target {
 }
 
 /// The start of the URL for a port of a Service; empty if the port is known to serve no HTTP.
-pub(crate) fn scheme(port: &Value) -> &'static str {
+pub(crate) fn guess_url_scheme(port: &Value) -> &'static str {
     let by_name = |field: &str| {
         let name = port[field].as_str()?.to_lowercase();
-        let has =
-            |list: &str| name.split(['-', '/']).any(|word| list.split(' ').any(|it| it == word));
-        let known =
-            [("https wss", "https://"), ("http http2 h2c ws", "http://"), (OTHER_NAMES, "")];
-        known.into_iter().find(|(names, _)| has(names)).map(|(_, scheme)| scheme)
+        let matches_any = |list: &str| {
+            name.split(['-', '/']).any(|word| list.split(' ').any(|known_name| known_name == word))
+        };
+        let known = [
+            ("https wss", "https://"),
+            ("http http2 h2c ws", "http://"),
+            (NON_HTTP_PORT_NAMES, ""),
+        ];
+        known.into_iter().find(|(names, _)| matches_any(names)).map(|(_, scheme)| scheme)
     };
     let by_number = |field: &str| match port[field].as_u64()? {
         443 | 6443 | 8443 | 9443 => Some("https://"),
-        number => OTHER_NUMBERS.contains(&number).then_some(""),
+        number => NON_HTTP_PORT_NUMBERS.contains(&number).then_some(""),
     };
     let named = ["appProtocol", "name", "targetPort"].into_iter().find_map(by_name);
     named.or_else(|| ["targetPort", "port"].into_iter().find_map(by_number)).unwrap_or("http://")
@@ -136,7 +141,7 @@ mod tests {
             ("{port: 443, name: tcp-http}", "http://"),
             ("{port: 1, name: http, appProtocol: kubernetes.io/wss}", "https://"),
         ] {
-            assert_eq!(scheme(&skiff_yaml::read(port).unwrap()), expected, "{port}");
+            assert_eq!(guess_url_scheme(&skiff_yaml::read(port).unwrap()), expected, "{port}");
         }
     }
 }

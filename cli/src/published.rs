@@ -9,35 +9,35 @@ use std::net::TcpListener;
 use std::ops::RangeInclusive;
 
 /// Ports of the node, such as `6443,8080:80,30080-30089`.
-const NODE_PORTS: &str = "SKIFF_PUBLISHED_PORTS";
+const NODE_PORTS_VARIABLE: &str = "SKIFF_PUBLISHED_PORTS";
 /// A range such as `28000-28019`, which the entry point leads on to the container's loopback.
-const LOCAL_PORTS: &str = "SKIFF_LOCAL_PORTS";
+const LOCAL_PORTS_VARIABLE: &str = "SKIFF_LOCAL_PORTS";
 
 /// The published ports of the node, as they are written; `None` outside the container.
 pub(crate) fn node_ports() -> Option<String> {
-    std::env::var(NODE_PORTS).ok().filter(|list| !list.is_empty())
+    std::env::var(NODE_PORTS_VARIABLE).ok().filter(|list| !list.is_empty())
 }
 
 /// The name by which its host knows Skiff's container; `None` outside the container.
-pub(crate) fn container() -> Option<String> {
+pub(crate) fn container_name() -> Option<String> {
     node_ports()?;
     Some(nix::unistd::gethostname().ok()?.to_string_lossy().into_owned())
 }
 
 /// The port of the host that leads to this port of the node.
-pub(crate) fn on_host(port: u16) -> Option<u16> {
-    find(&node_ports()?, port)
+pub(crate) fn host_port_for(port: u16) -> Option<u16> {
+    find_host_port(&node_ports()?, port)
 }
 
 /// Whether the host reaches a listener on this port of the loopback.
-pub(crate) fn is_reachable(port: u16) -> bool {
+pub(crate) fn is_reachable_from_host(port: u16) -> bool {
     local_ports().is_none_or(|ports| ports.contains(&port))
 }
 
 /// Listens on a port. For 0 it takes a free one that the host reaches.
 pub(crate) fn listen(address: &str, port: u16) -> io::Result<TcpListener> {
     let listener = match local_ports().filter(|_| port == 0) {
-        Some(ports) => first_free(address, ports)?,
+        Some(ports) => bind_first_free_port(address, ports)?,
         None => TcpListener::bind((address, port))?,
     };
     listener.set_nonblocking(true)?;
@@ -45,7 +45,7 @@ pub(crate) fn listen(address: &str, port: u16) -> io::Result<TcpListener> {
 }
 
 /// Tells the user if the host cannot reach a port that they have chosen.
-pub(crate) fn warn_if_hidden(port: u16) {
+pub(crate) fn warn_if_unpublished(port: u16) {
     if let Some(ports) = local_ports().filter(|ports| port != 0 && !ports.contains(&port)) {
         let (first, last) = ports.into_inner();
         eprintln!(
@@ -54,7 +54,7 @@ pub(crate) fn warn_if_hidden(port: u16) {
     }
 }
 
-fn first_free(address: &str, mut ports: RangeInclusive<u16>) -> io::Result<TcpListener> {
+fn bind_first_free_port(address: &str, mut ports: RangeInclusive<u16>) -> io::Result<TcpListener> {
     let all_taken = format!(
         "all published ports from {} to {} are in use; end a dashboard or port-forward, run \
          `skiff lab close`, or widen SKIFF_LOCAL_PORTS",
@@ -62,26 +62,29 @@ fn first_free(address: &str, mut ports: RangeInclusive<u16>) -> io::Result<TcpLi
         ports.end()
     );
     let is_taken = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
-    let bind = |port| {
-        Some(TcpListener::bind((address, port))).filter(|it| !it.as_ref().is_err_and(is_taken))
+    // Any other error ends the search, and is returned.
+    let bind_unless_taken = |port: u16| match TcpListener::bind((address, port)) {
+        Err(error) if is_taken(&error) => None,
+        result => Some(result),
     };
-    ports.find_map(bind).unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::AddrInUse, all_taken)))
+    let bound = ports.find_map(bind_unless_taken);
+    bound.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::AddrInUse, all_taken)))
 }
 
 fn local_ports() -> Option<RangeInclusive<u16>> {
-    range(&std::env::var(LOCAL_PORTS).ok()?)
+    parse_port_range(&std::env::var(LOCAL_PORTS_VARIABLE).ok()?)
 }
 
-fn find(list: &str, port: u16) -> Option<u16> {
+fn find_host_port(list: &str, port: u16) -> Option<u16> {
     list.split(',').find_map(|entry| {
-        let (host, own) = entry.split_once(':').unwrap_or((entry, entry));
-        let offset = range(own)?.position(|own| own == port)?;
-        range(host)?.nth(offset)
+        let (host_ports, container_ports) = entry.split_once(':').unwrap_or((entry, entry));
+        let offset = parse_port_range(container_ports)?.position(|candidate| candidate == port)?;
+        parse_port_range(host_ports)?.nth(offset)
     })
 }
 
 /// Parses `PORT` or `FIRST-LAST`.
-fn range(text: &str) -> Option<RangeInclusive<u16>> {
+fn parse_port_range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     Some(first.trim().parse().ok()?..=last.trim().parse().ok()?)
 }
@@ -93,15 +96,15 @@ mod tests {
     #[test]
     fn ports_are_read_as_docker_writes_them() {
         let list = "6443, 8080:80,30080-30089,,x,1-2:21-22";
-        let on_host = [6443, 80, 8080, 30089, 30090, 22].map(|port| find(list, port));
+        let on_host = [6443, 80, 8080, 30089, 30090, 22].map(|port| find_host_port(list, port));
         assert_eq!(on_host, [Some(6443), Some(8080), None, Some(30089), None, Some(2)]);
     }
 
     #[test]
-    fn a_full_range_names_the_way_out() {
+    fn the_error_for_a_full_range_suggests_a_fix() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        let error = first_free("127.0.0.1", port..=port).unwrap_err();
+        let error = bind_first_free_port("127.0.0.1", port..=port).unwrap_err();
         assert!(error.to_string().contains("skiff lab close"), "{error}");
     }
 }

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use skiff_files::tree;
 
 /// Number of files above which one sync of their file system is cheaper than one for each.
-const FEW_FILES: usize = 300;
+const MAX_SINGLE_FILE_SYNCS: usize = 300;
 
 /// Runs `cp -a`, which keeps the owners, links and attributes in volumes. It holds `lock`.
 pub(crate) fn copy_trees(files: &[&PathBuf], into: &Path, lock: &File) -> io::Result<()> {
@@ -21,21 +21,26 @@ pub(crate) fn copy_trees(files: &[&PathBuf], into: &Path, lock: &File) -> io::Re
     let mut cp = Command::new("cp");
     cp.arg("-a").args(files).arg(into).stdin(lock.try_clone()?);
     let output = cp.output()?;
+    if output.status.success() {
+        return Ok(());
+    }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let failure = || io::Error::other(stderr.lines().next().unwrap_or("cp was interrupted"));
-    output.status.success().then_some(()).ok_or_else(failure)
+    let reason = stderr.lines().next().unwrap_or("cp was interrupted");
+    Err(io::Error::other(reason))
 }
 
 /// Copies the written parts of a volume's image. `cp` would also copy the space that is only
 /// reserved. With `reserve` the copy has such space, too.
-pub(crate) fn copy_image(from: &Path, to: &Path, reserve: bool) -> io::Result<()> {
+pub(crate) fn copy_volume_image(from: &Path, to: &Path, reserve: bool) -> io::Result<()> {
     let source = File::open(from)?;
     let mut copy = File::options().write(true).create_new(true).mode(0o600).open(to)?;
     let length = source.metadata()?.len();
     copy.set_len(length)?;
-    match reserve.then(|| fallocate(&copy, FallocateFlags::empty(), 0, length)) {
-        None | Some(Ok(()) | Err(Errno::OPNOTSUPP)) => {}
-        Some(Err(error)) => return Err(error.into()),
+    if reserve {
+        match fallocate(&copy, FallocateFlags::empty(), 0, length) {
+            Ok(()) | Err(Errno::OPNOTSUPP) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
     // All parts are found first: space that the kernel reads ahead counts as data.
     let mut parts = Vec::new();
@@ -57,11 +62,11 @@ pub(crate) fn copy_image(from: &Path, to: &Path, reserve: bool) -> io::Result<()
 }
 
 /// Moves the content of `from`. Directories that exist hold files of the user, which stay.
-pub(crate) fn move_into(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn move_entries_into(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
         let target = to.join(entry.file_name());
         match target.is_dir() {
-            true => move_into(&entry.path(), &target)?,
+            true => move_entries_into(&entry.path(), &target)?,
             false => fs::rename(entry.path(), target)?,
         }
     }
@@ -74,14 +79,14 @@ pub(crate) fn sync_tree(root: &Path) -> io::Result<()> {
     let sync = |entry: &tree::Entry<'_>| {
         count += 1;
         let is_file = rustix::fs::FileType::from_raw_mode(entry.stat.st_mode).is_file();
-        if count <= FEW_FILES && (is_file || entry.is_dir()) {
+        if count <= MAX_SINGLE_FILE_SYNCS && (is_file || entry.is_dir()) {
             fsync(openat(entry.parent, entry.name, OFlags::CLOEXEC, Mode::empty())?)?;
         }
-        Ok(count <= FEW_FILES)
+        Ok(count <= MAX_SINGLE_FILE_SYNCS)
     };
     tree::walk(root, sync, |_, _| Ok(()))?;
     let root = File::open(root)?;
-    Ok(if count > FEW_FILES { syncfs(root) } else { fsync(root) }?)
+    Ok(if count > MAX_SINGLE_FILE_SYNCS { syncfs(root) } else { fsync(root) }?)
 }
 
 #[cfg(test)]
@@ -93,16 +98,16 @@ mod tests {
     #[test]
     fn an_image_is_saved_without_its_reserved_space() {
         let dir = tempfile::tempdir().unwrap();
-        let [image, saved, back] = ["image", "saved", "back"].map(|name| dir.path().join(name));
+        let [image, saved, restored] = ["image", "saved", "back"].map(|name| dir.path().join(name));
         let file = File::create(&image).unwrap();
         fallocate(&file, FallocateFlags::empty(), 0, 32 << 20).unwrap();
-        for place in [0, 9_000_000] {
-            file.write_all_at(b"data", place).unwrap();
+        for offset in [0, 9_000_000] {
+            file.write_all_at(b"data", offset).unwrap();
         }
-        copy_image(&image, &saved, false).unwrap();
-        copy_image(&saved, &back, true).unwrap();
-        let used = |file: &Path| file.metadata().unwrap().blocks() * 512;
-        assert!(used(&saved) < 8 << 20 && used(&back) >= 32 << 20);
-        assert!(fs::read(image).unwrap() == fs::read(back).unwrap());
+        copy_volume_image(&image, &saved, false).unwrap();
+        copy_volume_image(&saved, &restored, true).unwrap();
+        let disk_usage = |file: &Path| file.metadata().unwrap().blocks() * 512;
+        assert!(disk_usage(&saved) < 8 << 20 && disk_usage(&restored) >= 32 << 20);
+        assert!(fs::read(image).unwrap() == fs::read(restored).unwrap());
     }
 }

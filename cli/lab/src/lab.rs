@@ -20,21 +20,21 @@ const STOP_GRACE: Duration = Duration::from_secs(20);
 const API_PORT: u16 = 6443;
 /// Loopback ports for the API. They lie below those that the kernel gives to connections, so
 /// that they are still free after a reboot.
-const API_PORTS: Range<u16> = 20_000..28_000;
+const HOST_API_PORTS: Range<u16> = 20_000..28_000;
 /// A short lease, so that a killed node is detected in seconds instead of
 /// Kubernetes' forty.
 const NODE_LEASE_SECONDS: &str = "8";
 
 /// Files in the lab's directory that belong to its state, beside `lab.json` and the machines' data.
-pub(crate) const SETTINGS: [&str; 2] = ["without", MASTER_NODES];
+pub(crate) const SETTINGS_FILES: [&str; 2] = ["without", MASTER_NODES_FILE];
 /// File that exists if the masters are also nodes.
-const MASTER_NODES: &str = "master-nodes";
+const MASTER_NODES_FILE: &str = "master-nodes";
 /// File that exists while the machines' data is partly replaced, and names the state.
-pub(crate) const RESETTING: &str = "resetting";
+pub(crate) const RESET_MARKER_FILE: &str = "resetting";
 /// Directory of the saved states.
-pub(crate) const SAVED: &str = "saved";
+pub(crate) const SAVED_STATES_DIR: &str = "saved";
 /// Ending of the lab's own directories in [`SAVED`].
-pub(crate) const STATE: &str = ".state";
+pub(crate) const STATE_DIR_SUFFIX: &str = ".state";
 
 /// Errors of a lab.
 #[derive(Debug, thiserror::Error)]
@@ -85,12 +85,18 @@ pub enum LabError {
     Remains(String),
 }
 
-pub(crate) fn doing<T>(what: impl Into<String>, result: io::Result<T>) -> Result<T, LabError> {
+pub(crate) fn with_io_context<T>(
+    what: impl Into<String>,
+    result: io::Result<T>,
+) -> Result<T, LabError> {
     result.map_err(|source| LabError::Io { what: what.into(), source })
 }
 
-pub(crate) fn refuse<T>(what: impl Into<String>, why: impl Into<String>) -> Result<T, LabError> {
-    doing(what, Err(io::Error::other(why.into())))
+pub(crate) fn refuse_with_reason<T>(
+    what: impl Into<String>,
+    why: impl Into<String>,
+) -> Result<T, LabError> {
+    with_io_context(what, Err(io::Error::other(why.into())))
 }
 
 /// A lab on this machine.
@@ -111,11 +117,12 @@ impl Lab {
         docker_socket: Option<&str>,
         program: &Path,
     ) -> Result<Self, LabError> {
-        doing(format!("make the directory {}", dir.display()), fs::create_dir_all(dir))?;
-        let dir = doing(format!("find the directory {}", dir.display()), dir.canonicalize())?;
+        with_io_context(format!("make the directory {}", dir.display()), fs::create_dir_all(dir))?;
+        let dir =
+            with_io_context(format!("find the directory {}", dir.display()), dir.canonicalize())?;
         let mut lab = match Self::open(&dir, program) {
             Err(LabError::Missing(_)) => {
-                let port = doing("find a free loopback port", free_port(&dir))?;
+                let port = with_io_context("find a free loopback port", free_port(&dir))?;
                 Self { plan: Plan::new(&dir, size, port)?, program: program.to_owned() }
             }
             Ok(lab) if lab.plan.size() != size => {
@@ -134,7 +141,7 @@ impl Lab {
     pub fn save(&self) -> Result<(), LabError> {
         let text = serde_json::to_vec_pretty(&self.plan).map_err(io::Error::from);
         let file = self.plan.dir.join("lab.json");
-        doing(
+        with_io_context(
             "write lab.json",
             text.and_then(|text| skiff_files::ensure(&file, &text, Access::Public)),
         )
@@ -146,18 +153,18 @@ impl Lab {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(LabError::Missing(dir.to_owned()));
             }
-            read => doing("read lab.json", read)?,
+            read => with_io_context("read lab.json", read)?,
         };
         let plan = serde_json::from_slice(&text).map_err(io::Error::from);
-        let plan: Plan = doing("read lab.json", plan)?;
+        let plan: Plan = with_io_context("read lab.json", plan)?;
         // A copy would act on the original's processes, namespaces and volumes. It works once
         // `lab down` has removed the original, and the copy has moved to its place.
         if !skiff_files::is_same_place(dir, &plan.dir) {
-            let made = plan.dir.display();
+            let original_dir = plan.dir.display();
             let why = format!(
-                "it was made in {made}, and works only there; move it back, or use --dir {made}"
+                "it was made in {original_dir}, and works only there; move it back, or use --dir {original_dir}"
             );
-            return refuse(format!("use the lab in {}", dir.display()), why);
+            return refuse_with_reason(format!("use the lab in {}", dir.display()), why);
         }
         Ok(Self { plan, program: program.to_owned() })
     }
@@ -172,15 +179,18 @@ impl Lab {
 
     /// Creates the namespaces, the switch and the veth pairs.
     pub fn ensure_network(&self) -> Result<(), LabError> {
-        doing("create the lab's network", switch::ensure(&self.plan))?;
+        with_io_context("create the lab's network", switch::ensure(&self.plan))?;
         self.ensure_outside(&self.plan.machines)
     }
 
     /// Like [`Lab::ensure_network`], but other machines stay without power.
     pub fn connect(&self, machines: &[Machine]) -> Result<(), LabError> {
-        doing("create the lab's switch", switch::ensure_bridge(&self.plan))?;
+        with_io_context("create the lab's switch", switch::ensure_bridge(&self.plan))?;
         machines.iter().try_for_each(|machine| {
-            doing(format!("connect {}", machine.name), switch::ensure_machine(&self.plan, machine))
+            with_io_context(
+                format!("connect {}", machine.name),
+                switch::ensure_machine(&self.plan, machine),
+            )
         })?;
         self.ensure_outside(machines)
     }
@@ -188,7 +198,10 @@ impl Lab {
     /// Stops a process that serves the lab on the host: `front`, `dashboard` or `outside`.
     pub fn stop_on_host(&self, name: &str) -> Result<(), LabError> {
         let pid_file = self.plan.dir.join(format!("{name}.pid"));
-        doing(format!("stop the lab's {name} process"), process::stop(&pid_file, STOP_GRACE))
+        with_io_context(
+            format!("stop the lab's {name} process"),
+            process::stop(&pid_file, STOP_GRACE),
+        )
     }
 
     /// Starts the front proxy unless it runs.
@@ -200,14 +213,17 @@ impl Lab {
         let mut command = Command::new(&self.program);
         command.args(["lab", "front", "--dir"]).arg(&self.plan.dir);
         let log = self.plan.dir.join("front.log");
-        doing("start the lab's front proxy", process::start(command, &log, &pid_file)).map(drop)
+        with_io_context("start the lab's front proxy", process::start(command, &log, &pid_file))
+            .map(drop)
     }
 
     /// Whether a machine has joined the cluster earlier, and needs no token.
     pub fn has_joined(&self, machine: &Machine) -> bool {
         let data_dir = self.plan.data_dir(machine);
         match machine.role {
-            Role::Master => ["master.json", "store"].iter().any(|f| data_dir.join(f).exists()),
+            Role::Master => {
+                ["master.json", "store"].iter().any(|file| data_dir.join(file).exists())
+            }
             Role::Node => data_dir.join("agent").join("pki").exists(),
             Role::Hollow => true,
         }
@@ -226,18 +242,20 @@ impl Lab {
         if self.pid(machine).is_some() {
             return Ok(());
         }
-        self.may_start(machine, token.is_some())?;
+        self.check_can_start(machine, token.is_some())?;
         let what = format!("start {}", machine.name);
-        let mut command = doing(&what, process::command(&machine.namespace, &self.program))?;
+        let mut command =
+            with_io_context(&what, process::command(&machine.namespace, &self.program))?;
         let data_dir = self.plan.data_dir(machine);
         // No agent may see its pods before a reset has made them pending.
-        let waits = machine.role == Role::Master && self.plan.dir.join(RESETTING).exists();
-        let has_agent = self.is_node(machine) && !waits;
+        let waits_for_reset =
+            machine.role == Role::Master && self.plan.dir.join(RESET_MARKER_FILE).exists();
+        let has_agent = self.is_node(machine) && !waits_for_reset;
         match machine.role {
             Role::Hollow => {
                 command.args(["lab", "hollow", "--dir"]).arg(&self.plan.dir);
                 let started = process::start(command, &self.log(machine), &self.pid_file(machine));
-                return doing(what, started).map(drop);
+                return with_io_context(what, started).map(drop);
             }
             Role::Master => {
                 match has_agent {
@@ -260,19 +278,20 @@ impl Lab {
             command.args(["--node-name", &machine.name]);
             command.arg("--docker-socket").arg(self.plan.docker_socket(machine));
         }
-        doing(format!("make {}", data_dir.display()), fs::create_dir_all(&data_dir))?;
+        with_io_context(format!("make {}", data_dir.display()), fs::create_dir_all(&data_dir))?;
         command.args(["--node-ip", &machine.ips().to_string(), "--data-dir"]).arg(&data_dir);
         command.args(["--node-lease-seconds", NODE_LEASE_SECONDS]);
         command.env(crate::MACHINE_VARIABLE, &machine.name).env_remove("SKIFF_API_ONLY");
         // As a variable, because every user can see arguments.
         command.env_remove("SKIFF_TOKEN").envs(token.map(|token| ("SKIFF_TOKEN", token)));
-        doing(what, process::start(command, &self.log(machine), &self.pid_file(machine))).map(drop)
+        with_io_context(what, process::start(command, &self.log(machine), &self.pid_file(machine)))
+            .map(drop)
     }
 
     /// Whether a machine runs containers: a node, or a master that is also one.
     pub fn is_node(&self, machine: &Machine) -> bool {
         machine.role == Role::Node
-            || (machine.role == Role::Master && self.plan.dir.join(MASTER_NODES).exists())
+            || (machine.role == Role::Master && self.plan.dir.join(MASTER_NODES_FILE).exists())
     }
 
     /// The machines that run containers.
@@ -282,16 +301,19 @@ impl Lab {
 
     /// Makes the masters nodes as well. Stops those that run without being one.
     pub fn ensure_master_nodes(&self) -> Result<(), LabError> {
-        self.plan.masters().filter(|it| !self.is_node(it)).try_for_each(|it| self.stop(it))?;
-        let written = skiff_files::ensure(&self.plan.dir.join(MASTER_NODES), b"", Access::Public);
-        doing(format!("write the lab's file `{MASTER_NODES}`"), written)
+        for master in self.plan.masters().filter(|master| !self.is_node(master)) {
+            self.stop(master)?;
+        }
+        let written =
+            skiff_files::ensure(&self.plan.dir.join(MASTER_NODES_FILE), b"", Access::Public);
+        with_io_context(format!("write the lab's file `{MASTER_NODES_FILE}`"), written)
     }
 
     /// The masters' `--without`.
     pub fn without(&self) -> Result<String, LabError> {
         match fs::read_to_string(self.plan.dir.join("without")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok("none".into()),
-            read => doing("read the lab's file `without`", read),
+            read => with_io_context("read the lab's file `without`", read),
         }
     }
 
@@ -299,14 +321,14 @@ impl Lab {
     pub fn set_without(&self, parts: &str) -> Result<(), LabError> {
         let file = self.plan.dir.join("without");
         let written = skiff_files::replace(&file, parts.as_bytes(), skiff_files::Access::Public);
-        doing("write the lab's file `without`", written)
+        with_io_context("write the lab's file `without`", written)
     }
 
-    fn may_start(&self, machine: &Machine, joins: bool) -> Result<(), LabError> {
+    fn check_can_start(&self, machine: &Machine, has_token: bool) -> Result<(), LabError> {
         match self.founder() {
             Some(founder)
                 if machine.role == Role::Master
-                    && !joins
+                    && !has_token
                     && machine != founder
                     && !self.has_joined(machine) =>
             {
@@ -320,36 +342,46 @@ impl Lab {
 
     /// URL of the master that machines join.
     fn join_url(&self) -> String {
-        let runs = |master: &&Machine| self.has_joined(master) && self.pid(master).is_some();
-        let founder = self.plan.masters().find(runs).or_else(|| self.founder());
+        let is_running_member =
+            |master: &&Machine| self.has_joined(master) && self.pid(master).is_some();
+        let founder = self.plan.masters().find(is_running_member).or_else(|| self.founder());
         founder.map(|master| self.url(master)).unwrap_or_default()
     }
 
     /// Stops a machine's process cleanly.
     pub fn stop(&self, machine: &Machine) -> Result<(), LabError> {
-        doing(format!("stop {}", machine.name), process::stop(&self.pid_file(machine), STOP_GRACE))
+        with_io_context(
+            format!("stop {}", machine.name),
+            process::stop(&self.pid_file(machine), STOP_GRACE),
+        )
     }
 
     /// Kills a machine's process.
     pub fn kill(&self, machine: &Machine) -> Result<(), LabError> {
-        doing(format!("kill {}", machine.name), process::kill_now(&self.pid_file(machine)))
+        with_io_context(
+            format!("kill {}", machine.name),
+            process::kill_now(&self.pid_file(machine)),
+        )
     }
 
     /// Turns a machine's network card on or off.
     pub fn set_power(&self, machine: &Machine, on: bool) -> Result<(), LabError> {
-        doing(format!("switch {}", machine.name), switch::set_power(&self.plan, machine, on))
+        with_io_context(
+            format!("switch {}", machine.name),
+            switch::set_power(&self.plan, machine, on),
+        )
     }
 
     /// Drops the volumes that a node's pods have in memory, as the loss of power does.
     pub fn clear_memory(&self, node: &Machine) -> Result<(), LabError> {
-        let mounts = doing("list the mounts", fs::read("/proc/self/mounts"))?;
+        let mounts = with_io_context("list the mounts", fs::read("/proc/self/mounts"))?;
         let pods = self.plan.data_dir(node).join("pods");
         for row in String::from_utf8_lossy(&mounts).lines().rev() {
             let [_, point, "tmpfs", ..] = Vec::from_iter(row.split(' '))[..] else { continue };
             let point = point.replace("\\040", " ");
             if Path::new(&point).starts_with(&pods) {
                 let unmounted = umount2(&*point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
-                doing(format!("unmount {point}"), unmounted.map_err(io::Error::from))?;
+                with_io_context(format!("unmount {point}"), unmounted.map_err(io::Error::from))?;
             }
         }
         Ok(())
@@ -357,23 +389,26 @@ impl Lab {
 
     /// Suspends a machine's process, or lets it go on.
     pub fn set_frozen(&self, machine: &Machine, frozen: bool) -> Result<(), LabError> {
-        let signal = if frozen { process::freeze } else { process::thaw };
-        doing(format!("signal {}", machine.name), signal(&self.pid_file(machine)))
+        let signal = if frozen { process::suspend } else { process::resume };
+        with_io_context(format!("signal {}", machine.name), signal(&self.pid_file(machine)))
     }
 
     /// Cuts `machines` off from all others.
     pub fn partition(&self, machines: &[&Machine]) -> Result<(), LabError> {
-        doing("partition the machines", switch::partition(&self.plan, machines))
+        with_io_context("partition the machines", switch::partition(&self.plan, machines))
     }
 
     /// Reconnects all machines.
     pub fn heal(&self) -> Result<(), LabError> {
-        doing("reconnect the machines", switch::heal(&self.plan))
+        with_io_context("reconnect the machines", switch::heal(&self.plan))
     }
 
     /// Creates a command that runs in a machine's namespace.
     pub fn command(&self, machine: &Machine, program: &Path) -> Result<Command, LabError> {
-        doing(format!("enter {}", machine.name), process::command(&machine.namespace, program))
+        with_io_context(
+            format!("enter {}", machine.name),
+            process::command(&machine.namespace, program),
+        )
     }
 
     /// Id of a machine's process, if it runs.
@@ -408,7 +443,7 @@ impl Lab {
         forward: impl FnOnce(tokio::net::TcpListener, Vec<SocketAddr>) -> F,
     ) -> Result<(), LabError> {
         let masters = self.servers();
-        doing(
+        with_io_context(
             "serve the lab's front proxy",
             crate::front::serve(&self.plan.switch, self.plan.port, |port| forward(port, masters)),
         )
@@ -424,7 +459,8 @@ impl Lab {
 pub fn free_port(dir: &Path) -> io::Result<u16> {
     let bytes = dir.as_os_str().as_encoded_bytes().iter();
     let hash = bytes.fold(0_usize, |hash, byte| hash.wrapping_mul(31) ^ usize::from(*byte));
-    let mut ports = API_PORTS.cycle().skip(hash % API_PORTS.len()).take(API_PORTS.len());
+    let mut ports =
+        HOST_API_PORTS.cycle().skip(hash % HOST_API_PORTS.len()).take(HOST_API_PORTS.len());
     let free = ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
     free.ok_or_else(|| io::ErrorKind::AddrInUse.into())
 }
@@ -434,7 +470,7 @@ mod tests {
     use skiff_files::remove_tree;
 
     use super::*;
-    use crate::removal::chain;
+    use crate::removal::format_error_chain;
 
     #[test]
     fn only_masters_with_data_start_without_a_token() {
@@ -478,13 +514,16 @@ mod tests {
             assert_eq!(lab.join_url(), format!("https://{address}:6443"), "{name}");
             let masters = || lab.plan.masters();
             let by_itself: Vec<_> = masters()
-                .filter(|master| lab.may_start(master, false).is_ok())
+                .filter(|master| lab.check_can_start(master, false).is_ok())
                 .map(|master| master.name.as_str())
                 .collect();
             assert_eq!(by_itself, start, "{name}");
-            assert!(masters().all(|master| lab.may_start(master, true).is_ok()), "{name}: joining");
+            assert!(
+                masters().all(|master| lab.check_can_start(master, true).is_ok()),
+                "{name}: joining"
+            );
         }
-        assert!(lab.may_start(lab.machine("node-1").unwrap(), false).is_ok());
+        assert!(lab.check_can_start(lab.machine("node-1").unwrap(), false).is_ok());
         remove_tree(&dir).unwrap();
     }
 
@@ -494,23 +533,25 @@ mod tests {
         let first = free_port(dir.path()).unwrap();
         let _taken = TcpListener::bind(("127.0.0.1", first));
         let second = free_port(dir.path()).unwrap();
-        assert!(first != second && API_PORTS.contains(&first) && API_PORTS.contains(&second));
+        assert!(
+            first != second && HOST_API_PORTS.contains(&first) && HOST_API_PORTS.contains(&second)
+        );
     }
 
     #[test]
     fn a_copy_is_refused_and_a_link_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let [own, copy, link] = ["own", "copy", "link"].map(|name| dir.path().join(name));
+        let [original, copy, link] = ["own", "copy", "link"].map(|name| dir.path().join(name));
         let size = Size { masters: 1, nodes: 0, hollow: 0 };
         let program = Path::new("skiff");
-        Lab::create(&own, size, None, program).unwrap();
+        Lab::create(&original, size, None, program).unwrap();
         fs::create_dir(&copy).unwrap();
-        fs::copy(own.join("lab.json"), copy.join("lab.json")).unwrap();
+        fs::copy(original.join("lab.json"), copy.join("lab.json")).unwrap();
         for refused in [Lab::open(&copy, program), Lab::create(&copy, size, None, program)] {
-            let said = chain(&refused.unwrap_err());
-            assert!(said.contains("/own") && said.contains("/copy"), "{said}");
+            let message = format_error_chain(&refused.unwrap_err());
+            assert!(message.contains("/own") && message.contains("/copy"), "{message}");
         }
-        std::os::unix::fs::symlink(&own, &link).unwrap();
+        std::os::unix::fs::symlink(&original, &link).unwrap();
         Lab::open(&link, program).unwrap();
     }
 }

@@ -18,7 +18,7 @@ pub fn path(name: &str) -> PathBuf {
 /// Creates a namespace, with its loopback interface down. An existing one is
 /// kept.
 pub fn ensure(name: &str) -> io::Result<()> {
-    let _locked = lock()?;
+    let _locked = lock_netns_dir()?;
     let path = path(name);
     if is_namespace(&path) {
         return Ok(());
@@ -27,21 +27,21 @@ pub fn ensure(name: &str) -> io::Result<()> {
     File::create(&path)?;
     // On a separate thread, because each thread has its own network namespace.
     let target = path.clone();
-    let made = on_thread(move || {
+    let created = run_on_new_thread(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         let none = None::<&str>;
         mount(Some("/proc/thread-self/ns/net"), &target, none, MsFlags::MS_BIND, none)?;
         Ok(())
     });
-    if made.is_err() {
+    if created.is_err() {
         fs::remove_file(&path)?;
     }
-    made
+    created
 }
 
 /// Deletes a namespace and all interfaces in it, if it exists.
 pub fn remove(name: &str) -> io::Result<()> {
-    let _locked = lock()?;
+    let _locked = lock_netns_dir()?;
     let path = path(name);
     if !path.exists() {
         return Ok(());
@@ -74,7 +74,7 @@ where
     Fut: Future<Output = io::Result<T>>,
 {
     let name = name.to_owned();
-    on_thread(move || {
+    run_on_new_thread(move || {
         enter(&name)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(work())
@@ -86,7 +86,7 @@ pub fn socket_in<T: Send + 'static>(
     namespace: File,
     create: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    on_thread(move || {
+    run_on_new_thread(move || {
         setns(namespace, CloneFlags::CLONE_NEWNET)?;
         create()
     })
@@ -94,13 +94,13 @@ pub fn socket_in<T: Send + 'static>(
 
 /// Keeps one lab from unmounting the directory while another adds a namespace to it. Locks
 /// its parent, which is never removed.
-fn lock() -> io::Result<File> {
+fn lock_netns_dir() -> io::Result<File> {
     let parent = File::open("/run")?;
     parent.lock()?;
     Ok(parent)
 }
 
-fn on_thread<T: Send + 'static>(
+fn run_on_new_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let thread = std::thread::Builder::new().name("netns".into()).spawn(work)?;

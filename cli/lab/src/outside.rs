@@ -16,19 +16,19 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use skiff_files::{Access, remove_tree};
 
-use crate::lab::{Lab, LabError, doing, refuse};
+use crate::lab::{Lab, LabError, refuse_with_reason, with_io_context};
 use crate::plan::Machine;
 use crate::{netns, process, switch};
 
 /// The name of the router's process, and of the file that asks for it.
-pub(crate) const NAME: &str = "outside";
-const PROGRAM: &str = "slirp4netns";
+pub(crate) const ROUTER_NAME: &str = "outside";
+const ROUTER_PROGRAM: &str = "slirp4netns";
 /// The router's port on the switch.
-const PORT: &str = "skiffout";
+const ROUTER_PORT: &str = "skiffout";
 /// A part of the lab's network that no machine has. The program takes its second and third address.
-const NETWORK: &str = "172.29.254.0/24";
-const ROUTER: Ipv4Addr = Ipv4Addr::new(172, 29, 254, 2);
-const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(172, 29, 254, 3);
+const ROUTER_SUBNET: &str = "172.29.254.0/24";
+const ROUTER_IP: Ipv4Addr = Ipv4Addr::new(172, 29, 254, 2);
+const NAME_SERVER_IP: Ipv4Addr = Ipv4Addr::new(172, 29, 254, 3);
 /// Time-out for the router's start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The `add` allows the `delete` where there is no table.
@@ -39,18 +39,27 @@ impl Lab {
     /// closed at once.
     pub fn set_outside(&self, is_wanted: bool) -> Result<(), LabError> {
         if !is_wanted {
-            self.stop_on_host(NAME)?;
-            self.plan.machines.iter().try_for_each(|machine| self.route(machine, false))?;
-            return doing("close the lab", remove_tree(&self.outside_file()));
+            self.stop_on_host(ROUTER_NAME)?;
+            self.plan
+                .machines
+                .iter()
+                .try_for_each(|machine| self.set_outside_route(machine, false))?;
+            return with_io_context("close the lab", remove_tree(&self.outside_file()));
         }
         let what = "lead the lab outside";
         if !self.plan.switch_ips().iter().any(|ip| ip.is_ipv4()) {
-            return refuse(what, "its router speaks only IPv4; add IPv4 ranges to the lab");
+            return refuse_with_reason(
+                what,
+                "its router speaks only IPv4; add IPv4 ranges to the lab",
+            );
         }
-        if Command::new(PROGRAM).arg("--version").output().is_err() {
-            return refuse(what, format!("the program {PROGRAM} is missing; install its package"));
+        if Command::new(ROUTER_PROGRAM).arg("--version").output().is_err() {
+            return refuse_with_reason(
+                what,
+                format!("the program {ROUTER_PROGRAM} is missing; install its package"),
+            );
         }
-        doing(what, skiff_files::ensure(&self.outside_file(), b"", Access::Public))
+        with_io_context(what, skiff_files::ensure(&self.outside_file(), b"", Access::Public))
     }
 
     /// Starts the router if the lab asks for one, and leads `machines` to it.
@@ -59,29 +68,31 @@ impl Lab {
             return Ok(());
         }
         let pid_file = self.outside_file().with_extension("pid");
-        let is_serving = process::running(&pid_file).is_some() && self.plug_in().unwrap_or(false);
+        let is_serving = process::running(&pid_file).is_some()
+            && self.attach_router_to_bridge().unwrap_or(false);
         if !is_serving {
-            self.stop_on_host(NAME)?;
-            let what =
-                format!("start {PROGRAM}, which `skiff lab up --outside=false` does without");
-            doing(what, self.start_router(&pid_file))?;
+            self.stop_on_host(ROUTER_NAME)?;
+            let what = format!(
+                "start {ROUTER_PROGRAM}, which `skiff lab up --outside=false` does without"
+            );
+            with_io_context(what, self.start_router(&pid_file))?;
         }
-        machines.iter().try_for_each(|machine| self.route(machine, true))
+        machines.iter().try_for_each(|machine| self.set_outside_route(machine, true))
     }
 
     fn start_router(&self, pid_file: &Path) -> io::Result<()> {
-        let mut router = Command::new(PROGRAM);
+        let mut router = Command::new(ROUTER_PROGRAM);
         let log = pid_file.with_extension("log");
-        router.args(["--cidr", NETWORK, "--disable-host-loopback", "--enable-seccomp"]);
-        router.arg("--netns-type=path").arg(netns::path(&self.plan.switch)).arg(PORT);
+        router.args(["--cidr", ROUTER_SUBNET, "--disable-host-loopback", "--enable-seccomp"]);
+        router.arg("--netns-type=path").arg(netns::path(&self.plan.switch)).arg(ROUTER_PORT);
         let pid = process::start(router, &log, pid_file)?;
         // Every flow takes a file descriptor, a DNS query for ten seconds.
-        let files = getrlimit(Resource::Nofile);
-        let most = Rlimit { current: files.maximum, ..files };
-        prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, most)?;
-        let began = Instant::now();
-        while !self.plug_in()? {
-            if process::running(pid_file).is_none() || began.elapsed() > START_TIMEOUT {
+        let open_files_limit = getrlimit(Resource::Nofile);
+        let raised_limit = Rlimit { current: open_files_limit.maximum, ..open_files_limit };
+        prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, raised_limit)?;
+        let started_at = Instant::now();
+        while !self.attach_router_to_bridge()? {
+            if process::running(pid_file).is_none() || started_at.elapsed() > START_TIMEOUT {
                 return Err(io::Error::other(format!("see {}", log.display())));
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -90,36 +101,44 @@ impl Lab {
     }
 
     /// Connects the router's port, if it exists.
-    fn plug_in(&self) -> io::Result<bool> {
+    fn attach_router_to_bridge(&self) -> io::Result<bool> {
         // The program derives its MAC addresses from its IP addresses.
         let mac = |[a, b, c, d]: [u8; 4]| [0x52, 0x55, a, b, c, d];
-        switch::plug_in(&self.plan, PORT, [ROUTER, NAME_SERVER].map(|ip| mac(ip.octets())))
+        switch::attach_router(
+            &self.plan,
+            ROUTER_PORT,
+            [ROUTER_IP, NAME_SERVER_IP].map(|ip| mac(ip.octets())),
+        )
     }
 
     /// Adds or removes a machine's default route, and its rules for name servers.
-    fn route(&self, machine: &Machine, is_wanted: bool) -> Result<(), LabError> {
+    fn set_outside_route(&self, machine: &Machine, is_wanted: bool) -> Result<(), LabError> {
         if !netns::path(&machine.namespace).exists() {
             return Ok(());
         }
         let what = format!("change the default route of {}", machine.name);
-        doing(&what, switch::set_default_route(machine, ROUTER, is_wanted))?;
+        with_io_context(&what, switch::set_default_route(machine, ROUTER_IP, is_wanted))?;
         // Machines share the host's resolv.conf, whose server may be on the host's loopback.
         // The host ports of pods come first.
         let redirect = format!(
             "add table ip skiff-outside {{
                 chain output {{ type nat hook output priority -99
-                    ip daddr 127.0.0.0/8 meta l4proto {{ tcp, udp }} th dport 53 dnat to {NAME_SERVER}; }}
+                    ip daddr 127.0.0.0/8 meta l4proto {{ tcp, udp }} th dport 53 dnat to {NAME_SERVER_IP}; }}
                 chain postrouting {{ type nat hook postrouting priority 100
-                    ip saddr 127.0.0.0/8 ip daddr {NAME_SERVER} masquerade; }}
+                    ip saddr 127.0.0.0/8 ip daddr {NAME_SERVER_IP} masquerade; }}
             }}"
         );
         let script = format!("{DELETE_TABLE}; {}", if is_wanted { &redirect } else { "" });
-        let ended = doing(&what, self.command(machine, "nft".as_ref())?.arg(script).output())?;
-        let stderr = String::from_utf8_lossy(&ended.stderr);
-        doing(what, ended.status.success().then_some(()).ok_or(io::Error::other(stderr.trim())))
+        let output =
+            with_io_context(&what, self.command(machine, "nft".as_ref())?.arg(script).output())?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        with_io_context(
+            what,
+            output.status.success().then_some(()).ok_or(io::Error::other(stderr.trim())),
+        )
     }
 
     fn outside_file(&self) -> PathBuf {
-        self.plan.dir.join(NAME)
+        self.plan.dir.join(ROUTER_NAME)
     }
 }

@@ -10,9 +10,9 @@ use skiff_ip::{Cidrs, Family, Ips};
 
 /// The lab's network, which exists only in its namespaces. It differs from the
 /// networks of Docker, Vagrant and home routers.
-const NETWORK: [u8; 2] = [172, 29];
+const IPV4_PREFIX: [u8; 2] = [172, 29];
 /// The same for IPv6.
-const NETWORK_V6: [u16; 3] = [0xfd00, 0x172, 0x29];
+const IPV6_PREFIX: [u16; 3] = [0xfd00, 0x172, 0x29];
 
 /// Maximum number of masters. Larger Raft groups only have more latency.
 pub const MAX_MASTERS: u32 = 5;
@@ -77,7 +77,7 @@ impl Machine {
     }
 
     /// The group and the number that its addresses end in.
-    pub(crate) fn host(&self) -> [u8; 2] {
+    pub(crate) fn address_suffix(&self) -> [u8; 2] {
         match self.address {
             IpAddr::V4(ip) => [ip.octets()[2], ip.octets()[3]],
             IpAddr::V6(ip) => [ip.octets()[13], ip.octets()[15]],
@@ -153,44 +153,47 @@ impl Plan {
 
     /// Adds the machines that the lab lacks for `size`.
     pub fn grow(&mut self, size: Size) -> Result<(), PlanError> {
-        let known = self.size();
-        if size.masters > known.masters && size.masters.is_multiple_of(2) {
+        let current = self.size();
+        if size.masters > current.masters && size.masters.is_multiple_of(2) {
             return Err(PlanError::Masters(size.masters));
         }
-        self.add(Role::Master, size.masters.saturating_sub(known.masters))?;
-        self.add(Role::Node, size.nodes.saturating_sub(known.nodes))?;
-        self.add(Role::Hollow, size.hollow.saturating_sub(known.hollow)).map(drop)
+        self.add(Role::Master, size.masters.saturating_sub(current.masters))?;
+        self.add(Role::Node, size.nodes.saturating_sub(current.nodes))?;
+        self.add(Role::Hollow, size.hollow.saturating_sub(current.hollow)).map(drop)
     }
 
     /// Adds masters, nodes or hollow nodes, and returns the new machines.
     pub fn add(&mut self, role: Role, mut count: u32) -> Result<Vec<Machine>, PlanError> {
         let size = self.size();
-        let (known, most, error): (_, _, fn(u32) -> PlanError) = match role {
+        let (current, maximum, error): (_, _, fn(u32) -> PlanError) = match role {
             Role::Master => (size.masters, MAX_MASTERS, PlanError::Masters),
             Role::Node => (size.nodes, MAX_NODES, PlanError::Nodes),
             Role::Hollow => (size.hollow, MAX_HOLLOW, PlanError::Hollow),
         };
-        let total = known.saturating_add(count);
-        if total > most {
+        let total = current.saturating_add(count);
+        if total > maximum {
             return Err(error(total));
         }
         if role == Role::Hollow {
-            (self.hollow, count) = (total, count.min(1));
+            self.hollow = total;
+            // All hollow nodes share one machine.
+            count = count.min(1);
         }
         // Numbers go on after the highest; gaps that removed machines left are filled last.
-        let mut all = Vec::from_iter((1..u8::MAX).map(|number| self.numbered(role, number)));
+        let mut candidates =
+            Vec::from_iter((1..u8::MAX).map(|number| self.machine_with_number(role, number)));
         let is_taken = |machine: &Machine| self.machine(&machine.name).is_some();
-        let next = all.iter().rposition(is_taken).map_or(0, |highest| highest + 1);
-        all.rotate_left(next);
-        all.retain(|machine| !is_taken(machine));
-        all.truncate(count as usize);
-        self.machines.extend(all.clone());
+        let next = candidates.iter().rposition(is_taken).map_or(0, |highest| highest + 1);
+        candidates.rotate_left(next);
+        candidates.retain(|machine| !is_taken(machine));
+        candidates.truncate(count as usize);
+        self.machines.extend(candidates.clone());
         self.machines.sort_by_key(|machine| machine.role as u8);
-        Ok(all)
+        Ok(candidates)
     }
 
-    fn numbered(&self, role: Role, number: u8) -> Machine {
-        let (name, host) = match role {
+    fn machine_with_number(&self, role: Role, number: u8) -> Machine {
+        let (name, suffix) = match role {
             Role::Master => (format!("master-{number}"), [0, number]),
             Role::Node => (format!("node-{number}"), [1, number]),
             Role::Hollow => ("hollow".to_owned(), [2, 1]),
@@ -200,26 +203,30 @@ impl Plan {
             namespace: format!("skiff-{}-{name}", self.id),
             name,
             role,
-            address: address(self.cluster_cidr.map_or(Family::V4, |cidrs| cidrs.family()), host),
-            second_address: second.map(|net| address(Family::of(net), host)),
+            address: lab_address(
+                self.cluster_cidr.map_or(Family::V4, |cidrs| cidrs.family()),
+                suffix,
+            ),
+            second_address: second.map(|net| lab_address(Family::of(net), suffix)),
         }
     }
 
     /// Sets the cluster's ranges, and gives the machines addresses of their families.
     pub fn set_ranges(&mut self, cluster_cidr: Cidrs, service_cidr: Cidrs) {
-        (self.cluster_cidr, self.service_cidr) = (Some(cluster_cidr), Some(service_cidr));
+        self.cluster_cidr = Some(cluster_cidr);
+        self.service_cidr = Some(service_cidr);
         for machine in &mut self.machines {
-            let host = machine.host();
-            machine.address = address(cluster_cidr.family(), host);
+            let suffix = machine.address_suffix();
+            machine.address = lab_address(cluster_cidr.family(), suffix);
             machine.second_address =
-                cluster_cidr.secondary().map(|net| address(Family::of(net), host));
+                cluster_cidr.secondary().map(|net| lab_address(Family::of(net), suffix));
         }
     }
 
     /// Addresses of the switch, from which the front proxy connects to the masters.
     pub fn switch_ips(&self) -> Vec<IpAddr> {
         let families = self.machines.iter().take(1).flat_map(|first| first.ips().families());
-        families.map(|family| address(family, [255, 1])).collect()
+        families.map(|family| lab_address(family, [255, 1])).collect()
     }
 
     /// The machine called `name`.
@@ -260,8 +267,8 @@ impl Plan {
     /// Name of a machine's port on the switch, from its position in the plan. Ports keep
     /// their names when machines are added or removed, so it holds only until then.
     pub fn port_name(&self, machine: &Machine) -> String {
-        let place = self.machines.iter().position(|other| other == machine).unwrap_or_default();
-        format!("skiffp{place}")
+        let position = self.machines.iter().position(|other| other == machine).unwrap_or_default();
+        format!("skiffp{position}")
     }
 }
 
@@ -271,10 +278,10 @@ pub fn prefix_len(family: Family) -> u8 {
 }
 
 /// 172.29.GROUP.NUMBER or fd00:172:29::GROUP:NUMBER.
-fn address(family: Family, [group, number]: [u8; 2]) -> IpAddr {
-    let [a, b, c] = NETWORK_V6;
+fn lab_address(family: Family, [group, number]: [u8; 2]) -> IpAddr {
+    let [a, b, c] = IPV6_PREFIX;
     let v6 = Ipv6Addr::new(a, b, c, 0, 0, 0, group.into(), number.into());
-    family.pick(Ipv4Addr::new(NETWORK[0], NETWORK[1], group, number).into(), v6.into())
+    family.pick(Ipv4Addr::new(IPV4_PREFIX[0], IPV4_PREFIX[1], group, number).into(), v6.into())
 }
 
 /// Returns six hex digits that differ between directories (FNV-1a, not for

@@ -19,7 +19,7 @@ use crate::netns;
 
 /// Interval of checks whether a stopping process has ended. There is no polling
 /// outside of a stop.
-const STOP_CHECK: Duration = Duration::from_millis(10);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Creates a command that runs in a namespace.
 pub fn command(namespace: &str, program: &Path) -> io::Result<Command> {
@@ -51,8 +51,8 @@ pub fn start(mut command: Command, log: &Path, pid_file: &Path) -> io::Result<u3
 
 /// Returns the process in `pid_file`, if it still runs.
 pub fn running(pid_file: &Path) -> Option<u32> {
-    let noted = fs::read_to_string(pid_file).ok()?;
-    let (pid, started) = noted.trim().split_once(' ')?;
+    let content = fs::read_to_string(pid_file).ok()?;
+    let (pid, started) = content.trim().split_once(' ')?;
     let pid = pid.parse().ok()?;
     (start_time(pid)?.to_string() == started).then_some(pid)
 }
@@ -64,12 +64,13 @@ pub fn kill_now(pid_file: &Path) -> io::Result<()> {
 
 /// Stops the process cleanly, or kills it after `grace`.
 pub fn stop(pid_file: &Path, grace: Duration) -> io::Result<()> {
-    if signal_and_wait(pid_file, Signal::SIGTERM, grace)? { Ok(()) } else { kill_now(pid_file) }
+    let has_exited = signal_and_wait(pid_file, Signal::SIGTERM, grace)?;
+    if has_exited { Ok(()) } else { kill_now(pid_file) }
 }
 
 /// Suspends the process, and waits until none of its threads is in the middle of a write.
-pub(crate) fn freeze(pid_file: &Path) -> io::Result<()> {
-    send(pid_file, Signal::SIGSTOP)?;
+pub(crate) fn suspend(pid_file: &Path) -> io::Result<()> {
+    send_signal(pid_file, Signal::SIGSTOP)?;
     let is_active = |thread: fs::DirEntry| {
         let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
         stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['R', 'S', 'D']))
@@ -81,32 +82,34 @@ pub(crate) fn freeze(pid_file: &Path) -> io::Result<()> {
         if Instant::now() > deadline {
             return Err(io::Error::other(format!("process {pid} hangs in a system call")));
         }
-        std::thread::sleep(STOP_CHECK);
+        std::thread::sleep(STOP_POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Lets a suspended process go on.
-pub(crate) fn thaw(pid_file: &Path) -> io::Result<()> {
-    send(pid_file, Signal::SIGCONT)
+pub(crate) fn resume(pid_file: &Path) -> io::Result<()> {
+    send_signal(pid_file, Signal::SIGCONT)
 }
 
-fn send(pid_file: &Path, signal: Signal) -> io::Result<()> {
-    match running(pid_file).map(|pid| kill(Pid::from_raw(pid.cast_signed()), signal)) {
-        None | Some(Ok(()) | Err(nix::errno::Errno::ESRCH)) => Ok(()),
-        Some(Err(error)) => Err(error.into()),
+fn send_signal(pid_file: &Path, signal: Signal) -> io::Result<()> {
+    let Some(pid) = running(pid_file) else { return Ok(()) };
+    match kill(Pid::from_raw(pid.cast_signed()), signal) {
+        // `ESRCH` means that the process has just exited.
+        Ok(()) | Err(nix::errno::Errno::ESRCH) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
 fn signal_and_wait(pid_file: &Path, signal: Signal, grace: Duration) -> io::Result<bool> {
     let deadline = Instant::now() + grace;
-    send(pid_file, signal)?;
+    send_signal(pid_file, signal)?;
     while let Some(pid) = running(pid_file) {
         if Instant::now() > deadline {
             return Ok(false);
         }
-        reap(pid);
-        std::thread::sleep(STOP_CHECK);
+        reap_child(pid);
+        std::thread::sleep(STOP_POLL_INTERVAL);
     }
     match fs::remove_file(pid_file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -116,7 +119,7 @@ fn signal_and_wait(pid_file: &Path, signal: Signal, grace: Duration) -> io::Resu
 
 /// Reaps a child of this process, which would stay a zombie. Fails for
 /// processes that an earlier command started; that error is ignored.
-fn reap(pid: u32) {
+fn reap_child(pid: u32) {
     use nix::sys::wait::{WaitPidFlag, waitpid};
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
 }
@@ -134,8 +137,11 @@ fn start_time(pid: u32) -> Option<u64> {
     let fields: Vec<&str> = after_name.split(' ').collect();
     let field = |number: usize| fields.get(number - 3).copied();
     let threads: u64 = field(20)?.parse().ok()?;
-    let ended = matches!(field(3)?, "Z" | "X") && threads <= 1;
-    (!ended).then(|| field(22)?.parse().ok())?
+    let has_exited = matches!(field(3)?, "Z" | "X") && threads <= 1;
+    if has_exited {
+        return None;
+    }
+    field(22)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -155,10 +161,10 @@ mod tests {
         assert_eq!(running(&pid_file), Some(pid));
 
         // Another process with the same id is not found.
-        let noted = fs::read_to_string(&pid_file).unwrap();
+        let original_content = fs::read_to_string(&pid_file).unwrap();
         fs::write(&pid_file, format!("{pid} 1\n")).unwrap();
         assert_eq!(running(&pid_file), None);
-        fs::write(&pid_file, noted).unwrap();
+        fs::write(&pid_file, original_content).unwrap();
 
         stop(&pid_file, Duration::from_secs(5)).unwrap();
         assert_eq!(running(&pid_file), None);
@@ -187,7 +193,7 @@ mod tests {
         let deadline = Instant::now() + scaled(Duration::from_secs(30));
         while !is_zombie() {
             assert!(Instant::now() < deadline, "{}", fs::read_to_string(&log).unwrap());
-            std::thread::sleep(STOP_CHECK);
+            std::thread::sleep(STOP_POLL_INTERVAL);
         }
         assert_eq!(running(&pid_file), Some(pid));
         kill_now(&pid_file).unwrap();
@@ -204,7 +210,7 @@ mod tests {
         let deadline = Instant::now() + scaled(Duration::from_secs(30));
         while !fs::read_to_string(dir.path().join("log")).unwrap().contains("deaf") {
             assert!(Instant::now() < deadline, "the shell does not start");
-            std::thread::sleep(STOP_CHECK);
+            std::thread::sleep(STOP_POLL_INTERVAL);
         }
         stop(&pid_file, Duration::from_millis(200)).unwrap();
         assert_eq!(running(&pid_file), None);

@@ -15,15 +15,18 @@ use std::time::SystemTime;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use skiff_files::{Access, data_dir, remove_tree};
 
-use crate::copy::{copy_image, copy_trees, move_into, sync_tree};
-use crate::lab::{Lab, LabError, RESETTING, SAVED, SETTINGS, STATE, doing, refuse};
+use crate::copy::{copy_trees, copy_volume_image, move_entries_into, sync_tree};
+use crate::lab::{
+    Lab, LabError, RESET_MARKER_FILE, SAVED_STATES_DIR, SETTINGS_FILES, STATE_DIR_SUFFIX,
+    refuse_with_reason, with_io_context,
+};
 use crate::plan::Plan;
-use crate::removal::remove;
+use crate::removal::remove_path_with;
 
 /// Parts of a data directory that describe running pods and the kernel's state.
-const TRANSIENT: [&str; 4] = ["pods", "network", "agent/kubelet", "agent/log"];
+const TRANSIENT_PATHS: [&str; 4] = ["pods", "network", "agent/kubelet", "agent/log"];
 /// The name of the staging directory, which no state can have.
-const STAGING: &str = ".staging";
+const STAGING_NAME: &str = ".staging";
 
 /// The saved states of a lab.
 pub struct States<'a> {
@@ -39,9 +42,11 @@ impl<'a> States<'a> {
 
     /// The names of the states, each with the time at which it was saved.
     pub fn list(&self) -> Vec<(String, SystemTime)> {
-        let entries = fs::read_dir(self.lab.plan.dir.join(SAVED)).into_iter().flatten().flatten();
+        let entries =
+            fs::read_dir(self.lab.plan.dir.join(SAVED_STATES_DIR)).into_iter().flatten().flatten();
         let mut states = Vec::from_iter(entries.filter_map(|entry| {
-            let name = check_name(entry.file_name().to_str()?.strip_suffix(STATE)?).ok()?;
+            let name =
+                check_name(entry.file_name().to_str()?.strip_suffix(STATE_DIR_SUFFIX)?).ok()?;
             Some((name, entry.metadata().ok()?.modified().ok()?))
         }));
         states.sort();
@@ -50,15 +55,15 @@ impl<'a> States<'a> {
 
     /// Copies the lab, whose machines must not write meanwhile. [`States::commit`] follows.
     pub fn stage(&self) -> Result<(), LabError> {
-        need_plain_directories(&self.lab.plan)?;
-        self.stage_from(&self.lab.plan.dir, &self.lab.plan)
+        refuse_links_and_mounts(&self.lab.plan)?;
+        self.copy_to_staging(&self.lab.plan.dir, &self.lab.plan)
     }
 
     /// Gives the staged copy its name, in place of an older state.
     pub fn commit(&self, name: &str) -> Result<(), LabError> {
-        check_name(name).or_else(|why| refuse(format!("save {name:?}"), why))?;
-        let staging = self.path(STAGING);
-        let state = self.path(name);
+        check_name(name).or_else(|why| refuse_with_reason(format!("save {name:?}"), why))?;
+        let staging = self.state_dir(STAGING_NAME);
+        let state = self.state_dir(name);
         let commit = || {
             sync_tree(&staging)?;
             let flags = if state.exists() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
@@ -66,114 +71,142 @@ impl<'a> States<'a> {
             skiff_files::sync_parent(&state)?;
             remove_tree(&staging)
         };
-        doing(format!("save {}", state.display()), commit())
+        with_io_context(format!("save {}", state.display()), commit())
     }
 
     /// Deletes a state. It loses its name first, so that no part of it passes for the whole.
     pub fn delete(&self, name: &str) -> Result<(), LabError> {
-        let state = self.find(name)?;
-        let staging = self.path(STAGING);
-        remove(&staging, remove_tree)?;
-        doing(format!("delete {}", state.display()), skiff_files::rename(&state, &staging))?;
-        remove(&staging, remove_tree)
+        let state = self.existing_state_dir(name)?;
+        let staging = self.state_dir(STAGING_NAME);
+        remove_path_with(&staging, remove_tree)?;
+        with_io_context(
+            format!("delete {}", state.display()),
+            skiff_files::rename(&state, &staging),
+        )?;
+        remove_path_with(&staging, remove_tree)
     }
 
     /// Ends all machines with their containers, and gives them the data of a state. Returns the
     /// lab as it was then, not started. [`States::finish_reset`] follows.
     pub fn restore(&self, name: &str) -> Result<Lab, LabError> {
-        let state = self.find(name)?;
-        let staging = self.path(STAGING);
+        let state = self.existing_state_dir(name)?;
+        let staging = self.state_dir(STAGING_NAME);
         let mut lab = self.lab.clone();
-        let plan = self.plan_in(&state)?;
-        need_plain_directories(&lab.plan)?;
-        self.stage_from(&state, &plan)?;
-        doing("write the copy", sync_tree(&staging))?;
+        let plan = self.read_saved_plan(&state)?;
+        refuse_links_and_mounts(&lab.plan)?;
+        self.copy_to_staging(&state, &plan)?;
+        with_io_context("write the copy", sync_tree(&staging))?;
 
-        let marker = plan.dir.join(RESETTING);
-        doing("begin the reset", skiff_files::replace(&marker, name.as_bytes(), Access::Public))?;
+        let marker = plan.dir.join(RESET_MARKER_FILE);
+        with_io_context(
+            "begin the reset",
+            skiff_files::replace(&marker, name.as_bytes(), Access::Public),
+        )?;
         lab.plan.machines.iter().rev().try_for_each(|machine| lab.kill(machine))?;
-        lab.on_nodes(|node| lab.clean(node, true)).into_iter().collect::<Result<(), _>>()?;
+        lab.map_nodes_in_parallel(|node| lab.remove_containers_and_mounts(node, true))
+            .into_iter()
+            .collect::<Result<(), _>>()?;
         for machine in &self.lab.plan.machines {
             match plan.machines.contains(machine) {
-                true => remove(&plan.data_dir(machine), data_dir::purge)?,
+                true => remove_path_with(&plan.data_dir(machine), data_dir::purge)?,
                 false => lab.remove_machine(machine)?,
             }
         }
-        SETTINGS.iter().try_for_each(|file| remove(&plan.dir.join(file), remove_tree))?;
+        SETTINGS_FILES
+            .iter()
+            .try_for_each(|file| remove_path_with(&plan.dir.join(file), remove_tree))?;
         lab.plan = plan;
         lab.save()?;
         let put_back = || {
             fs::remove_file(staging.join("lab.json"))?;
-            move_into(&staging, &lab.plan.dir)?;
+            move_entries_into(&staging, &lab.plan.dir)?;
             remove_tree(&staging)
         };
-        doing("put the saved files back", put_back())?;
+        with_io_context("put the saved files back", put_back())?;
         Ok(lab)
     }
 
     /// Notes that the lab may start again.
     pub fn finish_reset(&self) -> Result<(), LabError> {
-        remove(&self.lab.plan.dir.join(RESETTING), remove_tree)
+        remove_path_with(&self.lab.plan.dir.join(RESET_MARKER_FILE), remove_tree)
     }
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.lab.plan.dir.join(SAVED).join(format!("{name}{STATE}"))
+    fn state_dir(&self, name: &str) -> PathBuf {
+        self.lab.plan.dir.join(SAVED_STATES_DIR).join(format!("{name}{STATE_DIR_SUFFIX}"))
     }
 
-    fn find(&self, name: &str) -> Result<PathBuf, LabError> {
+    fn existing_state_dir(&self, name: &str) -> Result<PathBuf, LabError> {
         let known = Vec::from_iter(self.list().into_iter().map(|(name, _)| name));
         let what = format!("find the saved state {name:?}");
         match &known[..] {
-            [] => refuse(what, "the lab has none; `skiff lab save` makes one"),
-            _ if known.iter().any(|known| known == name) => Ok(self.path(name)),
-            _ => refuse(what, format!("the lab has only {}", known.join(", "))),
+            [] => refuse_with_reason(what, "the lab has none; `skiff lab save` makes one"),
+            _ if known.iter().any(|known| known == name) => Ok(self.state_dir(name)),
+            _ => refuse_with_reason(what, format!("the lab has only {}", known.join(", "))),
         }
     }
 
     /// The plan of a state, with the lab's present connections to the host.
-    fn plan_in(&self, state: &Path) -> Result<Plan, LabError> {
-        let now = &self.lab.plan;
+    fn read_saved_plan(&self, state: &Path) -> Result<Plan, LabError> {
+        let current_plan = &self.lab.plan;
         let what = format!("use {}", state.display());
-        let text = doing(&what, fs::read(state.join("lab.json")))?;
-        let plan: Plan = doing(&what, serde_json::from_slice(&text).map_err(io::Error::from))?;
-        if plan.dir != now.dir {
-            return refuse(what, format!("it belongs to the lab in {}", plan.dir.display()));
+        let text = with_io_context(&what, fs::read(state.join("lab.json")))?;
+        let plan: Plan =
+            with_io_context(&what, serde_json::from_slice(&text).map_err(io::Error::from))?;
+        if plan.dir != current_plan.dir {
+            return refuse_with_reason(
+                what,
+                format!("it belongs to the lab in {}", plan.dir.display()),
+            );
         }
         if !plan.masters().any(|master| data_dir::holds_store(&state.join(&master.name))) {
-            return refuse(what, "it has no master's store");
+            return refuse_with_reason(what, "it has no master's store");
         }
-        Ok(Plan { port: now.port, docker_socket: now.docker_socket.clone(), ..plan })
+        Ok(Plan {
+            port: current_plan.port,
+            docker_socket: current_plan.docker_socket.clone(),
+            ..plan
+        })
     }
 
     /// Copies a lab or a state to the staging directory.
-    fn stage_from(&self, source: &Path, plan: &Plan) -> Result<(), LabError> {
-        let staging = self.path(STAGING);
+    fn copy_to_staging(&self, source: &Path, plan: &Plan) -> Result<(), LabError> {
+        let staging = self.state_dir(STAGING_NAME);
         let copy = || {
             remove_tree(&staging)?;
-            let files = files_of(source, plan)?;
-            for files in files.chunk_by(|one, other| one.parent() == other.parent()) {
+            let files = files_of_state(source, plan)?;
+            for files in files.chunk_by(|file, other| file.parent() == other.parent()) {
                 let within = files[0].parent().and_then(|dir| dir.strip_prefix(source).ok());
-                self.copy(files, source, within.unwrap_or(Path::new("")))?;
+                self.stage_files_of_dir(files, source, within.unwrap_or(Path::new("")))?;
             }
             Ok(())
         };
         let copied = copy().inspect_err(|_| drop(remove_tree(&staging)));
-        doing(format!("copy {}", source.display()), copied)
+        with_io_context(format!("copy {}", source.display()), copied)
     }
 
     /// Stages files of the directory `source/within`.
-    fn copy(&self, files: &[PathBuf], source: &Path, within: &Path) -> io::Result<()> {
-        let staging = self.path(STAGING);
+    fn stage_files_of_dir(
+        &self,
+        files: &[PathBuf],
+        source: &Path,
+        within: &Path,
+    ) -> io::Result<()> {
+        let staging = self.state_dir(STAGING_NAME);
         let into = staging.join(within);
         DirBuilder::new().recursive(true).mode(0o700).create(&into)?;
         for dir in within.ancestors().filter(|dir| dir.parent().is_some()) {
             fs::set_permissions(staging.join(dir), source.join(dir).metadata()?.permissions())?;
         }
-        let is_image = |file: &&PathBuf| file.extension().is_some_and(|end| end == "img");
+        let is_image =
+            |file: &&PathBuf| file.extension().is_some_and(|extension| extension == "img");
         let (images, others): (Vec<_>, Vec<_>) = files.iter().partition(is_image);
-        let is_for_use = source != self.lab.plan.dir;
+        let is_restoring = source != self.lab.plan.dir;
         for image in images {
-            copy_image(image, &into.join(image.file_name().unwrap_or_default()), is_for_use)?;
+            copy_volume_image(
+                image,
+                &into.join(image.file_name().unwrap_or_default()),
+                is_restoring,
+            )?;
         }
         copy_trees(&others, &into, self.lock)
     }
@@ -181,7 +214,7 @@ impl<'a> States<'a> {
 
 /// Accepts the name of a state.
 pub fn check_name(name: &str) -> Result<String, &'static str> {
-    let is_plain = name.chars().all(|it| it.is_alphanumeric() || "-_.".contains(it));
+    let is_plain = name.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter));
     if is_plain && name.starts_with(char::is_alphanumeric) && name.len() <= 100 {
         return Ok(name.to_owned());
     }
@@ -190,28 +223,28 @@ pub fn check_name(name: &str) -> Result<String, &'static str> {
 
 /// Refuses a lab whose machines may have the data of different states.
 pub fn need_whole(lab: &Lab) -> Result<(), LabError> {
-    match fs::read_to_string(lab.plan.dir.join(RESETTING)) {
+    match fs::read_to_string(lab.plan.dir.join(RESET_MARKER_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         name => {
             let name = name.unwrap_or_default();
             let why = format!(
                 "a reset was interrupted; run `skiff lab reset {name}`, which erases newer data in volumes"
             );
-            refuse("use the lab", why)
+            refuse_with_reason("use the lab", why)
         }
     }
 }
 
 /// The files and trees below `root` that make up a state.
-fn files_of(root: &Path, plan: &Plan) -> io::Result<Vec<PathBuf>> {
-    let settings = SETTINGS.iter().chain(&["lab.json"]).map(|file| root.join(file));
+fn files_of_state(root: &Path, plan: &Plan) -> io::Result<Vec<PathBuf>> {
+    let settings = SETTINGS_FILES.iter().chain(&["lab.json"]).map(|file| root.join(file));
     let mut files = Vec::from_iter(settings.filter(|file| file.exists()));
     for data in plan.machines.iter().map(|machine| root.join(&machine.name)) {
         for entry in data_dir::entries(&data)? {
             if entry.is_dir() && entry.with_added_extension("img").exists() {
                 // A volume with a size limit is saved as its image, which must have all writes.
                 syncfs(File::open(entry)?)?;
-            } else if !TRANSIENT.iter().any(|part| entry.starts_with(data.join(part))) {
+            } else if !TRANSIENT_PATHS.iter().any(|part| entry.starts_with(data.join(part))) {
                 files.push(entry);
             }
         }
@@ -220,14 +253,15 @@ fn files_of(root: &Path, plan: &Plan) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Refuses data behind a link or on another disk, which a state would lack.
-fn need_plain_directories(plan: &Plan) -> Result<(), LabError> {
-    let disk = doing("read the lab's directory", plan.dir.metadata())?.dev();
+fn refuse_links_and_mounts(plan: &Plan) -> Result<(), LabError> {
+    let disk = with_io_context("read the lab's directory", plan.dir.metadata())?.dev();
     let dirs = plan.machines.iter().map(|machine| plan.data_dir(machine));
     let dirs = dirs.flat_map(|data| [data.join("store"), data.join("volumes"), data]);
-    for dir in dirs.chain([plan.dir.join(SAVED)]) {
-        if dir.symlink_metadata().is_ok_and(|found| !found.is_dir() || found.dev() != disk) {
+    for dir in dirs.chain([plan.dir.join(SAVED_STATES_DIR)]) {
+        if dir.symlink_metadata().is_ok_and(|metadata| !metadata.is_dir() || metadata.dev() != disk)
+        {
             let why = format!("{} is a link or a mount; use `skiff backup FILE`", dir.display());
-            return refuse("save or reset this lab", why);
+            return refuse_with_reason("save or reset this lab", why);
         }
     }
     Ok(())
@@ -237,7 +271,7 @@ fn need_plain_directories(plan: &Plan) -> Result<(), LabError> {
 mod tests {
     use super::*;
     use crate::plan::{Role, Size};
-    use crate::removal::chain;
+    use crate::removal::format_error_chain;
 
     #[test]
     fn a_state_replaces_the_machines_and_their_data_but_not_the_users_files() {
@@ -259,14 +293,17 @@ mod tests {
         let states = States::of(&lab, &lock);
         // A save that is interrupted here is no state.
         states.stage().unwrap();
-        for name in ["", "b", "../a", STAGING] {
-            assert!(chain(&states.restore(name).unwrap_err()).ends_with("has only a"), "{name}");
+        for name in ["", "b", "../a", STAGING_NAME] {
+            assert!(
+                format_error_chain(&states.restore(name).unwrap_err()).ends_with("has only a"),
+                "{name}"
+            );
         }
 
         assert_eq!(states.restore("a").unwrap().plan.size(), size);
         let read = |file| fs::read_to_string(store.join(file)).unwrap_or_default();
         assert_eq!(["FORMAT", "MEMBER", "notes"].map(read), ["saved", "", "later"]);
-        assert!(chain(&need_whole(&lab).unwrap_err()).contains("skiff lab reset a"));
+        assert!(format_error_chain(&need_whole(&lab).unwrap_err()).contains("skiff lab reset a"));
         states.finish_reset().unwrap();
         need_whole(&lab).unwrap();
         states.delete("a").unwrap();

@@ -34,84 +34,87 @@ pub(crate) fn ensure_bridge(plan: &Plan) -> io::Result<()> {
     netns::ensure(&plan.switch)?;
     let ips = plan.switch_ips();
     netns::run_in(&plan.switch, move || async move {
-        let handle = connect()?;
-        up(&handle, "lo").await?;
-        if index(&handle, BRIDGE).await?.is_none() {
-            add(&handle, LinkBridge::new(BRIDGE).build()).await?;
+        let handle = open_netlink()?;
+        set_link_up(&handle, "lo").await?;
+        if link_index(&handle, BRIDGE).await?.is_none() {
+            add_link(&handle, LinkBridge::new(BRIDGE).build()).await?;
         }
         // Unless its MAC address is set, a bridge takes another whenever ports come and go.
-        for attribute in attributes(&handle, BRIDGE).await? {
-            if let LinkAttribute::Address(own) = attribute {
-                set(&handle, LinkUnspec::new_with_name(BRIDGE).address(own).build()).await?;
+        for attribute in link_attributes(&handle, BRIDGE).await? {
+            if let LinkAttribute::Address(mac) = attribute {
+                update_link(&handle, LinkUnspec::new_with_name(BRIDGE).address(mac).build())
+                    .await?;
             }
         }
         ensure_addresses(&handle, BRIDGE, &ips).await?;
-        up(&handle, BRIDGE).await
+        set_link_up(&handle, BRIDGE).await
     })
 }
 
 pub(crate) fn ensure_machine(plan: &Plan, machine: &Machine) -> io::Result<()> {
     netns::ensure(&machine.namespace)?;
-    if port_of(machine)?.is_none() {
-        add_veth(plan, machine)?;
+    if switch_port_index(machine)?.is_none() {
+        add_veth_pair(plan, machine)?;
     }
     set_power(plan, machine, true)?;
     let ips = Vec::from_iter(machine.ips().iter());
     netns::run_in(&machine.namespace, move || async move {
-        let handle = connect()?;
-        up(&handle, "lo").await?;
+        let handle = open_netlink()?;
+        set_link_up(&handle, "lo").await?;
         ensure_addresses(&handle, INTERFACE, &ips).await?;
-        up(&handle, INTERFACE).await
+        set_link_up(&handle, INTERFACE).await
     })
 }
 
 /// Creates a machine's veth pair. The card enters the machine last, so one that is there works.
-fn add_veth(plan: &Plan, machine: &Machine) -> io::Result<()> {
+fn add_veth_pair(plan: &Plan, machine: &Machine) -> io::Result<()> {
     let namespace = File::open(netns::path(&machine.namespace))?;
     // A machine that returns has the MAC address that its neighbours remember.
     let mut port = plan.port_name(machine);
-    let mac = [&[2, 0, 172, 29][..], &machine.host()].concat();
+    let mac = [&[2, 0, 172, 29][..], &machine.address_suffix()].concat();
     netns::run_in(&plan.switch, move || async move {
-        let handle = connect()?;
-        if let Some(unfinished) = index(&handle, INTERFACE).await? {
+        let handle = open_netlink()?;
+        if let Some(unfinished) = link_index(&handle, INTERFACE).await? {
             handle.link().del(unfinished).execute().await.map_err(io::Error::other)?;
         }
         let mut number = 0;
-        while index(&handle, &port).await?.is_some() {
-            (port, number) = (format!("skiffp{number}"), number + 1);
+        while link_index(&handle, &port).await?.is_some() {
+            port = format!("skiffp{number}");
+            number += 1;
         }
-        add(&handle, LinkVeth::new(&port, INTERFACE).build()).await?;
-        plug(&handle, index(&handle, &port).await?.as_slice(), BRIDGE).await?;
-        let card = LinkUnspec::new_with_name(INTERFACE).address(mac);
-        set(&handle, card.setns_by_fd(namespace.as_raw_fd()).build()).await
+        add_link(&handle, LinkVeth::new(&port, INTERFACE).build()).await?;
+        attach_ports_to_bridge(&handle, link_index(&handle, &port).await?.as_slice(), BRIDGE)
+            .await?;
+        let interface = LinkUnspec::new_with_name(INTERFACE).address(mac);
+        update_link(&handle, interface.setns_by_fd(namespace.as_raw_fd()).build()).await
     })
 }
 
 /// The interface index of a machine's port on the switch: the peer of its card.
-fn port_of(machine: &Machine) -> io::Result<Option<u32>> {
+fn switch_port_index(machine: &Machine) -> io::Result<Option<u32>> {
     if !netns::path(&machine.namespace).exists() {
         return Ok(None);
     }
     netns::run_in(&machine.namespace, || async {
-        Ok(attributes(&connect()?, INTERFACE).await?.into_iter().find_map(|attribute| {
-            match attribute {
-                LinkAttribute::Link(peer) => Some(peer),
-                _ => None,
-            }
-        }))
+        let attributes = link_attributes(&open_netlink()?, INTERFACE).await?;
+        let peer_index = attributes.into_iter().find_map(|attribute| match attribute {
+            LinkAttribute::Link(peer) => Some(peer),
+            _ => None,
+        });
+        Ok(peer_index)
     })
 }
 
-fn ports_of<'a>(machines: impl Iterator<Item = &'a Machine>) -> io::Result<Vec<u32>> {
-    machines.filter_map(|machine| port_of(machine).transpose()).collect()
+fn switch_port_indexes<'a>(machines: impl Iterator<Item = &'a Machine>) -> io::Result<Vec<u32>> {
+    machines.filter_map(|machine| switch_port_index(machine).transpose()).collect()
 }
 
 /// Turns a machine's port on or off. It stays on its side of a partition.
 pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<()> {
-    let Some(port) = port_of(machine)? else { return Ok(()) };
+    let Some(port) = switch_port_index(machine)? else { return Ok(()) };
     netns::run_in(&plan.switch, move || async move {
         let port = LinkUnspec::new_with_index(port);
-        set(&connect()?, if on { port.up() } else { port.down() }.build()).await
+        update_link(&open_netlink()?, if on { port.up() } else { port.down() }.build()).await
     })
 }
 
@@ -119,11 +122,15 @@ pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<
 ///
 /// The port gets only the frames for `macs`. The bridge floods those for a machine that is cut
 /// off, and the router would answer in its place.
-pub(crate) fn plug_in(plan: &Plan, name: &'static str, macs: [[u8; 6]; 2]) -> io::Result<bool> {
+pub(crate) fn attach_router(
+    plan: &Plan,
+    name: &'static str,
+    macs: [[u8; 6]; 2],
+) -> io::Result<bool> {
     netns::run_in(&plan.switch, move || async move {
-        let handle = connect()?;
-        let Some(port) = index(&handle, name).await? else { return Ok(false) };
-        plug(&handle, &[port], BRIDGE).await?;
+        let handle = open_netlink()?;
+        let Some(port) = link_index(&handle, name).await? else { return Ok(false) };
+        attach_ports_to_bridge(&handle, &[port], BRIDGE).await?;
         let no_flood = LinkBridgePort::new(port).flood(false).mcast_flood(false).build();
         handle.link().set_port(no_flood).execute().await.map_err(io::Error::other)?;
         for mac in macs {
@@ -131,16 +138,16 @@ pub(crate) fn plug_in(plan: &Plan, name: &'static str, macs: [[u8; 6]; 2]) -> io
             let entry = entry.state(NeighbourState::Noarp).flags(NeighbourFlags::Controller);
             entry.execute().await.map_err(io::Error::other)?;
         }
-        up(&handle, name).await.map(|()| true)
+        set_link_up(&handle, name).await.map(|()| true)
     })
 }
 
 /// Adds or removes a machine's default route, and lets packets from its loopback take it.
 pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> io::Result<()> {
     netns::run_in(&machine.namespace, move || async move {
-        let handle = connect()?;
+        let handle = open_netlink()?;
         let route = RouteMessageBuilder::<Ipv4Addr>::new();
-        if index(&handle, INTERFACE).await?.is_none() {
+        if link_index(&handle, INTERFACE).await?.is_none() {
             return Ok(());
         }
         let setting = format!("/proc/sys/net/ipv4/conf/{INTERFACE}/route_localnet");
@@ -166,27 +173,27 @@ pub(crate) fn remove_machine(plan: &Plan, machine: &Machine) -> io::Result<()> {
 
 /// Cuts `machines` off from all others. They still reach each other.
 pub fn partition(plan: &Plan, machines: &[&Machine]) -> io::Result<()> {
-    let ports = ports_of(machines.iter().copied())?;
+    let ports = switch_port_indexes(machines.iter().copied())?;
     netns::run_in(&plan.switch, move || async move {
-        let handle = connect()?;
+        let handle = open_netlink()?;
         let mut number = 1;
-        while index(&handle, &format!("skiffbr{number}")).await?.is_some() {
+        while link_index(&handle, &format!("skiffbr{number}")).await?.is_some() {
             number += 1;
         }
-        let island = format!("skiffbr{number}");
-        add(&handle, LinkBridge::new(&island).up().build()).await?;
-        plug(&handle, &ports, &island).await
+        let partition_bridge = format!("skiffbr{number}");
+        add_link(&handle, LinkBridge::new(&partition_bridge).up().build()).await?;
+        attach_ports_to_bridge(&handle, &ports, &partition_bridge).await
     })
 }
 
 /// Reconnects all machines.
 pub fn heal(plan: &Plan) -> io::Result<()> {
-    let ports = ports_of(plan.machines.iter())?;
+    let ports = switch_port_indexes(plan.machines.iter())?;
     netns::run_in(&plan.switch, move || async move {
-        let handle = connect()?;
-        plug(&handle, &ports, BRIDGE).await?;
+        let handle = open_netlink()?;
+        attach_ports_to_bridge(&handle, &ports, BRIDGE).await?;
         let mut number = 1;
-        while let Some(index) = index(&handle, &format!("skiffbr{number}")).await? {
+        while let Some(index) = link_index(&handle, &format!("skiffbr{number}")).await? {
             handle.link().del(index).execute().await.map_err(io::Error::other)?;
             number += 1;
         }
@@ -201,31 +208,32 @@ pub fn remove(plan: &Plan) -> Vec<io::Error> {
     machines.chain([&plan.switch]).filter_map(|name| netns::remove(name).err()).collect()
 }
 
-async fn plug(handle: &Handle, ports: &[u32], bridge: &str) -> io::Result<()> {
-    let bridge =
-        index(handle, bridge).await?.ok_or_else(|| io::Error::other("the bridge is missing"))?;
+async fn attach_ports_to_bridge(handle: &Handle, ports: &[u32], bridge: &str) -> io::Result<()> {
+    let bridge = link_index(handle, bridge)
+        .await?
+        .ok_or_else(|| io::Error::other("the bridge is missing"))?;
     for port in ports {
-        set(handle, LinkUnspec::new_with_index(*port).controller(bridge).build()).await?;
+        update_link(handle, LinkUnspec::new_with_index(*port).controller(bridge).build()).await?;
     }
     Ok(())
 }
 
-fn connect() -> io::Result<Handle> {
+fn open_netlink() -> io::Result<Handle> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
     // Ends when its handle is dropped.
     tokio::spawn(connection);
     Ok(handle)
 }
 
-async fn index(handle: &Handle, name: &str) -> io::Result<Option<u32>> {
-    Ok(link(handle, name).await?.map(|link| link.header.index))
+async fn link_index(handle: &Handle, name: &str) -> io::Result<Option<u32>> {
+    Ok(find_link(handle, name).await?.map(|link| link.header.index))
 }
 
-async fn attributes(handle: &Handle, name: &str) -> io::Result<Vec<LinkAttribute>> {
-    Ok(link(handle, name).await?.map(|link| link.attributes).unwrap_or_default())
+async fn link_attributes(handle: &Handle, name: &str) -> io::Result<Vec<LinkAttribute>> {
+    Ok(find_link(handle, name).await?.map(|link| link.attributes).unwrap_or_default())
 }
 
-async fn link(handle: &Handle, name: &str) -> io::Result<Option<LinkMessage>> {
+async fn find_link(handle: &Handle, name: &str) -> io::Result<Option<LinkMessage>> {
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
     match links.try_next().await {
         Ok(link) => Ok(link),
@@ -236,21 +244,22 @@ async fn link(handle: &Handle, name: &str) -> io::Result<Option<LinkMessage>> {
     }
 }
 
-async fn add(handle: &Handle, message: LinkMessage) -> io::Result<()> {
+async fn add_link(handle: &Handle, message: LinkMessage) -> io::Result<()> {
     handle.link().add(message).execute().await.map_err(io::Error::other)
 }
 
-async fn set(handle: &Handle, message: LinkMessage) -> io::Result<()> {
+async fn update_link(handle: &Handle, message: LinkMessage) -> io::Result<()> {
     handle.link().set(message).execute().await.map_err(io::Error::other)
 }
 
-async fn up(handle: &Handle, name: &str) -> io::Result<()> {
-    set(handle, LinkUnspec::new_with_name(name).up().build()).await
+async fn set_link_up(handle: &Handle, name: &str) -> io::Result<()> {
+    update_link(handle, LinkUnspec::new_with_name(name).up().build()).await
 }
 
 async fn ensure_addresses(handle: &Handle, name: &str, ips: &[IpAddr]) -> io::Result<()> {
-    let index =
-        index(handle, name).await?.ok_or_else(|| io::Error::other(format!("{name} is missing")))?;
+    let index = link_index(handle, name)
+        .await?
+        .ok_or_else(|| io::Error::other(format!("{name} is missing")))?;
     for ip in ips {
         if ip.is_ipv6() {
             // Like an IPv4 address, it works at once and outlasts a link that goes down.

@@ -11,16 +11,16 @@ use skiff_lab::{Plan, Size, netns, switch};
 use skiff_test_needs::{ROOT, scaled, skipped};
 
 /// Removes the namespaces of a plan, even after a failed assertion.
-struct Wired(Plan);
+struct NamespaceCleanup(Plan);
 
-impl Drop for Wired {
+impl Drop for NamespaceCleanup {
     fn drop(&mut self) {
-        let left: Vec<_> = switch::remove(&self.0);
-        assert!(left.is_empty() || std::thread::panicking(), "{left:?}");
+        let errors: Vec<_> = switch::remove(&self.0);
+        assert!(errors.is_empty() || std::thread::panicking(), "{errors:?}");
     }
 }
 
-fn pings(plan: &Plan, from: &str, to: &str) -> bool {
+fn can_reach(plan: &Plan, from: &str, to: &str) -> bool {
     let from = plan.machine(from).unwrap();
     let to = plan.machine(to).unwrap();
     // A refused connection proves that packets pass in both directions;
@@ -44,24 +44,26 @@ fn the_network_is_created_partitioned_healed_and_removed() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let wired = Wired(Plan::new(dir.path(), Size { masters: 1, nodes: 2, hollow: 0 }, 1).unwrap());
-    let plan = &wired.0;
+    let cleanup = NamespaceCleanup(
+        Plan::new(dir.path(), Size { masters: 1, nodes: 2, hollow: 0 }, 1).unwrap(),
+    );
+    let plan = &cleanup.0;
     switch::ensure(plan).unwrap();
     switch::ensure(plan).expect("a second call changes nothing");
-    assert!(pings(plan, "node-1", "node-2"));
-    assert!(pings(plan, "master-1", "node-1"));
+    assert!(can_reach(plan, "node-1", "node-2"));
+    assert!(can_reach(plan, "master-1", "node-1"));
 
     switch::partition(plan, &[plan.machine("node-2").unwrap()]).unwrap();
-    assert!(!pings(plan, "node-1", "node-2"));
-    assert!(!pings(plan, "node-2", "master-1"));
-    assert!(pings(plan, "node-1", "master-1"), "those not named still talk");
+    assert!(!can_reach(plan, "node-1", "node-2"));
+    assert!(!can_reach(plan, "node-2", "master-1"));
+    assert!(can_reach(plan, "node-1", "master-1"), "those not named still talk");
 
     switch::heal(plan).unwrap();
-    assert!(pings(plan, "node-1", "node-2"));
+    assert!(can_reach(plan, "node-1", "node-2"));
 
     let namespaces: Vec<String> =
         plan.machines.iter().map(|machine| machine.namespace.clone()).collect();
-    drop(wired);
+    drop(cleanup);
     let listed = Command::new("ip").args(["netns", "list"]).output().unwrap();
     let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
     for name in namespaces {

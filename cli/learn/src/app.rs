@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 /// Time to go on serving after SIGTERM, while the nodes take the pod out of its Services.
-const DRAIN: Duration = Duration::from_millis(500);
+const SHUTDOWN_DELAY: Duration = Duration::from_millis(500);
 
 /// Serve HTTP in a lesson's pod
 #[derive(Debug, clap::Args)]
@@ -42,11 +42,11 @@ pub(crate) struct App {
     backend: Option<Uri>,
 }
 
-struct Server {
+struct AppServer {
     app: App,
     started: Instant,
     is_broken: AtomicBool,
-    counting: Mutex<()>,
+    counter_lock: Mutex<()>,
 }
 
 impl App {
@@ -54,12 +54,16 @@ impl App {
         let mut term = signal(SignalKind::terminate())?;
         let listener = TcpListener::bind(self.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {}", self.listen))?;
-        say!("{} listens on {}", self.identity(), self.listen);
-        let (is_broken, counting) = Default::default();
-        let server = Arc::new(Server { app: self, started: Instant::now(), is_broken, counting });
+        say!("{} listens on {}", self.name_version_and_pod(), self.listen);
+        let server = Arc::new(AppServer {
+            app: self,
+            started: Instant::now(),
+            is_broken: AtomicBool::new(false),
+            counter_lock: Mutex::new(()),
+        });
         let mut stopped = std::pin::pin!(async {
             term.recv().await;
-            tokio::time::sleep(DRAIN).await;
+            tokio::time::sleep(SHUTDOWN_DELAY).await;
         });
         let mut connections = JoinSet::new();
         loop {
@@ -73,22 +77,23 @@ impl App {
         }
     }
 
-    fn identity(&self) -> String {
+    fn name_version_and_pod(&self) -> String {
         let pod = nix::unistd::gethostname().unwrap_or_default();
         format!("{} {} on {}", self.name, env::var("VERSION").unwrap_or_default(), pod.display())
     }
 }
 
-impl Server {
+impl AppServer {
     async fn serve_connection(self: Arc<Self>, stream: TcpStream) -> hyper::Result<()> {
         let server = &*self;
         let service = hyper::service::service_fn(move |request: Request<Incoming>| async move {
             let path = request.uri().path();
-            let (status, text) = server.answer(path).await;
+            let (status, text) = server.status_and_text_for(path).await;
             if !matches!(path, "/healthz" | "/ready") {
                 say!("{} {path} {}", request.method(), status.as_u16());
             }
-            let mut response = Response::new(format!("{}{text}\n", server.app.identity()));
+            let mut response =
+                Response::new(format!("{}{text}\n", server.app.name_version_and_pod()));
             *response.status_mut() = status;
             Ok::<_, Infallible>(response)
         });
@@ -97,7 +102,7 @@ impl Server {
     }
 
     /// The status, and the text after the identity.
-    async fn answer(&self, path: &str) -> (StatusCode, String) {
+    async fn status_and_text_for(&self, path: &str) -> (StatusCode, String) {
         let is_warm = self.started.elapsed().as_secs() >= self.app.warmup;
         let (status, text) = match (path, &self.app.backend) {
             ("/break", _) => {
@@ -110,21 +115,23 @@ impl Server {
             ("/healthz", _) => (StatusCode::OK, "alive".into()),
             _ if !is_warm => (StatusCode::SERVICE_UNAVAILABLE, "warming up".into()),
             ("/ready", _) => (StatusCode::OK, "ready".into()),
-            ("/count", _) => match self.count() {
+            ("/count", _) => match self.increment_visit_counter() {
                 Ok(count) => (StatusCode::OK, format!("visit {count}")),
                 Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("/data/count: {error}")),
             },
-            (_, Some(url)) => match crate::fetch::get(url, &[], Duration::from_secs(2)).await {
-                Ok(text) => (StatusCode::OK, text),
-                Err(error) => (StatusCode::BAD_GATEWAY, format!("{error:#}")),
-            },
+            (_, Some(url)) => {
+                match crate::fetch::http_get(url, &[], Duration::from_secs(2)).await {
+                    Ok(text) => (StatusCode::OK, text),
+                    Err(error) => (StatusCode::BAD_GATEWAY, format!("{error:#}")),
+                }
+            }
             (_, None) => (StatusCode::OK, self.app.message.clone().unwrap_or_default()),
         };
         (status, if text.is_empty() { text } else { format!(": {text}") })
     }
 
-    fn count(&self) -> io::Result<u64> {
-        let _alone = self.counting.lock();
+    fn increment_visit_counter(&self) -> io::Result<u64> {
+        let _guard = self.counter_lock.lock();
         let before = fs::read_to_string("/data/count").unwrap_or_default();
         let count = before.trim().parse().unwrap_or(0_u64).saturating_add(1);
         fs::create_dir_all("/data")?;

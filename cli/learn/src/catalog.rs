@@ -6,22 +6,22 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::lesson::{Files, Lesson, PAGE};
+use crate::lesson::{Lesson, LessonFiles, PAGE_FILE};
 
 include!(concat!(env!("OUT_DIR"), "/built_in.rs"));
 
 /// A lesson is read into memory. The limit stops at a `lesson.md` in a home directory.
-const MAX_BYTES: u64 = 64 << 20;
+const MAX_LESSON_BYTES: u64 = 64 << 20;
 
 /// The lessons of `lessons/NUMBER-NAME/`, in order.
-pub(crate) fn built_in() -> anyhow::Result<Vec<Lesson>> {
-    let mut folders = BTreeMap::<&str, Files>::new();
+pub(crate) fn built_in_lessons() -> anyhow::Result<Vec<Lesson>> {
+    let mut folders = BTreeMap::<&str, LessonFiles>::new();
     for (path, text) in FILES {
         if let Some((folder, file)) = path.split_once('/') {
             folders.entry(folder).or_default().insert(file.into(), text.as_bytes().into());
         }
     }
-    let parse = |(folder, files): (&'static str, Files)| {
+    let parse = |(folder, files): (&'static str, LessonFiles)| {
         let name = folder.split_once('-').map_or(folder, |(_, name)| name);
         Lesson::parse(name.to_owned(), files).context(folder)
     };
@@ -29,14 +29,14 @@ pub(crate) fn built_in() -> anyhow::Result<Vec<Lesson>> {
 }
 
 /// The code of a function that a built-in lesson names.
-pub(crate) fn function(source: &str) -> Option<&'static str> {
+pub(crate) fn embedded_function_code(source: &str) -> Option<&'static str> {
     FUNCTIONS.iter().find(|(name, _)| *name == source).map(|(_, code)| *code)
 }
 
 /// Finds a lesson by name, number or path, in this order.
-pub(crate) fn find(wanted: &str) -> anyhow::Result<Lesson> {
+pub(crate) fn find_lesson(wanted: &str) -> anyhow::Result<Lesson> {
     let mut similar = Vec::new();
-    for (number, lesson) in (1..).zip(built_in()?) {
+    for (number, lesson) in (1..).zip(built_in_lessons()?) {
         let folder = format!("{number:02}-{}", lesson.id);
         if wanted == lesson.id || wanted == folder || wanted.parse() == Ok(number) {
             return Ok(lesson);
@@ -48,22 +48,22 @@ pub(crate) fn find(wanted: &str) -> anyhow::Result<Lesson> {
     if wanted.contains('/') || Path::new(wanted).exists() {
         let mut folder =
             Path::new(wanted).canonicalize().with_context(|| format!("cannot open {wanted}"))?;
-        if folder.ends_with(PAGE) {
+        if folder.ends_with(PAGE_FILE) {
             folder.pop();
         }
-        return read(&folder);
+        return read_lesson(&folder);
     }
     ensure!(similar.is_empty(), "there is no lesson {wanted:?}; try {}", similar.join(" or "));
     bail!("there is no lesson {wanted:?}; `skiff learn` lists them")
 }
 
 /// The folders of a teacher's course, by their leading number and then by name.
-pub(crate) fn course(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn lesson_folders_in(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir).with_context(|| format!("cannot open {}", dir.display()))?;
     let mut folders: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     folders.push(dir.to_owned());
-    folders.retain(|folder| folder.join(PAGE).exists());
-    ensure!(!folders.is_empty(), "no folder in {} has a {PAGE}", dir.display());
+    folders.retain(|folder| folder.join(PAGE_FILE).exists());
+    ensure!(!folders.is_empty(), "no folder in {} has a {PAGE_FILE}", dir.display());
     folders.sort_by_cached_key(|folder| {
         let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let digits: String = name.chars().take_while(char::is_ascii_digit).collect();
@@ -73,11 +73,11 @@ pub(crate) fn course(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Reads a teacher's lesson.
-pub(crate) fn read(folder: &Path) -> anyhow::Result<Lesson> {
+pub(crate) fn read_lesson(folder: &Path) -> anyhow::Result<Lesson> {
     let shown = folder.display();
     ensure!(
-        folder.join(PAGE).exists(),
-        "{shown} has no {PAGE}; if it holds several lessons, `skiff learn list {}` names them",
+        folder.join(PAGE_FILE).exists(),
+        "{shown} has no {PAGE_FILE}; if it holds several lessons, `skiff learn list {}` names them",
         skiff_advice::quote(folder)
     );
     let id = folder.canonicalize()?.to_string_lossy().into_owned();
@@ -86,8 +86,8 @@ pub(crate) fn read(folder: &Path) -> anyhow::Result<Lesson> {
 }
 
 /// Reads all files but hidden ones. Follows links to files, but none to directories.
-fn read_files(folder: &Path) -> anyhow::Result<Files> {
-    let mut files = Files::new();
+fn read_files(folder: &Path) -> anyhow::Result<LessonFiles> {
+    let mut files = LessonFiles::new();
     let mut bytes = 0;
     let mut dirs = vec![PathBuf::new()];
     while let Some(dir) = dirs.pop() {
@@ -103,7 +103,11 @@ fn read_files(folder: &Path) -> anyhow::Result<Files> {
                 dirs.push(path);
             } else if target.is_file() {
                 bytes += target.len();
-                ensure!(bytes <= MAX_BYTES, "its files have more than {} MiB", MAX_BYTES >> 20);
+                ensure!(
+                    bytes <= MAX_LESSON_BYTES,
+                    "its files have more than {} MiB",
+                    MAX_LESSON_BYTES >> 20
+                );
                 let content = fs::read(entry.path()).with_context(unreadable)?;
                 files.insert(path, content);
             }
@@ -120,7 +124,7 @@ mod tests {
     fn each_built_in_lesson_is_whole_and_names_a_function_that_exists() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let manual = fs::read_to_string(root.join("docs/teach/lessons.md")).unwrap();
-        let lessons = built_in().unwrap();
+        let lessons = built_in_lessons().unwrap();
         assert!(lessons.len() >= 20);
         assert!(!FILES.iter().any(|(path, _)| path.split('/').nth(1) == Some("wrong")));
         for (number, lesson) in (1..).zip(lessons) {
@@ -129,17 +133,20 @@ mod tests {
             assert!(root.join(format!("lessons/{number:02}-{id}")).exists(), "{id} is {number}");
             assert!(manual.contains(&format!("`{id}`")), "docs/teach/lessons.md lacks {id}");
             let source = settings.source.unwrap();
-            assert!(function(&source).is_some(), "{id}: there is no function {source}");
+            assert!(
+                embedded_function_code(&source).is_some(),
+                "{id}: there is no function {source}"
+            );
         }
     }
 
     #[test]
     fn a_lesson_is_found_by_name_or_number() {
         for wanted in ["first-pod", "1", "01", "01-first-pod"] {
-            assert_eq!(find(wanted).unwrap().id, "first-pod");
+            assert_eq!(find_lesson(wanted).unwrap().id, "first-pod");
         }
         for (wanted, expected) in [("", "lists"), ("0", "lists"), ("Probe", "try probes")] {
-            assert!(find(wanted).unwrap_err().to_string().contains(expected), "{wanted}");
+            assert!(find_lesson(wanted).unwrap_err().to_string().contains(expected), "{wanted}");
         }
     }
 
@@ -149,9 +156,9 @@ mod tests {
         let folders = ["2-b", "10-a", "extra"].map(|name| dir.path().join(name));
         for folder in &folders {
             fs::create_dir(folder).unwrap();
-            fs::write(folder.join(PAGE), "").unwrap();
+            fs::write(folder.join(PAGE_FILE), "").unwrap();
         }
         fs::create_dir(dir.path().join("slides")).unwrap();
-        assert_eq!(course(dir.path()).unwrap(), folders);
+        assert_eq!(lesson_folders_in(dir.path()).unwrap(), folders);
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Fetch {
     /// Host, with a port and a path if needed
-    #[arg(value_parser = url)]
+    #[arg(value_parser = parse_http_url)]
     url: Uri,
     /// Number of requests; equal answers are counted
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
@@ -37,7 +37,7 @@ impl Fetch {
         let mut code = ExitCode::SUCCESS;
         for _ in 0..self.times {
             let begun = tokio::time::Instant::now();
-            let text = get(&self.url, &self.header, limit).await.unwrap_or_else(|error| {
+            let text = http_get(&self.url, &self.header, limit).await.unwrap_or_else(|error| {
                 code = ExitCode::FAILURE;
                 format!("{error:#}")
             });
@@ -55,13 +55,17 @@ impl Fetch {
 }
 
 /// Returns the body of a successful answer.
-pub(crate) async fn get(url: &Uri, headers: &[String], limit: Duration) -> anyhow::Result<String> {
+pub(crate) async fn http_get(
+    url: &Uri,
+    headers: &[String],
+    limit: Duration,
+) -> anyhow::Result<String> {
     let authority = url.authority().context("the URL has no host")?;
     let host = authority.host();
     let port = authority.port_u16().unwrap_or(80);
-    let found = timeout(limit, lookup_host(format!("{host}:{port}"))).await.ok();
-    let found = found.with_context(|| format!("cannot resolve {host}: DNS does not answer"))?;
-    let addresses = Vec::from_iter(found.with_context(|| format!("cannot resolve {host}"))?);
+    let lookup = timeout(limit, lookup_host(format!("{host}:{port}"))).await.ok();
+    let lookup = lookup.with_context(|| format!("cannot resolve {host}: DNS does not answer"))?;
+    let addresses = Vec::from_iter(lookup.with_context(|| format!("cannot resolve {host}"))?);
     let stream = timeout(limit, TcpStream::connect(addresses.as_slice())).await;
     let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let mut stream = stream.with_context(|| format!("cannot connect to {host}:{port}"))?;
@@ -73,22 +77,22 @@ pub(crate) async fn get(url: &Uri, headers: &[String], limit: Duration) -> anyho
         lines.push(format!("Host: {authority}"));
     }
     lines.extend_from_slice(headers);
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let exchange = async {
         stream.write_all((lines.join("\r\n") + "\r\n\r\n").as_bytes()).await?;
-        stream.take(1 << 20).read_to_end(&mut answer).await
+        stream.take(1 << 20).read_to_end(&mut response).await
     };
     let read = timeout(limit, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let silent = || format!("no answer from {host}:{port}");
-    read.with_context(silent)?;
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").with_context(silent)?;
+    let no_response = || format!("no answer from {host}:{port}");
+    read.with_context(no_response)?;
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").with_context(no_response)?;
     let status = head.split_whitespace().nth(1).unwrap_or_default();
     ensure!(status.starts_with('2'), "HTTP {status}: {}", body.trim());
     Ok(body.trim().to_owned())
 }
 
-fn url(text: &str) -> anyhow::Result<Uri> {
+fn parse_http_url(text: &str) -> anyhow::Result<Uri> {
     ensure!(!text.starts_with("https://"), "fetch speaks only plain HTTP");
     Ok(format!("http://{}", text.trim_start_matches("http://")).parse()?)
 }

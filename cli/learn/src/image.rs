@@ -17,7 +17,7 @@ pub const TAGS: [&str; 2] = ["v1", "v2"];
 pub const COMMAND: &str = "app";
 
 /// Programs of the host. Those that it lacks are left out.
-const TOOLS: &str =
+const HOST_TOOLS: &str =
     "sh cat date echo env false grep hostname ls mkdir printenv rm sleep touch true";
 
 /// The place of the images.
@@ -31,15 +31,16 @@ pub trait Images {
 /// The files beside the program `/skiff`, by their path in the image.
 pub fn files() -> io::Result<BTreeMap<PathBuf, File>> {
     let mut files = BTreeMap::new();
-    let find = |name| search_path().into_iter().map(|dir| dir.join(name)).find(|it| it.is_file());
+    let find =
+        |name| search_path().into_iter().map(|dir| dir.join(name)).find(|path| path.is_file());
     let mut ldd = Command::new("ldd");
-    for (name, path) in TOOLS.split(' ').filter_map(|name| Some((name, find(name)?))) {
+    for (name, path) in HOST_TOOLS.split(' ').filter_map(|name| Some((name, find(name)?))) {
         files.insert(Path::new("/bin").join(name), File::open(&path)?);
         ldd.arg(path);
     }
     // `ldd` fails for a static program, and still lists the libraries of the others.
-    let listed = ldd.output().map_err(|error| io::Error::other(format!("ldd: {error}")))?;
-    for library in libraries(&String::from_utf8_lossy(&listed.stdout)) {
+    let ldd_output = ldd.output().map_err(|error| io::Error::other(format!("ldd: {error}")))?;
+    for library in library_paths(&String::from_utf8_lossy(&ldd_output.stdout)) {
         files.insert(library.into(), File::open(library)?);
     }
     for (path, text) in [
@@ -62,7 +63,7 @@ pub(crate) fn search_path() -> Vec<PathBuf> {
 }
 
 /// The paths in the indented lines of `ldd`.
-fn libraries(listed: &str) -> impl Iterator<Item = &str> {
-    let lines = listed.lines().filter(|line| line.starts_with('\t'));
+fn library_paths(ldd_output: &str) -> impl Iterator<Item = &str> {
+    let lines = ldd_output.lines().filter(|line| line.starts_with('\t'));
     lines.flat_map(str::split_whitespace).filter(|word| word.starts_with('/'))
 }

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 
-pub(crate) const PAGE: &str = "lesson.md";
-pub(crate) const MANIFESTS: &str = "setup.yaml";
-pub(crate) const SETUP: &str = "setup.sh";
-pub(crate) const CHECK: &str = "check.sh";
-pub(crate) const SOLUTION: &str = "solution.sh";
-pub(crate) const NEAR_MISS: &str = "near-miss.sh";
+pub(crate) const PAGE_FILE: &str = "lesson.md";
+pub(crate) const MANIFESTS_FILE: &str = "setup.yaml";
+pub(crate) const SETUP_SCRIPT: &str = "setup.sh";
+pub(crate) const CHECK_SCRIPT: &str = "check.sh";
+pub(crate) const SOLUTION_SCRIPT: &str = "solution.sh";
+pub(crate) const NEAR_MISS_SCRIPT: &str = "near-miss.sh";
 
 /// Contents by their path in the lesson's folder.
-pub(crate) type Files = BTreeMap<PathBuf, Vec<u8>>;
+pub(crate) type LessonFiles = BTreeMap<PathBuf, Vec<u8>>;
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Lesson {
@@ -25,7 +25,7 @@ pub(crate) struct Lesson {
     pub task: String,
     pub hints: Vec<String>,
     pub explanation: String,
-    pub files: Files,
+    pub files: LessonFiles,
 }
 
 /// The YAML between two lines of `---` at the top of `lesson.md`.
@@ -46,7 +46,7 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// Number of nodes that run containers.
-    pub(crate) fn nodes(&self) -> u32 {
+    pub(crate) fn node_count(&self) -> u32 {
         self.nodes.unwrap_or(u32::from(self.hollow == 0))
     }
 
@@ -54,7 +54,7 @@ impl Settings {
     pub(crate) fn lab_flags(&self) -> Vec<String> {
         let mut flags = vec![
             format!("--masters={}", self.masters.unwrap_or(1)),
-            format!("--nodes={}", self.nodes()),
+            format!("--nodes={}", self.node_count()),
             format!("--hollow={}", self.hollow),
         ];
         if !self.without.is_empty() {
@@ -65,10 +65,10 @@ impl Settings {
 }
 
 impl Lesson {
-    pub(crate) fn parse(id: String, mut files: Files) -> anyhow::Result<Self> {
+    pub(crate) fn parse(id: String, mut files: LessonFiles) -> anyhow::Result<Self> {
         // A shell takes neither a byte order mark nor carriage returns.
         for (path, content) in &mut files {
-            if path.extension().is_some_and(|it| it == "md" || it == "sh") {
+            if path.extension().is_some_and(|extension| extension == "md" || extension == "sh") {
                 let text = skiff_yaml::decode(content)
                     .with_context(|| format!("save {} as UTF-8", path.display()))?;
                 *content = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").into_bytes();
@@ -76,13 +76,13 @@ impl Lesson {
         }
         let mut lesson = Self { id, files, ..Self::default() };
         // A check without commands would pass everybody.
-        for script in [CHECK, SOLUTION] {
-            let mut lines = lesson.text(script).lines().map(str::trim);
+        for script in [CHECK_SCRIPT, SOLUTION_SCRIPT] {
+            let mut lines = lesson.file_text(script).lines().map(str::trim);
             let has_command = lines.any(|line| !line.is_empty() && !line.starts_with('#'));
             ensure!(has_command, "{script} is missing, or has no command");
         }
-        let page = lesson.text(PAGE).to_owned();
-        lesson.read_page(&page).context(PAGE)?;
+        let page = lesson.file_text(PAGE_FILE).to_owned();
+        lesson.parse_page(&page).context(PAGE_FILE)?;
         Ok(lesson)
     }
 
@@ -96,7 +96,7 @@ impl Lesson {
         Some(Path::new(&self.id)).filter(|path| path.is_absolute())
     }
 
-    pub(crate) fn has(&self, file: &str) -> bool {
+    pub(crate) fn has_nonempty_file(&self, file: &str) -> bool {
         self.files.get(Path::new(file)).is_some_and(|content| !content.is_empty())
     }
 
@@ -117,22 +117,25 @@ impl Lesson {
     }
 
     /// The text of the page or a script; empty if there is none.
-    pub(crate) fn text(&self, file: &str) -> &str {
-        self.files.get(Path::new(file)).and_then(|it| str::from_utf8(it).ok()).unwrap_or_default()
+    pub(crate) fn file_text(&self, file: &str) -> &str {
+        let content = self.files.get(Path::new(file));
+        content.and_then(|bytes| str::from_utf8(bytes).ok()).unwrap_or_default()
     }
 
     /// The files that the learner gets to edit.
     pub(crate) fn handouts(&self) -> impl Iterator<Item = (&Path, &Vec<u8>)> {
-        self.files.iter().filter_map(|(path, it)| Some((path.strip_prefix("files").ok()?, it)))
+        self.files
+            .iter()
+            .filter_map(|(path, content)| Some((path.strip_prefix("files").ok()?, content)))
     }
 
-    fn read_page(&mut self, page: &str) -> anyhow::Result<()> {
+    fn parse_page(&mut self, page: &str) -> anyhow::Result<()> {
         let lines: Vec<&str> = page.trim_start().lines().map(str::trim_end).collect();
         let mut body = lines.as_slice();
         if let ["---", rest @ ..] = body {
             let end = rest.iter().position(|line| *line == "---");
             let end = end.context("the settings do not end with a line `---`")?;
-            self.settings = settings(&lines[..=end].join("\n"))?;
+            self.settings = parse_settings(&lines[..=end].join("\n"))?;
             body = &rest[end + 1..];
         }
         let mut body = body.iter().skip_while(|line| line.is_empty());
@@ -157,11 +160,11 @@ impl Lesson {
     }
 }
 
-fn settings(yaml: &str) -> anyhow::Result<Settings> {
+fn parse_settings(yaml: &str) -> anyhow::Result<Settings> {
     let value = skiff_yaml::read(yaml)?;
     // One by one first, so that an error names its setting.
-    for (key, one) in value.as_object().into_iter().flatten() {
-        Settings::deserialize(serde_json::json!({key: one}))
+    for (key, setting) in value.as_object().into_iter().flatten() {
+        Settings::deserialize(serde_json::json!({key: setting}))
             .with_context(|| format!("the setting `{key}`"))?;
     }
     let settings = Option::<Settings>::deserialize(value);
@@ -172,17 +175,21 @@ fn settings(yaml: &str) -> anyhow::Result<Settings> {
 mod tests {
     use super::*;
 
-    const WHOLE: &str = "---\nhollow: 2\nwithout: [scheduler, job]\n---\n\n# Title\nDo it.\n```\n## Hint\n```\n\
+    const COMPLETE_PAGE: &str = "---\nhollow: 2\nwithout: [scheduler, job]\n---\n\n# Title\nDo it.\n```\n## Hint\n```\n\
         ## Hint 1\nOne.\n### hint: more\nTwo.\n## Explanation\nSo.";
 
-    fn parse(page: &str, check: &str, save: fn(&str) -> Vec<u8>) -> anyhow::Result<Lesson> {
-        let files = [(PAGE, page), (CHECK, check), (SOLUTION, "true\n")];
-        Lesson::parse("a".into(), files.map(|(name, text)| (name.into(), save(text))).into())
+    fn parse_lesson(
+        page: &str,
+        check: &str,
+        encode: fn(&str) -> Vec<u8>,
+    ) -> anyhow::Result<Lesson> {
+        let files = [(PAGE_FILE, page), (CHECK_SCRIPT, check), (SOLUTION_SCRIPT, "true\n")];
+        Lesson::parse("a".into(), files.map(|(name, text)| (name.into(), encode(text))).into())
     }
 
     #[test]
     fn a_page_is_split_at_its_headings() {
-        let lesson = parse(WHOLE, "true", |text| text.into()).unwrap();
+        let lesson = parse_lesson(COMPLETE_PAGE, "true", |text| text.into()).unwrap();
         assert_eq!(lesson.title, "Title");
         assert_eq!(lesson.task, "Do it.\n```\n## Hint\n```\n");
         assert_eq!(lesson.hints, ["One.\n", "Two.\n"]);
@@ -190,25 +197,28 @@ mod tests {
         let flags = lesson.settings.lab_flags().join(" ");
         assert_eq!(flags, "--masters=1 --nodes=0 --hollow=2 --without=scheduler,job");
         for page in ["# Title\nTask", "---\n---\n# Title\nTask"] {
-            assert_eq!(parse(page, "true", |text| text.into()).unwrap().settings.nodes(), 1);
+            assert_eq!(
+                parse_lesson(page, "true", |text| text.into()).unwrap().settings.node_count(),
+                1
+            );
         }
     }
 
     #[test]
     fn a_missing_program_is_named_with_the_lessons_advice() {
         let page = "---\nneeds:\n  tool: |\n    Download it.\n---\n# Title\nTask";
-        let lesson = parse(page, "true", |text| text.into()).unwrap();
+        let lesson = parse_lesson(page, "true", |text| text.into()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let search_path = [dir.path().to_owned()];
-        let said = lesson.require_programs(&search_path).unwrap_err().to_string();
-        assert!(said.contains("`tool`") && said.contains("Download it."), "{said}");
+        let message = lesson.require_programs(&search_path).unwrap_err().to_string();
+        assert!(message.contains("`tool`") && message.contains("Download it."), "{message}");
         std::fs::write(dir.path().join("tool"), "").unwrap();
         lesson.require_programs(&search_path).unwrap();
     }
 
     #[test]
     fn files_from_windows_read_alike() {
-        let read = |save| parse(WHOLE, "true\n", save).unwrap();
+        let read = |save| parse_lesson(COMPLETE_PAGE, "true\n", save).unwrap();
         let plain = read(|text| text.into());
         assert_eq!(read(|text| format!("\u{feff}{}", text.replace('\n', "\r\n")).into()), plain);
         let wide = |text: &str| {
@@ -220,15 +230,16 @@ mod tests {
     #[test]
     fn an_error_names_the_mistake() {
         for (page, check, expected) in [
-            (WHOLE, "#!/bin/sh\n\n", "check.sh is missing, or has no command"),
+            (COMPLETE_PAGE, "#!/bin/sh\n\n", "check.sh is missing, or has no command"),
             ("Task", "true", "`# Title`"),
             ("# Title\n## Hint\nOne.", "true", "no task"),
             ("---\nnodes: 2\n# Title\nTask", "true", "do not end"),
             ("---\nnode: 2\n---\n# Title\nTask", "true", "unknown field `node`"),
             ("---\nnodes: two\n---\n# Title\nTask", "true", "the setting `nodes`"),
         ] {
-            let said = format!("{:#}", parse(page, check, |text| text.into()).unwrap_err());
-            assert!(said.contains(expected), "{said}");
+            let message =
+                format!("{:#}", parse_lesson(page, check, |text| text.into()).unwrap_err());
+            assert!(message.contains(expected), "{message}");
         }
     }
 }

@@ -13,7 +13,8 @@ macro_rules! say {
     () => { say!("") };
     ($($text:tt)+) => {{
         use std::io::Write as _;
-        let text = $crate::show::own_commands(&format!($($text)+), skiff_advice::complete);
+        let text = format!($($text)+);
+        let text = $crate::show::complete_learn_commands(&text, skiff_advice::complete);
         let _ = writeln!(std::io::stdout(), "{text}");
     }};
 }

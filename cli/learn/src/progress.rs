@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use skiff_files::Access;
 
-pub(crate) const FILE: &str = "skiff-learn.json";
+pub(crate) const PROGRESS_FILE: &str = "skiff-learn.json";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -39,7 +39,7 @@ pub(crate) enum Outcome {
 
 impl Progress {
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
-        let path = dir.join(FILE);
+        let path = dir.join(PROGRESS_FILE);
         let shown = path.display();
         match fs::read(&path) {
             Ok(text) if text.trim_ascii().is_empty() => Ok(Self::default()),
@@ -51,17 +51,17 @@ impl Progress {
     }
 
     pub(crate) fn save(&self, dir: &Path) -> anyhow::Result<()> {
-        let path = dir.join(FILE);
+        let path = dir.join(PROGRESS_FILE);
         skiff_files::replace(&path, &serde_json::to_vec_pretty(self)?, Access::Public)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    pub(crate) fn attempt(&mut self) -> anyhow::Result<&mut Attempt> {
+    pub(crate) fn running_attempt(&mut self) -> anyhow::Result<&mut Attempt> {
         self.running.as_mut().context("no lesson is running; `skiff learn start` begins the next")
     }
 
     /// Notes that the running lesson's check has passed.
-    pub(crate) fn pass(&mut self) {
+    pub(crate) fn record_passed_check(&mut self) {
         let Some(attempt) = &self.running else { return };
         let outcome = if attempt.is_solution_applied { Outcome::Shown } else { Outcome::Solved };
         let best = self.finished.entry(attempt.id.clone()).or_insert(outcome);
@@ -69,27 +69,27 @@ impl Progress {
     }
 }
 
-pub(crate) fn boot() -> String {
+pub(crate) fn current_boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
 /// Marks a new or empty directory. Refuses any other: its `lab` may be the user's own.
-pub(crate) fn claim(dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn claim_dir(dir: &Path) -> anyhow::Result<()> {
     let shown = dir.display();
-    if !dir.join(FILE).exists() {
+    if !dir.join(PROGRESS_FILE).exists() {
         fs::create_dir_all(dir).with_context(|| format!("cannot make the directory {shown}"))?;
         ensure!(
             fs::read_dir(dir)?.next().is_none(),
             "{shown} has files that Skiff did not make; give --dir a new or empty directory"
         );
-        File::options().create(true).append(true).open(dir.join(FILE))?;
+        File::options().create(true).append(true).open(dir.join(PROGRESS_FILE))?;
     }
     Ok(())
 }
 
 /// Keeps other commands that change something out, until the result is dropped.
-pub(crate) fn lock(dir: &Path) -> anyhow::Result<Option<File>> {
-    if !dir.join(FILE).exists() {
+pub(crate) fn lock_dir(dir: &Path) -> anyhow::Result<Option<File>> {
+    if !dir.join(PROGRESS_FILE).exists() {
         return Ok(None);
     }
     let file = File::open(dir)?;
@@ -109,12 +109,12 @@ mod tests {
     fn only_an_empty_directory_is_claimed() {
         let dir = tempfile::tempdir().unwrap();
         let new = dir.path().join("lab");
-        claim(&new).unwrap();
-        claim(&new).unwrap();
+        claim_dir(&new).unwrap();
+        claim_dir(&new).unwrap();
         assert!(Progress::read(&new).unwrap().running.is_none());
-        assert!(claim(dir.path()).is_err());
-        let _held = lock(&new).unwrap();
-        assert!(lock(&new).is_err());
+        assert!(claim_dir(dir.path()).is_err());
+        let _held = lock_dir(&new).unwrap();
+        assert!(lock_dir(&new).is_err());
     }
 
     #[test]
@@ -124,7 +124,7 @@ mod tests {
             [(true, Outcome::Shown), (false, Outcome::Solved), (true, Outcome::Solved)]
         {
             progress.running = Some(Attempt { is_solution_applied, ..Attempt::default() });
-            progress.pass();
+            progress.record_passed_check();
             assert_eq!(progress.finished[""], best);
         }
     }

@@ -10,24 +10,26 @@ use skiff_advice::{DOCKER_SOCKET, LEARN_DIR, as_root, needs_sudo, program, quote
 
 use crate::args::DEFAULT_DIR;
 use crate::catalog;
-use crate::lesson::{Lesson, SOLUTION};
+use crate::lesson::{Lesson, SOLUTION_SCRIPT};
 use crate::progress::{Outcome, Progress};
-use crate::runner::Runner;
+use crate::runner::LessonRunner;
 
 /// Lists the built-in lessons, or those in a folder.
-pub(crate) fn list(folder: Option<&Path>, progress: &Progress) -> anyhow::Result<()> {
+pub(crate) fn print_lesson_list(folder: Option<&Path>, progress: &Progress) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     let mut broken = Vec::new();
     if let Some(folder) = folder {
-        for folder in catalog::course(folder)? {
-            match catalog::read(&folder) {
+        for folder in catalog::lesson_folders_in(folder)? {
+            match catalog::read_lesson(&folder) {
                 Ok(lesson) => rows.push((folder.display().to_string(), lesson)),
                 Err(error) => broken.push(format!("{error:#}")),
             }
         }
     } else {
-        let numbered = (1..).zip(catalog::built_in()?);
-        rows.extend(numbered.map(|(number, it)| (format!("{number:2}  {}", it.id), it)));
+        let numbered = (1..).zip(catalog::built_in_lessons()?);
+        rows.extend(
+            numbered.map(|(number, lesson)| (format!("{number:2}  {}", lesson.id), lesson)),
+        );
     }
     let width = rows.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     let running = progress.running.as_ref().map(|attempt| &attempt.id);
@@ -35,7 +37,7 @@ pub(crate) fn list(folder: Option<&Path>, progress: &Progress) -> anyhow::Result
     for (name, lesson) in &rows {
         if lesson.settings.chapter != chapter {
             chapter = &lesson.settings.chapter;
-            say!("{}", bold(chapter));
+            say!("{}", bold_on_terminal(chapter));
         }
         let state = match progress.finished.get(&lesson.id) {
             Some(Outcome::Solved) => "  [solved]",
@@ -53,15 +55,21 @@ pub(crate) fn list(folder: Option<&Path>, progress: &Progress) -> anyhow::Result
 }
 
 /// Prints the task, and the way to the lab unless this shell has it.
-pub(crate) fn start(lesson: &Lesson, runner: &Runner) {
-    task(lesson, runner);
-    let mut variables = vec![("KUBECONFIG", runner.kubeconfig()), ("SKIFF_LAB_DIR", runner.lab())];
+pub(crate) fn print_task_and_next_steps(lesson: &Lesson, runner: &LessonRunner) {
+    print_task(lesson, runner);
+    let mut variables =
+        vec![("KUBECONFIG", runner.kubeconfig_path()), ("SKIFF_LAB_DIR", runner.lab_dir())];
     if runner.dir != Path::new(DEFAULT_DIR) {
         variables.push(("SKIFF_LEARN_DIR", runner.dir.clone()));
     }
-    if !variables.iter().all(|(name, path)| env::var_os(name).is_some_and(|it| it == *path)) {
+    let shell_uses_lab =
+        variables.iter().all(|(name, path)| env::var_os(name).is_some_and(|value| value == *path));
+    if !shell_uses_lab {
         let words = variables.iter().map(|(name, path)| format!("{name}={}", quote(path)));
-        say!("\n{}\n", bold("Open a shell for the lesson first; this one does not act on its lab"));
+        say!(
+            "\n{}\n",
+            bold_on_terminal("Open a shell for the lesson first; this one does not act on its lab")
+        );
         let dir = LEARN_DIR.with(&runner.dir);
         let socket = DOCKER_SOCKET.with(&runner.docker_socket);
         say!("    {} learn shell{dir}{socket}", as_root(&program("skiff")));
@@ -71,16 +79,16 @@ pub(crate) fn start(lesson: &Lesson, runner: &Runner) {
     say!("\n`skiff learn check` checks your work. Also: hint, solution, task, reset, stop.");
 }
 
-pub(crate) fn task(lesson: &Lesson, runner: &Runner) {
-    say!("{}\n", bold(&lesson.title));
-    markdown(&lesson.task, lesson, runner);
+pub(crate) fn print_task(lesson: &Lesson, runner: &LessonRunner) {
+    say!("{}\n", bold_on_terminal(&lesson.title));
+    print_markdown(&lesson.task, lesson, runner);
 }
 
 /// Prints the first `count` hints.
-pub(crate) fn hints(lesson: &Lesson, count: usize, runner: &Runner) {
+pub(crate) fn print_hints(lesson: &Lesson, count: usize, runner: &LessonRunner) {
     for (number, hint) in (1..=count).zip(&lesson.hints) {
-        say!("{}", bold(&format!("Hint {number} of {}", lesson.hints.len())));
-        markdown(hint, lesson, runner);
+        say!("{}", bold_on_terminal(&format!("Hint {number} of {}", lesson.hints.len())));
+        print_markdown(hint, lesson, runner);
         say!();
     }
     if count == lesson.hints.len() {
@@ -89,21 +97,24 @@ pub(crate) fn hints(lesson: &Lesson, count: usize, runner: &Runner) {
 }
 
 /// Prints the solution so that it can be pasted.
-pub(crate) fn solution(lesson: &Lesson, runner: &Runner) {
-    let script = lesson.text(SOLUTION);
-    let first = script.split_once('\n').filter(|(first, _)| first.starts_with("#!"));
+pub(crate) fn print_solution(lesson: &Lesson, runner: &LessonRunner) {
+    let script = lesson.file_text(SOLUTION_SCRIPT);
+    let without_shebang = match script.split_once('\n') {
+        Some((first_line, rest)) if first_line.starts_with("#!") => rest,
+        _ => script,
+    };
     if script.contains("$FILES") || script.contains("${FILES}") {
-        say!("FILES={}", quote(runner.files(lesson)));
+        say!("FILES={}", quote(runner.handouts_dir(lesson)));
     }
-    say!("{}", first.map_or(script, |(_, rest)| rest).trim());
+    say!("{}", without_shebang.trim());
 }
 
-pub(crate) fn ending(lesson: &Lesson, next: Option<&Lesson>, runner: &Runner) {
-    say!("{}\n", bold(&format!("Solved: {}", lesson.title)));
-    markdown(&lesson.explanation, lesson, runner);
+pub(crate) fn print_solved_summary(lesson: &Lesson, next: Option<&Lesson>, runner: &LessonRunner) {
+    say!("{}\n", bold_on_terminal(&format!("Solved: {}", lesson.title)));
+    print_markdown(&lesson.explanation, lesson, runner);
     if let Some(source) = &lesson.settings.source {
-        say!("\nThe function that did the work: {}", bold(source));
-        if catalog::function(source).is_some() {
+        say!("\nThe function that did the work: {}", bold_on_terminal(source));
+        if catalog::embedded_function_code(source).is_some() {
             say!("`skiff learn source` shows its code.");
         }
     }
@@ -112,53 +123,57 @@ pub(crate) fn ending(lesson: &Lesson, next: Option<&Lesson>, runner: &Runner) {
     say!("Leaving a lesson erases its volumes.");
 }
 
-pub(crate) fn source(lesson: &Lesson) -> anyhow::Result<()> {
+pub(crate) fn print_source_code(lesson: &Lesson) -> anyhow::Result<()> {
     let source = lesson.settings.source.as_ref().context("this lesson names no function")?;
-    let code = catalog::function(source).unwrap_or("Its code is in Skiff's repository.");
-    say!("{}\n\n{code}", bold(source));
+    let code =
+        catalog::embedded_function_code(source).unwrap_or("Its code is in Skiff's repository.");
+    say!("{}\n\n{code}", bold_on_terminal(source));
     Ok(())
 }
 
 /// Reports a usage error, such as a lesson's name without `start`.
-pub(crate) fn unknown_command(words: &str) -> ExitCode {
-    let way = catalog::find(words).map_or("--help".to_owned(), |_| format!("start {words}"));
-    let advice = skiff_advice::complete(&format!("try `skiff learn {way}`"));
+pub(crate) fn report_unknown_command(words: &str) -> ExitCode {
+    let suggestion =
+        catalog::find_lesson(words).map_or("--help".to_owned(), |_| format!("start {words}"));
+    let advice = skiff_advice::complete(&format!("try `skiff learn {suggestion}`"));
     eprintln!("skiff: error: `skiff learn` has no command {words:?}; {advice}");
     ExitCode::from(2)
 }
 
 /// Prints Markdown without its marks for headings and fenced code.
-fn markdown(text: &str, lesson: &Lesson, runner: &Runner) {
+fn print_markdown(text: &str, lesson: &Lesson, runner: &LessonRunner) {
     let mut is_code = false;
-    for line in text.trim_matches('\n').replace("$FILES", &quote(runner.files(lesson))).lines() {
+    for line in
+        text.trim_matches('\n').replace("$FILES", &quote(runner.handouts_dir(lesson))).lines()
+    {
         if line.trim_start().starts_with("```") {
             is_code = !is_code;
         } else if line.starts_with("##") && !is_code {
-            say!("{}", bold(line.trim_start_matches(['#', ' '])));
+            say!("{}", bold_on_terminal(line.trim_start_matches(['#', ' '])));
         } else {
             say!("{line}");
         }
     }
 }
 
-fn bold(text: &str) -> String {
+fn bold_on_terminal(text: &str) -> String {
     let is_styled = std::io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none();
     if is_styled { format!("\x1b[1m{text}\x1b[0m") } else { text.to_owned() }
 }
 
 /// Completes the commands of `skiff learn` in a text. A lesson's other commands stay as they are
 /// written, because they may be meant for a pod.
-pub(crate) fn own_commands(text: &str, complete: impl Fn(&str) -> String) -> String {
-    let mut done = String::new();
+pub(crate) fn complete_learn_commands(text: &str, complete: impl Fn(&str) -> String) -> String {
+    let mut completed = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("`skiff learn")
         && let Some((arguments, after)) = after.split_once('`')
     {
-        done.push_str(before);
-        done.push_str(&complete(&format!("`skiff learn{arguments}`")));
+        completed.push_str(before);
+        completed.push_str(&complete(&format!("`skiff learn{arguments}`")));
         rest = after;
     }
-    done + rest
+    completed + rest
 }
 
 #[cfg(test)]
@@ -169,6 +184,6 @@ mod tests {
     fn only_the_commands_of_learn_are_completed() {
         let text = "`apt-get update`, `skiff learn check`, `mv a b`, `skiff learn";
         let expected = "`apt-get update`, `SKIFF LEARN CHECK`, `mv a b`, `skiff learn";
-        assert_eq!(own_commands(text, str::to_uppercase), expected);
+        assert_eq!(complete_learn_commands(text, str::to_uppercase), expected);
     }
 }

@@ -10,27 +10,34 @@ use skiff_advice::quote;
 use super::entry::Entry;
 
 /// The variables that choose the cluster, lab or lesson of a command.
-const PLACES: [&str; 4] = ["KUBECONFIG", "SKIFF_DATA_DIR", "SKIFF_LAB_DIR", "SKIFF_LEARN_DIR"];
+const CLUSTER_VARIABLES: [&str; 4] =
+    ["KUBECONFIG", "SKIFF_DATA_DIR", "SKIFF_LAB_DIR", "SKIFF_LEARN_DIR"];
 
 /// Sudo with those of the `variables` that it would drop and without which `skiff` would act on
 /// another cluster. It ends with a space.
-pub(super) fn sudo_with(variables: impl Iterator<Item = (OsString, OsString)>) -> String {
-    let kept = variables.filter(|(name, _)| PLACES.iter().any(|place| name == *place));
+pub(super) fn sudo_with_cluster_variables(
+    variables: impl Iterator<Item = (OsString, OsString)>,
+) -> String {
+    let kept = variables.filter(|(name, _)| CLUSTER_VARIABLES.iter().any(|known| name == *known));
     let kept = kept.map(|(name, value)| format!(" {}={}", quote(name), quote(value)));
     format!("sudo{} ", Vec::from_iter(kept).concat())
 }
 
 /// The message, if the other program knows more of the words than `program` does. `sudo` goes
 /// before a command of `skiff`.
-pub(super) fn advice(program: &str, words: &[OsString], sudo: &str) -> Option<String> {
+pub(super) fn suggest_other_program(
+    program: &str,
+    words: &[OsString],
+    sudo: &str,
+) -> Option<String> {
     let words = skiff_advice::shown_arguments(words.iter().skip(1).cloned());
     let words = Vec::from_iter(words.iter().map(|word| word.display().to_string()));
     let (other, role) = match program {
         "skiff" => ("skiffctl", "a verb of skiffctl, the client that works like kubectl"),
         _ => ("skiff", "a command of skiff, which runs clusters, labs and lessons"),
     };
-    let names = known_names(other, &words);
-    if names.len() <= known_names(program, &words).len() {
+    let names = leading_command_names(other, &words);
+    if names.len() <= leading_command_names(program, &words).len() {
         return None;
     }
     let sudo = if other == "skiff" { sudo } else { "" };
@@ -39,18 +46,18 @@ pub(super) fn advice(program: &str, words: &[OsString], sudo: &str) -> Option<St
 }
 
 /// The names of the commands of `program` with which the words begin, apart from flags.
-fn known_names<'a>(program: &str, words: &'a [String]) -> Vec<&'a str> {
+fn leading_command_names<'a>(program: &str, words: &'a [String]) -> Vec<&'a str> {
     let mut names = Vec::new();
-    let mut is_value = false;
+    let mut is_flag_value = false;
     for word in words {
-        if !is_value && !word.starts_with('-') && word != "help" {
+        if !is_flag_value && !word.starts_with('-') && word != "help" {
             names.push(word.as_str());
-            if Entry::of(&format!("{program} {}", names.join(" "))).is_none() {
+            if Entry::for_command(&format!("{program} {}", names.join(" "))).is_none() {
                 names.pop();
                 break;
             }
         }
-        is_value = word.starts_with('-') && !word.contains('=');
+        is_flag_value = word.starts_with('-') && !word.contains('=');
     }
     names
 }

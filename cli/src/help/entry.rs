@@ -13,16 +13,17 @@
 
 use clap::Command;
 
-pub(super) const TEXT: &str = concat!(include_str!("skiff.txt"), include_str!("skiffctl.txt"));
+pub(super) const HELP_FILES_TEXT: &str =
+    concat!(include_str!("skiff.txt"), include_str!("skiffctl.txt"));
 
 /// A heading, and the names that stand under it.
-pub(crate) type Group = (&'static str, Vec<&'static str>);
+pub(crate) type HeadingWithNames = (&'static str, Vec<&'static str>);
 
 /// The parts of a command's help that clap does not know.
 #[derive(Debug, Default)]
 pub(crate) struct Entry {
-    pub(crate) groups: Vec<Group>,
-    pub(crate) headings: Vec<Group>,
+    pub(crate) groups: Vec<HeadingWithNames>,
+    pub(crate) headings: Vec<HeadingWithNames>,
     pub(crate) short: Option<Vec<&'static str>>,
     pub(crate) examples: Vec<&'static str>,
     pub(crate) notes: Vec<&'static str>,
@@ -30,26 +31,26 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// The entry of a command such as `skiff lab up`. Every visible command has one.
-    pub(crate) fn of(path: &str) -> Option<Self> {
+    pub(crate) fn for_command(path: &str) -> Option<Self> {
         let mut entry: Option<Self> = None;
         let mut applies = false;
-        for line in TEXT.lines() {
-            match paths(line) {
+        for line in HELP_FILES_TEXT.lines() {
+            match commands_in_section_header(line) {
                 Some(mut paths) => applies = paths.any(|known| known == path),
-                None if applies => entry.get_or_insert_with(Self::default).add(line),
+                None if applies => entry.get_or_insert_with(Self::default).add_line(line),
                 None => {}
             }
         }
         entry
     }
 
-    fn add(&mut self, line: &'static str) {
+    fn add_line(&mut self, line: &'static str) {
         let (keyword, rest) = line.split_once(' ').unwrap_or((line, ""));
-        let group = || rest.split_once(": ").map(|(heading, list)| (heading, names(list)));
+        let group = || rest.split_once(": ").map(|(heading, list)| (heading, split_names(list)));
         match keyword {
             "group" => self.groups.extend(group()),
             "heading" => self.headings.extend(group()),
-            "short" => self.short = Some(names(rest)),
+            "short" => self.short = Some(split_names(rest)),
             "$" => self.examples.push(rest),
             "note" => self.notes.push(rest),
             _ => {}
@@ -72,10 +73,10 @@ impl Entry {
 }
 
 /// The commands in a line that opens a section.
-pub(super) fn paths(line: &str) -> Option<impl Iterator<Item = &str>> {
+pub(super) fn commands_in_section_header(line: &str) -> Option<impl Iterator<Item = &str>> {
     Some(line.strip_prefix('[')?.strip_suffix(']')?.split(", "))
 }
 
-fn names(list: &str) -> Vec<&str> {
+fn split_names(list: &str) -> Vec<&str> {
     list.split_whitespace().collect()
 }

@@ -17,23 +17,33 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, Command, Error};
 
 use entry::Entry;
-use page::Length;
+use page::PageLength;
 
 /// Parses a command line. As with clap, help is an error, whose `exit` prints it.
-pub(crate) fn parse(program: fn() -> Command, words: &[OsString]) -> Result<ArgMatches, Error> {
+pub(crate) fn parse_command_line(
+    program: fn() -> Command,
+    words: &[OsString],
+) -> Result<ArgMatches, Error> {
     program().try_get_matches_from(words).or_else(|error| match error.kind() {
         ErrorKind::DisplayHelp => {
             let is_short = words.iter().take_while(|word| *word != "--").any(|word| word == "-h");
-            let length = if is_short { Length::Short } else { Length::Long };
-            show(page::render(named(program(), words), length), Some("--help"))
+            let length = if is_short { PageLength::Short } else { PageLength::Long };
+            page_as_clap_error(
+                page::render(find_requested_command(program(), words), length),
+                Some("--help"),
+            )
         }
-        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            show(page::render(named(program(), words), Length::Short), None)
-        }
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => page_as_clap_error(
+            page::render(find_requested_command(program(), words), PageLength::Short),
+            None,
+        ),
         ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument => {
-            let sudo =
-                if is_root() { String::new() } else { elsewhere::sudo_with(std::env::vars_os()) };
-            let advice = elsewhere::advice(program().get_name(), words, &sudo);
+            let sudo = if is_root() {
+                String::new()
+            } else {
+                elsewhere::sudo_with_cluster_variables(std::env::vars_os())
+            };
+            let advice = elsewhere::suggest_other_program(program().get_name(), words, &sudo);
             Err(advice.map_or(error, |text| Error::raw(ErrorKind::InvalidSubcommand, text + "\n")))
         }
         _ => Err(error),
@@ -43,22 +53,22 @@ pub(crate) fn parse(program: fn() -> Command, words: &[OsString]) -> Result<ArgM
 /// Adds headings and examples to all commands of a program, for man pages.
 pub(crate) fn annotate(program: Command) -> Command {
     let name = program.get_name().to_owned();
-    annotate_at(program, &name)
+    annotate_recursively(program, &name)
 }
 
-fn annotate_at(command: Command, path: &str) -> Command {
-    let entry = Entry::of(path).unwrap_or_default();
+fn annotate_recursively(command: Command, path: &str) -> Command {
+    let entry = Entry::for_command(path).unwrap_or_default();
     let examples = entry.examples.iter().map(|example| format!("  {example}"));
     let mut lines = Vec::from_iter(entry.examples.first().map(|_| "Examples:".to_owned()));
     lines.extend(examples.chain(entry.notes.iter().map(|note| format!("\n{note}"))));
-    entry.apply_headings(command).after_help(lines.join("\n")).mut_subcommands(|below| {
-        let path = format!("{path} {}", below.get_name());
-        annotate_at(below, &path)
+    entry.apply_headings(command).after_help(lines.join("\n")).mut_subcommands(|subcommand| {
+        let path = format!("{path} {}", subcommand.get_name());
+        annotate_recursively(subcommand, &path)
     })
 }
 
 /// The command that a request for help names, with its global flags and its full name.
-fn named(program: Command, words: &[OsString]) -> Command {
+fn find_requested_command(program: Command, words: &[OsString]) -> Command {
     let mut program = program.disable_help_subcommand(true);
     // `skiff help lab up` and `skiff lab up -h` both parse as far as `skiff lab up`.
     let lenient = program.clone().disable_help_flag(true).ignore_errors(true);
@@ -67,17 +77,18 @@ fn named(program: Command, words: &[OsString]) -> Command {
     program.build();
     let mut command = &program;
     let mut matches = &matches;
-    while let Some((name, given)) = matches.subcommand()
-        && let Some(below) = command.find_subcommand(name)
+    while let Some((name, subcommand_matches)) = matches.subcommand()
+        && let Some(subcommand) = command.find_subcommand(name)
     {
-        (command, matches) = (below, given);
+        command = subcommand;
+        matches = subcommand_matches;
     }
     command.clone()
 }
 
 /// Hands a page to clap, which chooses the colours, the stream and the exit code: standard
 /// output and 0 with the `flag` that asks for help, else standard error and 2.
-fn show(page: String, flag: Option<&str>) -> Result<ArgMatches, Error> {
+fn page_as_clap_error(page: String, flag: Option<&str>) -> Result<ArgMatches, Error> {
     let command = Command::new("help").no_binary_name(true).arg_required_else_help(true);
     command.override_help(page).try_get_matches_from(flag)
 }

@@ -15,99 +15,108 @@ const LITERAL: Style = Style::new().bold();
 
 /// The page of `-h`, which fits a screen, or that of `--help`, which has everything.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Length {
+pub(super) enum PageLength {
     Short,
     Long,
 }
 
 /// The page of a command whose program is built.
-pub(super) fn render(mut command: Command, length: Length) -> String {
+pub(super) fn render(mut command: Command, length: PageLength) -> String {
     let path = command.get_bin_name().unwrap_or(command.get_name()).to_owned();
-    let entry = Entry::of(&path).unwrap_or_default();
+    let entry = Entry::for_command(&path).unwrap_or_default();
     let last_line = match (length, command.has_subcommands()) {
-        (Length::Short, true) => format!("`{path} --help` describes all commands and flags."),
-        (Length::Short, false) => format!("`{path} --help` describes all flags."),
-        (Length::Long, true) => format!("`{path} help COMMAND` describes one command."),
-        (Length::Long, false) => String::new(),
+        (PageLength::Short, true) => format!("`{path} --help` describes all commands and flags."),
+        (PageLength::Short, false) => format!("`{path} --help` describes all flags."),
+        (PageLength::Long, true) => format!("`{path} help COMMAND` describes one command."),
+        (PageLength::Long, false) => String::new(),
     };
     let notes = entry.notes.iter().copied().chain([last_line.as_str()]);
     let parts = [
-        fill(0, &about(&command)),
-        usage(&mut command),
-        subcommands(&command, &entry, length),
-        flags(command, &entry, length),
-        examples(&entry),
-        Vec::from_iter(notes.map(|note| fill(0, note))).join("\n"),
+        wrap_text(0, &command_description(&command)),
+        render_usage_section(&mut command),
+        render_subcommands(&command, &entry, length),
+        render_flags(command, &entry, length),
+        render_examples(&entry),
+        Vec::from_iter(notes.map(|note| wrap_text(0, note))).join("\n"),
     ];
-    paragraphs(parts.into())
+    join_paragraphs(parts.into())
 }
 
-fn about(command: &Command) -> String {
+fn command_description(command: &Command) -> String {
     command.get_about().map(ToString::to_string).unwrap_or_default()
 }
 
-fn usage(command: &mut Command) -> String {
+fn render_usage_section(command: &mut Command) -> String {
     let text = command.render_usage().to_string();
-    let forms = text.trim_start_matches("Usage:").lines().map(|form| fill("Usage: ".len(), form));
+    let forms =
+        text.trim_start_matches("Usage:").lines().map(|form| wrap_text("Usage: ".len(), form));
     format!("{HEADING}Usage:{HEADING:#} {}", Vec::from_iter(forms).join("\n       "))
 }
 
 /// The visible subcommands by heading. Those that are in no group come last.
-fn groups<'a>(command: &'a Command, entry: &Entry) -> Vec<(&'static str, Vec<&'a Command>)> {
-    let mut rest = Vec::from_iter(command.get_subcommands().filter(|below| !below.is_hide_set()));
+fn grouped_subcommands<'a>(
+    command: &'a Command,
+    entry: &Entry,
+) -> Vec<(&'static str, Vec<&'a Command>)> {
+    let mut ungrouped =
+        Vec::from_iter(command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()));
     let mut groups = Vec::new();
     for (heading, names) in &entry.groups {
-        rest.retain(|below| !names.contains(&below.get_name()));
+        ungrouped.retain(|subcommand| !names.contains(&subcommand.get_name()));
         let members = names.iter().filter_map(|name| command.find_subcommand(name));
         groups.push((*heading, members.collect()));
     }
-    if !rest.is_empty() {
-        groups.push(("Commands", rest));
+    if !ungrouped.is_empty() {
+        groups.push(("Commands", ungrouped));
     }
     groups
 }
 
-fn subcommands(command: &Command, entry: &Entry, length: Length) -> String {
-    let groups = groups(command, entry);
-    let count = if length == Length::Short { groups.len().min(1) } else { groups.len() };
-    let (described, named) = groups.split_at(count);
+fn render_subcommands(command: &Command, entry: &Entry, length: PageLength) -> String {
+    let groups = grouped_subcommands(command, entry);
+    let count = if length == PageLength::Short { groups.len().min(1) } else { groups.len() };
+    let (described, only_listed) = groups.split_at(count);
 
     let members = described.iter().flat_map(|(_, members)| members);
-    let width = members.map(|below| below.get_name().len()).max().unwrap_or(0);
+    let width = members.map(|subcommand| subcommand.get_name().len()).max().unwrap_or(0);
     let mut parts = Vec::new();
     for (heading, members) in described {
         let mut text = format!("{HEADING}{heading}:{HEADING:#}");
-        for below in members {
-            let name = below.get_name();
-            let mut about = about(below);
-            let aliases = Vec::from_iter(below.get_visible_aliases());
+        for subcommand in members {
+            let name = subcommand.get_name();
+            let mut about = command_description(subcommand);
+            let aliases = Vec::from_iter(subcommand.get_visible_aliases());
             if !aliases.is_empty() {
                 about += &format!(" [also: {}]", aliases.join(", "));
             }
-            text += &format!("\n  {LITERAL}{name:width$}{LITERAL:#}  {}", fill(width + 4, &about));
+            text +=
+                &format!("\n  {LITERAL}{name:width$}{LITERAL:#}  {}", wrap_text(width + 4, &about));
         }
         parts.push(text);
     }
 
-    let width = named.iter().map(|(heading, _)| heading.len()).max().unwrap_or(0);
-    let lines = named.iter().map(|(heading, members)| {
-        let names = Vec::from_iter(members.iter().map(|below| below.get_name())).join(", ");
+    let width = only_listed.iter().map(|(heading, _)| heading.len()).max().unwrap_or(0);
+    let lines = only_listed.iter().map(|(heading, members)| {
+        let names =
+            Vec::from_iter(members.iter().map(|subcommand| subcommand.get_name())).join(", ");
         let gap = " ".repeat(width - heading.len());
-        format!("{HEADING}{heading}:{HEADING:#}{gap} {}", fill(width + 2, &names))
+        format!("{HEADING}{heading}:{HEADING:#}{gap} {}", wrap_text(width + 2, &names))
     });
     parts.push(Vec::from_iter(lines).join("\n"));
-    paragraphs(parts)
+    join_paragraphs(parts)
 }
 
-fn flags(command: Command, entry: &Entry, length: Length) -> String {
+fn render_flags(command: Command, entry: &Entry, length: PageLength) -> String {
     let command = match length {
-        Length::Short => command.term_width(WIDTH).mut_args(|flag| in_short_page(flag, entry)),
-        Length::Long => {
+        PageLength::Short => {
+            command.term_width(WIDTH).mut_args(|flag| prepare_flag_for_short_page(flag, entry))
+        }
+        PageLength::Long => {
             // A command's own flags precede the global ones in its list.
-            let mut place = 0;
+            let mut position = 0;
             let command = entry.apply_headings(command).max_term_width(100).mut_args(|flag| {
-                place += 1;
-                flag.hide_short_help(false).display_order(place)
+                position += 1;
+                flag.hide_short_help(false).display_order(position)
             });
             // This moves `--help` behind all other flags.
             command.mut_arg("help", |flag| {
@@ -115,16 +124,17 @@ fn flags(command: Command, entry: &Entry, length: Length) -> String {
             })
         }
     };
-    let mut command = command.mut_subcommands(|below| below.hide(true)).help_template("{all-args}");
+    let mut command =
+        command.mut_subcommands(|subcommand| subcommand.hide(true)).help_template("{all-args}");
     command.render_help().ansi().to_string()
 }
 
 /// Hides a flag that `-h` does not show, and the variable of one that it does.
-fn in_short_page(flag: Arg, entry: &Entry) -> Arg {
+fn prepare_flag_for_short_page(flag: Arg, entry: &Entry) -> Arg {
     let flag = flag.hide_env(true);
     let Some(long) = flag.get_long() else { return flag };
     match entry.short.as_ref().map(|short| short.iter().position(|name| *name == long)) {
-        Some(Some(place)) => flag.hide_short_help(false).display_order(place),
+        Some(Some(position)) => flag.hide_short_help(false).display_order(position),
         Some(None) => flag.hide(true),
         None if ["help", "version"].contains(&long) => flag.hide(true),
         None if flag.is_global_set() => flag.display_order(usize::MAX),
@@ -132,7 +142,7 @@ fn in_short_page(flag: Arg, entry: &Entry) -> Arg {
     }
 }
 
-fn examples(entry: &Entry) -> String {
+fn render_examples(entry: &Entry) -> String {
     if entry.examples.is_empty() {
         return String::new();
     }
@@ -141,13 +151,13 @@ fn examples(entry: &Entry) -> String {
 }
 
 /// Joins the parts that are not empty, with an empty line between them.
-fn paragraphs(parts: Vec<String>) -> String {
+fn join_paragraphs(parts: Vec<String>) -> String {
     let parts = parts.iter().map(|part| part.trim_end()).filter(|part| !part.is_empty());
     Vec::from_iter(parts).join("\n\n")
 }
 
 /// Wraps a text that begins in the column `indent`, and indents its further lines as far.
-fn fill(indent: usize, text: &str) -> String {
+fn wrap_text(indent: usize, text: &str) -> String {
     let mut filled = String::new();
     let mut column = indent;
     for word in text.split_whitespace() {

@@ -6,9 +6,9 @@ use super::*;
 use crate::{skiff, skiffctl};
 
 /// Commands whose `-h` fits a terminal of 24 lines, with the next prompt.
-const FIRST_PAGES: [&str; 5] = ["skiff", "skiffctl", "skiff up", "skiff lab", "skiff learn"];
+const MOST_USED_COMMANDS: [&str; 5] = ["skiff", "skiffctl", "skiff up", "skiff lab", "skiff learn"];
 
-fn programs() -> [Command; 2] {
+fn built_programs() -> [Command; 2] {
     [skiff::args::Cli::command(), skiffctl::args::Cli::command()].map(|program| {
         let mut program = program.disable_help_subcommand(true);
         program.build();
@@ -17,36 +17,38 @@ fn programs() -> [Command; 2] {
 }
 
 /// All visible commands with their full names.
-fn commands() -> Vec<(String, Command)> {
-    let mut found = Vec::new();
-    let mut open = Vec::from(programs());
-    while let Some(command) = open.pop() {
-        open.extend(command.get_subcommands().filter(|below| !below.is_hide_set()).cloned());
-        found.push((command.get_bin_name().unwrap_or(command.get_name()).to_owned(), command));
+fn all_visible_commands() -> Vec<(String, Command)> {
+    let mut commands = Vec::new();
+    let mut unvisited = Vec::from(built_programs());
+    while let Some(command) = unvisited.pop() {
+        unvisited.extend(
+            command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).cloned(),
+        );
+        commands.push((command.get_bin_name().unwrap_or(command.get_name()).to_owned(), command));
     }
-    found
+    commands
 }
 
-fn plain(command: &Command, length: Length) -> String {
+fn render_without_styles(command: &Command, length: PageLength) -> String {
     clap::builder::StyledStr::from(page::render(command.clone(), length)).to_string()
 }
 
-fn words(line: &str) -> Vec<OsString> {
+fn split_words(line: &str) -> Vec<OsString> {
     line.split(' ').map(OsString::from).collect()
 }
 
 /// The exit code and the text of a command line that does not run.
-fn answer(line: &str) -> (i32, String) {
-    let words = words(line);
+fn exit_code_and_output(line: &str) -> (i32, String) {
+    let words = split_words(line);
     let error = match words[0] == "skiff" {
-        true => parse(skiff::args::Cli::command, &words),
-        false => parse(skiffctl::args::Cli::command, &words),
+        true => parse_command_line(skiff::args::Cli::command, &words),
+        false => parse_command_line(skiffctl::args::Cli::command, &words),
     };
     error.map_or_else(|error| (error.exit_code(), error.to_string()), |_| panic!("{line} runs"))
 }
 
 /// The first call of one of the programs in a line of a shell.
-fn call_in(example: &str) -> Vec<OsString> {
+fn first_skiff_call_in(example: &str) -> Vec<OsString> {
     let mut words = vec![String::new()];
     let mut quote = None;
     for letter in example.chars() {
@@ -65,9 +67,9 @@ fn call_in(example: &str) -> Vec<OsString> {
 
 #[test]
 fn every_short_page_fits_a_screen() {
-    for (path, command) in commands() {
-        let page = plain(&command, Length::Short);
-        let limit = if FIRST_PAGES.contains(&path.as_str()) { 23 } else { 30 };
+    for (path, command) in all_visible_commands() {
+        let page = render_without_styles(&command, PageLength::Short);
+        let limit = if MOST_USED_COMMANDS.contains(&path.as_str()) { 23 } else { 30 };
         assert!(page.lines().count() <= limit, "choose flags with `short`:\n{page}");
         assert!(page.lines().all(|line| line.chars().count() <= page::WIDTH), "too wide:\n{page}");
         assert!(page.lines().last().unwrap().contains("--help"), "{page}");
@@ -76,8 +78,8 @@ fn every_short_page_fits_a_screen() {
 
 #[test]
 fn a_long_page_has_every_command_and_flag() {
-    for (_, command) in commands() {
-        let page = plain(&command, Length::Long);
+    for (_, command) in all_visible_commands() {
+        let page = render_without_styles(&command, PageLength::Long);
         let flags = command.get_arguments().filter(|flag| !flag.is_hide_set());
         let flags = flags.filter_map(|flag| Some(format!(" --{}", flag.get_long()?)));
         let below = command.get_subcommands().filter(|below| !below.is_hide_set());
@@ -89,8 +91,8 @@ fn a_long_page_has_every_command_and_flag() {
 
 #[test]
 fn long_lists_are_grouped() {
-    for (path, command) in commands() {
-        let entry = Entry::of(&path).unwrap_or_default();
+    for (path, command) in all_visible_commands() {
+        let entry = Entry::for_command(&path).unwrap_or_default();
         let below = command.get_subcommands().filter(|below| !below.is_hide_set());
         let mut visible = Vec::from_iter(below.map(Command::get_name));
         let mut grouped = Vec::from_iter(entry.groups.iter().flat_map(|(_, names)| names.clone()));
@@ -110,16 +112,16 @@ fn long_lists_are_grouped() {
 
 #[test]
 fn entries_name_only_what_exists() {
-    let commands = commands();
-    for line in entry::TEXT.lines() {
+    let commands = all_visible_commands();
+    for line in entry::HELP_FILES_TEXT.lines() {
         let keywords = ["", "#", "group", "heading", "short", "$", "note"];
-        let Some(paths) = entry::paths(line) else {
+        let Some(paths) = entry::commands_in_section_header(line) else {
             assert!(keywords.contains(&line.split(' ').next().unwrap()), "{line}");
             continue;
         };
         for path in paths {
             let (_, command) = commands.iter().find(|(known, _)| known == path).expect(path);
-            for long in Entry::of(path).unwrap().short.unwrap_or_default() {
+            for long in Entry::for_command(path).unwrap().short.unwrap_or_default() {
                 let exists = command.get_arguments().any(|flag| flag.get_long() == Some(long));
                 assert!(exists, "`{path}` has no --{long}");
             }
@@ -129,17 +131,17 @@ fn entries_name_only_what_exists() {
 
 #[test]
 fn every_command_has_examples_that_parse() {
-    let [mut server, mut client] = programs();
+    let [mut server, mut client] = built_programs();
     // The page of `skiffctl` has no room for examples, and its verbs have their own.
-    for (path, _) in commands().into_iter().filter(|(path, _)| path != "skiffctl") {
-        let examples = Entry::of(&path).unwrap_or_default().examples;
+    for (path, _) in all_visible_commands().into_iter().filter(|(path, _)| path != "skiffctl") {
+        let examples = Entry::for_command(&path).unwrap_or_default().examples;
         assert!((1..=4).contains(&examples.len()), "`{path}` needs one to four examples");
         for example in examples {
-            let call = call_in(example);
+            let call = first_skiff_call_in(example);
             let parsed = match call.first() {
                 Some(name) if name == "skiff" => server.try_get_matches_from_mut(call),
                 Some(_) => {
-                    let call = skiffctl::args::normalize_for(&client, call.into_iter());
+                    let call = skiffctl::args::normalize_for_command(&client, call.into_iter());
                     client.try_get_matches_from_mut(call)
                 }
                 None => continue,
@@ -150,27 +152,36 @@ fn every_command_has_examples_that_parse() {
 }
 
 #[test]
-fn every_way_to_ask_finds_its_page() {
+fn every_form_of_help_request_shows_the_right_page() {
     let cases = [
-        ("skiff", 2, "skiff <COMMAND>", Length::Short),
-        ("skiffctl", 2, "skiffctl [OPTIONS]", Length::Short),
-        ("skiff lab", 2, "skiff lab [OPTIONS]", Length::Short),
-        ("skiff help", 0, "skiff <COMMAND>", Length::Long),
-        ("skiff help lab up", 0, "skiff lab up", Length::Long),
-        ("skiff learn help start", 0, "skiff learn start", Length::Long),
-        ("skiff learn -h", 0, "skiff learn [OPTIONS]", Length::Short),
-        ("skiff -h up", 0, "skiff <COMMAND>", Length::Short),
-        ("skiff lab --dir down up --nodes 2 -h", 0, "skiff lab up", Length::Short),
-        ("skiff agent --help", 0, "skiff agent", Length::Long),
-        ("skiffctl help get", 0, "skiffctl get", Length::Long),
-        ("skiffctl -n get create deploy web -h", 0, "skiffctl create deployment", Length::Short),
-        ("skiffctl exec web --help -- df -h", 0, "skiffctl exec", Length::Long),
+        ("skiff", 2, "skiff <COMMAND>", PageLength::Short),
+        ("skiffctl", 2, "skiffctl [OPTIONS]", PageLength::Short),
+        ("skiff lab", 2, "skiff lab [OPTIONS]", PageLength::Short),
+        ("skiff help", 0, "skiff <COMMAND>", PageLength::Long),
+        ("skiff help lab up", 0, "skiff lab up", PageLength::Long),
+        ("skiff learn help start", 0, "skiff learn start", PageLength::Long),
+        ("skiff learn -h", 0, "skiff learn [OPTIONS]", PageLength::Short),
+        ("skiff -h up", 0, "skiff <COMMAND>", PageLength::Short),
+        ("skiff lab --dir down up --nodes 2 -h", 0, "skiff lab up", PageLength::Short),
+        ("skiff agent --help", 0, "skiff agent", PageLength::Long),
+        ("skiffctl help get", 0, "skiffctl get", PageLength::Long),
+        (
+            "skiffctl -n get create deploy web -h",
+            0,
+            "skiffctl create deployment",
+            PageLength::Short,
+        ),
+        ("skiffctl exec web --help -- df -h", 0, "skiffctl exec", PageLength::Long),
     ];
     for (line, expected, usage, length) in cases {
-        let (code, page) = answer(line);
+        let (code, page) = exit_code_and_output(line);
         assert_eq!(code, expected, "{line}");
         assert!(page.contains(&format!("Usage: {usage}")), "{line}:\n{page}");
-        assert_eq!(page.contains("--help` describes"), length == Length::Short, "{line}:\n{page}");
+        assert_eq!(
+            page.contains("--help` describes"),
+            length == PageLength::Short,
+            "{line}:\n{page}"
+        );
     }
 }
 
@@ -189,9 +200,9 @@ fn a_command_of_the_other_program_is_pointed_out() {
     ];
     for (line, expected) in cases {
         let program = line.split(' ').next().unwrap();
-        let advice = elsewhere::advice(program, &words(line), "sudo ");
+        let advice = elsewhere::suggest_other_program(program, &split_words(line), "sudo ");
         assert_eq!(advice.as_deref().and_then(|text| text.rsplit("\n  ").next()), expected);
-        let (code, text) = answer(line);
+        let (code, text) = exit_code_and_output(line);
         assert_eq!((code, text.contains("; run:")), (2, expected.is_some()), "{line}: {text}");
     }
 }
@@ -200,5 +211,5 @@ fn a_command_of_the_other_program_is_pointed_out() {
 fn sudo_keeps_the_variables_that_choose_a_cluster() {
     let variables = [("SKIFF_LAB_DIR", "/my lab"), ("SKIFF_TOKEN", "secret"), ("HOME", "/")];
     let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
-    assert_eq!(elsewhere::sudo_with(variables), "sudo SKIFF_LAB_DIR='/my lab' ");
+    assert_eq!(elsewhere::sudo_with_cluster_variables(variables), "sudo SKIFF_LAB_DIR='/my lab' ");
 }

@@ -7,61 +7,64 @@ use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::generated::{code_list, keep_current, plain};
+use super::generated::{check_or_update_page, code_list, escape_markdown};
 
 /// Commands that appear even if the help hides them, because users set their variables.
-const IN_PODS: [&str; 2] = ["skiff gateway", "skiff mesh"];
+const COMMANDS_RUN_IN_PODS: [&str; 2] = ["skiff gateway", "skiff mesh"];
 
 #[test]
 fn reference_is_current() {
     let [skiff, skiffctl] =
-        [crate::skiff::args::Cli::command(), crate::skiffctl::args::Cli::command()].map(|it| {
-            let mut program = it.disable_help_subcommand(true);
-            program.build();
-            program
-        });
-    let mut page = Page::default();
-    page.add("skiff", &skiff, None);
+        [crate::skiff::args::Cli::command(), crate::skiffctl::args::Cli::command()].map(
+            |program| {
+                let mut program = program.disable_help_subcommand(true);
+                program.build();
+                program
+            },
+        );
+    let mut page = ReferencePage::default();
+    page.add_command("skiff", &skiff, None);
 
-    let (own, shared): (Vec<_>, Vec<_>) =
-        visible(&skiffctl).partition(|verb| is_addition(verb.get_name()));
+    let (additions, kubectl_verbs): (Vec<_>, Vec<_>) =
+        visible_subcommands(&skiffctl).partition(|verb| is_skiff_only_verb(verb.get_name()));
     page.text += "## skiffctl\n\nThese commands are kubectl's:\n\n";
     let (groups, single): (Vec<_>, Vec<_>) =
-        shared.into_iter().partition(|it| it.has_subcommands());
+        kubectl_verbs.into_iter().partition(|verb| verb.has_subcommands());
     page.text += &format!("- {}\n", code_list(single.iter().map(|verb| verb.get_name())));
     for group in &groups {
-        let below = visible(group).map(Command::get_name).filter(|name| *name != "route");
+        let below =
+            visible_subcommands(group).map(Command::get_name).filter(|name| *name != "route");
         page.text += &format!("- `{}`: {}\n", group.get_name(), code_list(below));
     }
     page.text += "\n";
     let top = skiffctl.find_subcommand("top").unwrap();
-    page.add("skiffctl top route", top.find_subcommand("route").unwrap(), Some(top));
-    for verb in own {
-        page.add(&format!("skiffctl {}", verb.get_name()), verb, Some(&skiffctl));
+    page.add_command("skiffctl top route", top.find_subcommand("route").unwrap(), Some(top));
+    for verb in additions {
+        page.add_command(&format!("skiffctl {}", verb.get_name()), verb, Some(&skiffctl));
     }
-    keep_current("commands.md", &[("commands", page.text)]);
+    check_or_update_page("commands.md", &[("commands", page.text)]);
 }
 
-fn visible(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|below| !below.is_hide_set())
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set())
 }
 
-fn is_addition(verb: &str) -> bool {
+fn is_skiff_only_verb(verb: &str) -> bool {
     let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/skiffctl/additions").join(verb);
     module.is_dir() || module.with_extension("rs").is_file()
 }
 
 #[derive(Default)]
-struct Page {
+struct ReferencePage {
     text: String,
     /// The first command that has each entry.
     described_by: BTreeMap<String, String>,
 }
 
-impl Page {
-    fn add(&mut self, path: &str, command: &Command, parent: Option<&Command>) {
+impl ReferencePage {
+    fn add_command(&mut self, path: &str, command: &Command, parent: Option<&Command>) {
         let about = command.get_long_about().or(command.get_about());
-        let about = plain(&about.map(ToString::to_string).unwrap_or_default());
+        let about = escape_markdown(&about.map(ToString::to_string).unwrap_or_default());
         self.text += &format!("## {path}\n\n{}.", about.trim_end_matches('.'));
         let aliases = code_list(command.get_visible_aliases());
         if !aliases.is_empty() {
@@ -71,8 +74,10 @@ impl Page {
 
         let mut list = String::new();
         let mut shared = BTreeMap::<String, Vec<String>>::new();
-        for argument in command.get_arguments().filter(|it| is_shown(it, parent)) {
-            let entry = entry(argument);
+        for argument in
+            command.get_arguments().filter(|argument| is_argument_listed(argument, parent))
+        {
+            let entry = describe_argument(argument);
             if let Some((first, long)) = self.described_by.get(&entry).zip(argument.get_long()) {
                 shared.entry(first.clone()).or_default().push(format!("--{long}"));
             } else {
@@ -88,23 +93,23 @@ impl Page {
             self.text += &format!("{list}\n");
         }
 
-        for below in command.get_subcommands() {
-            let path = format!("{path} {}", below.get_name());
-            if !below.is_hide_set() || IN_PODS.contains(&path.as_str()) {
-                self.add(&path, below, Some(command));
+        for subcommand in command.get_subcommands() {
+            let path = format!("{path} {}", subcommand.get_name());
+            if !subcommand.is_hide_set() || COMMANDS_RUN_IN_PODS.contains(&path.as_str()) {
+                self.add_command(&path, subcommand, Some(command));
             }
         }
     }
 }
 
 /// A global flag appears only at the command that declares it.
-fn is_shown(argument: &Arg, parent: Option<&Command>) -> bool {
+fn is_argument_listed(argument: &Arg, parent: Option<&Command>) -> bool {
     let is_same = |other: &Arg| other.is_global_set() && other.get_id() == argument.get_id();
     let is_inherited = parent.is_some_and(|parent| parent.get_arguments().any(is_same));
     !(argument.is_hide_set() || is_inherited || argument.get_long() == Some("help"))
 }
 
-fn entry(argument: &Arg) -> String {
+fn describe_argument(argument: &Arg) -> String {
     let short = argument.get_short().filter(|_| argument.get_long().is_some());
     let names = short.map(|short| format!("-{short}")).into_iter().chain([argument.to_string()]);
     let aliases = argument.get_visible_aliases().unwrap_or_default();
@@ -116,9 +121,10 @@ fn entry(argument: &Arg) -> String {
     let defaults = defaults.filter(|value| is_shown && !value.is_empty());
 
     let help = argument.get_long_help().or(argument.get_help());
-    let mut help = plain(&help.map(ToString::to_string).unwrap_or_default());
+    let mut help = escape_markdown(&help.map(ToString::to_string).unwrap_or_default());
     let values = argument.get_possible_values();
-    let values = code_list(values.iter().filter(|it| !it.is_hide_set()).map(|it| it.get_name()));
+    let visible_values = values.iter().filter(|value| !value.is_hide_set());
+    let values = code_list(visible_values.map(|value| value.get_name()));
     if takes_values && !values.is_empty() && !argument.is_hide_possible_values_set() {
         help += &format!(" (one of {values})");
     }

@@ -3,15 +3,19 @@
 use serde_json::Value;
 use skiff_api::catalogue::{self, Resource};
 
-use super::generated::{code_list, keep_current, table};
+use super::generated::{check_or_update_page, code_list, markdown_table};
 
 #[test]
 fn reference_is_current() {
-    let parts = [("built-in", built_in(false)), ("inert", built_in(true)), ("crds", bundled())];
-    keep_current("kinds.md", &parts);
+    let parts = [
+        ("built-in", built_in_kinds_table(false)),
+        ("inert", built_in_kinds_table(true)),
+        ("crds", bundled_crds_table()),
+    ];
+    check_or_update_page("kinds.md", &parts);
 }
 
-fn built_in(is_inert: bool) -> String {
+fn built_in_kinds_table(is_inert: bool) -> String {
     let is_wanted = |kind: &&Resource| kind.legacy.is_none() && kind.inert == is_inert;
     let mut kinds = Vec::from_iter(catalogue::all().filter(is_wanted));
     kinds.sort_by_key(|kind| (kind.group, kind.kind, kind.version));
@@ -22,27 +26,29 @@ fn built_in(is_inert: bool) -> String {
                 view.legacy.map(|legacy| legacy.current) == stored
                     && view.is_dropped() == is_dropped
             });
-            let own = (!is_dropped).then_some(kind);
-            code_list(own.into_iter().chain(views).map(Resource::api_version))
+            let stored_version = (!is_dropped).then_some(kind);
+            code_list(stored_version.into_iter().chain(views).map(Resource::api_version))
         };
         let scope = if kind.namespaced { "Namespaced" } else { "Cluster" };
         let short_names = code_list(kind.short_names);
         [kind.kind.to_owned(), versions(false), versions(true), scope.to_owned(), short_names]
     });
-    table(["Kind", "API versions", "Removed versions", "Scope", "Short names"], rows)
+    markdown_table(["Kind", "API versions", "Removed versions", "Scope", "Short names"], rows)
 }
 
-fn bundled() -> String {
+fn bundled_crds_table() -> String {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let objects = skiff_gateway_control::bundled().concat();
     let objects = objects.iter().map(|json| serde_json::from_str::<Value>(json).unwrap());
     let rows = objects.filter(|object| object["kind"] == "CustomResourceDefinition").map(|crd| {
         let spec = &crd["spec"];
-        let served = list(&spec["versions"]).into_iter().filter(|it| it["served"] == true);
-        let versions = served.map(|it| format!("{}/{}", text(&spec["group"]), text(&it["name"])));
+        let served =
+            list(&spec["versions"]).into_iter().filter(|version| version["served"] == true);
+        let versions =
+            served.map(|version| format!("{}/{}", text(&spec["group"]), text(&version["name"])));
         let short_names = code_list(list(&spec["names"]["shortNames"]).iter().map(text));
         [text(&spec["names"]["kind"]), code_list(versions), text(&spec["scope"]), short_names]
     });
-    table(["Kind", "API versions", "Scope", "Short names"], rows)
+    markdown_table(["Kind", "API versions", "Scope", "Short names"], rows)
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 use skiff_observability::state_metrics::{KINDS, Page};
 
-use super::generated::{code_list, keep_current, plain, table};
+use super::generated::{check_or_update_page, code_list, escape_markdown, markdown_table};
 
 #[test]
 fn reference_is_current() {
@@ -36,8 +36,8 @@ fn reference_is_current() {
         let (name, help) = lines[0].split_once(' ').unwrap();
         let kind = lines[1].rsplit(' ').next().unwrap();
         let labels = lines[2].split(['{', ',']).filter_map(|pair| Some(pair.split_once('=')?.0));
-        [code_list([name]), kind.to_owned(), code_list(labels), plain(help)]
+        [code_list([name]), kind.to_owned(), code_list(labels), escape_markdown(help)]
     });
-    let text = table(["Metric", "Type", "Labels", "Help"], rows);
-    keep_current("metrics.md", &[("state", text)]);
+    let text = markdown_table(["Metric", "Type", "Labels", "Help"], rows);
+    check_or_update_page("metrics.md", &[("state", text)]);
 }

@@ -20,17 +20,17 @@ use skiff_lab::{Lab, netns};
 use crate::advice;
 
 /// Creates the administrator's client.
-pub(super) fn client(dir: &Path) -> anyhow::Result<Client> {
-    let admin = read(dir)?;
-    client_of(&admin, &admin.server, "skiff")
+pub(super) fn admin_client(dir: &Path) -> anyhow::Result<Client> {
+    let admin = read_admin_credentials(dir)?;
+    client_for_user(&admin, &admin.server, "skiff")
 }
 
 /// The same for another master of the cluster.
-pub(super) fn client_at(dir: &Path, server: &str) -> anyhow::Result<Client> {
-    client_of(&read(dir)?, server, "skiff")
+pub(super) fn admin_client_at(dir: &Path, server: &str) -> anyhow::Result<Client> {
+    client_for_user(&read_admin_credentials(dir)?, server, "skiff")
 }
 
-pub(super) fn client_of(
+pub(super) fn client_for_user(
     user: &Kubeconfig,
     server: &str,
     program: &'static str,
@@ -39,7 +39,7 @@ pub(super) fn client_of(
 }
 
 /// Takes the server's refusal with this code for a success, so that a request can be repeated.
-pub(super) fn tolerate(code: u16, result: kube::Result<()>) -> kube::Result<()> {
+pub(super) fn ignore_status_code(code: u16, result: kube::Result<()>) -> kube::Result<()> {
     match result {
         Err(kube::Error::Api(status)) if status.code == code => Ok(()),
         other => other,
@@ -49,18 +49,20 @@ pub(super) fn tolerate(code: u16, result: kube::Result<()>) -> kube::Result<()> 
 /// Hash of the cluster's CA. A token contains it, so that a joining node can
 /// authenticate the master.
 pub(super) fn ca_pin(dir: &Path) -> anyhow::Result<String> {
-    Ok(pki::pin(&ca_certificate(&read(dir)?)?))
+    Ok(pki::pin(&ca_certificate(&read_admin_credentials(dir)?)?))
 }
 
 /// Reads the master's URL, the CA and the administrator's certificate.
-pub(super) fn read(dir: &Path) -> anyhow::Result<Kubeconfig> {
-    let keys = match keys(dir) {
+pub(super) fn read_admin_credentials(dir: &Path) -> anyhow::Result<Kubeconfig> {
+    let keys = match find_keys_dir(dir) {
         Ok(keys) => keys,
         // A directory with only a copy of the file, or a user who may read nothing else.
-        Err(error) => return sole_cluster(&dir.join(kubeconfig::FILE)).or(Err(error)),
+        Err(error) => {
+            return read_single_cluster_kubeconfig(&dir.join(kubeconfig::FILE)).or(Err(error));
+        }
     };
-    let ca = authority(&keys)?;
-    let server = match lab(dir)? {
+    let ca = read_ca(&keys)?;
+    let server = match find_lab(dir)? {
         Some(lab) => format!("https://127.0.0.1:{}", lab.plan.port),
         None => master_url(dir, ca.certificate_pem())?,
     };
@@ -72,21 +74,21 @@ pub(super) fn read(dir: &Path) -> anyhow::Result<Kubeconfig> {
 }
 
 /// Reads a kubeconfig with an embedded client certificate.
-pub(super) fn read_file(path: &Path) -> anyhow::Result<Kubeconfig> {
+pub(super) fn read_kubeconfig_file(path: &Path) -> anyhow::Result<Kubeconfig> {
     let read = || anyhow::Ok(skiff_yaml::decode(&fs::read(path)?)?.parse::<Kubeconfig>()?);
     read().with_context(|| format!("cannot use {}", path.display()))
 }
 
 /// Whether a master has served with this directory.
-pub(super) fn is_master(dir: &Path) -> bool {
+pub(super) fn is_master_dir(dir: &Path) -> bool {
     [pki::URL_FILE, kubeconfig::FILE].iter().any(|file| dir.join(file).exists())
 }
 
 /// The directory with the cluster's keys.
-pub(super) fn keys(dir: &Path) -> anyhow::Result<PathBuf> {
-    let of_lab = lab(dir)?.and_then(|lab| {
-        let mut all = lab.plan.masters().map(|master| pki::dir(&lab.plan.data_dir(master)));
-        all.find(|keys| keys.join("admin.crt").try_exists().unwrap_or(true))
+pub(super) fn find_keys_dir(dir: &Path) -> anyhow::Result<PathBuf> {
+    let of_lab = find_lab(dir)?.and_then(|lab| {
+        let mut key_dirs = lab.plan.masters().map(|master| pki::dir(&lab.plan.data_dir(master)));
+        key_dirs.find(|keys| keys.join("admin.crt").try_exists().unwrap_or(true))
     });
     let keys = of_lab.unwrap_or_else(|| pki::dir(dir));
     let shown = dir.display();
@@ -100,13 +102,14 @@ pub(super) fn keys(dir: &Path) -> anyhow::Result<PathBuf> {
         }
         Err(ErrorKind::NotFound) => {
             let file = dir.join(kubeconfig::FILE);
-            let is_named = std::env::var_os("KUBECONFIG").is_some_and(|it| Path::new(&it) == file);
+            let is_named =
+                std::env::var_os("KUBECONFIG").is_some_and(|value| Path::new(&value) == file);
             if is_named && !file.exists() {
-                bail!("{shown} holds no cluster: {}", advice::stale_kubeconfig(&file));
+                bail!("{shown} holds no cluster: {}", advice::stale_kubeconfig_message(&file));
             }
             bail!(
                 "{shown} holds no cluster; start one {}, or give its --data-dir",
-                advice::start(dir)
+                advice::how_to_start(dir)
             )
         }
         _ => Ok(keys),
@@ -114,23 +117,23 @@ pub(super) fn keys(dir: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Reads the CA in a directory of keys, without renewing it.
-pub(super) fn authority(keys: &Path) -> anyhow::Result<CertificateAuthority> {
+pub(super) fn read_ca(keys: &Path) -> anyhow::Result<CertificateAuthority> {
     let read = |name: &str| fs::read_to_string(keys.join(name));
     let open = || anyhow::Ok(CertificateAuthority::from_pem(&read("ca.crt")?, &read("ca.key")?)?);
     open().with_context(|| format!("cannot use the CA in {}", keys.display()))
 }
 
 /// The lab in `dir`. The directory of one of its masters stands for it, except on that machine.
-pub(super) fn lab(dir: &Path) -> anyhow::Result<Option<Lab>> {
+pub(super) fn find_lab(dir: &Path) -> anyhow::Result<Option<Lab>> {
     let open = |dir: &Path| Lab::open(dir, Path::new("skiff"));
     if dir.join("lab.json").exists() {
         return Ok(Some(open(dir)?));
     }
-    let here = Path::new("/proc/thread-self/ns/net");
+    let current_namespace = Path::new("/proc/thread-self/ns/net");
     Ok(open(&dir.join("..")).ok().filter(|lab| {
         lab.plan.masters().any(|master| {
             is_same_place(dir, &lab.plan.data_dir(master))
-                && !is_same_place(here, &netns::path(&master.namespace))
+                && !is_same_place(current_namespace, &netns::path(&master.namespace))
         })
     }))
 }
@@ -143,15 +146,15 @@ fn master_url(dir: &Path, ca_pem: &str) -> anyhow::Result<String> {
     let file = kubeconfig::read(&dir.join(kubeconfig::FILE)).unwrap_or_default();
     let others = CLUSTERS.entries(&file).iter().map(|entry| &entry["cluster"]);
     let mut clusters = CLUSTERS.get(&file, CLUSTER).into_iter().chain(others);
-    let own = clusters.find(|cluster| kubeconfig::trusts(cluster, ca_pem));
-    own.and_then(|cluster| cluster["server"].as_str()).map(str::to_owned).with_context(|| {
-        format!("the master of {} has not recorded its URL; start or restart it", dir.display())
-    })
+    let matching_cluster = clusters.find(|cluster| kubeconfig::trusts(cluster, ca_pem));
+    matching_cluster.and_then(|cluster| cluster["server"].as_str()).map(str::to_owned).with_context(
+        || format!("the master of {} has not recorded its URL; start or restart it", dir.display()),
+    )
 }
 
-fn sole_cluster(path: &Path) -> anyhow::Result<Kubeconfig> {
+fn read_single_cluster_kubeconfig(path: &Path) -> anyhow::Result<Kubeconfig> {
     ensure!(CLUSTERS.entries(&kubeconfig::read(path)?).len() == 1, "it has several clusters");
-    read_file(path)
+    read_kubeconfig_file(path)
 }
 
 fn ca_certificate(user: &Kubeconfig) -> anyhow::Result<CertificateDer<'static>> {
@@ -168,30 +171,36 @@ mod tests {
     fn edits_of_the_kubeconfig_do_not_reach_the_commands() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let own = [127, 0, 0, 1];
-        let config = skiff_apiserver::Config::new(dir, (own, 7443).into(), own.into());
+        let loopback = [127, 0, 0, 1];
+        let config = skiff_apiserver::Config::new(dir, (loopback, 7443).into(), loopback.into());
         let pki = skiff_apiserver::open_pki(&config).unwrap();
-        let renew = || pki.ensure_admin_kubeconfig((own, 7443).into()).unwrap();
+        let renew = || pki.ensure_admin_kubeconfig((loopback, 7443).into()).unwrap();
         let path = renew();
-        let parts = |it: Kubeconfig| (it.server, it.ca_pem, it.identity.certificate_pem);
-        let expected = parts(read_file(&path).unwrap());
+        let parts = |credentials: Kubeconfig| {
+            (credentials.server, credentials.ca_pem, credentials.identity.certificate_pem)
+        };
+        let expected = parts(read_kubeconfig_file(&path).unwrap());
         let mut file = kubeconfig::read(&path).unwrap();
 
         fs::write(&path, b"\xff: b: c").unwrap();
         assert_eq!(fs::read(renew()).unwrap(), b"\xff: b: c");
-        assert_eq!(parts(read(dir).unwrap()), expected, "a damaged file");
+        assert_eq!(parts(read_admin_credentials(dir).unwrap()), expected, "a damaged file");
 
         fs::remove_file(dir.join(pki::URL_FILE)).unwrap();
         let other = json!({"name": "kind", "cluster": {"server": "https://kind.test"}});
         file["clusters"].as_array_mut().unwrap().insert(0, other);
         file["users"].as_array_mut().unwrap().insert(0, json!({"name": "alice", "user": {}}));
         fs::write(&path, file.to_string()).unwrap();
-        assert_eq!(parts(read(dir).unwrap()), expected, "a master of an older release");
+        assert_eq!(
+            parts(read_admin_credentials(dir).unwrap()),
+            expected,
+            "a master of an older release"
+        );
 
         fs::remove_file(dir.join("pki/ca.key")).unwrap();
-        assert!(read(dir).is_err(), "nothing tells the two clusters apart");
+        assert!(read_admin_credentials(dir).is_err(), "nothing tells the two clusters apart");
         file["clusters"].as_array_mut().unwrap().remove(0);
         fs::write(&path, file.to_string()).unwrap();
-        assert_eq!(parts(read(dir).unwrap()), expected, "a copy without keys");
+        assert_eq!(parts(read_admin_credentials(dir).unwrap()), expected, "a copy without keys");
     }
 }

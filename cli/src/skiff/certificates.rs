@@ -9,10 +9,10 @@ use skiff_api::table::human_duration;
 use skiff_apiserver::pki;
 
 /// Certificates of a master, by file below `pki/`.
-const OF_MASTERS: [&str; 5] = ["ca", "apiserver", "apiserver-agent", "peer", "admin"];
+const MASTER_CERTIFICATES: [&str; 5] = ["ca", "apiserver", "apiserver-agent", "peer", "admin"];
 
 /// Certificates of a node, by directory below `agent/`.
-const OF_NODES: [(&str, &str); 2] = [("node", "pki"), ("node-serving", "serving")];
+const NODE_CERTIFICATES: [(&str, &str); 2] = [("node", "pki"), ("node-serving", "serving")];
 
 /// A certificate of this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -32,30 +32,31 @@ impl Certificate {
 
 /// Reads the certificates in a data directory. Missing and unreadable ones are
 /// left out: a machine may be a master, a node, or both.
-pub(super) fn of(data_dir: &Path) -> Vec<Certificate> {
-    let masters = OF_MASTERS.into_iter().map(|name| {
+pub(super) fn read_certificates(data_dir: &Path) -> Vec<Certificate> {
+    let masters = MASTER_CERTIFICATES.into_iter().map(|name| {
         let file = pki::dir(data_dir).join(format!("{name}.crt"));
         (name, std::fs::read_to_string(file).ok())
     });
     // A node that has become a master neither uses nor renews its client certificate.
     let is_joined_master = skiff_lifecycle::disk::has_joined(data_dir);
-    let nodes = OF_NODES.into_iter().filter(|(name, _)| !(is_joined_master && *name == "node"));
+    let nodes =
+        NODE_CERTIFICATES.into_iter().filter(|(name, _)| !(is_joined_master && *name == "node"));
     let nodes = nodes.map(|(name, dir)| {
         let file = data_dir.join("agent").join(dir).join("identity.json");
         let identity: Value =
             serde_json::from_slice(&std::fs::read(file).unwrap_or_default()).unwrap_or_default();
         (name, identity["certificatePem"].as_str().map(str::to_owned))
     });
-    let found = masters.chain(nodes).filter_map(|(name, pem)| {
+    let certificates = masters.chain(nodes).filter_map(|(name, pem)| {
         let pem = pem?;
         let (issued, _) = pki::ca::lifetime(&pem).ok()?;
         let (_, expires) = pki::ca::lifetime(pki::ca::newest(&pem)).ok()?;
         Some(Certificate { name, issued, expires })
     });
-    found.collect()
+    certificates.collect()
 }
 
 /// Time between two moments, such as `364d`.
-pub(super) fn span(from: Timestamp, to: Timestamp) -> String {
+pub(super) fn format_time_between(from: Timestamp, to: Timestamp) -> String {
     human_duration(to.duration_since(from).as_secs().max(0))
 }

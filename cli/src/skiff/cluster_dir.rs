@@ -14,55 +14,55 @@ use super::args::{Command, DATA_DIR, LAB_DIR};
 use super::commands::{install, restore};
 
 /// Replaces the default of `--data-dir` in the commands that act on a cluster.
-pub(super) fn resolve(command: &mut Command, skiff: &ArgMatches) {
+pub(super) fn resolve_default_data_dir(command: &mut Command, skiff: &ArgMatches) {
     let (dir, choose): (_, fn() -> PathBuf) = match command {
-        Command::Token(args) => (&mut args.master.data_dir, find),
-        Command::Member(args) => (&mut args.master.data_dir, find),
-        Command::Status(args) => (&mut args.master.data_dir, find),
-        Command::Backup(args) => (&mut args.master.data_dir, find),
+        Command::Token(args) => (&mut args.master.data_dir, find_cluster_dir),
+        Command::Member(args) => (&mut args.master.data_dir, find_cluster_dir),
+        Command::Status(args) => (&mut args.master.data_dir, find_cluster_dir),
+        Command::Backup(args) => (&mut args.master.data_dir, find_cluster_dir),
         // It examines this machine, of which a lab says nothing.
-        Command::Check(args) => (&mut args.master.data_dir, of_machine),
+        Command::Check(args) => (&mut args.master.data_dir, machine_data_dir),
         // These destroy, so they never search.
-        Command::Down(args) => (&mut args.data_dir, || announce(DATA_DIR.into())),
+        Command::Down(args) => (&mut args.data_dir, || announce_if_ambiguous(DATA_DIR.into())),
         Command::Restore(args)
-            if !skiff.subcommand().is_some_and(|it| restore::uses_service(it.1)) =>
+            if !skiff.subcommand().is_some_and(|(_, flags)| restore::uses_service(flags)) =>
         {
-            (&mut args.data_dir, || announce(DATA_DIR.into()))
+            (&mut args.data_dir, || announce_if_ambiguous(DATA_DIR.into()))
         }
         _ => return,
     };
-    if skiff.subcommand().is_some_and(|(_, flags)| is_default(flags)) {
+    if skiff.subcommand().is_some_and(|(_, flags)| is_data_dir_default(flags)) {
         *dir = choose();
     }
 }
 
 /// Whether neither the flag `--data-dir` nor its variable is given.
-pub(super) fn is_default(flags: &ArgMatches) -> bool {
+pub(super) fn is_data_dir_default(flags: &ArgMatches) -> bool {
     flags.value_source("data_dir") == Some(ValueSource::DefaultValue)
 }
 
 /// Chooses the directory of a master or a lab, and names it unless it is the evident one.
-pub(super) fn find() -> PathBuf {
-    let Some(first) = candidates().next() else { return of_node() };
-    if of_master().is_none() && rival(&first).is_none() {
+pub(super) fn find_cluster_dir() -> PathBuf {
+    let Some(first) = candidate_dirs().next() else { return node_data_dir() };
+    if master_data_dir().is_none() && other_candidate_dir(&first).is_none() {
         eprintln!("# Using the cluster in {}; --data-dir names another.", first.display());
     }
-    announce(first)
+    announce_if_ambiguous(first)
 }
 
 /// The directory of this machine's master, or else of its node.
-pub(super) fn of_machine() -> PathBuf {
-    announce(of_master().unwrap_or_else(of_node))
+pub(super) fn machine_data_dir() -> PathBuf {
+    announce_if_ambiguous(master_data_dir().unwrap_or_else(node_data_dir))
 }
 
 /// Like [`find`], but the shell's cluster comes first.
-pub(super) fn find_from_shell() -> PathBuf {
-    of_shell().map_or_else(find, announce)
+pub(super) fn find_cluster_dir_preferring_env() -> PathBuf {
+    dir_from_environment().map_or_else(find_cluster_dir, announce_if_ambiguous)
 }
 
 /// Names the chosen directory if the user may have meant another.
-fn announce(chosen: PathBuf) -> PathBuf {
-    if let Some(other) = rival(&chosen) {
+fn announce_if_ambiguous(chosen: PathBuf) -> PathBuf {
+    if let Some(other) = other_candidate_dir(&chosen) {
         // A comment, because scripts capture both streams of `skiff kubeconfig`.
         eprintln!(
             "# Using the cluster in {}; --data-dir names another, such as {}.",
@@ -73,17 +73,17 @@ fn announce(chosen: PathBuf) -> PathBuf {
     chosen
 }
 
-fn rival(chosen: &Path) -> Option<PathBuf> {
-    candidates().chain(install::node_dir()).find(|dir| !skiff_files::is_same_place(dir, chosen))
+fn other_candidate_dir(chosen: &Path) -> Option<PathBuf> {
+    candidate_dirs().chain(install::node_dir()).find(|dir| !skiff_files::is_same_place(dir, chosen))
 }
 
-fn candidates() -> impl Iterator<Item = PathBuf> {
+fn candidate_dirs() -> impl Iterator<Item = PathBuf> {
     let lab = Some(PathBuf::from(LAB_DIR)).filter(|dir| dir.join("lab.json").exists());
-    [of_master(), of_shell(), lab].into_iter().flatten()
+    [master_data_dir(), dir_from_environment(), lab].into_iter().flatten()
 }
 
 /// The directory of the `admin.kubeconfig` in `KUBECONFIG`, or `SKIFF_LAB_DIR`.
-pub(super) fn of_shell() -> Option<PathBuf> {
+pub(super) fn dir_from_environment() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
     let first = variable("KUBECONFIG").and_then(|files| env::split_paths(&files).next());
     let admin = first.filter(|file| file.ends_with(kubeconfig::FILE));
@@ -92,13 +92,14 @@ pub(super) fn of_shell() -> Option<PathBuf> {
 }
 
 /// An installed master counts even without its data, so that no other cluster stands in for it.
-fn of_master() -> Option<PathBuf> {
+fn master_data_dir() -> Option<PathBuf> {
     let default = Path::new(DATA_DIR);
-    let is_master = access::is_master(default) || default.join("pki").try_exists().unwrap_or(true);
+    let is_master =
+        access::is_master_dir(default) || default.join("pki").try_exists().unwrap_or(true);
     install::master_dir().or_else(|| is_master.then(|| default.to_owned()))
 }
 
 /// The directory of the installed node, or the default.
-pub(super) fn of_node() -> PathBuf {
+pub(super) fn node_data_dir() -> PathBuf {
     install::node_dir().unwrap_or_else(|| DATA_DIR.into())
 }

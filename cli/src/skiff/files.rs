@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Context;
 
 /// The outcome of reading `path`; `None` if the file does not exist.
-pub(super) fn if_exists<T>(path: &Path, read: io::Result<T>) -> anyhow::Result<Option<T>> {
+pub(super) fn none_if_not_found<T>(path: &Path, read: io::Result<T>) -> anyhow::Result<Option<T>> {
     match read {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),

@@ -29,7 +29,7 @@ use super::preflight::{overlaps, reachability};
 use super::supervise::Supervisor;
 
 /// Bytes of a small store's quota for each ended pod that it keeps.
-const QUOTA_PER_ENDED_POD: u64 = 64 << 10;
+const QUOTA_PER_TERMINATED_POD: u64 = 64 << 10;
 
 /// A running control plane.
 pub(crate) struct ControlPlane {
@@ -44,7 +44,7 @@ pub(crate) struct ControlPlane {
 }
 
 /// Identity of this master among the others.
-pub(crate) struct Identity {
+pub(crate) struct MasterIdentity {
     pub(crate) name: String,
     pub(crate) address: IpAddr,
     /// Whether it also runs the node of its name.
@@ -56,32 +56,35 @@ impl ControlPlane {
     /// [`ControlPlane::ready`]. `None` if a signal arrives first.
     pub(crate) async fn start(
         data_dir: &Path,
-        identity: Identity,
+        identity: MasterIdentity,
         args: &ServerArgs,
         options: MasterOptions,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Option<Self>> {
-        let settings = settings(data_dir, &identity, args, &options).await?;
-        let Identity { name, address, runs_node } = identity;
+        let settings = start_settings_from_flags(data_dir, &identity, args, &options).await?;
+        let MasterIdentity { name, address, runs_node } = identity;
         // With a wrong address a master may never get a quorum, so the watch begins first.
         if args.common.node_ip.is_none() {
             supervisor.watch_address(address, address::own_moved(address));
         }
-        let Some(opened) = supervisor.wait_until(open(&settings)).await? else { return Ok(None) };
+        let Some(opened) = supervisor.wait_until(open_store(&settings)).await? else {
+            return Ok(None);
+        };
         let Opened { api: mut config, pki, store, info, .. } = opened;
         if runs_node && disk::has_joined(data_dir) {
             // Before the API serves: a leader of an earlier release gives the vote at once.
-            overlaps::check_node(data_dir, Ranges::of(&info), &settings.used)
-                .map_err(|error| with_membership(&store, error))?;
+            overlaps::check_new_node_ranges(data_dir, Ranges::of(&info), &settings.used)
+                .map_err(|error| with_non_voter_context(&store, error))?;
         } else {
-            overlaps::log(Ranges::of(&info), &settings.used);
+            overlaps::log_overlaps(Ranges::of(&info), &settings.used);
         }
-        let follow = follow_addresses(pki.clone(), settings.addresses);
+        let follow = keep_certificate_addresses_current(pki.clone(), settings.addresses);
         supervisor.spawn_cancellable("certificate's address watch", follow);
         deliver::hold(data_dir, &store).await?;
-        let mut saved = options.recovery.clone();
-        (saved.master_name, saved.node_name) = (name.clone(), runs_node.then(|| name.clone()));
-        recovery::attach(&store, data_dir, saved);
+        let mut recovery_settings = options.recovery.clone();
+        recovery_settings.master_name = name.clone();
+        recovery_settings.node_name = runs_node.then(|| name.clone());
+        recovery::attach(&store, data_dir, recovery_settings);
 
         let api = if options.is_api_only {
             skiff_apiserver::serve_alone(config, options.limits, pki, store.clone()).await?
@@ -112,7 +115,7 @@ impl ControlPlane {
     /// Waits until the cluster's initial objects exist, which needs a quorum.
     /// Then runs the leader's tasks whenever this master leads. `None` if a
     /// signal arrives first.
-    pub(crate) async fn ready(
+    pub(crate) async fn bootstrap_and_lead(
         &self,
         common: &CommonArgs,
         supervisor: &mut Supervisor,
@@ -139,14 +142,15 @@ impl ControlPlane {
         }
         if deliver::is_due(&self.data_dir) {
             let dir = self.data_dir.clone();
-            let tunnels = crate::skiff::access::client(&self.data_dir)?;
+            let tunnels = crate::skiff::access::admin_client(&self.data_dir)?;
             supervisor.spawn_cancellable("restore of volumes", async move {
                 deliver::run(&dir, client, tunnels).await?;
                 std::future::pending().await
             });
         }
         let default = skiff_controllers::Config::default();
-        let fitting = self.api.fixed_quota().map_or(u64::MAX, |bytes| bytes / QUOTA_PER_ENDED_POD);
+        let pods_within_quota =
+            self.api.fixed_quota().map_or(u64::MAX, |bytes| bytes / QUOTA_PER_TERMINATED_POD);
         let leader = Leader {
             api: self.api.clone(),
             info: self.info.clone(),
@@ -158,7 +162,7 @@ impl ControlPlane {
                 cluster_cidr: self.info.cluster_cidr,
                 ca_pem: self.api.pki().ca_pem().to_owned(),
                 node_monitor_grace: Duration::from_secs(common.node_lease_seconds.into()),
-                terminated_pods_kept: default.terminated_pods_kept.min(fitting as usize),
+                terminated_pods_kept: default.terminated_pods_kept.min(pods_within_quota as usize),
                 ..default
             },
         };
@@ -185,10 +189,10 @@ impl ControlPlane {
     }
 
     /// Names the membership in the failure of a master that has joined and has no vote yet.
-    pub(crate) fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+    pub(crate) fn add_membership_context(&self, error: anyhow::Error) -> anyhow::Error {
         match error.is::<Refused>() {
             true => error,
-            false => with_membership(&self.store, error),
+            false => with_non_voter_context(&self.store, error),
         }
     }
 
@@ -211,9 +215,9 @@ impl ControlPlane {
 }
 
 /// Translates the flags.
-async fn settings(
+async fn start_settings_from_flags(
     data_dir: &Path,
-    identity: &Identity,
+    identity: &MasterIdentity,
     args: &ServerArgs,
     options: &MasterOptions,
 ) -> anyhow::Result<Settings> {
@@ -229,23 +233,30 @@ async fn settings(
         ..skiff_apiserver::Config::new(data_dir, SocketAddr::new(bind, cluster.api_port), address)
     };
     let mut settings = Settings::new(api, identity.name.clone());
-    (settings.runs_node, settings.is_api_only) = (identity.runs_node, options.is_api_only);
-    (settings.join, settings.token) = (args.join.clone(), args.token.clone());
-    (settings.forces, settings.moved) = (args.force_new_group, args.peer.clone());
-    (settings.etcd, settings.ranges) = (etcd_url::read(&cluster.store)?, cluster.ranges.wanted());
+    settings.runs_node = identity.runs_node;
+    settings.is_api_only = options.is_api_only;
+    settings.join = args.join.clone();
+    settings.token = args.token.clone();
+    settings.forces = args.force_new_group;
+    settings.moved = args.peer.clone();
+    settings.etcd = etcd_url::read_etcd_settings(&cluster.store)?;
+    settings.ranges = cluster.ranges.wanted();
     settings.memory_bytes = options.limits.memory_bytes;
     settings.election_timeout = options.election_timeout;
     if !options.is_api_only {
-        settings.used = overlaps::used().await?;
+        settings.used = overlaps::ranges_used_by_machine().await?;
     }
     Ok(settings)
 }
 
 /// Opens the store. After a failed join, also examines the network.
-async fn open(settings: &Settings) -> anyhow::Result<Opened> {
+async fn open_store(settings: &Settings) -> anyhow::Result<Opened> {
     match (start::open(settings).await, &settings.join) {
         (Err(error), Some(urls)) if error.is::<NotJoined>() => {
-            let problems = reachability::explain(&server_addresses(urls).unwrap_or_default()).await;
+            let problems = reachability::describe_unreachable_masters(
+                &server_addresses(urls).unwrap_or_default(),
+            )
+            .await;
             Err(if problems.is_empty() { error } else { anyhow!("{error}; {problems}") })
         }
         (opened, _) => opened,
@@ -253,10 +264,11 @@ async fn open(settings: &Settings) -> anyhow::Result<Opened> {
 }
 
 fn has_vote(store: &Store) -> bool {
-    store.is_etcd() || store.members().iter().any(|it| it.id == store.stats().member && it.voter)
+    store.is_etcd()
+        || store.members().iter().any(|member| member.id == store.stats().member && member.voter)
 }
 
-fn with_membership(store: &Store, error: anyhow::Error) -> anyhow::Error {
+fn with_non_voter_context(store: &Store, error: anyhow::Error) -> anyhow::Error {
     let id = store.stats().member;
     if has_vote(store) {
         return error;
@@ -265,7 +277,10 @@ fn with_membership(store: &Store, error: anyhow::Error) -> anyhow::Error {
 }
 
 /// Keeps the machine's addresses in the server's certificate.
-async fn follow_addresses(pki: Arc<Pki>, mut known: Vec<IpAddr>) -> anyhow::Result<()> {
+async fn keep_certificate_addresses_current(
+    pki: Arc<Pki>,
+    mut known: Vec<IpAddr>,
+) -> anyhow::Result<()> {
     loop {
         let addresses = address::all_changed(&known).await?;
         if let Err(error) = pki.set_addresses(addresses.clone()) {

@@ -46,14 +46,14 @@ use commands::{
     agent, backup, check, down, install, key, kubeconfig, lab, learn, member, mesh, repair,
     restore, restore_volume, server, status, token, up, user,
 };
-use supervise::Next;
+use supervise::AfterStop;
 
 /// Exit code of a command that failed.
-const FAILED: u8 = 1;
+const EXIT_FAILED: u8 = 1;
 /// Exit code of an invalid command line, the same as clap's.
-const USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 /// Exit code with which a service tells systemd that another start would fail as well.
-const NEEDS_REPAIR: u8 = 78;
+const EXIT_NEEDS_REPAIR: u8 = 78;
 
 /// Parses the command line, runs the command, and reports an error on one line.
 /// Called as `skiffctl`, it is that program: packages have only one.
@@ -68,72 +68,80 @@ pub fn main() -> ExitCode {
     }
     let arguments = match config_file::expand(std::env::args_os().collect()) {
         Ok(arguments) => arguments,
-        Err(error) => return fail(&error, USAGE),
+        Err(error) => return report_failure(&error, EXIT_USAGE),
     };
-    let matches = crate::help::parse(Cli::command, &arguments).unwrap_or_else(|error| error.exit());
-    scopes::declare(&matches);
+    let matches = crate::help::parse_command_line(Cli::command, &arguments)
+        .unwrap_or_else(|error| error.exit());
+    scopes::declare_advice_scopes(&matches);
     // Before the command, which may become another user.
     let is_root = skiff_advice::is_root();
-    match run(&matches) {
+    match dispatch_subcommand(&matches) {
         Ok(code) => code,
         Err(error)
             if error.downcast_ref().is_some_and(Refused::needs_repair)
                 && std::env::var_os("NOTIFY_SOCKET").is_some() =>
         {
-            fail(&error, NEEDS_REPAIR)
+            report_failure(&error, EXIT_NEEDS_REPAIR)
         }
-        Err(error) if !is_root && is_denied(&error) => {
+        Err(error) if !is_root && is_permission_denied(&error) => {
             // The variable may have chosen the cluster.
             let again = skiff_advice::repeat_with_sudo(&["KUBECONFIG"]);
-            fail(&anyhow::anyhow!("{error:#}; to do it as root, run `{again}`"), FAILED)
+            report_failure(
+                &anyhow::anyhow!("{error:#}; to do it as root, run `{again}`"),
+                EXIT_FAILED,
+            )
         }
-        Err(error) => fail(&error, FAILED),
+        Err(error) => report_failure(&error, EXIT_FAILED),
     }
 }
 
 /// Whether the system has refused access to a file or a port.
-fn is_denied(error: &anyhow::Error) -> bool {
+fn is_permission_denied(error: &anyhow::Error) -> bool {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
     causes.any(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
 }
 
-fn fail(error: &anyhow::Error, code: u8) -> ExitCode {
-    if crate::console::is_closed(error) {
-        return ExitCode::from(crate::console::CLOSED);
+fn report_failure(error: &anyhow::Error, code: u8) -> ExitCode {
+    if crate::console::is_stdout_closed(error) {
+        return ExitCode::from(crate::console::EXIT_STDOUT_CLOSED);
     }
     eprintln!("skiff: error: {error:#}");
     ExitCode::from(code)
 }
 
-fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+fn dispatch_subcommand(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     // These commands are no variants of `Command`, which other crates match exhaustively.
     match matches.subcommand() {
         Some(("key", matches)) => {
             let mut args = key::KeyArgs::from_arg_matches(matches)?;
-            if cluster_dir::is_default(matches) {
-                args.master.data_dir = cluster_dir::find();
+            if cluster_dir::is_data_dir_default(matches) {
+                args.master.data_dir = cluster_dir::find_cluster_dir();
             }
-            wait_for("warn", key::run(args))
+            run_with_text_log("warn", key::run(args))
         }
-        Some(("member", matches)) if repair::is_given(matches) => {
-            wait_for(repair::LOG, repair::run(matches))
+        Some(("member", matches)) if repair::is_repair_subcommand(matches) => {
+            run_with_text_log(repair::LOG_FILTER, repair::run(matches))
         }
-        Some(("user", matches)) => wait_for("warn", user::run(parse(matches)?)),
-        Some(("kubeconfig", matches)) => wait_for("warn", kubeconfig::run(parse(matches)?)),
+        Some(("user", matches)) => run_with_text_log("warn", user::run(parse_args(matches)?)),
+        Some(("kubeconfig", matches)) => {
+            run_with_text_log("warn", kubeconfig::run(parse_args(matches)?))
+        }
         Some(("move-node", matches)) => {
             let mut args = node::cluster_identity::MoveArgs::from_arg_matches(matches)?;
-            if cluster_dir::is_default(matches) {
-                args.data_dir = cluster_dir::of_node();
+            if cluster_dir::is_data_dir_default(matches) {
+                args.data_dir = cluster_dir::node_data_dir();
             }
             node::cluster_identity::move_node(args)
         }
-        Some(("restore", matches)) if restore_volume::is_asked(matches) => {
-            wait_for("warn", restore_volume::run(parse(matches)?, matches))
+        Some(("restore", matches)) if restore_volume::has_volume_flag(matches) => {
+            run_with_text_log("warn", restore_volume::run(parse_args(matches)?, matches))
         }
-        Some(("learn", matches)) => return wait_for("warn", learn::run(parse(matches)?)),
+        Some(("learn", matches)) => {
+            return run_with_text_log("warn", learn::run(parse_args(matches)?));
+        }
         Some(("mesh", matches)) => {
             let args = mesh::MeshArgs::from_arg_matches(matches)?;
-            wait_for(&args.log.clone(), mesh::run(args))
+            run_with_text_log(&args.log.clone(), mesh::run(args))
         }
         Some(("version", _)) => {
             print!("{}", Cli::command().render_version());
@@ -145,57 +153,57 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn parse<Args: FromArgMatches>(matches: &ArgMatches) -> Result<Args, clap::Error> {
+fn parse_args<Args: FromArgMatches>(matches: &ArgMatches) -> Result<Args, clap::Error> {
     Args::from_arg_matches(matches)
 }
 
 /// Runs a variant of [`Command`].
 fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let mut cli = Cli::from_arg_matches(matches)?;
-    cluster_dir::resolve(&mut cli.command, matches);
+    cluster_dir::resolve_default_data_dir(&mut cli.command, matches);
     if let Err(error) = cli.check() {
-        return Ok(fail(&anyhow::Error::msg(error), USAGE));
+        return Ok(report_failure(&anyhow::Error::msg(error), EXIT_USAGE));
     }
-    if let Err(error) = args::backups::check(matches, install::master_setting) {
-        return Ok(fail(&error, USAGE));
+    if let Err(error) = args::backups::require_backup_dir(matches, install::master_setting) {
+        return Ok(report_failure(&error, EXIT_USAGE));
     }
-    let containers = || args::container::options(matches);
+    let containers = || args::container::read_container_options(matches);
     match cli.command {
         Command::Up(args) => {
-            let mut master = args::master::of_up(matches, args.common, args.cluster);
+            let mut master = args::master::server_args_for_up(matches, args.common, args.cluster);
             let options = MasterOptions::read(matches, &mut master.common);
             let common = master.common.clone();
-            let is_quiet = wants_no_log(matches);
-            daemon(&common, is_quiet, up::run(master, args.node, options, containers()))
-                .map(|()| guidance::stopped(&common))
+            let is_quiet = should_hide_log(matches);
+            run_daemon(&common, is_quiet, up::run(master, args.node, options, containers()))
+                .map(|()| guidance::print_stop_notice(&common))
         }
         Command::Server(mut args) => {
             let options = MasterOptions::read(matches, &mut args.common);
-            daemon(&args.common.clone(), false, server::run(args, options))
+            run_daemon(&args.common.clone(), false, server::run(args, options))
         }
         Command::Agent(mut args) => {
-            let bind = args::master::bind_address(matches, &mut args.common);
+            let bind = args::master::read_bind_address(matches, &mut args.common);
             let common = args.common.clone();
-            daemon(&common, false, agent::run(args, bind, containers()))
-                .map(|()| guidance::stopped(&common))
+            run_daemon(&common, false, agent::run(args, bind, containers()))
+                .map(|()| guidance::print_stop_notice(&common))
         }
-        Command::Gateway(args) => wait_for(&args.log.clone(), gateway::run(args)),
-        Command::Down(args) => wait_for("warn", down::run(args)),
-        Command::Token(args) => wait_for("warn", token::run(args)),
-        Command::Member(args) => wait_for("warn", member::run(args)),
-        Command::Status(args) => wait_for("warn", status::run(args)),
-        Command::Backup(args) => wait_for("warn", backup::run(args, matches)),
+        Command::Gateway(args) => run_with_text_log(&args.log.clone(), gateway::run(args)),
+        Command::Down(args) => run_with_text_log("warn", down::run(args)),
+        Command::Token(args) => run_with_text_log("warn", token::run(args)),
+        Command::Member(args) => run_with_text_log("warn", member::run(args)),
+        Command::Status(args) => run_with_text_log("warn", status::run(args)),
+        Command::Backup(args) => run_with_text_log("warn", backup::run(args, matches)),
         Command::Restore(args) => {
             let given = matches.subcommand().map_or(matches, |(_, given)| given);
-            wait_for(repair::LOG, restore::run(&args, given))
+            run_with_text_log(repair::LOG_FILTER, restore::run(&args, given))
         }
         // `run` has taken it.
         Command::Lab(_) => Ok(()),
-        Command::Check(args) => return wait_for("error", check::run(args)),
-        Command::Install(args) => wait_for("warn", install::install(args)),
-        Command::Uninstall(args) => wait_for("warn", install::uninstall(args)),
+        Command::Check(args) => return run_with_text_log("error", check::run(args)),
+        Command::Install(args) => run_with_text_log("warn", install::install(args)),
+        Command::Uninstall(args) => run_with_text_log("warn", install::uninstall(args)),
         Command::Completion { shell } => {
-            let text = crate::manual::completions(Cli::command(), shell);
+            let text = crate::manual::completion_script(Cli::command(), shell);
             Ok(io::stdout().write_all(&text)?)
         }
     }?;
@@ -203,7 +211,7 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
 }
 
 /// Restarts in place, which keeps the process id by which service managers know the daemon.
-fn restart(variable: Option<(&str, String)>) -> anyhow::Result<()> {
+fn restart_process(variable: Option<(&str, String)>) -> anyhow::Result<()> {
     let mut arguments = std::env::args_os();
     let mut again = std::process::Command::new("/proc/self/exe");
     if let Some(name) = arguments.next() {
@@ -214,7 +222,7 @@ fn restart(variable: Option<(&str, String)>) -> anyhow::Result<()> {
 }
 
 /// Whether a person watches who has not asked for a log by a flag, a variable or the config file.
-fn wants_no_log(skiff: &ArgMatches) -> bool {
+fn should_hide_log(skiff: &ArgMatches) -> bool {
     let Some((_, flags)) = skiff.subcommand() else { return false };
     let is_default = |id: &str| flags.value_source(id) == Some(ValueSource::DefaultValue);
     io::stderr().is_terminal() && is_default("log") && is_default("log_format")
@@ -222,15 +230,15 @@ fn wants_no_log(skiff: &ArgMatches) -> bool {
 
 /// Runs a daemon with the log that its flags ask for, and exits or restarts after its stop.
 /// A quiet one shows only problems.
-fn daemon(
+fn run_daemon(
     common: &args::CommonArgs,
     is_quiet: bool,
-    command: impl Future<Output = anyhow::Result<Next>>,
+    command: impl Future<Output = anyhow::Result<AfterStop>>,
 ) -> anyhow::Result<()> {
     match (is_quiet, common.log_format.as_str()) {
-        (true, _) => log_to_stderr("warn", Format::Problems),
-        (false, "json") => log_to_stderr(&common.log, Format::Json),
-        (false, _) => log_to_stderr(&common.log, Format::Lines),
+        (true, _) => log_to_stderr("warn", LogFormat::Problems),
+        (false, "json") => log_to_stderr(&common.log, LogFormat::Json),
+        (false, _) => log_to_stderr(&common.log, LogFormat::Lines),
     }?;
     if let Err(error) = skiff_agent::oom_score::protect() {
         tracing::debug!(%error, "not protected from the OOM killer, which needs CAP_SYS_RESOURCE");
@@ -239,19 +247,22 @@ fn daemon(
         tracing::warn!(%error, "cannot raise the limit of open files; a busy node may run out");
     }
     match block_on(command) {
-        Ok(Next::Exit) => Ok(()),
-        Ok(Next::StartAgain) => restart(None),
-        Err(error) if error.is::<skiff_agent::PodCidrChanged>() => restart(None),
-        Err(error) if error.is::<supervise::AddressChanged>() => restart(None),
-        Err(error) if error.is::<node::cluster_identity::Moved>() => restart(None),
+        Ok(AfterStop::Exit) => Ok(()),
+        Ok(AfterStop::StartAgain) => restart_process(None),
+        Err(error) if error.is::<skiff_agent::PodCidrChanged>() => restart_process(None),
+        Err(error) if error.is::<supervise::AddressChanged>() => restart_process(None),
+        Err(error) if error.is::<node::cluster_identity::NodeMoved>() => restart_process(None),
         Err(error) => Err(error),
     }
 }
 
 /// Runs a short command with a log for people.
-fn wait_for<T>(log: &str, command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    log_to_stderr(log, Format::Lines)?;
-    block_on(command).map_err(token::explain)
+fn run_with_text_log<T>(
+    log: &str,
+    command: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    log_to_stderr(log, LogFormat::Lines)?;
+    block_on(command).map_err(token::explain_connection_error)
 }
 
 /// Runs a command on a runtime with two threads: Skiff's target machines have
@@ -272,23 +283,23 @@ fn block_on_boxed<T>(command: LocalBoxFuture<'_, anyhow::Result<T>>) -> anyhow::
 }
 
 /// Form of the log.
-enum Format {
+enum LogFormat {
     Lines,
     Json,
     Problems,
 }
 
 /// Writes the log to stderr; stdout is for results.
-fn log_to_stderr(filter: &str, format: Format) -> anyhow::Result<()> {
-    let targets = log::filter::parse(filter).map_err(|error| {
+fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
+    let targets = log::filter::parse_log_filter(filter).map_err(|error| {
         anyhow::anyhow!("--log {filter}: {error}; try `info` or `info,skiff_agent=debug`")
     })?;
     let colours = io::stderr().is_terminal();
     let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(colours);
     let format = match format {
-        Format::Lines => lines.boxed(),
-        Format::Json => log::json::JsonLog.boxed(),
-        Format::Problems => log::terminal::Problems::install().boxed(),
+        LogFormat::Lines => lines.boxed(),
+        LogFormat::Json => log::json::JsonLog.boxed(),
+        LogFormat::Problems => log::terminal::ProblemsLayer::install().boxed(),
     };
     tracing_subscriber::registry().with(targets).with(format).init();
     // Selects rustls' cryptography library; a second call has no effect.

@@ -12,7 +12,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The same as `LimitNOFILE` of the installed service.
-const WANTED: u64 = 1 << 20;
+const DESIRED_SOFT_LIMIT: u64 = 1 << 20;
 
 /// Raises the limit. Call this before any component starts, because some of them read the limit.
 pub(super) fn raise_limit() -> rustix::io::Result<()> {
@@ -24,7 +24,7 @@ pub(super) fn raise_limit() -> rustix::io::Result<()> {
 }
 
 fn plan_soft_limit(soft: u64, hard: u64) -> u64 {
-    WANTED.min(hard).max(soft)
+    DESIRED_SOFT_LIMIT.min(hard).max(soft)
 }
 
 #[cfg(test)]
@@ -34,7 +34,7 @@ mod tests {
     #[test]
     fn the_soft_limit_rises_to_that_of_the_service_and_never_falls() {
         assert_eq!(plan_soft_limit(1024, 4096), 4096);
-        assert_eq!(plan_soft_limit(1024, 1 << 30), WANTED);
+        assert_eq!(plan_soft_limit(1024, 1 << 30), DESIRED_SOFT_LIMIT);
         assert_eq!(plan_soft_limit(1 << 22, 1 << 30), 1 << 22);
     }
 }

@@ -11,11 +11,11 @@ use skiff_files::Access;
 use skiff_lifecycle::access::{Record, Revocation};
 
 /// The lab's copy of the record.
-const LAB_FILE: &str = "revoked-accounts";
+const LAB_REVOCATIONS_FILE: &str = "revoked-accounts";
 
 /// Records revocations in the cluster of `dir`. Call this before the objects are deleted: after an
 /// interruption between the two steps, nothing would tell which objects they were.
-pub(super) async fn record(
+pub(super) async fn record_revocations(
     dir: &Path,
     client: &Client,
     revocations: &[Revocation],
@@ -33,16 +33,16 @@ pub(super) async fn record(
     let Some(lab) = places.iter().find(|place| place.join("lab.json").exists()) else {
         return Ok(());
     };
-    let mut copy = of_lab(lab)?;
+    let mut copy = read_lab_revocations(lab)?;
     copy.add(revocations);
-    let file = lab.join(LAB_FILE);
+    let file = lab.join(LAB_REVOCATIONS_FILE);
     skiff_files::replace(&file, copy.to_string().as_bytes(), Access::Private)
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// Reads the revocations of the lab in `dir`.
-pub(super) fn of_lab(dir: &Path) -> anyhow::Result<Record> {
-    let file = dir.join(LAB_FILE);
+pub(super) fn read_lab_revocations(dir: &Path) -> anyhow::Result<Record> {
+    let file = dir.join(LAB_REVOCATIONS_FILE);
     match std::fs::read_to_string(&file) {
         Ok(text) => Ok(Record::parse(&text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Record::default()),

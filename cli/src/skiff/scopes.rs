@@ -11,7 +11,7 @@ use skiff_advice::{DATA_DIR, LAB_DIR, Scope, quote};
 use skiff_apiserver::pki::kubeconfig;
 
 /// Commands for the data directory of this machine.
-const OF_MACHINE: &[&str] = &[
+const MACHINE_COMMANDS: &[&str] = &[
     "skiff up",
     "skiff server",
     "skiff agent",
@@ -24,7 +24,7 @@ const OF_MACHINE: &[&str] = &[
 ];
 
 /// Commands that ask a master.
-const OF_MASTER: &[&str] = &[
+const MASTER_COMMANDS: &[&str] = &[
     "skiff token",
     "skiff member",
     "skiff key",
@@ -35,14 +35,14 @@ const OF_MASTER: &[&str] = &[
 ];
 
 /// Declares the scopes for a command line.
-pub(super) fn declare(skiff: &ArgMatches) {
+pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
     let Some((command, flags)) = skiff.subcommand() else { return };
     let path = |flags: &ArgMatches, id: &str| flags.try_get_one::<PathBuf>(id).ok()?.cloned();
     let given = match command {
         "learn" => return,
         "lab" => path(flags, "dir"),
         "install" => flags.subcommand().and_then(|(_, service)| path(service, "data_dir")),
-        "user" => path(flags, "data_dir").or_else(super::cluster_dir::of_shell),
+        "user" => path(flags, "data_dir").or_else(super::cluster_dir::dir_from_environment),
         _ => path(flags, "data_dir"),
     };
     let dir = given.as_deref().unwrap_or(DATA_DIR.default_path());
@@ -51,17 +51,20 @@ pub(super) fn declare(skiff: &ArgMatches) {
     let with_dir = |commands| Scope::new(commands, needs_root, vec![DATA_DIR.with(dir)]);
     let mut scopes = match command {
         "lab" => {
-            vec![Scope::new(&["skiff lab"], true, vec![LAB_DIR.with(dir)]), with_dir(OF_MASTER)]
+            vec![
+                Scope::new(&["skiff lab"], true, vec![LAB_DIR.with(dir)]),
+                with_dir(MASTER_COMMANDS),
+            ]
         }
         "up" | "server" | "agent" | "down" | "restore" | "move-node" | "install" | "uninstall" => {
             let of_files = Scope::new(&["skiff install", "skiff uninstall"], true, Vec::new());
-            vec![with_dir(OF_MACHINE), of_files]
+            vec![with_dir(MACHINE_COMMANDS), of_files]
         }
         // The advice of a repair names its directory, unless it is for another machine.
-        "member" if super::commands::repair::is_given(flags) => Vec::new(),
+        "member" if super::commands::repair::is_repair_subcommand(flags) => Vec::new(),
         // The advice of a node's check is for its master.
-        "check" if !super::access::is_master(dir) => Vec::new(),
-        _ => vec![with_dir(OF_MASTER)],
+        "check" if !super::access::is_master_dir(dir) => Vec::new(),
+        _ => vec![with_dir(MASTER_COMMANDS)],
     };
     scopes.push(Scope::new(&["skiff member", "skiff restore"], needs_root, Vec::new()));
     // The advice of a restore about access names its directory.
@@ -104,11 +107,12 @@ mod tests {
         let default = |command: &str, flag: &str| {
             let mut words = command.split(' ').skip(1).take_while(|word| *word != "BACKUP");
             let found = words.try_fold(&skiff, |parent, name| parent.find_subcommand(name));
-            let flag = found.unwrap().get_arguments().find(|it| it.get_long() == Some(flag));
+            let flag =
+                found.unwrap().get_arguments().find(|argument| argument.get_long() == Some(flag));
             let values = flag.unwrap_or_else(|| panic!("{command}")).get_default_values();
             values.first().map(|value| PathBuf::from(AsRef::<OsStr>::as_ref(value)))
         };
-        for &command in OF_MACHINE.iter().chain(OF_MASTER) {
+        for &command in MACHINE_COMMANDS.iter().chain(MASTER_COMMANDS) {
             assert!(default(command, "data-dir").is_none_or(|dir| dir == DATA_DIR.default_path()));
         }
         assert_eq!(default("skiff lab", "dir").unwrap(), LAB_DIR.default_path());

@@ -17,17 +17,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 /// Time-out for the end of all tasks.
-const GRACE: Duration = Duration::from_secs(10);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
 /// Time in which a task ends after others have noticed its failure.
-const FAILURE_GRACE: Duration = Duration::from_millis(200);
+const FAILED_TASK_EXIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Exit code after a second signal during the stop.
-const ENDED_EARLY: i32 = 1;
+const EXIT_INTERRUPTED: i32 = 1;
 
 /// Action after a daemon's clean stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum AfterStop {
     /// Exit: a signal asked it to stop.
     Exit,
     /// Restart: the machine has a new address, and too many parts use the old
@@ -35,10 +35,10 @@ pub(super) enum Next {
     StartAgain,
 }
 
-impl Next {
+impl AfterStop {
     /// Returns the error of an unclean stop before an exit. A restart works
     /// after a power cut too, so it does not depend on a clean stop.
-    pub(super) fn unless(self, stopped: anyhow::Result<()>) -> anyhow::Result<Self> {
+    pub(super) fn with_stop_result(self, stopped: anyhow::Result<()>) -> anyhow::Result<Self> {
         match (self, stopped) {
             (Self::Exit, Err(error)) => Err(error),
             (Self::StartAgain, Err(error)) => {
@@ -57,9 +57,9 @@ pub(super) struct AddressChanged;
 
 /// Signals that ask a daemon to stop. Their handlers stay until the process
 /// ends: the default action is never restored.
-struct Signals([Option<Signal>; 2]);
+struct StopSignals([Option<Signal>; 2]);
 
-impl Signals {
+impl StopSignals {
     fn new() -> Self {
         Self([SignalKind::terminate(), SignalKind::interrupt()].map(|kind| {
             let listening = signal(kind);
@@ -70,16 +70,16 @@ impl Signals {
     }
 
     /// Waits for a signal, including one since the last call.
-    async fn next(&mut self) {
+    async fn wait_for_signal(&mut self) {
         let [terminate, interrupt] = &mut self.0;
         tokio::select! {
-            () = received(terminate) => {}
-            () = received(interrupt) => {}
+            () = receive_signal(terminate) => {}
+            () = receive_signal(interrupt) => {}
         }
     }
 }
 
-async fn received(signal: &mut Option<Signal>) {
+async fn receive_signal(signal: &mut Option<Signal>) {
     let Some(signal) = signal else { return pending().await };
     if signal.recv().await.is_none() {
         pending().await
@@ -88,10 +88,10 @@ async fn received(signal: &mut Option<Signal>) {
 
 /// Tasks of a daemon.
 pub(super) struct Supervisor {
-    signals: Signals,
+    signals: StopSignals,
     tasks: JoinSet<(&'static str, anyhow::Result<()>)>,
     /// The address that the daemon has chosen itself.
-    watched: Option<IpAddr>,
+    watched_address: Option<IpAddr>,
     /// Cancelled when the daemon stops.
     pub(super) cancel: CancellationToken,
 }
@@ -99,7 +99,7 @@ pub(super) struct Supervisor {
 impl Supervisor {
     pub(super) fn new() -> Self {
         let cancel = CancellationToken::new();
-        Self { signals: Signals::new(), tasks: JoinSet::new(), watched: None, cancel }
+        Self { signals: StopSignals::new(), tasks: JoinSet::new(), watched_address: None, cancel }
     }
 
     /// Adds a task that runs until cancelled.
@@ -150,7 +150,7 @@ impl Supervisor {
         current: IpAddr,
         moved: impl Future<Output = anyhow::Result<IpAddr>> + Send + 'static,
     ) {
-        self.watched = Some(current).filter(|current| !is_lost(*current));
+        self.watched_address = Some(current).filter(|current| !is_address_lost(*current));
         self.spawn_cancellable("address watch", async move {
             let address = moved.await?;
             warn!(%current, %address, "this machine has another address, restarting with it");
@@ -167,17 +167,17 @@ impl Supervisor {
             result = until => match result {
                 Ok(value) => Ok(Some(value)),
                 // It may have waited for a task that fails; the task knows why.
-                Err(error) => match timeout(FAILURE_GRACE, self.tasks.join_next()).await {
-                    Ok(Some(ended)) => Err(unexpected_end(ended)),
+                Err(error) => match timeout(FAILED_TASK_EXIT_TIMEOUT, self.tasks.join_next()).await {
+                    Ok(Some(ended)) => Err(error_for_exited_task(ended)),
                     _ => Err(error),
                 },
             },
-            () = self.signals.next() => Ok(None),
-            Some(ended) = self.tasks.join_next() => Err(unexpected_end(ended)),
+            () = self.signals.wait_for_signal() => Ok(None),
+            Some(ended) = self.tasks.join_next() => Err(error_for_exited_task(ended)),
         };
         // The watch lets a change settle, so a task that needs the address fails before it.
-        ended.map_err(|error| match self.watched {
-            Some(current) if is_lost(current) && !error.is::<AddressChanged>() => {
+        ended.map_err(|error| match self.watched_address {
+            Some(current) if is_address_lost(current) && !error.is::<AddressChanged>() => {
                 warn!(%current, %error, "this machine has lost its address, restarting");
                 AddressChanged.into()
             }
@@ -188,16 +188,17 @@ impl Supervisor {
     /// Waits for a signal, the end of a task, or a new address of the machine.
     /// `given` are addresses set by the user, which never change. `pick` finds the first
     /// address; the second is on the same interface.
-    pub(super) async fn serve(
+    pub(super) async fn wait_for_stop_or_restart(
         &mut self,
         given: Option<Ips>,
         current: Ips,
         pick: impl Fn() -> anyhow::Result<IpAddr>,
-    ) -> anyhow::Result<Next> {
+    ) -> anyhow::Result<AfterStop> {
         let first = current.primary();
         let moved = async |ip: Option<IpAddr>| {
-            let is_given =
-                |ip: &IpAddr| given.is_some_and(|given| given.iter().any(|own| own == *ip));
+            let is_given = |ip: &IpAddr| {
+                given.is_some_and(|given| given.iter().any(|given_ip| given_ip == *ip))
+            };
             let Some(ip) = ip.filter(|ip| !is_given(ip)) else { return pending().await };
             let beside = || {
                 address::beside(first, Family::of(ip)).ok_or_else(|| anyhow::anyhow!("no address"))
@@ -211,10 +212,10 @@ impl Supervisor {
             }
         };
         let Some(address) = self.wait_until(either).await? else {
-            return Ok(Next::Exit);
+            return Ok(AfterStop::Exit);
         };
         warn!(%current, %address, "this machine has another address, restarting with it");
-        Ok(Next::StartAgain)
+        Ok(AfterStop::StartAgain)
     }
 
     /// Stops all tasks and waits for them. A second signal ends the wait, and a
@@ -233,8 +234,8 @@ impl Supervisor {
             }
         };
         let drained = tokio::select! {
-            drained = timeout(GRACE, drain) => drained.is_ok(),
-            () = self.signals.next() => false,
+            drained = timeout(SHUTDOWN_GRACE, drain) => drained.is_ok(),
+            () = self.signals.wait_for_signal() => false,
         };
         if !drained {
             warn!(unfinished = self.tasks.len(), "grace period over, aborting");
@@ -242,9 +243,9 @@ impl Supervisor {
         }
         let mut signals = self.signals;
         let ending = async move {
-            signals.next().await;
+            signals.wait_for_signal().await;
             warn!("another signal, ending at once");
-            std::process::exit(ENDED_EARLY);
+            std::process::exit(EXIT_INTERRUPTED);
         };
         tokio::spawn(ending.boxed());
         if !failed.is_empty() {
@@ -255,11 +256,11 @@ impl Supervisor {
     }
 }
 
-fn is_lost(address: IpAddr) -> bool {
+fn is_address_lost(address: IpAddr) -> bool {
     matches!(local::interface_with(address), Ok(None))
 }
 
-fn unexpected_end(
+fn error_for_exited_task(
     ended: Result<(&'static str, anyhow::Result<()>), tokio::task::JoinError>,
 ) -> anyhow::Error {
     let error = match ended {
@@ -293,6 +294,6 @@ mod tests {
         raise(Signal::SIGINT).unwrap();
         let begun = Instant::now();
         supervisor.stop().await.unwrap();
-        assert!(begun.elapsed() < scaled(GRACE / 2), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < scaled(SHUTDOWN_GRACE / 2), "{:?}", begun.elapsed());
     }
 }

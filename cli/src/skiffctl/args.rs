@@ -23,11 +23,11 @@ pub struct Cli {
 }
 
 /// Heading of the flags that every `--help` repeats.
-const GLOBAL: &str = "Global options";
+const GLOBAL_FLAGS_HEADING: &str = "Global options";
 
 /// Flags of every verb.
 #[derive(Debug, Clone, Default, Args)]
-#[command(next_help_heading = GLOBAL)]
+#[command(next_help_heading = GLOBAL_FLAGS_HEADING)]
 pub(crate) struct GlobalArgs {
     /// Kubeconfig file [default: $KUBECONFIG, ~/.kube/config, /var/lib/skiff/admin.kubeconfig]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
@@ -135,7 +135,7 @@ pub(crate) enum DryRun {
 impl DryRun {
     /// Finds the dry run of a command line, whichever verb declares the flag. `--local`
     /// and `diff` are dry runs too.
-    pub(super) fn of(matches: &ArgMatches) -> anyhow::Result<Self> {
+    pub(super) fn from_matches(matches: &ArgMatches) -> anyhow::Result<Self> {
         let given = matches.try_get_one("dry_run").ok().flatten().copied().unwrap_or_default();
         let local = matches!(matches.try_get_one("local"), Ok(Some(&true)));
         match (given, matches.subcommand()) {
@@ -144,7 +144,7 @@ impl DryRun {
             }
             _ if local => Ok(Self::Client),
             (Self::None, Some(("diff", _))) => Ok(Self::Server),
-            (Self::None, Some((_, below))) => Self::of(below),
+            (Self::None, Some((_, subcommand_matches))) => Self::from_matches(subcommand_matches),
             _ => Ok(given),
         }
     }
@@ -177,7 +177,7 @@ pub(crate) struct ValidateArgs {
 
 impl ValidateArgs {
     /// Value of the query parameter `fieldValidation`.
-    pub(super) fn level(&self) -> &'static str {
+    pub(super) fn field_validation(&self) -> &'static str {
         match self.validate.as_str() {
             "ignore" | "false" => "Ignore",
             "warn" => "Warn",
@@ -187,7 +187,7 @@ impl ValidateArgs {
 }
 
 /// Parses global flags alone, as completions need them.
-pub(super) fn global_of(flags: &[String]) -> GlobalArgs {
+pub(super) fn parse_global_flags(flags: &[String]) -> GlobalArgs {
     let line = ["skiffctl", "version"].map(str::to_owned).into_iter().chain(flags.iter().cloned());
     Cli::try_parse_from(line).map(|cli| cli.global).unwrap_or_default()
 }
@@ -198,84 +198,89 @@ pub(super) fn global_of(flags: &[String]) -> GlobalArgs {
 ///
 /// A switch that is false is left out. So a flag whose default is true, or whose
 /// absence has a meaning, has to take a value (`ArgAction::Set`).
-pub(super) fn normalize(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
+pub(super) fn normalize_command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut command = Cli::command();
     command.build();
-    normalize_for(&command, words)
+    normalize_for_command(&command, words)
 }
 
 /// The work of [`normalize`], for a command line that is built already.
-pub(crate) fn normalize_for(
+pub(crate) fn normalize_for_command(
     program: &clap::Command,
     words: impl Iterator<Item = OsString>,
 ) -> Vec<OsString> {
-    let mut current = program;
-    let mut normal: Vec<OsString> = Vec::new();
+    let mut current_command = program;
+    let mut normalized: Vec<OsString> = Vec::new();
     // Flags of `create` may precede its generator, which moves to this place.
-    let mut generator_at = None;
+    let mut create_subcommand_index = None;
     let mut words = words.peekable();
-    normal.extend(words.next());
+    normalized.extend(words.next());
     while let Some(word) = words.next() {
         let Some(text) = word.to_str() else {
-            normal.push(word);
+            normalized.push(word);
             continue;
         };
         if text == "--" {
-            normal.push(word);
-            normal.extend(words);
+            normalized.push(word);
+            normalized.extend(words);
             break;
         }
-        if let Some(below) = current.find_subcommand(text) {
-            current = below;
-            let at = generator_at.unwrap_or(normal.len());
-            generator_at = (generator_at.is_some() || text == "create").then_some(at + 1);
-            normal.insert(at, word);
+        if let Some(subcommand) = current_command.find_subcommand(text) {
+            current_command = subcommand;
+            let index = create_subcommand_index.unwrap_or(normalized.len());
+            create_subcommand_index =
+                (create_subcommand_index.is_some() || text == "create").then_some(index + 1);
+            normalized.insert(index, word);
             continue;
         }
         let is_user = text == "--user" || text.starts_with("--user=");
-        if is_user && current.get_arguments().any(|arg| arg.get_id() == "subject_user") {
-            normal.push(text.replacen("--user", "--subject-user", 1).into());
+        if is_user && current_command.get_arguments().any(|arg| arg.get_id() == "subject_user") {
+            normalized.push(text.replacen("--user", "--subject-user", 1).into());
             continue;
         }
         if text == "--dry-run" {
             let next = words.peek().and_then(|next| next.to_str());
             let has_value = next.is_some_and(|next| ["none", "client", "server"].contains(&next));
-            normal.push(if has_value { word } else { "--dry-run=client".into() });
+            normalized.push(if has_value { word } else { "--dry-run=client".into() });
             continue;
         }
         let (flag, value) = text.split_once('=').unwrap_or((text, ""));
-        let arg = current.get_arguments().find(|arg| spells(flag, arg));
-        match (arg, go_bool(value)) {
+        let arg = current_command.get_arguments().find(|arg| is_name_of_flag(flag, arg));
+        match (arg, parse_go_bool(value)) {
             (Some(arg), Some(on)) if matches!(arg.get_action(), ArgAction::SetTrue) => {
                 // The last mention of a switch counts.
-                normal.retain(|earlier| !spells(&earlier.to_string_lossy(), arg));
-                normal.extend(on.then(|| flag.into()));
+                normalized.retain(|earlier| !is_name_of_flag(&earlier.to_string_lossy(), arg));
+                normalized.extend(on.then(|| flag.into()));
             }
-            (Some(arg), Some(on)) if allows(arg, "true") => {
-                normal.push(format!("{flag}={on}").into())
+            (Some(arg), Some(on)) if has_possible_value(arg, "true") => {
+                normalized.push(format!("{flag}={on}").into())
             }
             // An optional value must not swallow the type in `delete --wait pod web`.
-            (Some(arg), _) if flag == text && allows(arg, "true") && !needs_value(arg) => {
+            (Some(arg), _)
+                if flag == text && has_possible_value(arg, "true") && !needs_value(arg) =>
+            {
                 let is_value = |next: &OsString| {
-                    !arg.is_require_equals_set() && allows(arg, &next.to_string_lossy())
+                    !arg.is_require_equals_set() && has_possible_value(arg, &next.to_string_lossy())
                 };
                 let value = words.next_if(is_value).unwrap_or_else(|| "true".into());
-                normal.push(format!("{flag}={}", value.display()).into());
+                normalized.push(format!("{flag}={}", value.display()).into());
             }
             // The next word is a value, even if a verb has the same name.
             (Some(arg), _) if flag == text && needs_value(arg) => {
                 // clap would take it for a flag.
-                if let Some(value) = words.next_if(|next| is_value_with_hyphen(next, current)) {
-                    normal.push(format!("{flag}={}", value.display()).into());
+                if let Some(value) =
+                    words.next_if(|next| is_value_with_hyphen(next, current_command))
+                {
+                    normalized.push(format!("{flag}={}", value.display()).into());
                     continue;
                 }
-                normal.push(word);
-                normal.extend(words.next());
+                normalized.push(word);
+                normalized.extend(words.next());
             }
-            _ => normal.push(word),
+            _ => normalized.push(word),
         }
     }
-    normal
+    normalized
 }
 
 /// A word such as `-1`. A flag stays one: `-n $UNSET --dry-run` has to fail.
@@ -283,11 +288,11 @@ fn is_value_with_hyphen(word: &std::ffi::OsStr, command: &clap::Command) -> bool
     let start: String = word.to_string_lossy().chars().take(2).collect();
     start.starts_with('-')
         && !start.ends_with('-')
-        && !command.get_arguments().any(|arg| spells(&start, arg))
+        && !command.get_arguments().any(|arg| is_name_of_flag(&start, arg))
 }
 
 /// Whether a word is the long or the short form of a flag.
-fn spells(word: &str, arg: &Arg) -> bool {
+fn is_name_of_flag(word: &str, arg: &Arg) -> bool {
     match word.strip_prefix("--") {
         Some(long) => arg.get_long_and_visible_aliases().is_some_and(|all| all.contains(&long)),
         None => arg.get_short().is_some_and(|short| word.chars().eq(['-', short])),
@@ -295,7 +300,7 @@ fn spells(word: &str, arg: &Arg) -> bool {
 }
 
 /// Whether a flag takes a value from a list that has this one.
-fn allows(arg: &Arg, value: &str) -> bool {
+fn has_possible_value(arg: &Arg, value: &str) -> bool {
     arg.get_action().takes_values()
         && arg.get_possible_values().iter().any(|known| known.matches(value, false))
 }
@@ -305,7 +310,7 @@ fn needs_value(arg: &Arg) -> bool {
 }
 
 /// Parses a boolean like Go's flags.
-fn go_bool(text: &str) -> Option<bool> {
+fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -330,8 +335,9 @@ mod tests {
         let mut commands: Vec<&clap::Command> = root.get_subcommands().collect();
         while let Some(command) = commands.pop() {
             // Its value would also be that of the global flag.
-            let own = command.get_arguments().filter(|arg| !arg.is_global_set());
-            for arg in own.filter(|arg| arg.get_id() != "help" && arg.get_id() != "version") {
+            let local_flags = command.get_arguments().filter(|arg| !arg.is_global_set());
+            for arg in local_flags.filter(|arg| arg.get_id() != "help" && arg.get_id() != "version")
+            {
                 assert!(!names.contains(arg.get_id()), "{}: {}", command.get_name(), arg.get_id());
             }
             commands.extend(command.get_subcommands());
@@ -339,25 +345,25 @@ mod tests {
     }
 
     /// Verb, name and help of a flag. Subcommands that share a declaration share these.
-    fn identity(verb: &clap::Command, arg: &Arg) -> String {
+    fn flag_identity(verb: &clap::Command, arg: &Arg) -> String {
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
         format!("{} --{}: {help}", verb.get_name(), arg.get_long().unwrap_or_default())
     }
 
     /// The flags of a command and its subcommands that their own code has to honour.
-    fn own_flags(command: &clap::Command) -> Vec<&Arg> {
+    fn verb_specific_flags(command: &clap::Command) -> Vec<&Arg> {
         // The same code reads these for all verbs; the group's other flags show that it runs.
         const SHARED: [(&str, &[&str]); 3] = [
             ("SelectArgs", &["filename", "field_selector", "all", "all_namespaces"]),
             ("FileArgs", &["recursive", "kustomize"]),
             ("WriteArgs", &["show_managed_fields"]),
         ];
-        let has = |name: &str| command.get_groups().any(|group| group.get_id() == name);
+        let has_group = |name: &str| command.get_groups().any(|group| group.get_id() == name);
         let is_shared =
-            |id: &str| SHARED.iter().any(|(group, ids)| has(group) && ids.contains(&id));
+            |id: &str| SHARED.iter().any(|(group, ids)| has_group(group) && ids.contains(&id));
         (command.get_arguments())
             .filter(|arg| !arg.is_positional() && !is_shared(arg.get_id().as_str()))
-            .chain(command.get_subcommands().flat_map(own_flags))
+            .chain(command.get_subcommands().flat_map(verb_specific_flags))
             .collect()
     }
 
@@ -367,7 +373,8 @@ mod tests {
         let root = Cli::command();
         let mut missing = std::collections::BTreeSet::new();
         for verb in root.get_subcommands() {
-            missing.extend(own_flags(verb).into_iter().map(|arg| identity(verb, arg)));
+            missing
+                .extend(verb_specific_flags(verb).into_iter().map(|arg| flag_identity(verb, arg)));
         }
         let table = include_str!("../../../tests/e2e/skiffctl/lines.txt");
         let table = table.replace("--user=", "--subject-user=");
@@ -377,8 +384,8 @@ mod tests {
             let mut command = verb;
             for word in words {
                 command = command.find_subcommand(word).unwrap_or(command);
-                if let Some(arg) = command.get_arguments().find(|arg| spells(word, arg)) {
-                    missing.remove(&identity(verb, arg));
+                if let Some(arg) = command.get_arguments().find(|arg| is_name_of_flag(word, arg)) {
+                    missing.remove(&flag_identity(verb, arg));
                 }
             }
         }
@@ -400,17 +407,17 @@ mod tests {
                 if matches!(arg.get_action(), ArgAction::SetTrue) {
                     assert!(arg.get_default_values().is_empty(), "{line} --{long}");
                     given += &format!(" --{long} --{long}=F");
-                } else if allows(arg, "true") {
+                } else if has_possible_value(arg, "true") {
                     given += &format!(" --{long}=F");
                     expected += &format!(" --{long}=false");
                 }
             }
-            let words = normalize(given.split(' ').map(OsString::from));
+            let words = normalize_command_line(given.split(' ').map(OsString::from));
             assert_eq!(words, expected.split(' ').collect::<Vec<_>>());
             commands.extend(
                 command
                     .get_subcommands()
-                    .map(|below| (format!("{line} {}", below.get_name()), below)),
+                    .map(|subcommand| (format!("{line} {}", subcommand.get_name()), subcommand)),
             );
         }
     }
@@ -435,7 +442,7 @@ mod tests {
             ("skiffctl set subject a --user=b", "skiffctl set subject a --subject-user=b"),
         ];
         for (line, expected) in cases {
-            let words = normalize(line.split(' ').map(OsString::from));
+            let words = normalize_command_line(line.split(' ').map(OsString::from));
             let words: Vec<_> = words.iter().filter_map(|word| word.to_str()).collect();
             assert_eq!(words.join(" "), expected);
         }

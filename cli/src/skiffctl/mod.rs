@@ -32,37 +32,38 @@ const FAILED: u8 = 1;
 
 /// Parses the command line and runs the verb.
 pub fn main() -> ExitCode {
-    let words = args::normalize(std::env::args_os());
-    let matches = crate::help::parse(Cli::command, &words).unwrap_or_else(|error| error.exit());
+    let words = args::normalize_command_line(std::env::args_os());
+    let matches =
+        crate::help::parse_command_line(Cli::command, &words).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&error.into()),
+        Err(error) => return report_error(&error.into()),
     };
     // Selects rustls' cryptography library; a second call has no effect.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let code = match runtime.block_on(perform(&matches)) {
+    let code = match runtime.block_on(open_session_and_run_verb(&matches)) {
         Ok(code) => code,
-        Err(error) => fail(&error),
+        Err(error) => report_error(&error),
     };
     // Standard input is read by a thread of its own, which may never end.
     runtime.shutdown_background();
     code
 }
 
-fn fail(error: &anyhow::Error) -> ExitCode {
-    if crate::console::is_closed(error) {
-        return ExitCode::from(crate::console::CLOSED);
+fn report_error(error: &anyhow::Error) -> ExitCode {
+    if crate::console::is_stdout_closed(error) {
+        return ExitCode::from(crate::console::EXIT_STDOUT_CLOSED);
     }
-    eprintln!("{}", shared::errors::explain(error));
-    ExitCode::from(shared::errors::code(error))
+    eprintln!("{}", shared::errors::format_error(error));
+    ExitCode::from(shared::errors::exit_code_of(error))
 }
 
-async fn perform(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+async fn open_session_and_run_verb(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let cli = Cli::from_arg_matches(matches)?;
-    shared::kubeconfig::declare_scope(&cli.global);
+    shared::kubeconfig::declare_advice_scope(&cli.global);
     let session = match cli.command {
         verbs::Command::Config(_) => Session::offline(&cli.global),
-        _ => Session::open(&cli.global, DryRun::of(matches)?).await,
+        _ => Session::open(&cli.global, DryRun::from_matches(matches)?).await,
     };
     let code = cli.command.run(&session).await?;
     Ok(if session.must_fail_for_warnings() { ExitCode::from(FAILED) } else { code })

@@ -153,7 +153,7 @@ verbs! {
     /// Show the types that the server knows
     ApiResources(api_resources::ApiResourcesArgs) => api_resources::run,
     /// Show the API versions that the server knows
-    ApiVersions(api_resources::ApiVersionsArgs) => api_resources::versions,
+    ApiVersions(api_resources::ApiVersionsArgs) => api_resources::print_api_versions,
     /// Serve the API on a local port, with your credentials
     Proxy(proxy::ProxyArgs) => proxy::run,
     /// Print the objects of a directory with a kustomization.yaml
@@ -164,7 +164,7 @@ verbs! {
     Completion(completion::CompletionArgs) => completion::run,
     /// Print completions of a line
     #[command(name = "__complete", hide = true)]
-    Complete(completion::CompleteArgs) => completion::complete,
+    Complete(completion::CompleteArgs) => completion::print_completions,
     /// Show the versions of client and server
     Version(version::VersionArgs) => version::run,
 }

@@ -22,7 +22,7 @@ pub(crate) fn is_given(given: &ArgMatches) -> bool {
 }
 
 /// Refuses everything that leads to a real cluster.
-pub(crate) fn check(args: &ServerArgs) -> anyhow::Result<()> {
+pub(crate) fn refuse_real_cluster(args: &ServerArgs) -> anyhow::Result<()> {
     let dir = &args.common.data_dir;
     ensure!(
         args.join.is_none() && args.cluster.store.store.is_none(),

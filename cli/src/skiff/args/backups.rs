@@ -7,55 +7,58 @@ use clap::{Arg, ArgMatches, value_parser};
 use skiff_api::validation::cron::Schedule;
 use skiff_apiserver::scheduled_backups::{Settings, next};
 
-const DIR: &str = "backup-dir";
-const SCHEDULE: &str = "backup-schedule";
-const KEEP: &str = "backup-keep";
-const VOLUMES: &str = "backup-volumes";
+const DIR_FLAG: &str = "backup-dir";
+const SCHEDULE_FLAG: &str = "backup-schedule";
+const KEEP_FLAG: &str = "backup-keep";
+const VOLUMES_FLAG: &str = "backup-volumes";
 
 /// The flags. They are no fields of `ClusterArgs`, which other crates build by literal.
 pub(crate) fn flags() -> [Arg; 4] {
     let flag = |name, value, variable| Arg::new(name).long(name).value_name(value).env(variable);
     [
-        flag(DIR, "DIR", "SKIFF_BACKUP_DIR")
+        flag(DIR_FLAG, "DIR", "SKIFF_BACKUP_DIR")
             .value_parser(value_parser!(PathBuf))
             .help("Write backups of the cluster's objects to this directory, on a schedule"),
-        flag(SCHEDULE, "CRON", "SKIFF_BACKUP_SCHEDULE")
-            .value_parser(schedule)
+        flag(SCHEDULE_FLAG, "CRON", "SKIFF_BACKUP_SCHEDULE")
+            .value_parser(parse_schedule)
             .help("Times of these backups, as in a CronJob [default: @every 12h]"),
-        flag(KEEP, "N", "SKIFF_BACKUP_KEEP")
+        flag(KEEP_FLAG, "N", "SKIFF_BACKUP_KEEP")
             .value_parser(value_parser!(u16).range(1..))
             .help("Number of these backups that this master keeps [default: 14]"),
-        flag(VOLUMES, "N", "SKIFF_BACKUP_VOLUMES")
+        flag(VOLUMES_FLAG, "N", "SKIFF_BACKUP_VOLUMES")
             .value_parser(value_parser!(u16))
             .help("Also write backups with the files of volumes, and keep N of them [default: 0]"),
     ]
 }
 
 /// Requires a directory for the other flags. `skiff install` may have it among the `installed` ones.
-pub(crate) fn check(
+pub(crate) fn require_backup_dir(
     skiff: &ArgMatches,
     installed: fn(&str) -> Option<String>,
 ) -> anyhow::Result<()> {
     let levels = std::iter::successors(Some(skiff), |level| Some(level.subcommand()?.1));
     let given = levels.last().unwrap_or(skiff);
     let has = |flag: &str| given.try_contains_id(flag).unwrap_or(false);
-    let Some(flag) = [SCHEDULE, KEEP, VOLUMES].into_iter().find(|flag| has(flag)) else {
+    let Some(flag) = [SCHEDULE_FLAG, KEEP_FLAG, VOLUMES_FLAG].into_iter().find(|flag| has(flag))
+    else {
         return Ok(());
     };
-    let in_config =
-        || super::config_file::value_of(given.get_one::<PathBuf>("config")?, DIR).ok()?;
+    let in_config = || {
+        super::config_file::read_flag_value(given.get_one::<PathBuf>("config")?, DIR_FLAG).ok()?
+    };
     let is_install = skiff.subcommand_name() == Some("install");
-    let has_dir = has(DIR) || (is_install && in_config().or_else(|| installed(DIR)).is_some());
-    ensure!(has_dir, "--{flag} needs --{DIR} DIR");
+    let has_dir =
+        has(DIR_FLAG) || (is_install && in_config().or_else(|| installed(DIR_FLAG)).is_some());
+    ensure!(has_dir, "--{flag} needs --{DIR_FLAG} DIR");
     Ok(())
 }
 
-fn schedule(text: &str) -> anyhow::Result<Schedule> {
+fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
     let schedule = Schedule::parse(text)
         .map_err(|error| anyhow!("{error}; expected a schedule such as \"0 3 * * *\" or @daily"))?;
     // A CronJob reads these as one second. Such backups would soon replace all older ones.
     let means_never = text.ends_with("@every 0") || text.contains("@every -");
-    ensure!(!means_never, "the period must be positive; for no backups, leave out --{DIR}");
+    ensure!(!means_never, "the period must be positive; for no backups, leave out --{DIR_FLAG}");
     match next(&schedule, skiff_clock::now()) {
         _ if text.contains("TZ=") => bail!("a schedule has this machine's time zone"),
         None => bail!("this date never comes"),
@@ -64,13 +67,13 @@ fn schedule(text: &str) -> anyhow::Result<Schedule> {
 }
 
 /// The settings and the generations of volumes; `None` if no backups are asked for.
-pub(crate) fn read(given: &ArgMatches) -> Option<(Settings, u16)> {
+pub(crate) fn read_backup_settings(given: &ArgMatches) -> Option<(Settings, u16)> {
     let settings = Settings {
-        dir: given.get_one::<PathBuf>(DIR)?.clone(),
-        schedule: given.get_one(SCHEDULE).cloned().unwrap_or(Schedule::Every(12 * 3600)),
-        keep: given.get_one(KEEP).copied().unwrap_or(14),
+        dir: given.get_one::<PathBuf>(DIR_FLAG)?.clone(),
+        schedule: given.get_one(SCHEDULE_FLAG).cloned().unwrap_or(Schedule::Every(12 * 3600)),
+        keep: given.get_one(KEEP_FLAG).copied().unwrap_or(14),
     };
-    Some((settings, given.get_one(VOLUMES).copied().unwrap_or(0)))
+    Some((settings, given.get_one(VOLUMES_FLAG).copied().unwrap_or(0)))
 }
 
 #[cfg(test)]
@@ -87,16 +90,19 @@ mod tests {
         ] {
             let skiff = <crate::skiff::args::Cli as clap::CommandFactory>::command();
             let given = skiff.try_get_matches_from(line.split(' ')).unwrap();
-            let found = [check(&given, |_| None), check(&given, |_| Some("b".into()))];
-            assert_eq!(found.map(|it| it.is_ok()), expected, "{line}");
+            let results = [
+                require_backup_dir(&given, |_| None),
+                require_backup_dir(&given, |_| Some("b".into())),
+            ];
+            assert_eq!(results.map(|result| result.is_ok()), expected, "{line}");
         }
     }
 
     #[test]
     fn a_schedule_must_have_a_next_time() {
-        assert!(schedule("0 3 * * *").is_ok() && schedule("@every 90s").is_ok());
+        assert!(parse_schedule("0 3 * * *").is_ok() && parse_schedule("@every 90s").is_ok());
         for refused in ["12h", "0 0 30 2 *", "TZ=UTC 0 3 * * *", "", "@every 0", "@every -1h"] {
-            assert!(schedule(refused).is_err(), "{refused}");
+            assert!(parse_schedule(refused).is_err(), "{refused}");
         }
     }
 }

@@ -31,28 +31,29 @@ use super::Cli;
 /// with that flag. Joins the lists of repeated flags.
 pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     let skiff = Cli::command();
-    let arguments = join_lists(arguments, &skiff);
-    let name = subcommand(&arguments).and_then(|place| arguments[place].to_str());
+    let arguments = merge_repeated_lists(arguments, &skiff);
+    let name = subcommand_index(&arguments).and_then(|place| arguments[place].to_str());
     let command = name.and_then(|name| skiff.find_subcommand(name));
-    let Some(command) = command.filter(|command| flag(command, "config")) else {
+    let Some(command) = command.filter(|command| has_flag(command, "config")) else {
         return Ok(arguments);
     };
-    let Some(path) =
-        named_in(&arguments).or_else(|| std::env::var_os("SKIFF_CONFIG").map(PathBuf::from))
+    let Some(path) = config_path_in_arguments(&arguments)
+        .or_else(|| std::env::var_os("SKIFF_CONFIG").map(PathBuf::from))
     else {
         return Ok(arguments);
     };
-    let text =
-        read(&path).with_context(|| format!("cannot read the config file {}", path.display()))?;
-    let extra = arguments_of(&text, command, |variable| std::env::var_os(variable).is_some())
-        .with_context(|| format!("the config file {}", path.display()))?;
-    Ok(insert(arguments, extra))
+    let text = read_config_text(&path)
+        .with_context(|| format!("cannot read the config file {}", path.display()))?;
+    let extra =
+        config_to_arguments(&text, command, |variable| std::env::var_os(variable).is_some())
+            .with_context(|| format!("the config file {}", path.display()))?;
+    Ok(insert_after_subcommand(arguments, extra))
 }
 
 /// Puts the earlier lists of a repeated flag before its last one, which alone counts for clap.
 /// The file's list is not among them, so the command line still replaces it. An empty list
 /// starts anew, and a later item replaces one of the same name.
-pub(crate) fn join_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<OsString> {
+pub(crate) fn merge_repeated_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<OsString> {
     let key = |item: &str| item.split(['=', '<']).next().map(|key| key.trim().to_owned());
     let flags = skiff.find_subcommand("up").into_iter().flat_map(Command::get_arguments);
     let lists = flags.filter(|flag| {
@@ -60,17 +61,19 @@ pub(crate) fn join_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<O
             && flag.get_value_names().into_iter().flatten().any(|name| name.ends_with(",…"))
     });
     for flag in lists.filter_map(|flag| Some(format!("--{}=", flag.get_long()?))) {
-        let mut all = String::new();
+        let mut merged = String::new();
         let mut is_value = false;
         for argument in arguments.iter_mut().take_while(|argument| *argument != "--") {
             let text = argument.to_str().unwrap_or("-");
             let prefix = if is_value { "" } else { &flag };
             is_value = text == flag.trim_end_matches('=');
             if let Some(list) = text.strip_prefix(prefix).filter(|list| !list.starts_with('-')) {
-                let stays = |old: &&str| list.split(',').all(|new| key(new) != key(old));
-                let kept = all.split_terminator(',').filter(|old| !list.is_empty() && stays(old));
-                all = Vec::from_iter(kept.chain([list])).join(",");
-                *argument = format!("{prefix}{all}").into();
+                let is_not_replaced = |old: &&str| list.split(',').all(|new| key(new) != key(old));
+                let kept = merged
+                    .split_terminator(',')
+                    .filter(|old| !list.is_empty() && is_not_replaced(old));
+                merged = Vec::from_iter(kept.chain([list])).join(",");
+                *argument = format!("{prefix}{merged}").into();
             }
         }
     }
@@ -78,16 +81,19 @@ pub(crate) fn join_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<O
 }
 
 /// The value of one flag in a file.
-pub(crate) fn value_of(path: &Path, flag: &str) -> anyhow::Result<Option<String>> {
-    let entries = entries(&read(path)?)?;
-    Ok(entries.iter().find(|(key, _)| key == flag).and_then(|(_, value)| text_of(value)))
+pub(crate) fn read_flag_value(path: &Path, flag: &str) -> anyhow::Result<Option<String>> {
+    let entries = parse_entries(&read_config_text(path)?)?;
+    Ok(entries
+        .iter()
+        .find(|(key, _)| key == flag)
+        .and_then(|(_, value)| scalar_as_flag_value(value)))
 }
 
-fn read(path: &Path) -> anyhow::Result<String> {
+fn read_config_text(path: &Path) -> anyhow::Result<String> {
     Ok(skiff_yaml::decode(&std::fs::read(path)?)?)
 }
 
-fn entries(text: &str) -> anyhow::Result<Vec<(String, Rc<Node>)>> {
+fn parse_entries(text: &str) -> anyhow::Result<Vec<(String, Rc<Node>)>> {
     let error = match skiff_yaml::read_settings(text).map(|file| file.content) {
         Ok(Content::Object(entries)) => return Ok(entries),
         Ok(Content::Scalar(Scalar::Null, _)) => return Ok(Vec::new()),
@@ -98,7 +104,7 @@ fn entries(text: &str) -> anyhow::Result<Vec<(String, Rc<Node>)>> {
 }
 
 /// Adds the line to the error of an entry, and the common mistake that has caused it.
-fn locate(text: &str, key: &str, error: anyhow::Error) -> anyhow::Error {
+fn add_line_to_error(text: &str, key: &str, error: anyhow::Error) -> anyhow::Error {
     if let Some(mistake) = mistakes::in_text(text) {
         return mistake.into();
     }
@@ -110,13 +116,13 @@ fn locate(text: &str, key: &str, error: anyhow::Error) -> anyhow::Error {
 }
 
 /// Whether a command has a flag of this name.
-fn flag(command: &Command, name: &str) -> bool {
+fn has_flag(command: &Command, name: &str) -> bool {
     command.get_arguments().any(|flag| flag.get_long() == Some(name))
 }
 
 /// Validates an entry by itself, so that the error names the entry and not an
 /// argument that is not on the command line.
-fn check(command: &Command, key: &str, argument: &OsString) -> anyhow::Result<()> {
+fn validate_entry(command: &Command, key: &str, argument: &OsString) -> anyhow::Result<()> {
     let alone = command.clone().no_binary_name(true).mut_args(|flag| flag.required(false));
     let Err(error) = alone.try_get_matches_from([argument]) else { return Ok(()) };
     let text = |kind| match error.get(kind) {
@@ -144,7 +150,7 @@ fn check(command: &Command, key: &str, argument: &OsString) -> anyhow::Result<()
     Err(anyhow!("{key}: {why}"))
 }
 
-fn named_in(arguments: &[OsString]) -> Option<PathBuf> {
+fn config_path_in_arguments(arguments: &[OsString]) -> Option<PathBuf> {
     let mut arguments = arguments.iter();
     while let Some(argument) = arguments.next() {
         let text = argument.to_string_lossy();
@@ -162,20 +168,20 @@ fn named_in(arguments: &[OsString]) -> Option<PathBuf> {
 }
 
 /// Converts the text of a file to arguments.
-fn arguments_of(
+fn config_to_arguments(
     text: &str,
     command: &Command,
     is_set: impl Fn(&str) -> bool,
 ) -> anyhow::Result<Vec<OsString>> {
     let mut arguments = Vec::new();
-    for (key, value) in entries(text)? {
+    for (key, value) in parse_entries(text)? {
         if is_set(&format!("SKIFF_{}", key.to_uppercase().replace('-', "_"))) {
             continue;
         }
-        let locate = |error| locate(text, &key, error);
+        let with_line = |error| add_line_to_error(text, &key, error);
         let text = |value: &Rc<Node>| {
-            text_of(value).ok_or_else(|| {
-                locate(anyhow!("{key}: expected text, a number, a switch or a list of those"))
+            scalar_as_flag_value(value).ok_or_else(|| {
+                with_line(anyhow!("{key}: expected text, a number, a switch or a list of those"))
             })
         };
         let (argument, is_given) = match &value.content {
@@ -183,7 +189,7 @@ fn arguments_of(
                 (format!("--{key}={on}"), true)
             }
             Content::Scalar(Scalar::Bool(on), _)
-                if is_switch(command, &key) || text_of(&value).is_none() =>
+                if is_switch(command, &key) || scalar_as_flag_value(&value).is_none() =>
             {
                 (format!("--{key}"), *on)
             }
@@ -195,7 +201,7 @@ fn arguments_of(
             _ => (format!("--{key}={}", text(&value)?), true),
         };
         let argument = argument.into();
-        check(command, &key, &argument).map_err(locate)?;
+        validate_entry(command, &key, &argument).map_err(with_line)?;
         arguments.extend(is_given.then_some(argument));
     }
     Ok(arguments)
@@ -216,11 +222,12 @@ fn is_switch(command: &Command, name: &str) -> bool {
 /// The value that a scalar gives a flag; `None` for `true`, `false` and null. Spellings that
 /// only YAML 1.1 takes for a boolean or a number, such as `no` and `0440`, stay as they are:
 /// existing files mean them as text.
-fn text_of(node: &Node) -> Option<String> {
+fn scalar_as_flag_value(node: &Node) -> Option<String> {
     let Content::Scalar(scalar, written) = &node.content else { return None };
     let digits = written.trim_start_matches(['+', '-']);
-    let is_padded =
-        digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|it| it.is_ascii_digit());
+    let is_padded = digits.len() > 1
+        && digits.starts_with('0')
+        && digits.bytes().all(|byte| byte.is_ascii_digit());
     match *scalar {
         Scalar::Null => None,
         Scalar::Bool(on) if written.eq_ignore_ascii_case(&on.to_string()) => None,
@@ -234,14 +241,14 @@ fn text_of(node: &Node) -> Option<String> {
 }
 
 /// Inserts `extra` after the subcommand, before the other arguments.
-fn insert(mut arguments: Vec<OsString>, extra: Vec<OsString>) -> Vec<OsString> {
-    let place = subcommand(&arguments).map_or(arguments.len(), |place| place + 1);
+fn insert_after_subcommand(mut arguments: Vec<OsString>, extra: Vec<OsString>) -> Vec<OsString> {
+    let place = subcommand_index(&arguments).map_or(arguments.len(), |place| place + 1);
     arguments.splice(place..place, extra);
     arguments
 }
 
 /// Index of the subcommand: the first argument that is not a flag.
-fn subcommand(arguments: &[OsString]) -> Option<usize> {
+fn subcommand_index(arguments: &[OsString]) -> Option<usize> {
     let is_word = |argument: &OsString| !argument.to_string_lossy().starts_with('-');
     arguments.iter().skip(1).position(is_word).map(|place| place + 1)
 }
@@ -253,15 +260,15 @@ mod tests {
     use super::*;
     use crate::skiff::args::{Cli, Command};
 
-    fn parse(
+    fn parse_up_with_config(
         file: &str,
         typed: &[&str],
         variable: Option<&str>,
     ) -> anyhow::Result<crate::skiff::args::UpArgs> {
         let skiff = Cli::command();
         let up = skiff.find_subcommand("up").unwrap();
-        let extra = arguments_of(file, up, |name| Some(name) == variable)?;
-        let arguments = insert(typed.iter().map(OsString::from).collect(), extra);
+        let extra = config_to_arguments(file, up, |name| Some(name) == variable)?;
+        let arguments = insert_after_subcommand(typed.iter().map(OsString::from).collect(), extra);
         match Cli::try_parse_from(arguments)?.command {
             Command::Up(args) => Ok(args),
             other => anyhow::bail!("{other:?}"),
@@ -271,7 +278,8 @@ mod tests {
     #[test]
     fn the_command_line_takes_precedence() {
         let file = "api-port: 7000\nnode-name: filed\nnode-labels: [a=1, b=2]\n";
-        let args = parse(file, &["skiff", "up", "--api-port", "8000"], None).unwrap();
+        let args =
+            parse_up_with_config(file, &["skiff", "up", "--api-port", "8000"], None).unwrap();
         assert_eq!(args.cluster.api_port, 8000);
         assert_eq!(args.node.node_name.as_deref(), Some("filed"));
         assert_eq!(args.node.node_labels, [("a".into(), "1".into()), ("b".into(), "2".into())]);
@@ -279,7 +287,8 @@ mod tests {
 
     #[test]
     fn a_repeatable_flag_adds_to_the_list_of_the_file() {
-        let args = parse("tls-san: [a, b]\n", &["skiff", "up", "--tls-san=c"], None).unwrap();
+        let args = parse_up_with_config("tls-san: [a, b]\n", &["skiff", "up", "--tls-san=c"], None)
+            .unwrap();
         assert_eq!(args.cluster.tls_san, ["a", "b", "c"]);
     }
 
@@ -287,7 +296,7 @@ mod tests {
     fn an_argument_replaces_the_whole_list_of_the_file() {
         let file = "eviction-hard: [memory.available<1Gi, nodefs.available<5%]\n";
         let hard = |typed: &[&str]| {
-            let args = parse(file, typed, None).unwrap();
+            let args = parse_up_with_config(file, typed, None).unwrap();
             args.node.resources.eviction_hard.unwrap().len()
         };
         assert_eq!(hard(&["skiff", "up"]), 2);
@@ -296,7 +305,9 @@ mod tests {
 
     #[test]
     fn a_variable_takes_precedence_over_the_file() {
-        let args = parse("node-name: filed\n", &["skiff", "up"], Some("SKIFF_NODE_NAME")).unwrap();
+        let args =
+            parse_up_with_config("node-name: filed\n", &["skiff", "up"], Some("SKIFF_NODE_NAME"))
+                .unwrap();
         assert_eq!(args.node.node_name, None);
     }
 
@@ -307,8 +318,11 @@ mod tests {
         let kept = ["yes", "on", "N", "0440", "-010", "08", "1_000", "0X1f", "2001-12-14", "1.0"];
         let numbers = [("1.10", "1.1"), ("0x1f", "31"), ("0o17", "15"), ("1e3", "1000.0")];
         let others = [("'1.10'", "1.10"), ("'true'", "true"), ("[no, 010, 2]", "no,010,2")];
-        for (written, value) in kept.map(|it| (it, it)).into_iter().chain(numbers).chain(others) {
-            let arguments = arguments_of(&format!("data-dir: {written}"), up, |_| false).unwrap();
+        for (written, value) in
+            kept.map(|text| (text, text)).into_iter().chain(numbers).chain(others)
+        {
+            let arguments =
+                config_to_arguments(&format!("data-dir: {written}"), up, |_| false).unwrap();
             assert_eq!(arguments, [format!("--data-dir={value}").as_str()]);
         }
     }
@@ -317,7 +331,8 @@ mod tests {
     fn switches_take_the_booleans_of_kubernetes() {
         let command = clap::Command::new("c").arg(clap::arg!(--a));
         for (written, count) in [("true", 1), ("yes", 1), ("On", 1), ("false", 0), ("no", 0)] {
-            let arguments = arguments_of(&format!("a: {written}"), &command, |_| false).unwrap();
+            let arguments =
+                config_to_arguments(&format!("a: {written}"), &command, |_| false).unwrap();
             assert_eq!(arguments, vec!["--a"; count]);
         }
     }
@@ -327,14 +342,14 @@ mod tests {
         for file in
             ["- a\n", "api-port: {a: 1}\n", "no-such-flag: 1\n", "api-port: many\n", "1: 2\n"]
         {
-            assert!(parse(file, &["skiff", "up"], None).is_err(), "{file}");
+            assert!(parse_up_with_config(file, &["skiff", "up"], None).is_err(), "{file}");
         }
-        assert!(parse("", &["skiff", "up"], None).is_ok());
+        assert!(parse_up_with_config("", &["skiff", "up"], None).is_ok());
     }
 
     #[test]
     fn an_error_names_the_entry() {
-        for (file, told) in [
+        for (file, expected) in [
             (
                 "api-prot: 7443\n",
                 "api-prot: `skiff up` has no flag of this name; did you mean api-port?",
@@ -347,15 +362,15 @@ mod tests {
             ("api-port:\u{a0}1\nnode-name: a\n", "line 1, column 10: found a no-break space"),
             ("node-name: a\napi\u{2013}port: 1\n", "line 2, column 4: found a typographic dash"),
         ] {
-            let error = parse(file, &["skiff", "up"], None).unwrap_err().to_string();
-            assert!(error.starts_with(told) && !error.contains('\n'), "{error}");
+            let error = parse_up_with_config(file, &["skiff", "up"], None).unwrap_err().to_string();
+            assert!(error.starts_with(expected) && !error.contains('\n'), "{error}");
         }
     }
 
     #[test]
     fn the_file_is_found_in_either_spelling() {
         let named = |arguments: &[&str]| {
-            named_in(&arguments.iter().map(OsString::from).collect::<Vec<_>>())
+            config_path_in_arguments(&arguments.iter().map(OsString::from).collect::<Vec<_>>())
         };
         assert_eq!(named(&["skiff", "up", "--config", "f"]), Some("f".into()));
         assert_eq!(named(&["skiff", "up", "--config=f"]), Some("f".into()));

@@ -4,9 +4,9 @@ use clap::{Arg, ArgMatches, value_parser};
 use skiff_agent::config::ContainerOptions;
 use skiff_agent::pod::admit::sysctl_pattern;
 
-const SECCOMP: &str = "seccomp-default";
-const SINGLE_KILL: &str = "single-process-oom-kill";
-const SYSCTLS: &str = "allowed-unsafe-sysctls";
+const SECCOMP_FLAG: &str = "seccomp-default";
+const SINGLE_OOM_KILL_FLAG: &str = "single-process-oom-kill";
+const SYSCTLS_FLAG: &str = "allowed-unsafe-sysctls";
 
 /// The flags. They are no fields of `NodeArgs`, which other crates build by literal.
 pub(crate) fn flags() -> [Arg; 3] {
@@ -15,16 +15,16 @@ pub(crate) fn flags() -> [Arg; 3] {
         flag.num_args(0..=1).default_missing_value("true")
     };
     [
-        flag(SECCOMP).env("SKIFF_SECCOMP_DEFAULT").help(
+        flag(SECCOMP_FLAG).env("SKIFF_SECCOMP_DEFAULT").help(
             "Give containers without a seccomp profile RuntimeDefault; false leaves them \
              Unconfined, as Kubernetes does [default: true]",
         ),
-        flag(SINGLE_KILL).env("SKIFF_SINGLE_PROCESS_OOM_KILL").help(
+        flag(SINGLE_OOM_KILL_FLAG).env("SKIFF_SINGLE_PROCESS_OOM_KILL").help(
             "Let the OOM killer end one process instead of its whole container, as on cgroup v1 \
              [default: false]",
         ),
-        Arg::new(SYSCTLS)
-            .long(SYSCTLS)
+        Arg::new(SYSCTLS_FLAG)
+            .long(SYSCTLS_FLAG)
             .value_name("NAME,…")
             .env("SKIFF_ALLOWED_UNSAFE_SYSCTLS")
             .value_delimiter(',')
@@ -34,12 +34,13 @@ pub(crate) fn flags() -> [Arg; 3] {
 }
 
 /// The options in the command line of `skiff up` or `skiff agent`.
-pub(crate) fn options(skiff: &ArgMatches) -> ContainerOptions {
+pub(crate) fn read_container_options(skiff: &ArgMatches) -> ContainerOptions {
     let given = |name| skiff.subcommand()?.1.get_one::<bool>(name).copied();
     let mut options = ContainerOptions::default();
-    options.seccomp_default = given(SECCOMP).unwrap_or(options.seccomp_default);
-    options.single_process_oom_kill = given(SINGLE_KILL).unwrap_or(options.single_process_oom_kill);
-    let sysctls = skiff.subcommand().and_then(|(_, given)| given.get_many::<String>(SYSCTLS));
+    options.seccomp_default = given(SECCOMP_FLAG).unwrap_or(options.seccomp_default);
+    options.single_process_oom_kill =
+        given(SINGLE_OOM_KILL_FLAG).unwrap_or(options.single_process_oom_kill);
+    let sysctls = skiff.subcommand().and_then(|(_, given)| given.get_many::<String>(SYSCTLS_FLAG));
     // The flags last as long as the process.
     options.allowed_unsafe_sysctls = Vec::from_iter(sysctls.into_iter().flatten().cloned()).leak();
     options
@@ -65,9 +66,10 @@ mod tests {
             let line = ["skiff", "up", "--config", file.path().to_str().unwrap()];
             let line = line.into_iter().chain(flags.split_whitespace()).map(Into::into);
             let line = config_file::expand(line.collect()).unwrap();
-            let found = options(&Cli::command().try_get_matches_from(line).unwrap());
+            let parsed =
+                read_container_options(&Cli::command().try_get_matches_from(line).unwrap());
             assert_eq!(
-                (found.seccomp_default, found.single_process_oom_kill),
+                (parsed.seccomp_default, parsed.single_process_oom_kill),
                 expected,
                 "{flags} {text}"
             );
@@ -79,13 +81,13 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "allowed-unsafe-sysctls: [kernel.sem]").unwrap();
         let line = format!(
-            "skiff up --config {} --{SYSCTLS}=net.a,net.b --kube-reserved cpu=1,memory=1 \
-         --{SYSCTLS} net.c --kube-reserved=cpu=2",
+            "skiff up --config {} --{SYSCTLS_FLAG}=net.a,net.b --kube-reserved cpu=1,memory=1 \
+             --{SYSCTLS_FLAG} net.c --kube-reserved=cpu=2",
             file.path().display()
         );
         let line = config_file::expand(line.split(' ').map(Into::into).collect()).unwrap();
         assert_eq!(line.last().unwrap(), "--kube-reserved=memory=1,cpu=2");
-        let found = options(&Cli::command().try_get_matches_from(line).unwrap());
-        assert_eq!(found.allowed_unsafe_sysctls, ["net.a", "net.b", "net.c"]);
+        let parsed = read_container_options(&Cli::command().try_get_matches_from(line).unwrap());
+        assert_eq!(parsed.allowed_unsafe_sysctls, ["net.a", "net.b", "net.c"]);
     }
 }

@@ -21,21 +21,21 @@ impl FromStr for EtcdUrl {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || format!("{text:?} is not etcd://HOST[:PORT][,HOST[:PORT]…]");
         let hosts = text.strip_prefix("etcd://").ok_or_else(wrong)?.trim_end_matches('/');
-        let endpoints = hosts.split(',').map(endpoint).collect::<Option<_>>();
+        let endpoints = hosts.split(',').map(parse_endpoint).collect::<Option<_>>();
         endpoints.map(Self).ok_or_else(wrong)
     }
 }
 
 /// Parses one member, and adds the default port.
-fn endpoint(text: &str) -> Option<String> {
+fn parse_endpoint(text: &str) -> Option<String> {
     // A colon in an IPv6 address does not separate a port.
     let after_host = match text.strip_prefix('[') {
         Some(rest) => rest.split_once(']')?.1,
-        None => text.find(':').map_or("", |at| &text[at..]),
+        None => text.find(':').map_or("", |colon| &text[colon..]),
     };
     let host = &text[..text.len() - after_host.len()];
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-._:[]".contains(c);
-    if host.is_empty() || !host.chars().all(plain) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._:[]".contains(c);
+    if host.is_empty() || !host.chars().all(is_allowed) {
         return None;
     }
     let port = match after_host {
@@ -46,7 +46,9 @@ fn endpoint(text: &str) -> Option<String> {
 }
 
 /// The endpoints and the TLS of the etcd cluster in `args`.
-pub(crate) fn read(args: &StoreArgs) -> anyhow::Result<Option<(Vec<String>, Option<EtcdTls>)>> {
+pub(crate) fn read_etcd_settings(
+    args: &StoreArgs,
+) -> anyhow::Result<Option<(Vec<String>, Option<EtcdTls>)>> {
     let Some(EtcdUrl(endpoints)) = &args.store else { return Ok(None) };
     let read = |path: &Path| {
         std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))

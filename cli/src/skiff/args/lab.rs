@@ -133,7 +133,8 @@ pub(crate) struct State {
 }
 
 /// The commands, listed in the man page after those of `LabCommand`.
-pub(crate) fn commands() -> Vec<Command> {
+pub(crate) fn additional_commands() -> Vec<Command> {
     let lab = MoreCommand::augment_subcommands(Command::new("lab"));
-    lab.get_subcommands().zip(100..).map(|(it, place)| it.clone().display_order(place)).collect()
+    let subcommands = lab.get_subcommands().zip(100..);
+    subcommands.map(|(command, position)| command.clone().display_order(position)).collect()
 }

@@ -4,7 +4,7 @@ use anyhow::bail;
 use skiff_api::validation::names::{label_value, qualified_name};
 
 /// Of two values for one key, only the last counts.
-pub(super) fn check(mut labels: &[(String, String)]) -> anyhow::Result<()> {
+pub(super) fn validate_node_labels(mut labels: &[(String, String)]) -> anyhow::Result<()> {
     while let [(key, value), later @ ..] = labels {
         if let Some(fault) = qualified_name(key).into_iter().chain(label_value(value)).next()
             && later.iter().all(|(other, _)| other != key)
@@ -26,8 +26,12 @@ mod tests {
             ("a=x y,a=", true),
             ("node-role.kubernetes.io/worker=", true),
         ] {
-            let labels = flag.split(',').map(|pair| super::super::key_value(pair).unwrap());
-            assert_eq!(super::check(&Vec::from_iter(labels)).is_ok(), is_valid, "{flag}");
+            let labels = flag.split(',').map(|pair| super::super::parse_key_value(pair).unwrap());
+            assert_eq!(
+                super::validate_node_labels(&Vec::from_iter(labels)).is_ok(),
+                is_valid,
+                "{flag}"
+            );
         }
     }
 }

@@ -5,18 +5,18 @@ use clap::{Arg, ArgMatches, value_parser};
 use skiff_api::quantity::Quantity;
 use skiff_apiserver::config::Limits;
 
-const STORE_QUOTA: &str = "store-quota";
-const WATCHES: &str = "max-watches-per-user";
+const STORE_QUOTA_FLAG: &str = "store-quota";
+const MAX_WATCHES_FLAG: &str = "max-watches-per-user";
 
 /// The flags. They are no fields of `ClusterArgs`, which other crates build by literal.
 pub(crate) fn flags() -> [Arg; 2] {
     let flag = |name| Arg::new(name).long(name);
     [
-        flag(STORE_QUOTA).value_name("SIZE").env("SKIFF_STORE_QUOTA").value_parser(size).help(
+        flag(STORE_QUOTA_FLAG).value_name("SIZE").env("SKIFF_STORE_QUOTA").value_parser(parse_quota_size).help(
             "Total size of stored objects at which new ones are refused [default: an eighth of the \
              first master's memory, at most 2Gi; more for a store that is large already]",
         ),
-        flag(WATCHES)
+        flag(MAX_WATCHES_FLAG)
             .value_name("N")
             .env("SKIFF_MAX_WATCHES_PER_USER")
             .value_parser(value_parser!(u32).range(1..))
@@ -25,19 +25,19 @@ pub(crate) fn flags() -> [Arg; 2] {
 }
 
 /// The limits in the command line of `skiff up` or `skiff server`.
-pub(crate) fn limits(skiff: &ArgMatches) -> Limits {
+pub(crate) fn read_limits(skiff: &ArgMatches) -> Limits {
     let mut limits = Limits::default();
     limits.memory_bytes = skiff_agent::node::memory_bytes();
     let Some((_, given)) = skiff.subcommand() else { return limits };
-    limits.store_bytes = given.get_one(STORE_QUOTA).copied();
-    if let Some(watches) = given.get_one::<u32>(WATCHES) {
+    limits.store_bytes = given.get_one(STORE_QUOTA_FLAG).copied();
+    if let Some(watches) = given.get_one::<u32>(MAX_WATCHES_FLAG) {
         limits.watches_per_user = *watches as usize;
     }
     limits
 }
 
 /// Reads `8Gi`. Less than a mebibyte is a mistake in the unit, such as `500m`.
-fn size(text: &str) -> anyhow::Result<u64> {
+fn parse_quota_size(text: &str) -> anyhow::Result<u64> {
     let bytes = text.parse().ok().map(Quantity::bytes).filter(|bytes| *bytes >= 1 << 20);
     bytes.map(i64::unsigned_abs).context("expected a size of at least 1Mi, such as 512Mi or 8Gi")
 }

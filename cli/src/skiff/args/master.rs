@@ -12,7 +12,7 @@ use skiff_apiserver::recovery;
 use skiff_controllers::Without;
 use skiff_ip::Family;
 
-use super::{Cli, ClusterArgs, CommonArgs, ServerArgs, duration};
+use super::{Cli, ClusterArgs, CommonArgs, ServerArgs, parse_duration};
 use super::{api_only, limits, without};
 use crate::skiff::commands::install::settings;
 
@@ -20,7 +20,7 @@ const BIND_ADDRESS: &str = "bind-address";
 const ELECTION_TIMEOUT: &str = "election-timeout";
 
 /// Flags that are wrong for a restored master. The config file's entries count one by one.
-const NOT_RESTORED: [&str; 7] =
+const FLAGS_NOT_RESTORED: [&str; 7] =
     ["config", "data-dir", "join", "token", "peer", "node-ip", BIND_ADDRESS];
 
 /// Settings of a master besides [`ServerArgs`].
@@ -40,16 +40,16 @@ impl MasterOptions {
     pub(crate) fn read(skiff: &ArgMatches, common: &mut CommonArgs) -> Self {
         let given = skiff.subcommand().map_or(skiff, |(_, given)| given);
         let is_api_only = api_only::is_given(given);
-        let mut bind = bind_address(skiff, common);
+        let mut bind = read_bind_address(skiff, common);
         if is_api_only {
-            let own = common.node_ip.get_or_insert(IpAddr::from([127, 0, 0, 1]).into());
-            bind.get_or_insert(own.primary());
+            let node_ip = common.node_ip.get_or_insert(IpAddr::from([127, 0, 0, 1]).into());
+            bind.get_or_insert(node_ip.primary());
         }
         Self {
-            limits: limits::limits(skiff),
-            without: without::given(skiff).unwrap_or_default(),
+            limits: limits::read_limits(skiff),
+            without: without::read_omitted_components(skiff).unwrap_or_default(),
             election_timeout: given.get_one(ELECTION_TIMEOUT).copied().unwrap_or_default(),
-            backups: super::backups::read(given),
+            backups: super::backups::read_backup_settings(given),
             bind,
             is_api_only,
             recovery: recovery_settings(skiff),
@@ -62,8 +62,10 @@ fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
     let (name, given) = skiff.subcommand().unwrap_or(("", skiff));
     let all = Cli::command();
     let flags = all.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
-    let flags = flags.filter(|flag| !NOT_RESTORED.contains(&flag.get_long().unwrap_or_default()));
-    let variable = |flag| settings::given(&Command::new("").arg(flag), given).unwrap_or_default();
+    let flags =
+        flags.filter(|flag| !FLAGS_NOT_RESTORED.contains(&flag.get_long().unwrap_or_default()));
+    let variable =
+        |flag| settings::given_variables(&Command::new("").arg(flag), given).unwrap_or_default();
     let policy = given.get_one::<PathBuf>("audit_policy_file").filter(|file| file.is_file());
     recovery::Settings {
         command: name.to_owned(),
@@ -83,7 +85,7 @@ pub(crate) fn bind_flag() -> Arg {
 }
 
 /// The value of `--bind-address`. A single address is also the default of `--node-ip`.
-pub(crate) fn bind_address(skiff: &ArgMatches, common: &mut CommonArgs) -> Option<IpAddr> {
+pub(crate) fn read_bind_address(skiff: &ArgMatches, common: &mut CommonArgs) -> Option<IpAddr> {
     let bind: IpAddr = *skiff.subcommand()?.1.get_one(BIND_ADDRESS)?;
     if !bind.is_unspecified() {
         common.node_ip.get_or_insert(bind.into());
@@ -92,11 +94,12 @@ pub(crate) fn bind_address(skiff: &ArgMatches, common: &mut CommonArgs) -> Optio
 }
 
 /// Warns if other machines are told an address on which this one does not listen.
-pub(crate) fn warn_if_unbound(bind: Option<IpAddr>, own: IpAddr) {
-    let all = [own, Family::of(own).unspecified(), Family::V6.unspecified()];
-    if let Some(bind) = bind.filter(|bind| !all.contains(bind)) {
+pub(crate) fn warn_if_not_listening_on(bind: Option<IpAddr>, advertised: IpAddr) {
+    let reachable_binds =
+        [advertised, Family::of(advertised).unspecified(), Family::V6.unspecified()];
+    if let Some(bind) = bind.filter(|bind| !reachable_binds.contains(bind)) {
         tracing::warn!(
-            "pods and other machines will try to reach this one at {own}, but it listens only on \
+            "pods and other machines will try to reach this one at {advertised}, but it listens only on \
              {bind}; give --node-ip and --bind-address the same address"
         );
     }
@@ -105,19 +108,19 @@ pub(crate) fn warn_if_unbound(bind: Option<IpAddr>, own: IpAddr) {
 /// The flag `--election-timeout` of masters.
 pub(crate) fn election_flag() -> Arg {
     let flag = Arg::new(ELECTION_TIMEOUT).long(ELECTION_TIMEOUT).value_name("DURATION");
-    flag.env("SKIFF_ELECTION_TIMEOUT").value_parser(election_timeout).help(
+    flag.env("SKIFF_ELECTION_TIMEOUT").value_parser(parse_election_timeout).help(
         "Time without a leader after which the masters elect another; it grows by itself on slow \
          disks and links [default: 1s]",
     )
 }
 
-fn election_timeout(text: &str) -> anyhow::Result<Duration> {
-    let timeout = duration(text).ok().filter(|time| (1..=30).contains(&time.as_secs()));
+fn parse_election_timeout(text: &str) -> anyhow::Result<Duration> {
+    let timeout = parse_duration(text).ok().filter(|time| (1..=30).contains(&time.as_secs()));
     timeout.context("expected whole seconds from 1s to 30s")
 }
 
 /// The flags of `skiff server` about the group of masters, for `skiff up`.
-pub(crate) fn group_flags() -> Vec<Arg> {
+pub(crate) fn raft_group_flags() -> Vec<Arg> {
     let of_group = ["join", "token", "peer", "force_new_group"];
     let server = ServerArgs::augment_args(Command::new("server"));
     let flags = server.get_arguments().filter(|flag| of_group.contains(&flag.get_id().as_str()));
@@ -125,7 +128,11 @@ pub(crate) fn group_flags() -> Vec<Arg> {
 }
 
 /// The settings of the master in `skiff up`, which has its node's name.
-pub(crate) fn of_up(skiff: &ArgMatches, common: CommonArgs, cluster: ClusterArgs) -> ServerArgs {
+pub(crate) fn server_args_for_up(
+    skiff: &ArgMatches,
+    common: CommonArgs,
+    cluster: ClusterArgs,
+) -> ServerArgs {
     let given = skiff.subcommand().map_or(skiff, |(_, given)| given);
     ServerArgs {
         common,

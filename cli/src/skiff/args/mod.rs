@@ -49,12 +49,12 @@ impl Cli {
     /// Checks combinations of flags. The error explains how to fix them.
     pub fn check(&self) -> Result<(), String> {
         match &self.command {
-            Command::Up(args) => args.node.check(),
-            Command::Agent(args) => args.node.check(),
+            Command::Up(args) => args.node.validate_flags(),
+            Command::Agent(args) => args.node.validate_flags(),
             Command::Install(InstallArgs { service: Some(service), .. }) => match service {
-                ServiceCommand::Up(args) => args.node.check(),
+                ServiceCommand::Up(args) => args.node.validate_flags(),
                 ServiceCommand::Server(_) => Ok(()),
-                ServiceCommand::Agent(args) => args.node.check(),
+                ServiceCommand::Agent(args) => args.node.validate_flags(),
             },
             _ => Ok(()),
         }
@@ -155,7 +155,7 @@ pub struct ClusterArgs {
     #[arg(long, value_name = "FILE", env = "SKIFF_AUDIT_LOG_PATH", requires = "audit_policy_file")]
     pub audit_log_path: Option<PathBuf>,
     /// Send traces to this OpenTelemetry collector, such as `http://localhost:4318`
-    #[arg(long, value_name = "URL", env = "SKIFF_OTLP_ENDPOINT", value_parser = http_url)]
+    #[arg(long, value_name = "URL", env = "SKIFF_OTLP_ENDPOINT", value_parser = parse_http_url)]
     pub otlp_endpoint: Option<http::Uri>,
     /// The store's flags.
     #[command(flatten)]
@@ -209,7 +209,8 @@ pub struct NodeArgs {
     #[arg(long, value_name = "NAME", env = "SKIFF_NODE_NAME")]
     pub node_name: Option<String>,
     /// Labels of the node, as key=value
-    #[arg(long, value_name = "LABELS", env = "SKIFF_NODE_LABELS", value_delimiter = ',', value_parser = key_value)]
+    #[arg(long, value_name = "LABELS", env = "SKIFF_NODE_LABELS", value_delimiter = ',',
+          value_parser = parse_key_value)]
     pub node_labels: Vec<(String, String)>,
     /// Directory of pod manifests that this node runs by itself (static pods)
     #[arg(long, value_name = "DIR", env = "SKIFF_STATIC_PODS")]
@@ -229,8 +230,8 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
-    fn check(&self) -> Result<(), String> {
-        labels::check(&self.node_labels).map_err(|error| error.to_string())?;
+    fn validate_flags(&self) -> Result<(), String> {
+        labels::validate_node_labels(&self.node_labels).map_err(|error| error.to_string())?;
         self.shutdown.periods().map_err(|error| error.to_string())?;
         self.resources.check()
     }
@@ -238,7 +239,7 @@ impl NodeArgs {
 
 /// `skiff up`.
 #[derive(Debug, Args)]
-#[command(args = master::group_flags())]
+#[command(args = master::raft_group_flags())]
 pub struct UpArgs {
     /// Every daemon's flags.
     #[command(flatten)]
@@ -271,7 +272,8 @@ pub struct ServerArgs {
     #[arg(long, value_name = "NAME", env = "SKIFF_MASTER_NAME")]
     pub master_name: Option<String>,
     /// New address of another master, as ID=HOST:PORT, like `skiff member set-address`
-    #[arg(long, value_name = "PEER", env = "SKIFF_PEER", value_delimiter = ',', value_parser = peer)]
+    #[arg(long, value_name = "PEER", env = "SKIFF_PEER", value_delimiter = ',',
+          value_parser = parse_peer)]
     pub peer: Vec<(u64, String)>,
     /// Continue alone, like `skiff member recover`; takes effect once, until a start without it
     #[arg(long)]
@@ -303,7 +305,7 @@ impl MasterArgs {
 
 /// `skiff member`.
 #[derive(Debug, Args)]
-#[command(subcommands = super::commands::repair::commands())]
+#[command(subcommands = super::commands::repair::repair_subcommands())]
 pub struct MemberArgs {
     /// The command.
     #[command(subcommand)]
@@ -458,10 +460,10 @@ pub enum TokenCommand {
     /// Create a token and print it
     Create {
         /// ID.SECRET of the token, such as abcdef.0123456789abcdef [default: random]
-        #[arg(value_name = "ID.SECRET", value_parser = token_secret)]
+        #[arg(value_name = "ID.SECRET", value_parser = parse_token_secret)]
         secret: Option<(String, String)>,
         /// Time until it expires, such as 30m, 24h, 7d; 0s for never
-        #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
+        #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
         ttl: std::time::Duration,
         /// Create a token for a master, which gets the cluster's keys
         #[arg(long)]
@@ -478,7 +480,7 @@ pub enum TokenCommand {
 
 /// `skiff backup`.
 #[derive(Debug, Args)]
-#[command(arg = super::commands::backup::volumes_flag(), arg = super::commands::backup::skip_flag())]
+#[command(arg = super::commands::backup::volumes_flag(), arg = super::commands::backup::skip_volume_flag())]
 pub struct BackupArgs {
     /// The file to write; an existing one is replaced only by a complete backup
     pub file: PathBuf,
@@ -490,7 +492,7 @@ pub struct BackupArgs {
 /// `skiff restore`.
 #[derive(Debug, Args)]
 #[command(args = super::commands::restore_volume::flags())]
-#[command(args = super::commands::restore::flags())]
+#[command(args = super::commands::restore::extra_flags())]
 pub struct RestoreArgs {
     /// The file that `skiff backup` wrote, or a state former/TIME that a repair has set aside
     pub file: PathBuf,
@@ -504,7 +506,7 @@ pub struct RestoreArgs {
 
 /// `skiff lab`.
 #[derive(Debug, Args)]
-#[command(subcommands = lab::commands())]
+#[command(subcommands = lab::additional_commands())]
 pub struct LabArgs {
     /// The command.
     #[command(subcommand)]
@@ -595,7 +597,7 @@ pub struct Machines {
     pub names: Vec<String>,
 }
 
-fn key_value(text: &str) -> anyhow::Result<(String, String)> {
+fn parse_key_value(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) = text.split_once('=').context("expected key=value")?;
     if key.is_empty() {
         bail!("the key is empty");
@@ -604,13 +606,13 @@ fn key_value(text: &str) -> anyhow::Result<(String, String)> {
 }
 
 /// Reads `ID.SECRET`.
-fn token_secret(text: &str) -> anyhow::Result<(String, String)> {
+fn parse_token_secret(text: &str) -> anyhow::Result<(String, String)> {
     skiff_apiserver::join::parse_secret(text)
         .context("expected 6 and 16 lower-case letters or digits: abcdef.0123456789abcdef")
 }
 
 /// Reads `3=10.0.0.3:6443`.
-fn peer(text: &str) -> anyhow::Result<(u64, String)> {
+fn parse_peer(text: &str) -> anyhow::Result<(u64, String)> {
     let wrong = || anyhow!("{text:?} is not ID=HOST:PORT, such as 3=10.0.0.3:6443");
     let (id, address) = text.split_once('=').ok_or_else(wrong)?;
     let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
@@ -622,13 +624,13 @@ fn peer(text: &str) -> anyhow::Result<(u64, String)> {
 }
 
 /// Reads `90s`, `1h30m` or `7d`. Only whole seconds: a `--ttl` that rounds to 0 would never end.
-pub(super) fn duration(text: &str) -> anyhow::Result<std::time::Duration> {
+pub(super) fn parse_duration(text: &str) -> anyhow::Result<std::time::Duration> {
     skiff_duration::parse(text).filter(|time| time.subsec_nanos() == 0).ok_or_else(|| {
         anyhow!("{text:?} is not a duration such as 30m, 24h or 7d, in whole seconds")
     })
 }
 
-fn http_url(text: &str) -> anyhow::Result<http::Uri> {
+fn parse_http_url(text: &str) -> anyhow::Result<http::Uri> {
     let url = text.parse::<http::Uri>().ok();
     url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")))
         .context("expected http://HOST:PORT or https://HOST:PORT")
@@ -656,7 +658,11 @@ mod tests {
             ("-1h", None),
         ];
         for (text, expected) in cases {
-            assert_eq!(duration(text).ok().map(|duration| duration.as_secs()), expected, "{text}");
+            assert_eq!(
+                parse_duration(text).ok().map(|duration| duration.as_secs()),
+                expected,
+                "{text}"
+            );
         }
     }
 }

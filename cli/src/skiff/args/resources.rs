@@ -13,7 +13,7 @@ use skiff_agent::config::thresholds::{
 use skiff_api::quantity::Quantity;
 
 /// Resources that can be reserved.
-const RESERVABLE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+const RESERVABLE_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
 /// Amounts by resource.
 pub type Amounts = BTreeMap<String, Quantity>;
@@ -27,18 +27,20 @@ pub struct ResourceArgs {
     pub max_pods: u32,
     /// Maximum number of processes of a pod, -1 for no limit [default: a quarter of the machine's for each
     /// container]
-    #[arg(long, value_name = "N", env = "SKIFF_POD_MAX_PIDS", value_parser = pids,
+    #[arg(long, value_name = "N", env = "SKIFF_POD_MAX_PIDS", value_parser = parse_pid_limit,
           allow_negative_numbers = true)]
     pub pod_max_pids: Option<i64>,
     /// Extended resources that the node offers, such as example.com/dongle=4
     #[arg(long, value_name = "NAME=N,…", env = "SKIFF_EXTENDED_RESOURCE", value_delimiter = ',',
-          value_parser = extended)]
+          value_parser = parse_extended_resource)]
     pub extended_resource: Vec<(String, String)>,
     /// Resources reserved for the machine, such as cpu=100m,memory=200Mi
-    #[arg(long, value_name = "NAME=AMOUNT,…", env = "SKIFF_SYSTEM_RESERVED", value_parser = amounts)]
+    #[arg(long, value_name = "NAME=AMOUNT,…", env = "SKIFF_SYSTEM_RESERVED",
+          value_parser = parse_amounts)]
     pub system_reserved: Option<Amounts>,
     /// Resources reserved for Skiff and Docker, such as cpu=100m,memory=200Mi
-    #[arg(long, value_name = "NAME=AMOUNT,…", env = "SKIFF_KUBE_RESERVED", value_parser = amounts)]
+    #[arg(long, value_name = "NAME=AMOUNT,…", env = "SKIFF_KUBE_RESERVED",
+          value_parser = parse_amounts)]
     pub kube_reserved: Option<Amounts>,
     /// Thresholds below which the node evicts pods at once [default: memory.available<100Mi, disks
     /// <10% and 5Gi, inodes and pids <5%]
@@ -135,17 +137,17 @@ impl ResourceArgs {
 
     /// Resources that are not available for pods.
     pub fn reserved(&self) -> Amounts {
-        let mut all = Amounts::new();
+        let mut totals = Amounts::new();
         for (name, amount) in self.system_reserved.iter().chain(&self.kube_reserved).flatten() {
-            let known = all.remove(name).unwrap_or_else(|| Quantity::from_units(0));
-            let sum = Quantity::from_millis(known.millis().saturating_add(amount.millis()));
-            all.insert(name.clone(), sum);
+            let total = totals.remove(name).unwrap_or_else(|| Quantity::from_units(0));
+            let sum = Quantity::from_millis(total.millis().saturating_add(amount.millis()));
+            totals.insert(name.clone(), sum);
         }
-        all
+        totals
     }
 }
 
-fn pids(text: &str) -> anyhow::Result<i64> {
+fn parse_pid_limit(text: &str) -> anyhow::Result<i64> {
     match text.parse() {
         Ok(count) if count > 0 || count == -1 => Ok(count),
         _ => bail!("expected a number above 0, or -1 for no limit"),
@@ -153,25 +155,25 @@ fn pids(text: &str) -> anyhow::Result<i64> {
 }
 
 /// Reads `cpu=100m,memory=200Mi`.
-fn amounts(text: &str) -> anyhow::Result<Amounts> {
-    let mut all = Amounts::new();
+fn parse_amounts(text: &str) -> anyhow::Result<Amounts> {
+    let mut amounts = Amounts::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, amount) =
             part.split_once('=').ok_or_else(|| anyhow!("{part:?} is not of the form cpu=100m"))?;
-        if !RESERVABLE.contains(&name) {
-            bail!("{name:?} is not one of {}", RESERVABLE.join(", "));
+        if !RESERVABLE_RESOURCES.contains(&name) {
+            bail!("{name:?} is not one of {}", RESERVABLE_RESOURCES.join(", "));
         }
         let amount: Option<Quantity> = amount.parse().ok();
         let amount = amount
             .filter(|amount| !amount.is_negative())
             .ok_or_else(|| anyhow!("{part:?} has no amount such as 100m or 200Mi"))?;
-        all.insert(name.to_owned(), amount);
+        amounts.insert(name.to_owned(), amount);
     }
-    Ok(all)
+    Ok(amounts)
 }
 
 /// Reads `example.com/dongle=4`.
-fn extended(text: &str) -> anyhow::Result<(String, String)> {
+fn parse_extended_resource(text: &str) -> anyhow::Result<(String, String)> {
     let (name, count) =
         text.split_once('=').context("expected NAME=N such as example.com/dongle=4")?;
     let domain =
@@ -193,7 +195,7 @@ mod tests {
     use super::*;
     use crate::skiff::args::{Cli, Command};
 
-    fn parse(flags: &[&str]) -> Result<ResourceArgs, String> {
+    fn parse_resource_flags(flags: &[&str]) -> Result<ResourceArgs, String> {
         let arguments = ["skiff", "up"].iter().chain(flags);
         let parsed = Cli::try_parse_from(arguments).map_err(|error| error.to_string())?;
         let Command::Up(args) = parsed.command else { return Err("not up".into()) };
@@ -202,7 +204,7 @@ mod tests {
 
     #[test]
     fn the_defaults_apply_without_flags() {
-        let args = parse(&[]).unwrap();
+        let args = parse_resource_flags(&[]).unwrap();
         assert_eq!(args.thresholds(), Thresholds::default());
         assert_eq!(args.image_gc(), GcThresholds::default());
         assert!(args.reserved().is_empty());
@@ -211,7 +213,7 @@ mod tests {
 
     #[test]
     fn flags_replace_the_defaults() {
-        let args = parse(&[
+        let args = parse_resource_flags(&[
             "--eviction-hard=memory.available<1Gi",
             "--eviction-soft=nodefs.available<20%",
             "--eviction-soft-grace-period=nodefs.available=2m",
@@ -235,7 +237,7 @@ mod tests {
         assert_eq!(args.pod_max_pids, Some(-1));
         assert_eq!(args.image_gc().least_age, Duration::from_secs(10));
         assert_eq!(args.extended_resource, [("example.com/dongle".into(), "4".into())]);
-        let off = parse(&["--eviction-hard="]).unwrap();
+        let off = parse_resource_flags(&["--eviction-hard="]).unwrap();
         assert!(off.thresholds().hard.is_empty());
     }
 
@@ -264,9 +266,9 @@ mod tests {
             ("--extended-resource=dongle=4", "--extended-resource", "example.com/dongle"),
             ("--extended-resource=example.com/dongle=1.5", "--extended-resource", "whole number"),
         ];
-        for (flag, named, way_out) in cases {
-            let error = parse(&[flag]).unwrap_err();
-            assert!(error.contains(named) && error.contains(way_out), "{flag}: {error}");
+        for (flag, named, fix) in cases {
+            let error = parse_resource_flags(&[flag]).unwrap_err();
+            assert!(error.contains(named) && error.contains(fix), "{flag}: {error}");
         }
     }
 }

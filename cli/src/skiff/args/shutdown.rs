@@ -6,21 +6,22 @@ use anyhow::{Context, anyhow};
 use clap::Args;
 use skiff_agent::config::grace_periods::{GraceError, GracePeriods, Rank};
 
-use super::duration;
+use super::parse_duration;
 
 /// Grace periods of pods when the machine shuts down.
 #[derive(Debug, Clone, Args)]
 pub struct ShutdownArgs {
     /// Grace period of pods when the machine shuts down; without it Docker stops them
     #[arg(long, value_name = "DURATION", env = "SKIFF_SHUTDOWN_GRACE_PERIOD",
-          default_value = "0s", value_parser = duration)]
+          default_value = "0s", value_parser = parse_duration)]
     pub shutdown_grace_period: Duration,
     /// Last part of --shutdown-grace-period, reserved for pods of priority 2000000000 and above
     #[arg(long, value_name = "DURATION", env = "SKIFF_SHUTDOWN_GRACE_PERIOD_CRITICAL_PODS",
-          default_value = "0s", value_parser = duration)]
+          default_value = "0s", value_parser = parse_duration)]
     pub shutdown_grace_period_critical_pods: Duration,
     /// Grace periods by minimum priority, such as 0=20s,1000=10s; replaces the two flags above
-    #[arg(long, value_name = "PRIORITY=DURATION,…", value_delimiter = ',', value_parser = rank,
+    #[arg(long, value_name = "PRIORITY=DURATION,…", value_delimiter = ',',
+          value_parser = parse_priority_and_grace,
           env = "SKIFF_SHUTDOWN_GRACE_PERIOD_BY_POD_PRIORITY",
           conflicts_with_all = ["shutdown_grace_period", "shutdown_grace_period_critical_pods"])]
     pub shutdown_grace_period_by_pod_priority: Vec<Rank>,
@@ -38,10 +39,10 @@ impl ShutdownArgs {
 }
 
 /// Reads `PRIORITY=DURATION`.
-fn rank(text: &str) -> anyhow::Result<Rank> {
+fn parse_priority_and_grace(text: &str) -> anyhow::Result<Rank> {
     let (priority, grace) = text.split_once('=').context("expected PRIORITY=DURATION")?;
     let priority = priority.parse().map_err(|_| anyhow!("{priority:?} is not a priority"))?;
-    Ok(Rank { priority, grace: duration(grace)? })
+    Ok(Rank { priority, grace: parse_duration(grace)? })
 }
 
 #[cfg(test)]
@@ -51,7 +52,7 @@ mod tests {
     use super::super::{Cli, Command};
     use super::*;
 
-    fn periods(flags: &[&str]) -> Result<GracePeriods, String> {
+    fn parse_grace_periods(flags: &[&str]) -> Result<GracePeriods, String> {
         let typed = ["skiff", "up"].iter().chain(flags);
         let cli = Cli::try_parse_from(typed).map_err(|error| error.kind().to_string())?;
         cli.check()?;
@@ -65,19 +66,25 @@ mod tests {
         let all = "--shutdown-grace-period=30s";
         let critical = "--shutdown-grace-period-critical-pods=10s";
         let ranks = "--shutdown-grace-period-by-pod-priority=1000=5s,-1=1m";
-        assert!(periods(&[]).unwrap().is_off());
+        assert!(parse_grace_periods(&[]).unwrap().is_off());
         assert_eq!(
-            periods(&[all, critical]),
+            parse_grace_periods(&[all, critical]),
             Ok(GracePeriods::new(seconds(30), seconds(10)).unwrap())
         );
         let rank = |priority, grace| Rank { priority, grace: seconds(grace) };
         assert_eq!(
-            periods(&[ranks]),
+            parse_grace_periods(&[ranks]),
             Ok(GracePeriods::by_priority([rank(1000, 5), rank(-1, 60)]).unwrap())
         );
-        assert!(periods(&[critical]).unwrap_err().contains("critical pods cannot have 10s"));
-        assert!(periods(&[all, ranks]).unwrap_err().contains("cannot be used"));
-        assert!(periods(&["--shutdown-grace-period-by-pod-priority=0=1s,0=2s"]).is_err());
-        assert!(periods(&["--shutdown-grace-period-by-pod-priority=a=1s"]).is_err());
+        assert!(
+            parse_grace_periods(&[critical])
+                .unwrap_err()
+                .contains("critical pods (10s) cannot be longer")
+        );
+        assert!(parse_grace_periods(&[all, ranks]).unwrap_err().contains("cannot be used"));
+        assert!(
+            parse_grace_periods(&["--shutdown-grace-period-by-pod-priority=0=1s,0=2s"]).is_err()
+        );
+        assert!(parse_grace_periods(&["--shutdown-grace-period-by-pod-priority=a=1s"]).is_err());
     }
 }

@@ -16,7 +16,7 @@ use crate::skiff::args::AgentArgs;
 use crate::skiff::node::cluster_identity::NodeCluster;
 use crate::skiff::node::{self, name, ready};
 use crate::skiff::preflight::{self, overlaps, reachability};
-use crate::skiff::supervise::{Next, Supervisor};
+use crate::skiff::supervise::{AfterStop, Supervisor};
 
 /// Default port of a server URL.
 const DEFAULT_PORT: u16 = 6443;
@@ -26,15 +26,18 @@ pub(crate) async fn run(
     args: AgentArgs,
     bind: Option<IpAddr>,
     options: ContainerOptions,
-) -> anyhow::Result<Next> {
+) -> anyhow::Result<AfterStop> {
     // All checks come before the first change.
-    preflight::need_root("skiff agent")?;
-    preflight::need_unused(&args.common.data_dir)?;
-    let lock = preflight::lock_namespace(&args.node, bind, &args.common.data_dir).await?;
-    let servers =
-        usable_servers(&args.server, cluster_settings::remembered_masters(&args.common.data_dir))?;
+    preflight::require_root("skiff agent")?;
+    preflight::require_unused_data_dir(&args.common.data_dir)?;
+    let lock =
+        preflight::check_node_and_lock_namespace(&args.node, bind, &args.common.data_dir).await?;
+    let servers = usable_master_addresses(
+        &args.server,
+        cluster_settings::remembered_masters(&args.common.data_dir),
+    )?;
     let Some(server) = servers.first().copied() else { bail!("--server names no master") };
-    let known = match args.common.node_ip {
+    let known_ips = match args.common.node_ip {
         Some(given) => given,
         // A node may boot before its network. A first join reports the missing route instead.
         None if cluster_settings::remembered(&args.common.data_dir).is_some() => {
@@ -43,37 +46,37 @@ pub(crate) async fn run(
         }
         None => address::for_node(server)?.into(),
     };
-    advertised::warn_if_useless(known.primary());
-    crate::skiff::args::master::warn_if_unbound(bind, known.primary());
-    let rerouted = address::rerouted(known.primary(), server);
-    let name = name::choose(&args.node, &args.common.data_dir).await?;
-    let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
+    advertised::warn_if_useless(known_ips.primary());
+    crate::skiff::args::master::warn_if_not_listening_on(bind, known_ips.primary());
+    let rerouted = address::rerouted(known_ips.primary(), server);
+    let name = name::choose_node_name(&args.node, &args.common.data_dir).await?;
+    let data_dir = preflight::LockedDataDir::create_and_lock(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &args.node.docker_socket).await?;
     let mut supervisor = Supervisor::new();
     if args.common.node_ip.is_none() {
-        supervisor.watch_address(known.primary(), rerouted);
+        supervisor.watch_address(known_ips.primary(), rerouted);
     }
-    let own_cluster = NodeCluster::load(&data_dir.path)?;
+    let node_cluster = NodeCluster::load(&data_dir.path)?;
     let token = args.token.as_deref();
-    let balancer = node::master_health::balancer(
+    let balancer = node::master_health::master_load_balancer(
         servers.clone(),
         token,
         &data_dir.path,
         &name,
-        own_cluster.clone(),
+        node_cluster.clone(),
     );
     balancer.follow(&cluster_settings::remembered_masters(&data_dir.path));
     let frontend = balancer.listen().await?;
     let url = format!("https://{}", frontend.address);
     supervisor.spawn("load balancer", frontend.serve(supervisor.cancel.clone()).map(Ok));
-    let failing = balancer.clone();
-    let lost_quorum = move |own| failing.lost_quorum(own);
+    let failover_balancer = balancer.clone();
+    let lost_quorum = move |local_address| failover_balancer.lost_quorum(local_address);
     let joining = skiff_agent::join(&url, token, &data_dir.path, &name, lost_quorum.clone());
     let joined = match joining.await {
         Ok(joined) => joined,
         Err(error @ skiff_agent::JoinError::Server { .. }) => {
             // The connection leads through the load balancer, which hides its end.
-            let reason = match reachability::explain(&servers).await {
+            let reason = match reachability::describe_unreachable_masters(&servers).await {
                 problems if problems.is_empty() => format!("{error:#}"),
                 problems => format!("{problems} ({error})"),
             };
@@ -82,80 +85,103 @@ pub(crate) async fn run(
         Err(error) => bail!("cannot join {}: {error}", args.server),
     };
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
-    let client = own_cluster.guard(joined.client.clone(), &joined.server_ca_pem);
+    let client = node_cluster.restrict_client(joined.client.clone(), &joined.server_ca_pem);
     // The guard's own refusals lead to another master, too.
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
-    own_cluster.restart_when_moved(&mut supervisor);
+    node_cluster.restart_when_moved(&mut supervisor);
     let info = cluster_settings::fetch(&client, &data_dir.path).await?;
-    overlaps::check_node(&data_dir.path, Ranges::of(&info), &overlaps::used().await?)?;
+    overlaps::check_new_node_ranges(
+        &data_dir.path,
+        Ranges::of(&info),
+        &overlaps::ranges_used_by_machine().await?,
+    )?;
     balancer.follow(&info.masters);
-    let check = warn_of_pods(servers, info.masters.clone());
+    let check = warn_if_pods_cannot_reach_api(servers, info.masters.clone());
     supervisor.spawn_cancellable("check of the masters' addresses", check);
-    let was_single = info.cluster_cidr.secondary().is_none();
+    let was_single_stack = info.cluster_cidr.secondary().is_none();
     let gained_family = CancellationToken::new();
     let gained = gained_family.clone();
-    let learnt = move |info: &ClusterSettings| {
+    let on_new_settings = move |info: &ClusterSettings| {
         balancer.follow(&info.masters);
-        if was_single && info.cluster_cidr.secondary().is_some() {
+        if was_single_stack && info.cluster_cidr.secondary().is_some() {
             gained.cancel();
         }
     };
-    let followed = client.clone();
-    let copy = data_dir.path.clone();
+    let settings_client = client.clone();
+    let settings_dir = data_dir.path.clone();
     let cancel = supervisor.cancel.clone();
     supervisor.spawn("list of masters", async move {
-        cluster_settings::follow(followed, &copy, learnt, cancel).await;
+        cluster_settings::follow(settings_client, &settings_dir, on_new_settings, cancel).await;
         Ok(())
     });
-    let cluster = node::Cluster { client, ca_pem: joined.server_ca_pem.clone(), info };
+    let cluster = node::ClusterConnection { client, ca_pem: joined.server_ca_pem.clone(), info };
     let renewal = async move { Err(joined.renewal.keep_valid().await.into()) };
     supervisor.spawn_cancellable("certificate renewal", renewal);
-    let ips = address::of_node(known, cluster.info.cluster_cidr)?;
-    let machine = node::Machine { lock, name: name.clone(), ips, bind, options, issuer: None };
-    let mut proxied =
-        node::start(machine, &data_dir.path, &args.common, &args.node, cluster, &mut supervisor);
-    let joined = async {
+    let ips = address::of_node(known_ips, cluster.info.cluster_cidr)?;
+    let machine = node::NodeMachine { lock, name: name.clone(), ips, bind, options, issuer: None };
+    let mut proxied = node::start_agent_and_proxy(
+        machine,
+        &data_dir.path,
+        &args.common,
+        &args.node,
+        cluster,
+        &mut supervisor,
+    );
+    let announce_when_ready = async {
         proxied.wait_for(|ready| *ready).await?;
-        ready::announce(&format!("node {name} joined {}", args.server));
+        ready::announce_ready(&format!("node {name} joined {}", args.server));
         Ok(())
     };
-    let ended = match supervisor.wait_until(joined).await {
+    let outcome = match supervisor.wait_until(announce_when_ready).await {
         Ok(Some(())) => {
-            let pick = || address::for_node(server);
-            let serving = supervisor.serve(args.common.node_ip, known.with(ips.iter()), pick);
+            let pick_address = || address::for_node(server);
+            let serving = supervisor.wait_for_stop_or_restart(
+                args.common.node_ip,
+                known_ips.with(ips.iter()),
+                pick_address,
+            );
             gained_family.run_until_cancelled(serving).await.unwrap_or_else(|| {
                 tracing::info!("the cluster has a second IP family, restarting with it");
-                Ok(Next::StartAgain)
+                Ok(AfterStop::StartAgain)
             })
         }
-        Ok(None) => Ok(Next::Exit),
+        Ok(None) => Ok(AfterStop::Exit),
         Err(error) => Err(error),
     };
     let stopped = supervisor.stop().await;
-    ended?.unless(stopped)
+    outcome?.with_stop_result(stopped)
 }
 
 /// Logs once if pods cannot reach the API, and never ends.
-async fn warn_of_pods(given: Vec<SocketAddr>, advertised: Vec<SocketAddr>) -> anyhow::Result<()> {
-    if let Some(problem) = reachability::problem_of_pods(&given, &advertised).await {
-        tracing::warn!("{problem}; {}", reachability::FIX_FOR_PODS);
+async fn warn_if_pods_cannot_reach_api(
+    given: Vec<SocketAddr>,
+    advertised: Vec<SocketAddr>,
+) -> anyhow::Result<()> {
+    if let Some(problem) = reachability::pod_api_access_problem(&given, &advertised).await {
+        tracing::warn!("{problem}; {}", reachability::FIX_FOR_POD_API_ACCESS);
     }
     std::future::pending().await
 }
 
 /// All addresses of the masters in `urls`. A name that cannot be resolved is an error only if no
 /// other master is named or `remembered`. The name server may be a pod of this node.
-fn usable_servers(urls: &str, remembered: Vec<SocketAddr>) -> anyhow::Result<Vec<SocketAddr>> {
-    plan_servers(urls.split(',').map(|url| resolve(url.trim())).collect(), remembered)
-}
-
-fn plan_servers(
-    named: Vec<anyhow::Result<Vec<SocketAddr>>>,
+fn usable_master_addresses(
+    urls: &str,
     remembered: Vec<SocketAddr>,
 ) -> anyhow::Result<Vec<SocketAddr>> {
-    let found = Vec::from_iter(named.iter().flatten().flatten().copied());
-    let servers = if found.is_empty() { remembered } else { found };
-    for error in named.into_iter().filter_map(Result::err) {
+    plan_master_addresses(
+        urls.split(',').map(|url| resolve_server_url(url.trim())).collect(),
+        remembered,
+    )
+}
+
+fn plan_master_addresses(
+    lookups: Vec<anyhow::Result<Vec<SocketAddr>>>,
+    remembered: Vec<SocketAddr>,
+) -> anyhow::Result<Vec<SocketAddr>> {
+    let resolved = Vec::from_iter(lookups.iter().flatten().flatten().copied());
+    let servers = if resolved.is_empty() { remembered } else { resolved };
+    for error in lookups.into_iter().filter_map(Result::err) {
         if servers.is_empty() || !error.is::<std::io::Error>() {
             return Err(error);
         }
@@ -166,27 +192,28 @@ fn plan_servers(
 
 /// Resolves `https://HOST:PORT`, or several of them separated by commas.
 pub(crate) fn server_addresses(urls: &str) -> anyhow::Result<Vec<SocketAddr>> {
-    urls.split(',').map(|url| server_address(url.trim())).collect()
+    urls.split(',').map(|url| resolve_first_address(url.trim())).collect()
 }
 
 /// A server URL with the port that a node would use. Other clients take a missing one for 443.
-pub(super) fn with_port(url: &str) -> String {
-    let parsed = url.parse::<http::Uri>().ok().filter(|it| it.port().is_none());
-    match parsed.as_ref().and_then(|it| it.scheme_str().zip(it.host())) {
+pub(super) fn with_default_port(url: &str) -> String {
+    let parsed = url.parse::<http::Uri>().ok().filter(|uri| uri.port().is_none());
+    match parsed.as_ref().and_then(|uri| uri.scheme_str().zip(uri.host())) {
         Some((scheme, host)) => format!("{scheme}://{host}:{DEFAULT_PORT}"),
         None => url.to_owned(),
     }
 }
 
-fn server_address(url: &str) -> anyhow::Result<SocketAddr> {
-    resolve(url)?.first().copied().with_context(|| format!("{url} has no address"))
+fn resolve_first_address(url: &str) -> anyhow::Result<SocketAddr> {
+    resolve_server_url(url)?.first().copied().with_context(|| format!("{url} has no address"))
 }
 
 /// Resolves `https://HOST:PORT`. One name may stand for several masters.
-fn resolve(url: &str) -> anyhow::Result<Vec<SocketAddr>> {
+fn resolve_server_url(url: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let usage = || format!("--server {url} is not of the form https://HOST:PORT");
     let parsed: http::Uri = url.parse().with_context(usage)?;
-    let (Some("https"), Some(host)) = (parsed.scheme_str(), parsed.host()) else { bail!(usage()) };
+    let is_https = parsed.scheme_str() == Some("https");
+    let Some(host) = parsed.host().filter(|_| is_https) else { bail!(usage()) };
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let port = parsed.port_u16().unwrap_or(DEFAULT_PORT);
     let addresses =
@@ -200,13 +227,13 @@ mod tests {
 
     #[test]
     fn server_urls() {
-        assert_eq!(server_address("https://10.0.0.1").unwrap().to_string(), "10.0.0.1:6443");
-        assert_eq!(server_address("https://[::1]:7443").unwrap().to_string(), "[::1]:7443");
+        assert_eq!(resolve_first_address("https://10.0.0.1").unwrap().to_string(), "10.0.0.1:6443");
+        assert_eq!(resolve_first_address("https://[::1]:7443").unwrap().to_string(), "[::1]:7443");
         for url in ["http://10.0.0.1", "10.0.0.1:6443", "", "https://"] {
-            assert!(server_address(url).is_err(), "{url}");
+            assert!(resolve_first_address(url).is_err(), "{url}");
         }
-        assert_eq!(with_port("https://[::1]/"), "https://[::1]:6443");
-        assert_eq!(with_port("https://master:443"), "https://master:443");
+        assert_eq!(with_default_port("https://[::1]/"), "https://[::1]:6443");
+        assert_eq!(with_default_port("https://master:443"), "https://master:443");
         let both = server_addresses("https://10.0.0.1, https://10.0.0.2:7443").unwrap();
         assert_eq!(both.len(), 2);
         assert!(server_addresses("https://10.0.0.1,").is_err());
@@ -216,9 +243,12 @@ mod tests {
     fn an_unresolved_name_is_left_out_if_another_master_is_known() {
         let master = SocketAddr::from(([10, 0, 0, 1], 6443));
         let unresolved = || Err(std::io::Error::other("no name server")).context("cannot find");
-        assert_eq!(plan_servers(vec![unresolved(), Ok(vec![master])], vec![]).unwrap(), [master]);
-        assert_eq!(plan_servers(vec![unresolved()], vec![master]).unwrap(), [master]);
-        plan_servers(vec![unresolved()], vec![]).unwrap_err();
-        usable_servers("10.0.0.1", vec![master]).unwrap_err();
+        assert_eq!(
+            plan_master_addresses(vec![unresolved(), Ok(vec![master])], vec![]).unwrap(),
+            [master]
+        );
+        assert_eq!(plan_master_addresses(vec![unresolved()], vec![master]).unwrap(), [master]);
+        plan_master_addresses(vec![unresolved()], vec![]).unwrap_err();
+        usable_master_addresses("10.0.0.1", vec![master]).unwrap_err();
     }
 }

@@ -13,37 +13,42 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::skiff::access;
 use crate::skiff::args::BackupArgs;
 
-const VOLUMES: &str = "volumes";
-const SKIP: &str = "skip-volume";
+const VOLUMES_FLAG: &str = "volumes";
+const SKIP_VOLUME_FLAG: &str = "skip-volume";
 
 /// The flag `--volumes`. It is no field of `BackupArgs`, which other crates build by literal.
 pub(crate) fn volumes_flag() -> Arg {
-    let flag = Arg::new(VOLUMES).long(VOLUMES).action(ArgAction::SetTrue);
+    let flag = Arg::new(VOLUMES_FLAG).long(VOLUMES_FLAG).action(ArgAction::SetTrue);
     flag.help("Include the files of the volumes that Skiff provisions")
 }
 
 /// The flag `--skip-volume`.
-pub(crate) fn skip_flag() -> Arg {
-    let flag = Arg::new(SKIP).long(SKIP).value_name("NAME").action(ArgAction::Append);
-    flag.requires(VOLUMES).help("Leave out the files of NAMESPACE/CLAIM or pv/NAME")
+pub(crate) fn skip_volume_flag() -> Arg {
+    let flag = Arg::new(SKIP_VOLUME_FLAG)
+        .long(SKIP_VOLUME_FLAG)
+        .value_name("NAME")
+        .action(ArgAction::Append);
+    flag.requires(VOLUMES_FLAG).help("Leave out the files of NAMESPACE/CLAIM or pv/NAME")
 }
 
 pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
     let file = args.file.display();
-    let client = access::client(dir)?;
-    let mut messages = messages();
+    let client = access::admin_client(dir)?;
+    let mut messages = terminal_messages();
     if is_stdout(&args.file) {
         messages.say = |line| eprintln!("skiff: {line}");
     }
     let written = async {
         let thresholds = skiff_backup::thresholds(&client, dir).await;
         let mut backup = Backup::open(client, &args.file, messages)?;
-        if let Some((_, flags)) = skiff.subcommand().filter(|(_, flags)| flags.get_flag(VOLUMES)) {
-            let skipped = flags.get_many::<String>(SKIP).into_iter().flatten().cloned();
+        if let Some((_, flags)) =
+            skiff.subcommand().filter(|(_, flags)| flags.get_flag(VOLUMES_FLAG))
+        {
+            let skipped = flags.get_many::<String>(SKIP_VOLUME_FLAG).into_iter().flatten().cloned();
             backup = backup.with_volumes(skipped.collect())?;
         }
-        remove_at_signal(backup.parts())?;
+        remove_files_on_signal(backup.parts())?;
         backup.write(&thresholds).await
     };
     let written = written.await.with_context(|| format!("{file} was not written"))?;
@@ -51,11 +56,13 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
     if !failures.is_empty() {
         failures.iter().for_each(|error| eprintln!("skiff: {error:#}"));
         let result = match written.file {
-            Some(rest) => format!("was not written, and the rest is in {}", rest.display()),
+            Some(incomplete_file) => {
+                format!("was not written, and the rest is in {}", incomplete_file.display())
+            }
             None => "got only the rest".to_owned(),
         };
         bail!(
-            "the backup lacks {} volume(s): {file} {result}; --{SKIP} leaves one out",
+            "the backup lacks {} volume(s): {file} {result}; --{SKIP_VOLUME_FLAG} leaves one out",
             failures.len()
         );
     }
@@ -67,14 +74,15 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
         None => eprintln!(
             "skiff: a new machine restores it only with a copy of {}; after \
              `skiff key recovery KEY`, that one key opens all later backups",
-            access::keys(dir).map_or("the master's pki".into(), |keys| keys.display().to_string())
+            access::find_keys_dir(dir)
+                .map_or("the master's pki".into(), |keys| keys.display().to_string())
         ),
     }
     Ok(())
 }
 
 /// Prints the messages of a backup or a restore.
-pub(super) fn messages() -> Messages {
+pub(super) fn terminal_messages() -> Messages {
     Messages {
         say: |line| println!("skiff: {line}"),
         warn: |line| eprintln!("skiff: warning: {line}"),
@@ -83,11 +91,13 @@ pub(super) fn messages() -> Messages {
 }
 
 /// Uses tasks, because the backup's own thread may be blocked by a disk or a pipe.
-fn remove_at_signal(parts: Vec<PathBuf>) -> std::io::Result<()> {
+fn remove_files_on_signal(parts: Vec<PathBuf>) -> std::io::Result<()> {
     // A handler would undo `nohup`, which sets the lowest bit of this mask.
     let status = std::fs::read_to_string("/proc/self/status")?;
-    let ignored =
-        status.lines().find_map(|it| u128::from_str_radix(it.strip_prefix("SigIgn:\t")?, 16).ok());
+    let ignored = status.lines().find_map(|line| {
+        let mask = line.strip_prefix("SigIgn:\t")?;
+        u128::from_str_radix(mask, 16).ok()
+    });
     let hangup = ignored.filter(|mask| mask & 1 == 0).map(|_| SignalKind::hangup());
     for kind in [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(hangup) {
         let mut signals = signal(kind)?;

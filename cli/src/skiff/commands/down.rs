@@ -14,28 +14,28 @@ use skiff_apiserver::pki::kubeconfig;
 use skiff_files::data_dir::{self, LOCK_FILE};
 use skiff_lifecycle::repair::{self, Master};
 
-use super::install::Installed;
+use super::install::InstalledService;
 use crate::advice;
 use crate::skiff::args::DownArgs;
-use crate::skiff::preflight::{self, Holder};
+use crate::skiff::preflight::{self, LockHolder};
 
 /// Time-out for the stop of a running Skiff.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The changes of a run.
 #[derive(Debug, Clone, Copy)]
-struct Outcome {
+struct TeardownOutcome {
     /// Whether a running Skiff was stopped.
     stopped: bool,
     containers: usize,
     /// Whether the directory's node had a pod network, which is removed.
     network: bool,
-    data: Data,
+    data: DataOutcome,
 }
 
 /// State of the cluster's data after a run.
 #[derive(Debug, Clone, Copy)]
-enum Data {
+enum DataOutcome {
     /// There was none.
     Absent,
     Kept,
@@ -50,21 +50,21 @@ enum Data {
 pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     let data_dir = std::path::absolute(&args.data_dir)?;
     let mut enabled = Vec::new();
-    for service in Installed::all(&data_dir).filter(|_| args.purge) {
+    for service in InstalledService::all_using_dir(&data_dir).filter(|_| args.purge) {
         enabled.extend(service.enabled_unit().await?.map(|unit| (unit, service.command())));
     }
-    let outcome = remove(args, false).await?;
+    let outcome = tear_down(args, false).await?;
     for (unit, command) in enabled {
         eprintln!("skiff: disabled {unit}; `skiff install {command}` sets it up anew");
     }
-    eprintln!("skiff: {}", summary(outcome, &data_dir));
-    for lab in running_labs() {
-        let (what, command) = match advice::for_lesson(&lab, "stop") {
+    eprintln!("skiff: {}", teardown_summary(outcome, &data_dir));
+    for lab in running_lab_dirs() {
+        let (kind, command) = match advice::lesson_command(&lab, "stop") {
             Some(stop) => ("lesson", stop),
-            None => ("lab", format!("{} lab down{}", advice::skiff(), LAB_DIR.with(&lab))),
+            None => ("lab", format!("{} lab down{}", advice::skiff_as_root(), LAB_DIR.with(&lab))),
         };
         eprintln!(
-            "skiff: the {what} in {} is separate and still runs; `{command}` removes it, with its volumes",
+            "skiff: the {kind} in {} is separate and still runs; `{command}` removes it, with its volumes",
             lab.display()
         );
     }
@@ -73,51 +73,55 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
 
 /// Like [`run`], for commands that report the result themselves. `keep_images` is for a node
 /// that starts again at once.
-pub(crate) async fn run_with(args: DownArgs, keep_images: bool) -> anyhow::Result<()> {
-    remove(args, keep_images).await.map(drop)
+pub(crate) async fn run_without_summary(args: DownArgs, keep_images: bool) -> anyhow::Result<()> {
+    tear_down(args, keep_images).await.map(drop)
 }
 
-async fn remove(args: DownArgs, keep_images: bool) -> anyhow::Result<Outcome> {
-    preflight::need_root("skiff down")?;
+async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<TeardownOutcome> {
+    preflight::require_root("skiff down")?;
     let data_dir = std::path::absolute(&args.data_dir)?;
     skiff_agent::need_own_docker(&data_dir, &args.docker_socket).await?;
-    let stopped = preflight::holder(&data_dir).is_some();
+    let stopped = preflight::find_lock_holder(&data_dir).is_some();
     if args.purge {
-        retire(&data_dir, stopped).await?;
+        leave_group_and_disable_services(&data_dir, stopped).await?;
     }
-    stop_running(&data_dir).await?;
+    stop_running_skiff(&data_dir).await?;
     // A teardown renames this file, so a second run does not find it.
     let had_node = data_dir.join("agent/node-name").exists();
-    let other = skiff_agent::network_user(&data_dir, &args.docker_socket).await;
-    let mut failed = Vec::new();
-    let removed =
-        skiff_agent::teardown_with(&data_dir, &args.docker_socket, other.is_none(), keep_images)
-            .await;
+    let other_user = skiff_agent::network_user(&data_dir, &args.docker_socket).await;
+    let mut failures = Vec::new();
+    let removed = skiff_agent::teardown_with(
+        &data_dir,
+        &args.docker_socket,
+        other_user.is_none(),
+        keep_images,
+    )
+    .await;
     let containers = removed.as_ref().map_or(0, |removed| removed.containers);
-    failed.extend(removed.err().into_iter().flatten());
-    match other {
+    failures.extend(removed.err().into_iter().flatten());
+    match other_user {
         None => {
             let removed = skiff_proxy::teardown(&data_dir).await;
-            failed.extend(removed.err().map(|error| format!("{error:#}")));
+            failures.extend(removed.err().map(|error| format!("{error:#}")));
             if !keep_images {
                 warn_of_saved_rules();
             }
         }
-        Some(other) => eprintln!("skiff: {}", left_alone(other, &data_dir)),
+        Some(other) => eprintln!("skiff: {}", network_in_use_message(other, &data_dir)),
     }
-    if !failed.is_empty() {
-        bail!("not everything could be removed: {}", failed.join("; "));
+    if !failures.is_empty() {
+        bail!("not everything could be removed: {}", failures.join("; "));
     }
     let data = match args.purge {
-        true => purge(&data_dir)?,
-        false if preflight::is_data_dir(&data_dir) => Data::Kept,
-        false => Data::Absent,
+        true => purge_data_dir(&data_dir)?,
+        false if preflight::is_data_dir(&data_dir) => DataOutcome::Kept,
+        false => DataOutcome::Absent,
     };
     // After the purge, because the disk may have been full.
-    for service in Installed::all(&data_dir).filter(|_| args.purge) {
-        service.set(&Installed::NO_JOIN)?;
+    for service in InstalledService::all_using_dir(&data_dir).filter(|_| args.purge) {
+        service.change_master_flags(&InstalledService::REMOVE_JOIN_FLAGS)?;
     }
-    Ok(Outcome { stopped, containers, network: had_node && other.is_none(), data })
+    Ok(TeardownOutcome { stopped, containers, network: had_node && other_user.is_none(), data })
 }
 
 /// No agent replaces these copies, so they would keep the ports of Services and pods.
@@ -130,28 +134,29 @@ fn warn_of_saved_rules() {
 
 /// Takes a master out of its group, and stops the directory's services for good: the next boot
 /// would found a new cluster. A master that cannot leave is erased all the same.
-async fn retire(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
+async fn leave_group_and_disable_services(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
     let leave = async |is_running| repair::leave(Master { data_dir, is_running }).await;
-    let has_moved = super::install::master_dir().is_some_and(|own| {
-        !skiff_files::is_same_place(&own, data_dir)
-            && skiff_lifecycle::disk::is_same_member(&own, data_dir)
+    let has_moved = super::install::master_dir().is_some_and(|installed_dir| {
+        !skiff_files::is_same_place(&installed_dir, data_dir)
+            && skiff_lifecycle::disk::is_same_member(&installed_dir, data_dir)
     });
     // While it runs, the others keep their quorum.
     // But a removed master exits with an error, which would end its container and this command.
-    let leaves_now = is_running && crate::published::container().is_none();
-    let mut left = if leaves_now { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };
-    for service in Installed::all(data_dir) {
+    let leaves_now = is_running && crate::published::container_name().is_none();
+    let mut leave_result =
+        if leaves_now { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };
+    for service in InstalledService::all_using_dir(data_dir) {
         service.disable().await?;
     }
-    stop_running(data_dir).await?;
-    if matches!(left, Ok(repair::Outcome::NeedsStop))
+    stop_running_skiff(data_dir).await?;
+    if matches!(leave_result, Ok(repair::Outcome::NeedsStop))
         && preflight::is_data_dir(data_dir)
         && !has_moved
     {
-        let _locked = preflight::DataDir::take(data_dir)?;
-        left = leave(false).await;
+        let _locked = preflight::LockedDataDir::create_and_lock(data_dir)?;
+        leave_result = leave(false).await;
     }
-    match left {
+    match leave_result {
         Ok(repair::Outcome::Done(lines)) => {
             lines.iter().for_each(|line| eprintln!("skiff: {line}"))
         }
@@ -162,8 +167,8 @@ async fn retire(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
 }
 
 /// Describes the changes in one line.
-fn summary(outcome: Outcome, dir: &Path) -> String {
-    let Outcome { stopped, containers, network, data } = outcome;
+fn teardown_summary(outcome: TeardownOutcome, dir: &Path) -> String {
+    let TeardownOutcome { stopped, containers, network, data } = outcome;
     let dir = dir.display();
     let mut done = Vec::new();
     if stopped {
@@ -174,24 +179,24 @@ fn summary(outcome: Outcome, dir: &Path) -> String {
         let network = if network { " and the pod network" } else { "" };
         done.push(format!("removed {containers} container{plural}{network}"));
     }
-    let last = match data {
-        Data::Absent if done.is_empty() => format!("nothing found in {dir}"),
-        Data::Absent => format!("{dir} holds no data"),
-        Data::Kept => {
+    let data_note = match data {
+        DataOutcome::Absent if done.is_empty() => format!("nothing found in {dir}"),
+        DataOutcome::Absent => format!("{dir} holds no data"),
+        DataOutcome::Kept => {
             let idle = if done.is_empty() { "nothing was running; " } else { "" };
             format!(
                 "{idle}the data stays in {dir}, and `skiff down --purge` erases it, with its volumes"
             )
         }
-        Data::Erased => format!("erased {dir}, with the cluster's data and volumes"),
-        Data::ErasedButStore => format!("erased {dir}, except the store and its keys"),
+        DataOutcome::Erased => format!("erased {dir}, with the cluster's data and volumes"),
+        DataOutcome::ErasedButStore => format!("erased {dir}, except the store and its keys"),
     };
-    done.push(last);
+    done.push(data_note);
     done.join("; ")
 }
 
 /// The directories of this machine's running labs. Each has a process `skiff lab front --dir DIR`.
-fn running_labs() -> Vec<PathBuf> {
+fn running_lab_dirs() -> Vec<PathBuf> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let labs = processes.filter_map(|process| {
         let line = std::fs::read(process.path().join("cmdline")).ok()?;
@@ -205,7 +210,7 @@ fn running_labs() -> Vec<PathBuf> {
 }
 
 /// Explains why the network was not changed.
-fn left_alone(other: NetworkUser, data_dir: &Path) -> String {
+fn network_in_use_message(other: NetworkUser, data_dir: &Path) -> String {
     let what = match other {
         NetworkUser::Node => "a skiff with another data directory runs here",
         NetworkUser::Pods => "pods of a skiff with another data directory run here",
@@ -217,9 +222,9 @@ fn left_alone(other: NetworkUser, data_dir: &Path) -> String {
     )
 }
 
-async fn stop_running(data_dir: &Path) -> anyhow::Result<()> {
-    let Some(holder) = preflight::holder(data_dir) else { return Ok(()) };
-    let Holder::Process(pid) = holder else {
+async fn stop_running_skiff(data_dir: &Path) -> anyhow::Result<()> {
+    let Some(holder) = preflight::find_lock_holder(data_dir) else { return Ok(()) };
+    let LockHolder::Process(pid) = holder else {
         bail!(
             "{} is in use by a process that cannot be seen from here; run `skiff down` in its PID \
              namespace or on its machine",
@@ -228,7 +233,7 @@ async fn stop_running(data_dir: &Path) -> anyhow::Result<()> {
     };
     kill(pid, Signal::SIGTERM).with_context(|| format!("cannot stop the skiff process {pid}"))?;
     let deadline = skiff_clock::after(Instant::now(), STOP_TIMEOUT);
-    while preflight::holder(data_dir) == Some(holder) {
+    while preflight::find_lock_holder(data_dir) == Some(holder) {
         if Instant::now() > deadline {
             bail!("the skiff process {pid} does not stop; kill it and run `skiff down` again");
         }
@@ -239,39 +244,39 @@ async fn stop_running(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Deletes Skiff's files, but only where Skiff has run: a typing error must not delete
 /// a saved copy of the keys.
-fn purge(dir: &Path) -> anyhow::Result<Data> {
-    let cannot = || format!("cannot purge {}", dir.display());
+fn purge_data_dir(dir: &Path) -> anyhow::Result<DataOutcome> {
+    let error_context = || format!("cannot purge {}", dir.display());
     let has_data = preflight::is_data_dir(dir);
     if has_data {
-        let _locked = preflight::DataDir::take(dir)?;
-        keep_other_clusters(dir)?;
+        let _locked = preflight::LockedDataDir::create_and_lock(dir)?;
+        keep_kubeconfig_of_other_clusters(dir)?;
         let claims = skiff_agent::volume::claims::on_disk(dir);
         if !claims.is_empty() {
             eprintln!("skiff: erasing the volumes of {}", claims.join(", "));
         }
-        data_dir::purge(dir).with_context(cannot)?;
+        data_dir::purge(dir).with_context(error_context)?;
         if report_kept_store(dir) {
-            return Ok(Data::ErasedButStore);
+            return Ok(DataOutcome::ErasedButStore);
         }
-    } else if !data_dir::entries(dir).with_context(cannot)?.is_empty() {
+    } else if !data_dir::entries(dir).with_context(error_context)?.is_empty() {
         bail!(
             "{} does not look like a data directory of Skiff; it is left alone. If it is one, \
              create the file {LOCK_FILE} in it",
             dir.display()
         );
     }
-    let left = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let left: Vec<_> = left.map(|entry| entry.file_name().display().to_string()).collect();
-    if !left.is_empty() {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let remaining: Vec<_> = entries.map(|entry| entry.file_name().display().to_string()).collect();
+    if !remaining.is_empty() {
         let dir = dir.display();
-        let left = left.join(", ");
-        eprintln!("skiff: {dir} keeps files, links or mounts that Skiff did not make: {left}");
+        let remaining = remaining.join(", ");
+        eprintln!("skiff: {dir} keeps files, links or mounts that Skiff did not make: {remaining}");
     }
-    Ok(if has_data { Data::Erased } else { Data::Absent })
+    Ok(if has_data { DataOutcome::Erased } else { DataOutcome::Absent })
 }
 
 /// Renames `admin.kubeconfig` before a purge if it may hold the only keys of other clusters.
-pub(crate) fn keep_other_clusters(dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()> {
     let path = dir.join(kubeconfig::FILE);
     let has_only_ours = kubeconfig::read(&path).is_ok_and(|file| {
         items(&file["clusters"]).iter().all(|cluster| cluster["name"] == kubeconfig::CLUSTER)
@@ -279,9 +284,10 @@ pub(crate) fn keep_other_clusters(dir: &Path) -> anyhow::Result<()> {
     if has_only_ours || path.is_symlink() {
         return Ok(());
     }
-    let kept = dir.join(format!("kept-{}.kubeconfig", skiff_clock::now().as_millisecond()));
-    skiff_files::rename(&path, &kept).with_context(|| format!("cannot keep {}", path.display()))?;
-    eprintln!("skiff: your entries in {} are now in {}", kubeconfig::FILE, kept.display());
+    let new_path = dir.join(format!("kept-{}.kubeconfig", skiff_clock::now().as_millisecond()));
+    skiff_files::rename(&path, &new_path)
+        .with_context(|| format!("cannot keep {}", path.display()))?;
+    eprintln!("skiff: your entries in {} are now in {}", kubeconfig::FILE, new_path.display());
     Ok(())
 }
 
@@ -306,15 +312,24 @@ mod tests {
     #[test]
     fn the_summary_tells_the_outcomes_apart() {
         for (stopped, containers, network, data, expected) in [
-            (false, 0, false, Data::Absent, "nothing found in /d"),
-            (false, 0, false, Data::Kept, "nothing was running; the data stays in /d"),
-            (false, 0, false, Data::Erased, "erased /d, with"),
-            (false, 1, false, Data::Absent, "removed 1 container; /d holds no data"),
-            (false, 0, true, Data::Kept, "removed 0 containers and the pod network; the data"),
-            (true, 0, false, Data::ErasedButStore, "stopped Skiff; erased /d, except"),
+            (false, 0, false, DataOutcome::Absent, "nothing found in /d"),
+            (false, 0, false, DataOutcome::Kept, "nothing was running; the data stays in /d"),
+            (false, 0, false, DataOutcome::Erased, "erased /d, with"),
+            (false, 1, false, DataOutcome::Absent, "removed 1 container; /d holds no data"),
+            (
+                false,
+                0,
+                true,
+                DataOutcome::Kept,
+                "removed 0 containers and the pod network; the data",
+            ),
+            (true, 0, false, DataOutcome::ErasedButStore, "stopped Skiff; erased /d, except"),
         ] {
-            let said = summary(Outcome { stopped, containers, network, data }, Path::new("/d"));
-            assert!(said.starts_with(expected), "{said}");
+            let text = teardown_summary(
+                TeardownOutcome { stopped, containers, network, data },
+                Path::new("/d"),
+            );
+            assert!(text.starts_with(expected), "{text}");
         }
     }
 }

@@ -41,8 +41,8 @@ pub struct GatewayArgs {
 pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
     let client = match &args.kubeconfig {
         Some(file) => {
-            let user = crate::skiff::access::read_file(file)?;
-            crate::skiff::access::client_of(&user, &user.server, "skiff")?
+            let user = crate::skiff::access::read_kubeconfig_file(file)?;
+            crate::skiff::access::client_for_user(&user, &user.server, "skiff")?
         }
         None => skiff_client::connect_in_pod(
             kube::Config::incluster().context("not in a pod; pass --kubeconfig")?,
@@ -55,14 +55,14 @@ pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
         token: args.token,
         access_log: !args.no_access_log,
     };
-    let ended = control::run_until_moved(client, config, Box::pin(stop)).await;
+    let outcome = control::run_until_moved(client, config, Box::pin(stop)).await;
     // An exit would count as a crash, and each would delay the next start further. A flag
     // would outrank the variable.
     let has_flags = std::env::args_os().len() > 2;
-    let moved = ended.context("the gateway cannot start")?.filter(|_| !has_flags);
-    let Some(addresses) = moved else { return Ok(()) };
+    let new_addresses = outcome.context("the gateway cannot start")?.filter(|_| !has_flags);
+    let Some(addresses) = new_addresses else { return Ok(()) };
     let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(",");
-    crate::skiff::restart(Some(("SKIFF_GATEWAY_ADDRESS", addresses)))
+    crate::skiff::restart_process(Some(("SKIFF_GATEWAY_ADDRESS", addresses)))
 }
 
 /// Ends at SIGTERM or Ctrl-C.

@@ -47,21 +47,21 @@ pub(crate) struct KubeconfigArgs {
 }
 
 pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
-    let dir = args.data_dir.unwrap_or_else(cluster_dir::find);
-    let keys = access::keys(&dir)?;
+    let dir = args.data_dir.unwrap_or_else(cluster_dir::find_cluster_dir);
+    let keys = access::find_keys_dir(&dir)?;
     let server = match (args.server, &args.user) {
         (Some(server), _) => server,
         // The loopback outlasts changes of the machine's address.
-        (None, Some(_)) => access::read(&dir)?.server.parse()?,
+        (None, Some(_)) => access::read_admin_credentials(&dir)?.server.parse()?,
         (None, None) => advertised_url(&dir).await?,
     };
-    let ca = access::authority(&keys)?;
+    let ca = access::read_ca(&keys)?;
     let url = server.to_string();
     let identity = ca.issue(&pki::admin_leaf(), skiff_clock::now())?;
     let entries = Entries {
         server: url.trim_end_matches('/'),
         // Old clients ignore `tls-server-name`, so it appears only where it is needed.
-        server_name: verify_name(&keys, &server).is_err().then_some(SERVER_NAME),
+        server_name: verify_certificate_covers_host(&keys, &server).is_err().then_some(SERVER_NAME),
         ca_pem: ca.certificate_pem(),
         login: match &args.name {
             Some(name) => Login::Named(name, &identity),
@@ -69,7 +69,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         },
     };
     match &args.user {
-        Some(name) => give(name, &entries)?,
+        Some(name) => merge_for_local_user(name, &entries)?,
         None => {
             let text = skiff_yaml::write_config(&entries.merge(&Value::Null)?)?;
             std::io::stdout().write_all(text.as_bytes())?;
@@ -82,37 +82,37 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) fn server_url(text: &str) -> anyhow::Result<http::Uri> {
-    let is_whole = |url: &http::Uri| {
+pub(crate) fn parse_server_url(text: &str) -> anyhow::Result<http::Uri> {
+    let is_complete = |url: &http::Uri| {
         let host = url.host().unwrap_or_default();
-        let has_only_host = url.authority().is_some_and(|all| all.as_str() == host);
+        let has_only_host = url.authority().is_some_and(|authority| authority.as_str() == host);
         url.scheme_str() == Some("https")
             && !host.is_empty()
             && (has_only_host || url.port().is_some())
     };
-    text.parse().ok().filter(is_whole).context("expected https://HOST:PORT")
+    text.parse().ok().filter(is_complete).context("expected https://HOST:PORT")
 }
 
 /// The URL for other machines. A lab and Skiff's container serve only their host.
 pub(crate) async fn advertised_url(dir: &Path) -> anyhow::Result<http::Uri> {
-    if access::lab(dir)?.is_some() {
-        return Ok(access::read(dir)?.server.parse()?);
+    if access::find_lab(dir)?.is_some() {
+        return Ok(access::read_admin_credentials(dir)?.server.parse()?);
     }
-    let own = advertised::of(&access::client(dir)?)
+    let master_address = advertised::of(&access::admin_client(dir)?)
         .await
         .context("the master does not tell its address; start it, or give --server URL")?;
-    if let Some(port) = crate::published::on_host(own.port()) {
+    if let Some(port) = crate::published::host_port_for(master_address.port()) {
         return Ok(format!("https://127.0.0.1:{port}").parse()?);
     }
-    if advertised::is_useless(own.ip()) {
+    if advertised::is_useless(master_address.ip()) {
         eprintln!(
-            "# Other machines cannot reach {own}; forward a port to it, and give --server URL."
+            "# Other machines cannot reach {master_address}; forward a port to it, and give --server URL."
         );
     }
-    Ok(format!("https://{own}").parse()?)
+    Ok(format!("https://{master_address}").parse()?)
 }
 
-fn verify_name(keys: &Path, server: &http::Uri) -> anyhow::Result<()> {
+fn verify_certificate_covers_host(keys: &Path, server: &http::Uri) -> anyhow::Result<()> {
     let name = ServerName::try_from(server.host().unwrap_or_default().trim_matches(['[', ']']))?;
     let certificate = CertificateDer::from_pem_slice(&fs::read(keys.join("apiserver.crt"))?)?;
     Ok(rustls::client::verify_server_name(&ParsedCertificate::try_from(&certificate)?, &name)?)
@@ -120,7 +120,7 @@ fn verify_name(keys: &Path, server: &http::Uri) -> anyhow::Result<()> {
 
 /// Merges the access into a user's kubeconfig. The process becomes that user for good, so links
 /// in the home directory lead only to files that the user may change.
-fn give(name: &str, entries: &Entries<'_>) -> anyhow::Result<()> {
+fn merge_for_local_user(name: &str, entries: &Entries<'_>) -> anyhow::Result<()> {
     let user = User::from_name(name)?
         .with_context(|| format!("this machine has no user {name:?}; correct --user"))?;
     if user.uid != Uid::effective() {
@@ -136,7 +136,7 @@ fn give(name: &str, entries: &Entries<'_>) -> anyhow::Result<()> {
     }
     let dir = user.dir.join(".kube");
     let shown = dir.display();
-    let context = update(&dir, entries).with_context(|| {
+    let context = merge_into_config_file(&dir, entries).with_context(|| {
         if !user.dir.exists() {
             return format!("the home {} of {name} does not exist; create it, or leave out --user and hand over the printed kubeconfig", user.dir.display());
         }
@@ -147,7 +147,7 @@ fn give(name: &str, entries: &Entries<'_>) -> anyhow::Result<()> {
 }
 
 /// Merges into `config` in `dir`. Returns the current context.
-fn update(dir: &Path, entries: &Entries<'_>) -> anyhow::Result<String> {
+fn merge_into_config_file(dir: &Path, entries: &Entries<'_>) -> anyhow::Result<String> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     Ok(entries.merge_into(&dir.join("config"))?["current-context"].to_string())
 }
@@ -162,8 +162,8 @@ mod tests {
     fn any_url_verifies_and_a_linked_file_stays_linked() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let own = [192, 0, 2, 1];
-        let config = skiff_apiserver::Config::new(dir, (own, 6443).into(), own.into());
+        let master_ip = [192, 0, 2, 1];
+        let config = skiff_apiserver::Config::new(dir, (master_ip, 6443).into(), master_ip.into());
         skiff_apiserver::open_pki(&config).unwrap();
         let real = dir.join("real");
         fs::write(&real, "").unwrap();
@@ -176,9 +176,10 @@ mod tests {
             login: Login::Admin(&identity),
         };
         for (url, name) in [("https://a.test", Some(SERVER_NAME)), ("https://[::1]:7443", None)] {
-            let verified = verify_name(&pki::dir(dir), &server_url(url).unwrap());
+            let verified =
+                verify_certificate_covers_host(&pki::dir(dir), &parse_server_url(url).unwrap());
             assert_eq!(verified.is_ok(), name.is_none());
-            update(dir, &entries(url, name)).unwrap();
+            merge_into_config_file(dir, &entries(url, name)).unwrap();
             let mut file = kube::config::Kubeconfig::read_from(&real).unwrap();
             let cluster = file.clusters.remove(0).cluster.unwrap();
             assert_eq!(
@@ -190,9 +191,14 @@ mod tests {
         fs::remove_file(&real).unwrap();
         let _socket = std::os::unix::net::UnixListener::bind(&real).unwrap();
         let access = entries("https://a.test", None);
-        assert!(update(dir, &access).unwrap_err().to_string().contains("not a regular file"));
+        assert!(
+            merge_into_config_file(dir, &access)
+                .unwrap_err()
+                .to_string()
+                .contains("not a regular file")
+        );
         for url in ["", "a:6443", "http://a", "https://:6443", "https://a:", "https://a:99999"] {
-            assert!(server_url(url).is_err(), "{url}");
+            assert!(parse_server_url(url).is_err(), "{url}");
         }
     }
 }

@@ -8,7 +8,7 @@ use skiff_agent::runtime::program_image::Family;
 use skiff_learn::LearnArgs;
 use skiff_learn::image::{self, Images};
 
-const FAMILY: Family = Family {
+const LESSON_IMAGES: Family = Family {
     repository: image::REPOSITORY,
     tags: &image::TAGS,
     command: image::COMMAND,
@@ -16,22 +16,25 @@ const FAMILY: Family = Family {
 };
 
 pub(crate) async fn run(args: LearnArgs) -> anyhow::Result<ExitCode> {
-    let images = InDocker(args.docker_socket.clone());
+    let images = DockerLessonImages(args.docker_socket.clone());
     skiff_learn::run(args, images).await
 }
 
 /// Docker's socket.
-struct InDocker(std::path::PathBuf);
+struct DockerLessonImages(std::path::PathBuf);
 
-impl Images for InDocker {
+impl Images for DockerLessonImages {
     async fn ensure(&self) -> anyhow::Result<()> {
-        FAMILY.ensure(&Docker::new(&self.0)).await.context("cannot make the lessons' images")
+        LESSON_IMAGES.ensure(&Docker::new(&self.0)).await.context("cannot make the lessons' images")
     }
 
     async fn remove(&self) -> anyhow::Result<()> {
         if !self.0.exists() {
             return Ok(());
         }
-        FAMILY.remove(&Docker::new(&self.0)).await.context("cannot remove the lessons' images")
+        LESSON_IMAGES
+            .remove(&Docker::new(&self.0))
+            .await
+            .context("cannot remove the lessons' images")
     }
 }

@@ -15,46 +15,51 @@ use crate::skiff::access;
 use crate::skiff::args::{MemberArgs, MemberCommand};
 
 /// Time-out for a master's response. A group without a leader responds too.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Error for clusters with their state in etcd.
-const IN_ETCD: &str = "the cluster's state is in etcd, whose members `etcdctl member` lists and \
+const STATE_IN_ETCD_ERROR: &str = "the cluster's state is in etcd, whose members `etcdctl member` lists and \
     changes; a machine becomes one more master when it is started with the same `--store` and `pki`";
 
 /// The way out of a lost quorum.
-pub(super) const NO_QUORUM: &str = "this master has no quorum; start the other masters. If they are \
+pub(super) const NO_QUORUM_ADVICE: &str = "this master has no quorum; start the other masters. If they are \
     gone for good, run `skiff member recover`; if they have moved, `skiff member set-address ID=ADDRESS`";
 
 /// Lists and changes the masters through the API of the one on this machine.
 pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
-    let client = access::client(dir)?;
+    let client = access::admin_client(dir)?;
     match args.command {
-        MemberCommand::List => print!("{}", table(&of_members(ask(&client, "GET", "").await?)?)),
+        MemberCommand::List => print!(
+            "{}",
+            format_member_table(&need_built_in_store(
+                send_members_request(&client, "GET", "").await?
+            )?)
+        ),
         MemberCommand::Add => {
-            of_members(ask(&client, "GET", "").await?)?;
+            need_built_in_store(send_members_request(&client, "GET", "").await?)?;
             let pin = access::ca_pin(dir)?;
             let ttl = join::DEFAULT_TTL;
-            let made = join::create_token_for(&client, &pin, Purpose::Master, ttl).await?;
+            let new_token = join::create_token_for(&client, &pin, Purpose::Master, ttl).await?;
             eprintln!(
                 "skiff: created token {}, with which masters join the cluster in {}",
-                made.id,
+                new_token.id,
                 dir.display()
             );
-            let fix = format!("after use, run `skiff token delete {}`", made.id);
+            let fix = format!("after use, run `skiff token delete {}`", new_token.id);
             eprintln!("skiff: it can take over the cluster; {fix}");
             println!(
                 "On the new machine run, within a day (with `up` for `server` to run pods too):\n"
             );
-            println!("  {}", join_command(&client, Purpose::Master, &made.to_string()).await);
+            println!("  {}", join_command(&client, Purpose::Master, &new_token.to_string()).await);
         }
         MemberCommand::Remove { id } => {
             eprintln!("skiff: removing master {id} from the cluster in {}", dir.display());
-            change(&client, "DELETE", &format!("/{id}")).await?;
+            change_membership(&client, "DELETE", &format!("/{id}")).await?;
             println!("skiff: master {id} is removed");
         }
         MemberCommand::Promote { id } => {
-            change(&client, "POST", &format!("/{id}/promote")).await?;
+            change_membership(&client, "POST", &format!("/{id}/promote")).await?;
             println!("skiff: master {id} has a vote now");
         }
     }
@@ -62,39 +67,46 @@ pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
 }
 
 /// Refuses groups whose state is in etcd.
-fn of_members(group: Group) -> anyhow::Result<Group> {
-    ensure!(!is_in_etcd(&group), IN_ETCD);
+fn need_built_in_store(group: Group) -> anyhow::Result<Group> {
+    ensure!(!is_state_in_etcd(&group), STATE_IN_ETCD_ERROR);
     Ok(group)
 }
 
 /// Whether the state is in etcd: such masters have the id 0, others start at 1.
-pub(crate) fn is_in_etcd(group: &Group) -> bool {
+pub(crate) fn is_state_in_etcd(group: &Group) -> bool {
     group.member == 0
 }
 
 /// Requests the status of the group from the master or lab in `dir`.
-pub(crate) async fn group(dir: &Path) -> anyhow::Result<Group> {
-    ask(&access::client(dir)?, "GET", "").await
+pub(crate) async fn fetch_raft_group(dir: &Path) -> anyhow::Result<Group> {
+    send_members_request(&access::admin_client(dir)?, "GET", "").await
 }
 
 /// Removes a master from the group, through the master or lab in `dir`.
 pub(crate) async fn remove(dir: &Path, id: u64) -> anyhow::Result<()> {
-    ask(&access::client(dir)?, "DELETE", &format!("/{id}")).await.map(drop)
+    send_members_request(&access::admin_client(dir)?, "DELETE", &format!("/{id}")).await.map(drop)
 }
 
-async fn ask(client: &Client, method: &str, rest: &str) -> anyhow::Result<Group> {
-    Ok(peers::members(client, method, rest).await.map_err(token::explain)?.group)
+async fn send_members_request(
+    client: &Client,
+    method: &str,
+    path_suffix: &str,
+) -> anyhow::Result<Group> {
+    Ok(peers::members(client, method, path_suffix)
+        .await
+        .map_err(token::explain_connection_error)?
+        .group)
 }
 
 /// Changes the members. A failure for lack of a quorum names the way out.
-async fn change(client: &Client, method: &str, rest: &str) -> anyhow::Result<()> {
-    let Err(error) = ask(client, method, rest).await else { return Ok(()) };
+async fn change_membership(client: &Client, method: &str, path_suffix: &str) -> anyhow::Result<()> {
+    let Err(error) = send_members_request(client, method, path_suffix).await else { return Ok(()) };
     let status = peers::members(client, "GET", "").await;
-    ensure!(!status.is_ok_and(|status| status.has_quorum == Some(false)), NO_QUORUM);
+    ensure!(!status.is_ok_and(|status| status.has_quorum == Some(false)), NO_QUORUM_ADVICE);
     Err(error)
 }
 
-pub(crate) fn table(group: &Group) -> String {
+pub(crate) fn format_member_table(group: &Group) -> String {
     let mut text =
         format!("{:<4} {:<16} {:<22} {:<8} {:<7} LAG\n", "ID", "NAME", "ADDRESS", "ROLE", "LEADER");
     for member in &group.members {
@@ -145,8 +157,8 @@ mod tests {
             sync_micros: 0,
             members,
         };
-        let text = table(&of_members(group.clone()).unwrap());
-        let in_etcd = of_members(Group { member: 0, members: Vec::new(), ..group });
+        let text = format_member_table(&need_built_in_store(group.clone()).unwrap());
+        let in_etcd = need_built_in_store(Group { member: 0, members: Vec::new(), ..group });
         assert!(in_etcd.unwrap_err().to_string().contains("`etcdctl member`"));
         let rows: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().collect()).collect();

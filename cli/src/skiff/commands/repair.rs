@@ -11,14 +11,14 @@ use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
 use skiff_ip::{Family, Ips};
 use skiff_lifecycle::repair::{self, Master, Outcome, Rejoin};
 
-use super::install::{Installed, START_TIMEOUT};
+use super::install::{InstalledService, START_TIMEOUT};
 use crate::skiff::{access, cluster_dir, preflight};
 
 /// The log of a repair, which tells the state of the store in its own words.
-pub(crate) const LOG: &str = "warn,skiff_store=off,raft_engine=off";
+pub(crate) const LOG_FILTER: &str = "warn,skiff_store=off,raft_engine=off";
 
 /// Wait for a master whose peers may still need their own repair.
-const BRIEF_START: Duration = Duration::from_secs(15);
+const SHORT_START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// These are no variants of `MemberCommand`, which other crates match exhaustively.
 #[derive(Debug, Subcommand)]
@@ -45,56 +45,62 @@ enum Repair {
     },
 }
 
-pub(crate) fn commands() -> Vec<Command> {
+pub(crate) fn repair_subcommands() -> Vec<Command> {
     Repair::augment_subcommands(Command::new("member")).get_subcommands().cloned().collect()
 }
 
 /// Whether a command of `skiff member` is a repair.
-pub(crate) fn is_given(member: &ArgMatches) -> bool {
+pub(crate) fn is_repair_subcommand(member: &ArgMatches) -> bool {
     member.subcommand_name().is_some_and(Repair::has_subcommand)
 }
 
 pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
-    let dir = &data_dir(member)?;
+    let dir = &data_dir_to_repair(member)?;
     repair::need_master(dir)?;
-    let installed = Installed::at(dir)?;
-    let flag = |name| installed.and_then(|service| service.flag(name));
+    let installed = InstalledService::first_using_dir(dir)?;
+    let flag = |name| installed.and_then(|service| service.flag_value(name));
     let mut changes = Vec::new();
     let mut timeout = START_TIMEOUT;
     let has_stopped = match Repair::from_arg_matches(member)? {
         Repair::Rejoin { urls, token, node_ip } => {
             let mut rejoin = Rejoin::default();
-            (rejoin.urls, rejoin.token) = (urls, token);
+            rejoin.urls = urls;
+            rejoin.token = token;
             rejoin.name = flag("master-name").map_or_else(preflight::host_name, Ok)?;
-            let ips =
-                flag("node-ip").or(flag("bind-address")).and_then(|it| it.parse::<Ips>().ok());
-            let ip = node_ip
-                .or(ips)
-                .map(|ips| ips.get(skiff_lifecycle::disk::family(dir)).unwrap_or(ips.primary()));
+            let ip_setting = flag("node-ip").or(flag("bind-address"));
+            let configured_ips = ip_setting.and_then(|text| text.parse::<Ips>().ok());
+            let ip = node_ip.or(configured_ips).map(|ips| {
+                let family = skiff_lifecycle::disk::family(dir);
+                ips.get(family).unwrap_or(ips.primary())
+            });
             rejoin.ip = ip.filter(|ip| !ip.is_unspecified());
             rejoin.port = flag("api-port").and_then(|port| port.parse().ok());
-            changes.extend(Installed::NO_JOIN);
+            changes.extend(InstalledService::REMOVE_JOIN_FLAGS);
             changes.extend(node_ip.map(|ips| ("node-ip", Some(ips.to_string()))));
-            apply(dir, installed, async |master| rejoin.run(master).await).await?
+            apply_repair(dir, installed, async |master| rejoin.run(master).await).await?
         }
-        Repair::Recover => apply(dir, installed, repair::recover).await?,
+        Repair::Recover => apply_repair(dir, installed, repair::recover).await?,
         Repair::SetAddress { addresses } => {
-            timeout = BRIEF_START;
+            timeout = SHORT_START_TIMEOUT;
             changes.push(("peer", None));
-            let own = addresses.iter().find(|(id, ..)| Some(*id) == repair::own_id(dir));
+            let this_master = addresses.iter().find(|(id, ..)| Some(*id) == repair::own_id(dir));
             for name in ["node-ip", "bind-address"] {
-                let new = own.and_then(|(_, ip, _)| with_address(&flag(name)?, *ip));
+                let new =
+                    this_master.and_then(|(_, ip, _)| replace_address_in_flag(&flag(name)?, *ip));
                 changes.extend(new.map(|new| (name, Some(new))));
             }
-            changes
-                .extend(own.and_then(|own| own.2).map(|port| ("api-port", Some(port.to_string()))));
-            apply(dir, installed, async |master| repair::set_addresses(master, &addresses).await)
-                .await?
+            if let Some((_, _, Some(port))) = this_master {
+                changes.push(("api-port", Some(port.to_string())));
+            }
+            apply_repair(dir, installed, async |master| {
+                repair::set_addresses(master, &addresses).await
+            })
+            .await?
         }
     };
     match installed {
         _ if !has_stopped => {}
-        Some(service) => service.set(&changes)?.start(timeout).await?,
+        Some(service) => service.change_master_flags(&changes)?.start(timeout).await?,
         None => println!("skiff: start this master as usual"),
     }
     Ok(())
@@ -102,14 +108,17 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
 
 /// The directory to repair: the given one, or this machine's. For a lab's master, the command
 /// starts again on that machine, because only there can it reach the others.
-pub(super) fn data_dir(flags: &ArgMatches) -> anyhow::Result<PathBuf> {
-    let given = flags.get_one::<PathBuf>("data_dir").filter(|_| !cluster_dir::is_default(flags));
-    let dir = std::path::absolute(given.cloned().unwrap_or_else(cluster_dir::of_machine))?;
+pub(super) fn data_dir_to_repair(flags: &ArgMatches) -> anyhow::Result<PathBuf> {
+    let given =
+        flags.get_one::<PathBuf>("data_dir").filter(|_| !cluster_dir::is_data_dir_default(flags));
+    let dir = std::path::absolute(given.cloned().unwrap_or_else(cluster_dir::machine_data_dir))?;
     // Without the rights, every file would look damaged.
     dir.join("pki").try_exists().with_context(|| format!("cannot read {}", dir.display()))?;
-    let Some(lab) = access::lab(&dir)? else { return Ok(dir) };
-    let master =
-        lab.plan.masters().find(|it| skiff_files::is_same_place(&dir, &lab.plan.data_dir(it)));
+    let Some(lab) = access::find_lab(&dir)? else { return Ok(dir) };
+    let master = lab
+        .plan
+        .masters()
+        .find(|machine| skiff_files::is_same_place(&dir, &lab.plan.data_dir(machine)));
     let master = master.with_context(|| {
         format!(
             "{0} is a lab; name one of its masters, as with --data-dir {0}/master-1",
@@ -117,20 +126,20 @@ pub(super) fn data_dir(flags: &ArgMatches) -> anyhow::Result<PathBuf> {
         )
     })?;
     let program = std::env::current_exe()?;
-    let mut again = std::process::Command::new(&program);
-    again.args(["lab", "--dir"]).arg(&lab.plan.dir).args(["exec", &master.name, "--"]);
-    Err(again.arg(program).args(std::env::args_os().skip(1)).exec().into())
+    let mut rerun = std::process::Command::new(&program);
+    rerun.args(["lab", "--dir"]).arg(&lab.plan.dir).args(["exec", &master.name, "--"]);
+    Err(rerun.arg(program).args(std::env::args_os().skip(1)).exec().into())
 }
 
 /// Runs a repair. Returns whether the master is stopped now; after a failure, its service runs as
 /// before.
-pub(super) async fn apply(
+pub(super) async fn apply_repair(
     data_dir: &Path,
-    installed: Option<Installed>,
+    installed: Option<InstalledService>,
     repair: impl AsyncFn(Master<'_>) -> anyhow::Result<Outcome>,
 ) -> anyhow::Result<bool> {
-    if preflight::holder(data_dir).is_some()
-        && report(repair(Master { data_dir, is_running: true }).await?)
+    if preflight::find_lock_holder(data_dir).is_some()
+        && report_if_done(repair(Master { data_dir, is_running: true }).await?)
     {
         return Ok(false);
     }
@@ -140,11 +149,11 @@ pub(super) async fn apply(
     };
     let repaired = async {
         ensure!(
-            preflight::holder(data_dir).is_none(),
+            preflight::find_lock_holder(data_dir).is_none(),
             "{} is in use by a running skiff; stop that, and repeat this command",
             data_dir.display()
         );
-        let _locked = preflight::DataDir::take(data_dir)?;
+        let _locked = preflight::LockedDataDir::create_and_lock(data_dir)?;
         repair(Master { data_dir, is_running: false }).await
     };
     let outcome = repaired.await;
@@ -152,25 +161,25 @@ pub(super) async fn apply(
         // The repair's error is the useful one.
         let _ = service.resume().await;
     }
-    outcome.map(report)
+    outcome.map(report_if_done)
 }
 
 /// Prints the lines of a repair that is done.
-fn report(outcome: Outcome) -> bool {
+fn report_if_done(outcome: Outcome) -> bool {
     let Outcome::Done(lines) = outcome else { return false };
     lines.iter().for_each(|line| println!("skiff: {}", skiff_advice::complete(line)));
     true
 }
 
 /// A flag's addresses with `new` in place of that of its family. `None` if it names none.
-fn with_address(flag: &str, new: IpAddr) -> Option<String> {
+fn replace_address_in_flag(flag: &str, new: IpAddr) -> Option<String> {
     let old = flag.parse::<Ips>().ok().filter(|old| !old.primary().is_unspecified())?;
     let others =
         old.iter().filter(|ip| old.secondary().is_some() && Family::of(*ip) != Family::of(new));
     Some(Ips::from(new).with(others).to_string())
 }
 
-fn parse_address(text: &str) -> anyhow::Result<(u64, IpAddr, Option<u16>)> {
+fn parse_member_address(text: &str) -> anyhow::Result<(u64, IpAddr, Option<u16>)> {
     let parse = || {
         let (id, address) = text.split_once('=')?;
         let id = id.parse().ok()?;
@@ -191,10 +200,18 @@ mod tests {
     #[test]
     fn addresses_are_read_and_replace_those_of_their_family() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        assert_eq!(parse_address("2=10.0.0.2").unwrap(), (2, ip("10.0.0.2"), None));
-        assert_eq!(parse_address("3=[fd00::3]:7443").unwrap(), (3, ip("fd00::3"), Some(7443)));
-        assert!(parse_address("two=10.0.0.2").is_err() && parse_address("2=").is_err());
-        assert_eq!(with_address("10.0.0.1,fd00::1", ip("10.1.0.1")).unwrap(), "10.1.0.1,fd00::1");
-        assert_eq!(with_address("0.0.0.0", ip("10.1.0.1")), None);
+        assert_eq!(parse_member_address("2=10.0.0.2").unwrap(), (2, ip("10.0.0.2"), None));
+        assert_eq!(
+            parse_member_address("3=[fd00::3]:7443").unwrap(),
+            (3, ip("fd00::3"), Some(7443))
+        );
+        assert!(
+            parse_member_address("two=10.0.0.2").is_err() && parse_member_address("2=").is_err()
+        );
+        assert_eq!(
+            replace_address_in_flag("10.0.0.1,fd00::1", ip("10.1.0.1")).unwrap(),
+            "10.1.0.1,fd00::1"
+        );
+        assert_eq!(replace_address_in_flag("0.0.0.0", ip("10.1.0.1")), None);
     }
 }

@@ -8,7 +8,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches as _};
 use skiff_advice::{DATA_DIR, quote};
 use skiff_lifecycle::repair::{ETCD_FLAGS, KeySource, Restore};
 
-use super::install::{self, Installed, START_TIMEOUT};
+use super::install::{self, InstalledService, START_TIMEOUT};
 use super::repair;
 use crate::skiff::args::RestoreArgs;
 
@@ -26,9 +26,12 @@ struct Flags {
     install: bool,
 }
 
-pub(crate) fn flags() -> Vec<Arg> {
-    let own = Flags::augment_args(Command::new("restore"));
-    own.get_arguments().map(|flag| flag.clone().conflicts_with_all(["list", "volume"])).collect()
+pub(crate) fn extra_flags() -> Vec<Arg> {
+    let command = Flags::augment_args(Command::new("restore"));
+    command
+        .get_arguments()
+        .map(|flag| flag.clone().conflicts_with_all(["list", "volume"]))
+        .collect()
 }
 
 /// Whether the command acts on this machine's service. A plain restore only creates files.
@@ -38,9 +41,13 @@ pub(crate) fn uses_service(given: &ArgMatches) -> bool {
 
 pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Result<()> {
     let flags = Flags::from_arg_matches(given)?;
-    let starts = uses_service(given);
-    let dir = &if starts { repair::data_dir(given)? } else { std::path::absolute(&args.data_dir)? };
-    let installed = Installed::at(dir)?;
+    let starts_service = uses_service(given);
+    let dir = &if starts_service {
+        repair::data_dir_to_repair(given)?
+    } else {
+        std::path::absolute(&args.data_dir)?
+    };
+    let installed = InstalledService::first_using_dir(dir)?;
     let master = installed.filter(|service| service.is_master());
     ensure!(
         !flags.replace || flags.install || master.is_some() == installed.is_some(),
@@ -54,45 +61,48 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
     };
     let restore = Restore::open(&args.file, source, dir).await;
     let mut restore = restore.with_context(|| format!("cannot restore {}", args.file.display()))?;
-    (restore.replaces, restore.starts) = (flags.replace, starts);
+    restore.replaces = flags.replace;
+    restore.starts = starts_service;
     let command = match installed {
-        Some(_) => master.map_or("up", Installed::command),
+        Some(_) => master.map_or("up", InstalledService::command),
         None => restore.command(),
     };
     if flags.install {
         restore.arguments += " --install";
-        install::check_restored(command, dir)?;
+        install::check_service_for_restore(command, dir)?;
     }
 
-    repair::apply(dir, installed.filter(|_| starts), async |master| restore.run(master).await)
-        .await?;
+    repair::apply_repair(dir, installed.filter(|_| starts_service), async |master| {
+        restore.run(master).await
+    })
+    .await?;
     if let Some(service) = master {
-        service.set(&Installed::NO_JOIN)?;
-        for name in ETCD_FLAGS.into_iter().filter(|_| starts) {
-            let Some(value) = service.flag(name) else { continue };
+        service.change_master_flags(&InstalledService::REMOVE_JOIN_FLAGS)?;
+        for name in ETCD_FLAGS.into_iter().filter(|_| starts_service) {
+            let Some(value) = service.flag_value(name) else { continue };
             println!(
                 "skiff: the restored store is built in, so the service drops --{name} {value}"
             );
-            service.set(&[(name, None)])?;
+            service.change_master_flags(&[(name, None)])?;
         }
     }
     let mut saved = restore.flags(dir)?;
     drop(restore);
-    saved.retain(|(name, _)| installed.and_then(|service| service.flag(name)).is_none());
-    let saved = install::arguments(command, &saved);
+    saved.retain(|(name, _)| installed.and_then(|service| service.flag_value(name)).is_none());
+    let saved = install::flags_to_arguments(command, &saved);
     if flags.install {
-        return install_with(command, dir, &saved);
+        return exec_skiff_install(command, dir, &saved);
     }
-    let shown =
-        String::from_iter(saved.iter().map(|it| format!(" {}", quote(it)))) + &DATA_DIR.with(dir);
+    let shown = String::from_iter(saved.iter().map(|argument| format!(" {}", quote(argument))))
+        + &DATA_DIR.with(dir);
     if !saved.is_empty() {
         eprintln!(
             "skiff: for a service with the old master's settings, run `skiff install {command}{shown}`"
         );
     }
     match master {
-        Some(service) if starts => service.start(START_TIMEOUT).await?,
-        _ if starts || flags.recovery_key.is_some() => {
+        Some(service) if starts_service => service.start(START_TIMEOUT).await?,
+        _ if starts_service || flags.recovery_key.is_some() => {
             println!("skiff: start this master as usual")
         }
         _ => {}
@@ -101,7 +111,7 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
 }
 
 /// Becomes `skiff install`.
-fn install_with(command: &str, dir: &Path, arguments: &[String]) -> anyhow::Result<()> {
+fn exec_skiff_install(command: &str, dir: &Path, arguments: &[String]) -> anyhow::Result<()> {
     let mut install = std::process::Command::new(std::env::current_exe()?);
     install.args(["install", command]).args(arguments);
     if dir != DATA_DIR.default_path() {

@@ -6,50 +6,50 @@ use std::net::SocketAddr;
 use skiff_ip::{Family, Ips};
 use skiff_lifecycle::{advertised, disk};
 
-use crate::skiff::args::master::{MasterOptions, warn_if_unbound};
+use crate::skiff::args::master::{MasterOptions, warn_if_not_listening_on};
 use crate::skiff::args::{ServerArgs, api_only};
-use crate::skiff::master::{ControlPlane, Identity};
+use crate::skiff::master::{ControlPlane, MasterIdentity};
 use crate::skiff::node::ready;
 use crate::skiff::preflight::{self, overlaps};
-use crate::skiff::supervise::{Next, Supervisor};
+use crate::skiff::supervise::{AfterStop, Supervisor};
 
 /// Runs a master until it is stopped.
-pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Result<Next> {
+pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Result<AfterStop> {
     // All checks come before the first change.
     if options.is_api_only {
-        api_only::check(&args)?;
+        api_only::refuse_real_cluster(&args)?;
     }
-    preflight::need_unused(&args.common.data_dir)?;
-    preflight::need_free_port(options.bind, args.cluster.api_port)?;
+    preflight::require_unused_data_dir(&args.common.data_dir)?;
+    preflight::require_free_api_port(options.bind, args.cluster.api_port)?;
     let address = check_addresses(&args, &options, false).await?.primary();
     if !options.is_api_only {
         advertised::warn_if_useless(address);
     }
     let name = args.master_name.clone().map_or_else(preflight::host_name, Ok)?;
-    let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
-    let identity = Identity { name, address, runs_node: false };
+    let data_dir = preflight::LockedDataDir::create_and_lock(&args.common.data_dir)?;
+    let identity = MasterIdentity { name, address, runs_node: false };
     let mut supervisor = Supervisor::new();
     let control_plane =
         ControlPlane::start(&data_dir.path, identity, &args, options, &mut supervisor).await?;
-    let Some(control_plane) = control_plane else { return Ok(Next::Exit) };
-    let mut serving = control_plane.ready(&args.common, &mut supervisor).await;
+    let Some(control_plane) = control_plane else { return Ok(AfterStop::Exit) };
+    let mut serving = control_plane.bootstrap_and_lead(&args.common, &mut supervisor).await;
     if matches!(serving, Ok(Some(()))) {
         serving = supervisor.wait_until(async { Ok(control_plane.api.obtain_vote().await?) }).await;
     }
-    let ended = match serving {
+    let outcome = match serving {
         Ok(Some(())) => {
-            ready::announce(&format!(
+            ready::announce_ready(&format!(
                 "serving on https://{}, kubeconfig {}",
                 SocketAddr::new(address, args.cluster.api_port),
                 data_dir.path.join("admin.kubeconfig").display()
             ));
-            supervisor.wait_until(pending::<anyhow::Result<()>>()).await.map(|_| Next::Exit)
+            supervisor.wait_until(pending::<anyhow::Result<()>>()).await.map(|_| AfterStop::Exit)
         }
-        Ok(None) => Ok(Next::Exit),
-        Err(error) => Err(control_plane.explain(error)),
+        Ok(None) => Ok(AfterStop::Exit),
+        Err(error) => Err(control_plane.add_membership_context(error)),
     };
     let stopped = control_plane.stop(supervisor).await;
-    ended?.unless(stopped)
+    outcome?.with_stop_result(stopped)
 }
 
 /// Checks the ranges of a new cluster, and returns this master's addresses, that of the
@@ -60,7 +60,7 @@ pub(crate) async fn check_addresses(
     runs_node: bool,
 ) -> anyhow::Result<Ips> {
     if args.join.is_none() && !options.is_api_only {
-        overlaps::check_founder(&args.common.data_dir, &args.cluster).await?;
+        overlaps::check_new_cluster_ranges(&args.common.data_dir, &args.cluster).await?;
     }
     let joins_by_ipv6 = args.join.as_ref().is_some_and(|url| url.contains('['));
     let family = args.cluster.ranges.wanted().family().or(joins_by_ipv6.then_some(Family::V6));
@@ -68,14 +68,14 @@ pub(crate) async fn check_addresses(
     let ips = match args.common.node_ip {
         Some(given) => given.get(family).map_or(given, |first| Ips::from(first).with(given.iter())),
         None => match skiff_agent::address::own_in(family) {
-            Ok(own) if runs_node && own.is_loopback() => family.offline().into(),
+            Ok(ip) if runs_node && ip.is_loopback() => family.offline().into(),
             // For a new cluster, a missing family is more likely a slip.
             Err(_) if runs_node && disk::family(&args.common.data_dir) == family => {
                 family.offline().into()
             }
-            own => own?.into(),
+            lookup => lookup?.into(),
         },
     };
-    warn_if_unbound(options.bind, ips.primary());
+    warn_if_not_listening_on(options.bind, ips.primary());
     Ok(ips)
 }

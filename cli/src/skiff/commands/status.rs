@@ -11,31 +11,32 @@ use skiff_client::Api;
 use skiff_lifecycle::disk::former;
 use skiff_lifecycle::peers;
 
-use super::member::{NO_QUORUM, TIMEOUT, is_in_etcd, table};
+use super::member::{NO_QUORUM_ADVICE, RESPONSE_TIMEOUT, format_member_table, is_state_in_etcd};
 use crate::skiff::access;
 use crate::skiff::args::StatusArgs;
-use crate::skiff::certificates::{self, Certificate, span};
+use crate::skiff::certificates::{self, Certificate, format_time_between};
 
 /// Prints the status of the masters.
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
     let former = former::list(&args.master.data_dir);
-    let aside = String::from_iter(
+    let set_aside_lines = String::from_iter(
         former
             .iter()
             .map(|dir| format!("set aside {} ({})\n", dir.display(), former::describe(dir))),
     );
-    let asked = async {
-        let client = access::client(&args.master.data_dir)?;
+    let fetch_status = async {
+        let client = access::admin_client(&args.master.data_dir)?;
         anyhow::Ok((peers::members(&client, "GET", "").await?, client))
     };
     // A master that does not start may need one of them.
-    let (status, client) = asked.await.inspect_err(|_| {
+    let (status, client) = fetch_status.await.inspect_err(|_| {
         if args.output.is_none() {
-            print!("{aside}")
+            print!("{set_aside_lines}")
         }
     })?;
-    let (created, masters) = tokio::join!(created(&client), reports(&client));
-    let certificates = certificates::of(&args.master.data_dir);
+    let (created, masters) =
+        tokio::join!(cluster_creation_time(&client), fetch_master_reports(&client));
+    let certificates = certificates::read_certificates(&args.master.data_dir);
     if args.output.is_some() {
         let status = Status { status, former, created, certificates, masters };
         println!("{}", serde_json::to_string_pretty(&status)?);
@@ -44,12 +45,12 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
     let GroupStatus { group, last_index, has_quorum, .. } = status;
     let now = Timestamp::now();
     if let Some(created) = created {
-        println!("cluster   {} old", span(created, now));
+        println!("cluster   {} old", format_time_between(created, now));
     }
     let certificates = certificate_table(&certificates, now);
-    if is_in_etcd(&group) {
+    if is_state_in_etcd(&group) {
         println!("store     etcd\nterm      {}\nrevision  {}", group.term, group.revision);
-        print!("{}{aside}\n{certificates}", report_lines(&masters, now));
+        print!("{}{set_aside_lines}\n{certificates}", format_report_lines(&masters, now));
         return Ok(());
     }
     let leader = group.members.iter().find(|member| member.leader && has_quorum != Some(false));
@@ -65,9 +66,13 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
         group.state_bytes >> 10,
         group.sync_micros
     );
-    print!("{}{aside}\n{}\n{certificates}", report_lines(&masters, now), table(&group));
+    print!(
+        "{}{set_aside_lines}\n{}\n{certificates}",
+        format_report_lines(&masters, now),
+        format_member_table(&group)
+    );
     if has_quorum == Some(false) {
-        eprintln!("skiff: {NO_QUORUM}");
+        eprintln!("skiff: {NO_QUORUM_ADVICE}");
     }
     Ok(())
 }
@@ -87,23 +92,24 @@ struct Status {
 }
 
 /// Creation time of the cluster. Without a quorum it is unknown.
-async fn created(client: &Client) -> Option<Timestamp> {
+async fn cluster_creation_time(client: &Client) -> Option<Timestamp> {
     let api = Api::<Namespace>::all(client.clone());
-    let namespace = tokio::time::timeout(TIMEOUT, api.get("kube-system")).await.ok()?.ok()?;
+    let namespace =
+        tokio::time::timeout(RESPONSE_TIMEOUT, api.get("kube-system")).await.ok()?.ok()?;
     namespace.metadata.creation_timestamp.map(|created| created.0)
 }
 
 /// The masters' reports. A master of an earlier release has none.
-async fn reports(client: &Client) -> Vec<Report> {
+async fn fetch_master_reports(client: &Client) -> Vec<Report> {
     let ask = async {
         let request = http::Request::get(master_reports::PATH).body(Vec::new()).ok()?;
         serde_json::from_str(&client.request_text(request).await.ok()?).ok()
     };
-    tokio::time::timeout(TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
+    tokio::time::timeout(RESPONSE_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
 /// A line for each slow disk, last backup, kept copy of a volume, and failed backup.
-fn report_lines(masters: &[Report], now: Timestamp) -> String {
+fn format_report_lines(masters: &[Report], now: Timestamp) -> String {
     let mut text = String::new();
     for Report { name, slow_sync, backups, volume_backups, .. } in masters {
         if let Some(SlowSync { seconds, seconds_ago, .. }) = slow_sync {
@@ -114,7 +120,7 @@ fn report_lines(masters: &[Report], now: Timestamp) -> String {
         for Backups { file, time, error, last_copies, .. } in backups.iter().chain(volume_backups) {
             text += &match file.as_ref().zip(*time) {
                 Some((file, time)) => {
-                    format!("backup    {name}: {} ago, {file}\n", span(time, now))
+                    format!("backup    {name}: {} ago, {file}\n", format_time_between(time, now))
                 }
                 None if error.is_some() => format!("backup    {name}: no complete one\n"),
                 None => format!("backup    {name}: none yet\n"),
@@ -133,12 +139,12 @@ fn report_lines(masters: &[Report], now: Timestamp) -> String {
 fn certificate_table(certificates: &[Certificate], now: Timestamp) -> String {
     let mut text = format!("{:<16} {:<9} EXPIRES IN\n", "CERTIFICATE", "AGE");
     for certificate in certificates {
-        let left = match certificate.is_valid(now) {
-            true => span(now, certificate.expires),
+        let expires_in = match certificate.is_valid(now) {
+            true => format_time_between(now, certificate.expires),
             false => "expired; restart Skiff to renew it".to_owned(),
         };
-        let age = span(certificate.issued, now);
-        text.push_str(&format!("{:<16} {age:<9} {left}\n", certificate.name));
+        let age = format_time_between(certificate.issued, now);
+        text.push_str(&format!("{:<16} {age:<9} {expires_in}\n", certificate.name));
     }
     text
 }

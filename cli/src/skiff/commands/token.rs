@@ -16,7 +16,7 @@ use crate::skiff::{access, revocations};
 /// Runs a token command through the API.
 pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
-    let client = access::client(dir)?;
+    let client = access::admin_client(dir)?;
     match args.command {
         TokenCommand::Create { secret, ttl, master } => {
             let purpose = if master { Purpose::Master } else { Purpose::Node };
@@ -25,9 +25,11 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
                 None => join::create_token_for(&client, &pin, purpose, ttl).await?,
                 Some((id, secret)) => {
                     let token = JoinToken { ca_pin: pin, id, secret };
-                    let existing = find(&client, &token.id).await?;
-                    if let Some(existing) = existing.filter(|old| replaces(&token, purpose, old)) {
-                        revoke(dir, &client, &existing).await?;
+                    let existing = find_token_secret(&client, &token.id).await?;
+                    if let Some(existing) =
+                        existing.filter(|old| invalidates_existing_token(&token, purpose, old))
+                    {
+                        revoke_token(dir, &client, &existing).await?;
                     }
                     join::save_token(&client, &token, purpose, ttl).await?;
                     token
@@ -42,8 +44,10 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
                 "skiff: created token {id}, with which {role} join the cluster in {}",
                 dir.display()
             );
-            let prey = if master { "the cluster" } else { "any node" };
-            eprintln!("skiff: it can take over {prey}; after use, run `skiff token delete {id}`");
+            let at_risk = if master { "the cluster" } else { "any node" };
+            eprintln!(
+                "skiff: it can take over {at_risk}; after use, run `skiff token delete {id}`"
+            );
             let command = advertised::join_command(&client, purpose, &token).await;
             eprintln!(
                 "\nRun as root on the new machine (with `install` after `skiff` to start it at every boot):\n\n  {command}"
@@ -55,15 +59,15 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
                 println!(
                     "{:<10} {}",
                     token.id,
-                    token.expires.map_or("never".to_owned(), |at| at.to_string())
+                    token.expires.map_or("never".to_owned(), |time| time.to_string())
                 );
             }
         }
         TokenCommand::Delete { id } => {
-            let Some(existing) = find(&client, &id).await? else {
+            let Some(existing) = find_token_secret(&client, &id).await? else {
                 bail!("there is no token {id}; `skiff token list` shows them");
             };
-            revoke(dir, &client, &existing).await?;
+            revoke_token(dir, &client, &existing).await?;
             eprintln!("skiff: deleted token {id} of the cluster in {}", dir.display());
         }
     }
@@ -71,23 +75,23 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
 }
 
 /// Reads the Secret of a token, which is given by its id or as a whole.
-async fn find(client: &Client, token: &str) -> kube::Result<Option<Secret>> {
+async fn find_token_secret(client: &Client, token: &str) -> kube::Result<Option<Secret>> {
     let secrets = Api::<Secret>::namespaced(client.clone(), "kube-system");
     secrets.get_opt(&format!("{TOKEN_PREFIX}{}", join::id_of(token))).await
 }
 
 /// Deletes a token, so that no restore brings it back.
-async fn revoke(dir: &Path, client: &Client, secret: &Secret) -> anyhow::Result<()> {
+async fn revoke_token(dir: &Path, client: &Client, secret: &Secret) -> anyhow::Result<()> {
     let name = secret.name_any();
     let id = name.strip_prefix(TOKEN_PREFIX).unwrap_or(&name);
     let revocation = Revocation::new(Action::DeleteToken, id, secret.uid());
-    revocations::record(dir, client, &[revocation]).await?;
+    revocations::record_revocations(dir, client, &[revocation]).await?;
     join::delete_token(client, id).await?;
     Ok(())
 }
 
 /// Whether saving `token` takes access away from the holders of the `existing` token of its id.
-fn replaces(token: &JoinToken, purpose: Purpose, existing: &Secret) -> bool {
+fn invalidates_existing_token(token: &JoinToken, purpose: Purpose, existing: &Secret) -> bool {
     let field = |key: &str| existing.data.as_ref()?.get(key);
     let has_same_secret = field("token-secret").is_some_and(|old| old.0 == token.secret.as_bytes());
     let loses_groups = purpose == Purpose::Node && field("auth-extra-groups").is_some();
@@ -95,7 +99,7 @@ fn replaces(token: &JoinToken, purpose: Purpose, existing: &Secret) -> bool {
 }
 
 /// Words a client's failed connection for people, unless the command has done so.
-pub(crate) fn explain(error: anyhow::Error) -> anyhow::Error {
+pub(crate) fn explain_connection_error(error: anyhow::Error) -> anyhow::Error {
     match error.chain().next().and_then(|outermost| outermost.downcast_ref()) {
         Some(kube::Error::Service(_)) => anyhow::anyhow!(
             "cannot connect to the master: {}; start it, or read its log, which names any repair",
@@ -112,8 +116,14 @@ mod tests {
     #[test]
     fn a_failed_connection_is_explained_once() {
         let failed = || anyhow::Error::from(kube::Error::Service("refused".into()));
-        let said = explain(failed()).to_string();
-        assert!(said.starts_with("cannot connect to the master: refused; start it"), "{said}");
-        assert_eq!(explain(failed().context("cannot join")).to_string(), "cannot join");
+        let message = explain_connection_error(failed()).to_string();
+        assert!(
+            message.starts_with("cannot connect to the master: refused; start it"),
+            "{message}"
+        );
+        assert_eq!(
+            explain_connection_error(failed().context("cannot join")).to_string(),
+            "cannot join"
+        );
     }
 }

@@ -13,15 +13,15 @@ use crate::skiff::args::master::MasterOptions;
 use crate::skiff::args::{NodeArgs, ServerArgs};
 use crate::skiff::guidance;
 use crate::skiff::log::terminal;
-use crate::skiff::master::{ControlPlane, Identity};
+use crate::skiff::master::{ControlPlane, MasterIdentity};
 use crate::skiff::node::cluster_identity::NodeCluster;
 use crate::skiff::node::{self, control_plane_role, name, ready};
 use crate::skiff::preflight;
-use crate::skiff::supervise::{Next, Supervisor};
+use crate::skiff::supervise::{AfterStop, Supervisor};
 
 /// Time after which a lab's master gets its vote although its node still waits: the lab may be
 /// paused, or leave the pod ranges to its user.
-const LAB_VOTE: Duration = Duration::from_secs(15);
+const LAB_VOTE_DELAY: Duration = Duration::from_secs(15);
 
 /// Runs a master and a node until it is stopped. Pods keep running, and the
 /// next start adopts them.
@@ -30,117 +30,134 @@ pub(crate) async fn run(
     node: NodeArgs,
     master: MasterOptions,
     options: ContainerOptions,
-) -> anyhow::Result<Next> {
+) -> anyhow::Result<AfterStop> {
     // A task of its own, because the checks block this one.
     let slow_start = tokio::spawn(terminal::explain_slow_start());
-    let ended = serve(args, node, master, options).await.inspect_err(|_| terminal::failed());
+    let outcome = run_master_and_node(args, node, master, options)
+        .await
+        .inspect_err(|_| terminal::print_held_warnings());
     slow_start.abort();
-    ended
+    outcome
 }
 
-async fn serve(
+async fn run_master_and_node(
     args: ServerArgs,
     node: NodeArgs,
     master: MasterOptions,
     options: ContainerOptions,
-) -> anyhow::Result<Next> {
+) -> anyhow::Result<AfterStop> {
     let started = Instant::now();
     // All checks come before the first change.
-    preflight::need_root("skiff up")?;
-    preflight::need_unused(&args.common.data_dir)?;
+    preflight::require_root("skiff up")?;
+    preflight::require_unused_data_dir(&args.common.data_dir)?;
     let bind = master.bind;
-    preflight::need_free_port(bind, args.cluster.api_port)?;
-    let lock = preflight::lock_namespace(&node, bind, &args.common.data_dir).await?;
-    let known = server::check_addresses(&args, &master, true).await?;
-    let address = known.primary();
-    let name = name::choose(&node, &args.common.data_dir).await?;
-    let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
+    preflight::require_free_api_port(bind, args.cluster.api_port)?;
+    let lock = preflight::check_node_and_lock_namespace(&node, bind, &args.common.data_dir).await?;
+    let known_ips = server::check_addresses(&args, &master, true).await?;
+    let address = known_ips.primary();
+    let name = name::choose_node_name(&node, &args.common.data_dir).await?;
+    let data_dir = preflight::LockedDataDir::create_and_lock(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
     // With IPv6 it is also the lasting source of the host's connections to DNS and the API.
-    if address == known.family().offline() || address.is_ipv6() {
-        let added = skiff_pod_network::add_offline_address(known.family()).await;
+    if address == known_ips.family().offline() || address.is_ipv6() {
+        let added = skiff_pod_network::add_offline_address(known_ips.family()).await;
         added.context("cannot give this machine an address; connect it to a network")?;
     }
-    terminal::waits_for("the store and a quorum of masters");
-    let identity = Identity { name: name.clone(), address, runs_node: true };
+    terminal::record_waiting_for("the store and a quorum of masters");
+    let identity = MasterIdentity { name: name.clone(), address, runs_node: true };
     let mut supervisor = Supervisor::new();
     let control_plane =
         ControlPlane::start(&data_dir.path, identity, &args, master, &mut supervisor).await?;
-    let Some(control_plane) = control_plane else { return Ok(Next::Exit) };
-    let own_cluster =
+    let Some(control_plane) = control_plane else { return Ok(AfterStop::Exit) };
+    let node_cluster =
         disk::has_joined(&data_dir.path).then(|| NodeCluster::load(&data_dir.path)).transpose()?;
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
     let admin = control_plane.api.client(UserInfo::loopback());
-    let mut serving = control_plane.ready(&args.common, &mut supervisor).await;
+    let mut serving = control_plane.bootstrap_and_lead(&args.common, &mut supervisor).await;
     if skiff_lab::is_machine() && matches!(serving, Ok(Some(()))) {
         serving =
             supervisor.wait_until(control_plane_role::ensure_node(admin.clone(), &name)).await;
     }
     match serving {
         Ok(Some(())) => {}
-        ended => return ended.and(control_plane.stop(supervisor).await).map(|()| Next::Exit),
+        ended => return ended.and(control_plane.stop(supervisor).await).map(|()| AfterStop::Exit),
     }
     let user =
         UserInfo::new(&format!("system:node:{name}"), ["system:nodes", "system:authenticated"]);
-    let mut cluster = node::Cluster {
+    let mut cluster = node::ClusterConnection {
         client: control_plane.api.client(user),
         ca_pem: control_plane.api.pki().ca_pem().to_owned(),
         info: control_plane.info.clone(),
     };
     // The node may have pods of another cluster than the one that its master has joined.
-    if let Some(own_cluster) = own_cluster {
-        cluster.client = own_cluster.guard(cluster.client, &cluster.ca_pem);
-        own_cluster.restart_when_moved(&mut supervisor);
+    if let Some(node_cluster) = node_cluster {
+        cluster.client = node_cluster.restrict_client(cluster.client, &cluster.ca_pem);
+        node_cluster.restart_when_moved(&mut supervisor);
     }
-    let ips = address::of_node(known, cluster.info.cluster_cidr)?;
+    let ips = address::of_node(known_ips, cluster.info.cluster_cidr)?;
     // A network may give its addresses some seconds apart.
-    let lacking = cluster.info.cluster_cidr.families().find(|family| ips.get(*family).is_none());
-    if let Some(family) = lacking.filter(|_| args.common.node_ip.is_none()) {
+    let missing_family =
+        cluster.info.cluster_cidr.families().find(|family| ips.get(*family).is_none());
+    if let Some(family) = missing_family.filter(|_| args.common.node_ip.is_none()) {
         supervisor.watch_address(address, address::gained(address, family));
     }
     let node_started = skiff_clock::now();
     let issuer = Some(control_plane.node_issuer());
-    let machine = node::Machine { lock, name: name.clone(), ips, bind, options, issuer };
-    let mut proxied =
-        node::start(machine, &data_dir.path, &args.common, &node, cluster, &mut supervisor);
+    let machine = node::NodeMachine { lock, name: name.clone(), ips, bind, options, issuer };
+    let mut proxied = node::start_agent_and_proxy(
+        machine,
+        &data_dir.path,
+        &args.common,
+        &node,
+        cluster,
+        &mut supervisor,
+    );
 
     if skiff_lab::is_machine() && !control_plane.has_vote() {
         let api = control_plane.api.clone();
         supervisor.spawn_cancellable("request for a vote", async move {
-            tokio::time::sleep(LAB_VOTE).await;
+            tokio::time::sleep(LAB_VOTE_DELAY).await;
             api.obtain_vote().await?;
             std::future::pending().await
         });
     }
-    terminal::waits_for("the node to become Ready and the cluster DNS to answer");
+    terminal::record_waiting_for("the node to become Ready and the cluster DNS to answer");
     let names = [name];
     let all_ready = async {
-        tokio::try_join!(ready::nodes(admin.clone(), &names), async {
+        tokio::try_join!(ready::wait_for_ready_nodes(admin.clone(), &names), async {
             proxied.wait_for(|ready| *ready).await?;
-            ready::dns(control_plane.info.cluster_dns, &control_plane.info.cluster_domain).await
+            ready::wait_for_cluster_dns(
+                control_plane.info.cluster_dns,
+                &control_plane.info.cluster_domain,
+            )
+            .await
         })?;
         if !control_plane.has_vote() {
-            ready::heartbeat(admin, &names[0], node_started).await;
+            ready::wait_for_heartbeat(admin, &names[0], node_started).await;
         }
         // Last, because a voter that fails can cost the quorum.
         Ok(control_plane.api.obtain_vote().await?)
     };
-    let ended = match supervisor.wait_until(all_ready).await {
+    let outcome = match supervisor.wait_until(all_ready).await {
         Ok(Some(())) => {
-            terminal::ready();
+            terminal::record_start_succeeded();
             let kubeconfig = data_dir.path.join("admin.kubeconfig");
-            ready::announce(&format!(
+            ready::announce_ready(&format!(
                 "ready in {:.2}s, kubeconfig {}",
                 started.elapsed().as_secs_f64(),
                 kubeconfig.display()
             ));
-            guidance::ready(&data_dir.path);
+            guidance::print_first_steps(&data_dir.path);
             // The known addresses are given, or watched already.
-            supervisor.serve(Some(known), known.with(ips.iter()), || Ok(address)).await
+            supervisor
+                .wait_for_stop_or_restart(Some(known_ips), known_ips.with(ips.iter()), || {
+                    Ok(address)
+                })
+                .await
         }
-        Ok(None) => Ok(Next::Exit),
-        Err(error) => Err(control_plane.explain(error)),
+        Ok(None) => Ok(AfterStop::Exit),
+        Err(error) => Err(control_plane.add_membership_context(error)),
     };
     let stopped = control_plane.stop(supervisor).await;
-    ended?.unless(stopped)
+    outcome?.with_stop_result(stopped)
 }

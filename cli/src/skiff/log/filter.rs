@@ -6,7 +6,7 @@ use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::{ParseError, Targets};
 
 /// Modules that log: their path in a released version, and their present one.
-const MOVED: &[(&str, &str)] = &[
+const MOVED_MODULES: &[(&str, &str)] = &[
     ("skiff_agent::network", "skiff_pod_network"),
     ("skiff_agent::pod::worker::mesh", "skiff_agent::mesh::companion"),
     ("skiff_apiserver::objects", "skiff_apiserver::stored"),
@@ -28,7 +28,7 @@ const MOVED: &[(&str, &str)] = &[
 ];
 
 /// Modules that log, and that a released version has one level higher: their group, and their names.
-const GROUPED: &[(&str, &str)] = &[
+const REGROUPED_MODULES: &[(&str, &str)] = &[
     ("skiff_apiserver::additions", "key_rotation mesh_certificates observability scheduling"),
     ("skiff_apiserver::extensions", "aggregation conversion_webhook resource_metrics"),
     ("skiff_apiserver::monitoring", "audit"),
@@ -42,7 +42,7 @@ const GROUPED: &[(&str, &str)] = &[
 
 /// Modules of a master that released versions have in `skiff_cli::skiff` or its `master`, and
 /// their paths in `skiff_lifecycle`.
-const OF_MASTER: &[(&str, &str)] = &[
+const MOVED_TO_LIFECYCLE: &[(&str, &str)] = &[
     ("advertised", "advertised"),
     ("join", "start"),
     ("stale_store", "start"),
@@ -52,7 +52,7 @@ const OF_MASTER: &[(&str, &str)] = &[
 ];
 
 /// Code that logs on behalf of many components. It is as verbose as the most verbose of them.
-const SHARED: &[&str] = &[
+const SHARED_MODULES: &[&str] = &[
     "skiff_client::reflector",
     "skiff_client::events",
     "skiff_http",
@@ -61,48 +61,52 @@ const SHARED: &[&str] = &[
 ];
 
 /// Reads a filter such as `info,skiff_proxy=debug`.
-pub(crate) fn parse(filter: &str) -> Result<Targets, ParseError> {
+pub(crate) fn parse_log_filter(filter: &str) -> Result<Targets, ParseError> {
     let given: Targets = filter.parse()?;
-    let mut all = given.clone();
-    for (old, new) in moves() {
+    let mut extended = given.clone();
+    for (old, new) in old_and_new_module_paths() {
         if given.iter().any(|(target, _)| target == new) {
             continue;
         }
         // The module keeps the level that it has under its old name, and so do its parts.
         if given.iter().any(|(target, _)| old.starts_with(target) && !new.starts_with(target)) {
-            all = all.with_target(&new, level_of(&given, &old));
+            extended = extended.with_target(&new, most_verbose_enabled_level(&given, &old));
         }
         for (target, level) in &given {
             if let Some(part) = target.strip_prefix(&old) {
-                all = all.with_target(format!("{new}{part}"), level);
+                extended = extended.with_target(format!("{new}{part}"), level);
             }
         }
     }
     let components = given.iter().filter(|(target, _)| target.starts_with("skiff_"));
-    let loudest = components.map(|(_, level)| level).max().unwrap_or(LevelFilter::OFF);
+    let most_verbose = components.map(|(_, level)| level).max().unwrap_or(LevelFilter::OFF);
     // Filters match by prefix, but the level of `skiff_cli` is not meant for `skiff_client`.
     let others: Targets =
         given.clone().into_iter().filter(|(name, _)| name != "skiff_cli").collect();
     let others = others.with_default(given.default_level().unwrap_or(LevelFilter::OFF));
-    for shared in SHARED {
+    for shared in SHARED_MODULES {
         let package = shared.split("::").next().unwrap_or(shared);
         if !given.iter().any(|(name, _)| name.starts_with(package) && shared.starts_with(name)) {
-            all = all.with_target(*shared, loudest.max(level_of(&others, shared)));
+            extended = extended.with_target(
+                *shared,
+                most_verbose.max(most_verbose_enabled_level(&others, shared)),
+            );
         }
     }
-    Ok(all)
+    Ok(extended)
 }
 
 /// The old and the new path of each module that has moved.
-fn moves() -> Vec<(String, String)> {
-    let mut moves = Vec::from_iter(MOVED.iter().map(|&(old, new)| (old.into(), new.into())));
+fn old_and_new_module_paths() -> Vec<(String, String)> {
+    let mut moves =
+        Vec::from_iter(MOVED_MODULES.iter().map(|&(old, new)| (old.into(), new.into())));
     for parent in ["skiff_cli::skiff", "skiff_cli::skiff::master"] {
         let paths = |(old, new): &(&str, &str)| {
             (format!("{parent}::{old}"), format!("skiff_lifecycle::{new}"))
         };
-        moves.extend(OF_MASTER.iter().map(paths));
+        moves.extend(MOVED_TO_LIFECYCLE.iter().map(paths));
     }
-    for (group, names) in GROUPED {
+    for (group, names) in REGROUPED_MODULES {
         let parent = group.rsplit_once("::").map_or("", |(parent, _)| parent);
         let paths = |name| (format!("{parent}::{name}"), format!("{group}::{name}"));
         moves.extend(names.split(' ').map(paths));
@@ -110,7 +114,7 @@ fn moves() -> Vec<(String, String)> {
     moves
 }
 
-fn level_of(filter: &Targets, target: &str) -> LevelFilter {
+fn most_verbose_enabled_level(filter: &Targets, target: &str) -> LevelFilter {
     let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
     levels.into_iter().find(|level| filter.would_enable(target, level)).into()
 }
@@ -122,7 +126,7 @@ mod tests {
     #[test]
     fn each_move_ends_at_a_module() {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        for (_, new) in moves() {
+        for (_, new) in old_and_new_module_paths() {
             let (package, module) = new.split_once("::").unwrap_or((&new, "lib"));
             let directory = match package.strip_prefix("skiff_").unwrap() {
                 "backup" => "lifecycle/backup",
@@ -166,7 +170,11 @@ mod tests {
             ("info,skiff_proxy=debug,skiff_client=warn", watches, "warn"),
         ];
         for (filter, target, expected) in cases {
-            assert_eq!(level_of(&parse(filter).unwrap(), target).to_string(), expected, "{filter}");
+            assert_eq!(
+                most_verbose_enabled_level(&parse_log_filter(filter).unwrap(), target).to_string(),
+                expected,
+                "{filter}"
+            );
         }
     }
 }

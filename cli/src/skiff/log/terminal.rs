@@ -13,14 +13,14 @@ use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Time after which a start counts as slow.
-const SLOW: Duration = Duration::from_secs(5);
+const SLOW_START_THRESHOLD: Duration = Duration::from_secs(5);
 /// Time in which a line is not repeated.
 const REPEAT_AFTER: Duration = Duration::from_secs(600);
 /// Number of lines that are held back; later ones are dropped.
-const HELD_LINES: usize = 20;
+const MAX_HELD_LINES: usize = 20;
 
 /// Modules whose warnings also appear in a healthy cluster.
-const ROUTINE: &[&str] = &[
+const MODULES_WITH_ROUTINE_WARNINGS: &[&str] = &[
     "skiff_agent::pod::hooks",
     "skiff_agent::pod::worker",
     "skiff_agent::runtime::docker::calls",
@@ -36,21 +36,21 @@ const ROUTINE: &[&str] = &[
 
 /// Modules whose warnings are routine only during the start. Later they tell of a lost quorum,
 /// or of a certificate that is not renewed.
-const ROUTINE_AT_START: &[&str] = &["skiff_agent::server", "skiff_apiserver::error"];
+const MODULES_ROUTINE_AT_START: &[&str] = &["skiff_agent::server", "skiff_apiserver::error"];
 
 /// Exists only while the layer is in use.
-static SCREEN: OnceLock<Mutex<Screen>> = OnceLock::new();
+static TERMINAL_LOG: OnceLock<Mutex<TerminalLog>> = OnceLock::new();
 
 /// The layer; it writes to stderr, and expects only warnings and errors.
-pub(crate) struct Problems(&'static Mutex<Screen>);
+pub(crate) struct ProblemsLayer(&'static Mutex<TerminalLog>);
 
-impl Problems {
+impl ProblemsLayer {
     pub(crate) fn install() -> Self {
-        Self(SCREEN.get_or_init(Mutex::default))
+        Self(TERMINAL_LOG.get_or_init(Mutex::default))
     }
 }
 
-impl<S: Subscriber> Layer<S> for Problems {
+impl<S: Subscriber> Layer<S> for ProblemsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let level = *event.metadata().level();
         let target = event.metadata().target();
@@ -62,10 +62,10 @@ impl<S: Subscriber> Layer<S> for Problems {
         // Writing to a string cannot fail.
         let _ = DefaultFields::new().format_fields(Writer::new(&mut text), event);
         let line = format!("{}: {text}", if level == Level::ERROR { "error" } else { "warning" });
-        let mut screen = self.0.lock();
-        let is_routine = is_routine(level, target, screen.phase);
-        let shown = screen.admit(line, is_routine, Instant::now());
-        drop(screen);
+        let mut log = self.0.lock();
+        let is_routine = is_routine(level, target, log.phase);
+        let shown = log.filter_line(line, is_routine, Instant::now());
+        drop(log);
         if let Some(line) = shown {
             eprintln!("{line}");
         }
@@ -73,52 +73,57 @@ impl<S: Subscriber> Layer<S> for Problems {
 }
 
 /// Whether the log is replaced by this layer.
-pub(crate) fn is_used() -> bool {
-    SCREEN.get().is_some()
+pub(crate) fn is_installed() -> bool {
+    TERMINAL_LOG.get().is_some()
 }
 
 /// Notes the thing that the start waits for from now on.
-pub(crate) fn waits_for(what: &'static str) {
-    if let Some(screen) = SCREEN.get() {
-        screen.lock().awaited = Some(what);
+pub(crate) fn record_waiting_for(what: &'static str) {
+    if let Some(log) = TERMINAL_LOG.get() {
+        log.lock().awaited = Some(what);
     }
 }
 
 /// Ends the start, and drops the lines that were held back.
-pub(crate) fn ready() {
-    if let Some(screen) = SCREEN.get() {
-        screen.lock().enter(Phase::Ready);
+pub(crate) fn record_start_succeeded() {
+    if let Some(log) = TERMINAL_LOG.get() {
+        log.lock().enter_phase(StartPhase::Ready);
     }
 }
 
 /// Shows the lines that a failed start has held back.
-pub(crate) fn failed() {
-    let held = SCREEN.get().map(|screen| screen.lock().enter(Phase::Slow));
+pub(crate) fn print_held_warnings() {
+    let held = TERMINAL_LOG.get().map(|log| log.lock().enter_phase(StartPhase::Slow));
     held.into_iter().flatten().for_each(|line| eprintln!("{line}"));
 }
 
 /// Waits, and tells the user if the start has not ended by then.
 pub(crate) async fn explain_slow_start() {
-    let Some(screen) = SCREEN.get() else { return };
-    tokio::time::sleep(SLOW).await;
-    let mut screen = screen.lock();
-    if screen.phase == Phase::Starting {
-        let what = screen.awaited.unwrap_or("Docker and the checks of this machine");
+    let Some(log) = TERMINAL_LOG.get() else { return };
+    tokio::time::sleep(SLOW_START_THRESHOLD).await;
+    let mut log = log.lock();
+    if log.phase == StartPhase::Starting {
+        let what = log.awaited.unwrap_or("Docker and the checks of this machine");
         eprintln!("skiff: still waiting for {what}; a start with `--log info` shows every step");
-        screen.enter(Phase::Slow).into_iter().for_each(|line| eprintln!("{line}"));
+        log.enter_phase(StartPhase::Slow).into_iter().for_each(|line| eprintln!("{line}"));
     }
 }
 
 /// Libraries count as routine, because Skiff reports their failures itself.
-fn is_routine(level: Level, target: &str, phase: Phase) -> bool {
+fn is_routine(level: Level, target: &str, phase: StartPhase) -> bool {
     let is_in = |modules: &[&str]| modules.iter().any(|module| target.starts_with(*module));
-    !target.starts_with("skiff")
-        || level == Level::WARN
-            && (is_in(ROUTINE) || phase != Phase::Ready && is_in(ROUTINE_AT_START))
+    if !target.starts_with("skiff") {
+        return true;
+    }
+    if level != Level::WARN {
+        return false;
+    }
+    let is_starting = phase != StartPhase::Ready;
+    is_in(MODULES_WITH_ROUTINE_WARNINGS) || (is_starting && is_in(MODULES_ROUTINE_AT_START))
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Phase {
+enum StartPhase {
     #[default]
     Starting,
     Slow,
@@ -126,32 +131,32 @@ enum Phase {
 }
 
 #[derive(Default)]
-struct Screen {
-    phase: Phase,
+struct TerminalLog {
+    phase: StartPhase,
     awaited: Option<&'static str>,
     held: Vec<String>,
     /// Recent lines, with the time of their first appearance.
     seen: HashMap<String, Instant>,
 }
 
-impl Screen {
+impl TerminalLog {
     /// Returns a line if it is to be shown now.
-    fn admit(&mut self, line: String, is_routine: bool, now: Instant) -> Option<String> {
-        self.seen.retain(|_, at| now.duration_since(*at) < REPEAT_AFTER);
-        if is_routine && self.phase == Phase::Ready || self.seen.contains_key(&line) {
+    fn filter_line(&mut self, line: String, is_routine: bool, now: Instant) -> Option<String> {
+        self.seen.retain(|_, first_seen| now.duration_since(*first_seen) < REPEAT_AFTER);
+        if is_routine && self.phase == StartPhase::Ready || self.seen.contains_key(&line) {
             return None;
         }
         self.seen.insert(line.clone(), now);
-        if is_routine && self.phase == Phase::Starting {
+        if is_routine && self.phase == StartPhase::Starting {
             self.held.push(line);
-            self.held.truncate(HELD_LINES);
+            self.held.truncate(MAX_HELD_LINES);
             return None;
         }
         Some(line)
     }
 
     /// Changes the phase, and returns the lines that were held back.
-    fn enter(&mut self, phase: Phase) -> Vec<String> {
+    fn enter_phase(&mut self, phase: StartPhase) -> Vec<String> {
         self.phase = phase;
         std::mem::take(&mut self.held)
     }
@@ -163,16 +168,16 @@ mod tests {
 
     #[test]
     fn routine_lines_appear_only_in_a_slow_start() {
-        let mut screen = Screen::default();
+        let mut log = TerminalLog::default();
         let now = Instant::now();
-        assert_eq!(screen.admit("retry".into(), true, now), None);
-        assert!(screen.admit("problem".into(), false, now).is_some());
-        assert_eq!(screen.enter(Phase::Slow), ["retry"]);
-        assert!(screen.admit("second retry".into(), true, now).is_some());
-        screen.enter(Phase::Ready);
-        assert_eq!(screen.admit("third retry".into(), true, now), None);
-        assert_eq!(screen.admit("problem".into(), false, now), None);
-        assert!(screen.admit("problem".into(), false, now + REPEAT_AFTER).is_some());
+        assert_eq!(log.filter_line("retry".into(), true, now), None);
+        assert!(log.filter_line("problem".into(), false, now).is_some());
+        assert_eq!(log.enter_phase(StartPhase::Slow), ["retry"]);
+        assert!(log.filter_line("second retry".into(), true, now).is_some());
+        log.enter_phase(StartPhase::Ready);
+        assert_eq!(log.filter_line("third retry".into(), true, now), None);
+        assert_eq!(log.filter_line("problem".into(), false, now), None);
+        assert!(log.filter_line("problem".into(), false, now + REPEAT_AFTER).is_some());
     }
 
     #[test]
@@ -186,8 +191,8 @@ mod tests {
             (Level::WARN, "skiff_store::disk::force", false),
             (Level::ERROR, "hickory_server::server", true),
         ] {
-            assert_eq!(is_routine(level, target, Phase::Ready), expected, "{level} {target}");
+            assert_eq!(is_routine(level, target, StartPhase::Ready), expected, "{level} {target}");
         }
-        assert!(is_routine(Level::WARN, "skiff_apiserver::error", Phase::Starting));
+        assert!(is_routine(Level::WARN, "skiff_apiserver::error", StartPhase::Starting));
     }
 }

@@ -26,21 +26,21 @@ use tokio::sync::Notify;
 use tower::BoxError;
 
 use crate::skiff::args::DATA_DIR;
-use crate::skiff::files::if_exists;
+use crate::skiff::files::none_if_not_found;
 use crate::skiff::supervise::Supervisor;
 
 /// The file in the data directory.
-const FILE: &str = "agent/pki/cluster-id.json";
+const CLUSTER_ID_FILE: &str = "agent/pki/cluster-id.json";
 
 /// The cluster of a running node.
 pub(crate) struct NodeCluster {
     data_dir: PathBuf,
-    state: Mutex<State>,
+    state: Mutex<MembershipState>,
     moved: Notify,
 }
 
-struct State {
-    own: Option<Record>,
+struct MembershipState {
+    recorded: Option<Record>,
     /// The other cluster that was logged last.
     reported: String,
 }
@@ -55,46 +55,50 @@ struct Record {
 /// Restarts the agent: its caches and settings are those of the former cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("this node was moved to another cluster")]
-pub(crate) struct Moved;
+pub(crate) struct NodeMoved;
 
 impl NodeCluster {
     pub(crate) fn load(data_dir: &Path) -> anyhow::Result<Arc<Self>> {
-        let state = Mutex::new(State { own: Record::read(data_dir)?, reported: String::new() });
+        let state = Mutex::new(MembershipState {
+            recorded: Record::read(data_dir)?,
+            reported: String::new(),
+        });
         Ok(Arc::new(Self { data_dir: data_dir.to_owned(), state, moved: Notify::new() }))
     }
 
     /// Wraps a client that trusts `ca_pem`, so that other clusters answer it only with 503.
-    pub(crate) fn guard(self: &Arc<Self>, client: Client, ca_pem: &str) -> Client {
+    pub(crate) fn restrict_client(self: &Arc<Self>, client: Client, ca_pem: &str) -> Client {
         let cluster = Arc::clone(self);
         let ca = skiff_apiserver::pki::pin(ca_pem.as_bytes());
         let send = move |request: Request<Body>| {
             let cluster = Arc::clone(&cluster);
             let client = client.clone();
             let ca = ca.clone();
-            async move { cluster.send(client, ca, request).await }
+            async move { cluster.send_and_check_cluster(client, ca, request).await }
         };
         Client::new(tower::service_fn(send), "default")
     }
 
     /// Restarts the daemon after a move.
     pub(crate) fn restart_when_moved(self: Arc<Self>, supervisor: &mut Supervisor) {
-        supervisor.spawn_cancellable("node", async move { Err(self.moved().await.into()) });
+        supervisor
+            .spawn_cancellable("node", async move { Err(self.wait_until_moved().await.into()) });
     }
 
     /// Waits until a master answers for the cluster that `skiff move-node` has named.
-    async fn moved(&self) -> Moved {
+    async fn wait_until_moved(&self) -> NodeMoved {
         self.moved.notified().await;
-        tracing::warn!("{Moved}, restarting");
-        Moved
+        tracing::warn!("{NodeMoved}, restarting");
+        NodeMoved
     }
 
-    async fn send(
+    async fn send_and_check_cluster(
         &self,
         client: Client,
         ca: String,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, BoxError> {
-        let wanted = self.state.lock().id(&ca).unwrap_or(cluster_id::ANY).parse()?;
+        let wanted = self.state.lock().cluster_id_for_ca(&ca).unwrap_or(cluster_id::ANY).parse()?;
         request.headers_mut().insert(cluster_id::HEADER, wanted);
         let mut response = client.send(request).await?;
         let id = match Stamp::read(response.headers()) {
@@ -108,7 +112,7 @@ impl NodeCluster {
                 system.metadata.uid.unwrap_or_default()
             }
         };
-        if let Err(refusal) = self.admit(Record { id, ca }) {
+        if let Err(refusal) = self.accept_cluster(Record { id, ca }) {
             let message = refusal.to_string();
             let status = json!({"status": "Failure", "reason": "ServiceUnavailable", "code": 503, "message": message});
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
@@ -118,21 +122,21 @@ impl NodeCluster {
     }
 
     /// Accepts the cluster of a response if it is the node's own, or its first.
-    fn admit(&self, found: Record) -> anyhow::Result<()> {
+    fn accept_cluster(&self, found: Record) -> anyhow::Result<()> {
         let mut state = self.state.lock();
-        let Some(own) = state.id(&found.ca) else {
+        let Some(own_id) = state.cluster_id_for_ca(&found.ca) else {
             // A node must start on a full disk, because it makes room.
             if let Err(error) = found.save(&self.data_dir) {
                 tracing::warn!("the next start will not know the node's cluster: {error:#}");
             }
-            state.own = Some(found);
+            state.recorded = Some(found);
             return Ok(());
         };
-        if own == found.id {
+        if own_id == found.id {
             return Ok(());
         }
         let message = format!(
-            "this node belongs to the cluster {own}, and the master serves another cluster with \
+            "this node belongs to the cluster {own_id}, and the master serves another cluster with \
              the same keys. Restore that master from a backup, or let it join the other masters. \
              To move the node there instead, which removes its pods and keeps the files of its \
              volumes, run `skiff move-node {} --data-dir {}`",
@@ -149,16 +153,17 @@ impl NodeCluster {
     }
 }
 
-impl State {
-    fn id(&self, ca: &str) -> Option<&str> {
-        self.own.as_ref().filter(|own| own.ca == ca).map(|own| own.id.as_str())
+impl MembershipState {
+    fn cluster_id_for_ca(&self, ca: &str) -> Option<&str> {
+        let record = self.recorded.as_ref().filter(|record| record.ca == ca)?;
+        Some(record.id.as_str())
     }
 }
 
 impl Record {
     fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
-        let file = data_dir.join(FILE);
-        let Some(text) = if_exists(&file, std::fs::read(&file))? else { return Ok(None) };
+        let file = data_dir.join(CLUSTER_ID_FILE);
+        let Some(text) = none_if_not_found(&file, std::fs::read(&file))? else { return Ok(None) };
         serde_json::from_slice(&text).map(Some).with_context(|| {
             let file = file.display();
             format!("{file} is damaged; without it the node follows the first master that answers")
@@ -166,7 +171,7 @@ impl Record {
     }
 
     fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let file = data_dir.join(FILE);
+        let file = data_dir.join(CLUSTER_ID_FILE);
         let text = serde_json::to_vec(self)?;
         // The node of `skiff up` has no identity, so nothing else creates this directory.
         let dir = file.parent().unwrap_or(data_dir);
@@ -183,7 +188,7 @@ impl Record {
 #[command(name = "move-node")]
 pub(crate) struct MoveArgs {
     /// Id of the new cluster: the UID of its namespace kube-system, which the agent's log shows
-    #[arg(value_name = "CLUSTER_ID", value_parser = parse_id)]
+    #[arg(value_name = "CLUSTER_ID", value_parser = parse_cluster_id)]
     id: String,
     /// Data directory of the node [default: the installed one's, else /var/lib/skiff]
     #[arg(long, value_name = "DIR", env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
@@ -191,8 +196,9 @@ pub(crate) struct MoveArgs {
     pub(crate) data_dir: PathBuf,
 }
 
-fn parse_id(text: &str) -> anyhow::Result<String> {
-    let is_uid = text.len() == 36 && text.chars().all(|it| it == '-' || it.is_ascii_hexdigit());
+fn parse_cluster_id(text: &str) -> anyhow::Result<String> {
+    let is_uid =
+        text.len() == 36 && text.chars().all(|letter| letter == '-' || letter.is_ascii_hexdigit());
     is_uid.then(|| text.to_lowercase()).context("expected the UID of the namespace kube-system")
 }
 
@@ -220,7 +226,7 @@ mod tests {
     use super::*;
 
     /// A master that answers every request with its `kube-system`.
-    fn master(id: &'static str, sends_stamp: bool) -> Client {
+    fn fake_master(id: &'static str, sends_stamp: bool) -> Client {
         let answer = move |_: Request<Body>| async move {
             let mut response = Response::builder();
             if sends_stamp {
@@ -238,8 +244,11 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let start = || NodeCluster::load(dir.path()).unwrap();
             let ask = async |node: &Arc<NodeCluster>, id, ca| {
-                let client = node.guard(master(id, sends_stamp), ca);
-                client.request_text(Request::new(Vec::new())).await.map_err(|it| it.to_string())
+                let client = node.restrict_client(fake_master(id, sends_stamp), ca);
+                client
+                    .request_text(Request::new(Vec::new()))
+                    .await
+                    .map_err(|error| error.to_string())
             };
             let move_it = || move_node(MoveArgs { id: "new".into(), data_dir: dir.path().into() });
             move_it().unwrap_err();
@@ -248,16 +257,16 @@ mod tests {
             let node = start();
             assert!(ask(&node, "new", "ca").await.unwrap_err().contains("`skiff move-node new "));
             ask(&node, "first", "ca").await.unwrap();
-            assert!(node.moved().now_or_never().is_none());
+            assert!(node.wait_until_moved().now_or_never().is_none());
 
             move_it().unwrap();
             ask(&node, "new", "ca").await.expect_err("only after the restart");
-            assert!(node.moved().now_or_never().is_some());
+            assert!(node.wait_until_moved().now_or_never().is_some());
             ask(&start(), "first", "ca").await.unwrap_err();
             ask(&start(), "new", "ca").await.unwrap();
             ask(&start(), "third", "another ca").await.expect("joined by a token");
 
-            std::fs::write(dir.path().join(FILE), "").unwrap();
+            std::fs::write(dir.path().join(CLUSTER_ID_FILE), "").unwrap();
             assert!(NodeCluster::load(dir.path()).is_err());
         }
     }

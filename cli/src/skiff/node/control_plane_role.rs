@@ -10,21 +10,21 @@ use kube::Client;
 use serde_json::json;
 use skiff_client::{Api, chain};
 
-const ROLE: &str = "node-role.kubernetes.io/control-plane";
+const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
 /// Pause after a refusal, such as during an election.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) async fn ensure_node(admin: Client, name: &str) -> anyhow::Result<()> {
     let nodes = Api::<Node>::all(admin);
     let node = serde_json::from_value(json!({
-        "metadata": {"name": name, "labels": {ROLE: ""}},
-        "spec": {"taints": [{"key": ROLE, "effect": "NoSchedule"}]},
+        "metadata": {"name": name, "labels": {CONTROL_PLANE_ROLE: ""}},
+        "spec": {"taints": [{"key": CONTROL_PLANE_ROLE, "effect": "NoSchedule"}]},
     }))?;
     while nodes.get(name).await.is_err()
         && let Err(error) = nodes.create(&Default::default(), &node).await
     {
         tracing::warn!(error = chain(&error), "cannot create this master's Node, will try again");
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Ok(())
 }

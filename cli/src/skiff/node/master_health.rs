@@ -16,7 +16,7 @@ use super::cluster_identity::NodeCluster;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates the load balancer of a node, which checks masters with its own credentials.
-pub(crate) fn balancer(
+pub(crate) fn master_load_balancer(
     given: Vec<SocketAddr>,
     token: Option<&str>,
     data_dir: &Path,
@@ -24,12 +24,12 @@ pub(crate) fn balancer(
     cluster: Arc<NodeCluster>,
 ) -> LoadBalancer {
     let node = (token.map(str::to_owned), data_dir.to_owned(), name.to_owned(), cluster);
-    let ready = move |master| {
+    let is_healthy = move |master| {
         let (token, data_dir, name, cluster) = node.clone();
         let check = async move {
-            let asked =
-                timeout(CHECK_TIMEOUT, ask_as_node(master, token, &data_dir, &name, cluster));
-            let Err(error) = asked.await.unwrap_or_else(|late| Err(late.into())) else {
+            let request = request_readyz(master, token, &data_dir, &name, cluster);
+            let result = timeout(CHECK_TIMEOUT, request).await;
+            let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) else {
                 return true;
             };
             info!(%master, error = format!("{error:#}"), "this master is not healthy");
@@ -37,11 +37,11 @@ pub(crate) fn balancer(
         };
         check.boxed()
     };
-    LoadBalancer::with_health_check(given, ready).with_reports()
+    LoadBalancer::with_health_check(given, is_healthy).with_reports()
 }
 
 /// Requests a master's `/readyz` with the node's certificate, or before its join with `token`.
-async fn ask_as_node(
+async fn request_readyz(
     master: SocketAddr,
     token: Option<String>,
     data_dir: &Path,
@@ -56,7 +56,7 @@ async fn ask_as_node(
             Some(token) => skiff_agent::token_client(&url, &token).await?,
             None => {
                 let joined = skiff_agent::join(&url, None, data_dir, name, |_| {}).await?;
-                cluster.guard(joined.client, &joined.server_ca_pem)
+                cluster.restrict_client(joined.client, &joined.server_ca_pem)
             }
         };
         let request = http::Request::get("/readyz").body(Vec::new())?;

@@ -22,7 +22,7 @@ use super::args::{CommonArgs, NodeArgs};
 use super::supervise::Supervisor;
 
 /// Cluster of a node.
-pub(super) struct Cluster {
+pub(super) struct ClusterConnection {
     /// Client with the node's identity.
     pub(super) client: Client,
     pub(super) ca_pem: String,
@@ -31,7 +31,7 @@ pub(super) struct Cluster {
 }
 
 /// The machine that becomes a node.
-pub(super) struct Machine {
+pub(super) struct NodeMachine {
     /// Reserves the network namespace for this node.
     pub(super) lock: NamespaceLock,
     pub(super) name: String,
@@ -46,22 +46,22 @@ pub(super) struct Machine {
 
 /// Starts agent and proxy. The receiver becomes true when service addresses and
 /// DNS work.
-pub(super) fn start(
-    machine: Machine,
+pub(super) fn start_agent_and_proxy(
+    machine: NodeMachine,
     data_dir: &Path,
     common: &CommonArgs,
     node: &NodeArgs,
-    cluster: Cluster,
+    cluster: ClusterConnection,
     supervisor: &mut Supervisor,
 ) -> watch::Receiver<bool> {
-    let Machine { lock, name, ips, bind, options, issuer } = machine;
+    let NodeMachine { lock, name, ips, bind, options, issuer } = machine;
     // An IPv6 socket accepts both families.
-    let any = ips.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
+    let wildcard = ips.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
     let default = skiff_agent::Config::new(&name, data_dir);
     let agent = skiff_agent::Config {
         node_ips: ips,
         docker_socket: node.docker_socket.clone(),
-        listen: SocketAddr::from((bind.unwrap_or(any), node.agent_port)),
+        listen: SocketAddr::from((bind.unwrap_or(wildcard), node.agent_port)),
         cluster_dns: cluster.info.cluster_dns,
         cluster_domain: cluster.info.cluster_domain.clone(),
         cluster_cidr: cluster.info.cluster_cidr,
@@ -73,7 +73,7 @@ pub(super) fn start(
         image_gc: node.resources.image_gc(),
         reserved: node.resources.reserved(),
         max_pods: node.resources.max_pods,
-        pod_pids: node.resources.pod_max_pids.filter(|most| *most > 0),
+        pod_pids: node.resources.pod_max_pids.filter(|limit| *limit > 0),
         // The flag sets a limit for the whole pod, so there is none per
         // container.
         container_pids: default.container_pids.filter(|_| node.resources.pod_max_pids.is_none()),

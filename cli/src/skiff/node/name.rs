@@ -11,20 +11,20 @@ use crate::skiff::preflight;
 
 /// Returns the existing or the future name of the node of `data_dir`. Writes
 /// nothing.
-pub(crate) async fn choose(args: &NodeArgs, data_dir: &Path) -> anyhow::Result<String> {
+pub(crate) async fn choose_node_name(args: &NodeArgs, data_dir: &Path) -> anyhow::Result<String> {
     let failed = || format!("cannot find out the node's name in {}", data_dir.display());
     let kept = name::kept(data_dir, &args.docker_socket).await.with_context(failed)?;
     let last = if kept.is_none() { name::last(data_dir).with_context(failed)? } else { None };
     let default = || last.clone().map_or_else(preflight::host_name, Ok);
-    let chosen = plan(args.node_name.as_deref(), kept, default)?;
+    let chosen = plan_node_name(args.node_name.as_deref(), kept, default)?;
     if let Some(last) = last.filter(|last| *last != chosen) {
-        warn_of_volumes(data_dir, &last);
+        warn_that_volumes_keep_old_name(data_dir, &last);
     }
     Ok(chosen)
 }
 
 /// Warns a user who renames a node that its volumes stay with the `last` name.
-fn warn_of_volumes(data_dir: &Path, last: &str) {
+fn warn_that_volumes_keep_old_name(data_dir: &Path, last: &str) {
     let claims = skiff_agent::volume::claims::on_disk(data_dir);
     if !claims.is_empty() {
         tracing::warn!(
@@ -37,7 +37,7 @@ fn warn_of_volumes(data_dir: &Path, last: &str) {
 
 /// Chooses the name. `given` is that of `--node-name`, `kept` the node's
 /// existing one. `default` returns the name before `skiff down`, or else the host name.
-fn plan(
+fn plan_node_name(
     given: Option<&str>,
     kept: Option<String>,
     default: impl FnOnce() -> anyhow::Result<String>,
@@ -52,24 +52,24 @@ fn plan(
         (Some(given), None) => bail!(
             "--node-name {given} is no name for a node: use lower-case letters, digits, - and ."
         ),
-        (None, None) => default().and_then(checked),
+        (None, None) => default().and_then(validate_host_name),
     }
 }
 
 /// Returns the host name if a node can have it.
-pub(crate) fn checked(host: String) -> anyhow::Result<String> {
+pub(crate) fn validate_host_name(host: String) -> anyhow::Result<String> {
     if dns1123_subdomain(&host).is_empty() {
         return Ok(host);
     }
     bail!(
         "this machine's name, {host}, is none for a node, which takes letters, digits, - and .; \
          give it one, such as --node-name {}",
-        close_to(&host)
+        suggest_valid_name(&host)
     )
 }
 
 /// Suggests a valid node name similar to `host`.
-fn close_to(host: &str) -> String {
+fn suggest_valid_name(host: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     let name: String = host.chars().map(plain).collect();
     match name.trim_matches('-') {
@@ -94,28 +94,28 @@ mod tests {
         std::fs::write(dir.path().join("agent/last-node-name"), "old\n").unwrap();
         for (line, expected) in [("up", "old"), ("up --node-name new", "new")] {
             let flags = <Flags as clap::Parser>::parse_from(line.split(' '));
-            assert_eq!(choose(&flags.node, dir.path()).await.unwrap(), expected);
+            assert_eq!(choose_node_name(&flags.node, dir.path()).await.unwrap(), expected);
         }
     }
 
     #[test]
     fn a_node_keeps_its_name_and_invalid_ones_are_explained() {
         let named = |given: Option<&str>, kept: Option<&str>, host: &str| {
-            plan(given, kept.map(str::to_owned), || Ok(host.to_owned()))
+            plan_node_name(given, kept.map(str::to_owned), || Ok(host.to_owned()))
                 .map_err(|error| error.to_string())
         };
         assert_eq!(named(None, None, "box").unwrap(), "box");
         assert_eq!(named(None, Some("box"), "renamed").unwrap(), "box");
         assert_eq!(named(Some("box"), Some("box"), "renamed").unwrap(), "box");
         assert_eq!(named(Some("n1"), None, "my_box").unwrap(), "n1");
-        for (given, kept, host, way_out) in [
+        for (given, kept, host, fix) in [
             (Some("other"), Some("box"), "box", "`skiff down`"),
             (Some("My_Node"), None, "box", "--node-name My_Node"),
             (None, None, "my_box", "--node-name my-box"),
             (None, None, "__", "--node-name node-1"),
         ] {
             let error = named(given, kept, host).unwrap_err();
-            assert!(error.contains(way_out), "{error}");
+            assert!(error.contains(fix), "{error}");
         }
     }
 }

@@ -20,11 +20,11 @@ use tokio::time::timeout;
 use tracing::warn;
 
 /// Time after which a lost DNS query is repeated.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const DNS_QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Prints that the daemon is ready, and tells the service manager, if one started
 /// it.
-pub(crate) fn announce(text: &str) {
+pub(crate) fn announce_ready(text: &str) {
     println!("skiff: {text}");
     let notified = sd_notify::notify(&[NotifyState::Status(text), NotifyState::Ready]);
     if let Err(error) = notified {
@@ -33,7 +33,7 @@ pub(crate) fn announce(text: &str) {
 }
 
 /// Waits until all nodes in `names` are Ready.
-pub(crate) async fn nodes(client: Client, names: &[String]) -> anyhow::Result<()> {
+pub(crate) async fn wait_for_ready_nodes(client: Client, names: &[String]) -> anyhow::Result<()> {
     let mut missing: Vec<&String> = names.iter().collect();
     let mut nodes = Reflector::new(Api::<Node>::all(client), Config::default());
     while !missing.is_empty() {
@@ -47,16 +47,14 @@ pub(crate) async fn nodes(client: Client, names: &[String]) -> anyhow::Result<()
 }
 
 /// Waits for a heartbeat of a node after `since`. Its condition may be that of an earlier agent.
-pub(crate) async fn heartbeat(client: Client, name: &str, since: jiff::Timestamp) {
-    let own = Config::default().fields(&format!("metadata.name={name}"));
-    let mut leases = Reflector::new(Api::<Lease>::namespaced(client, "kube-node-lease"), own);
+pub(crate) async fn wait_for_heartbeat(client: Client, name: &str, since: jiff::Timestamp) {
+    let by_name = Config::default().fields(&format!("metadata.name={name}"));
+    let mut leases = Reflector::new(Api::<Lease>::namespaced(client, "kube-node-lease"), by_name);
     loop {
         if let Change::Put(lease) = leases.next().await
-            && lease
-                .spec
-                .as_ref()
-                .and_then(|spec| spec.renew_time.as_ref())
-                .is_some_and(|time| time.0 >= since)
+            && let Some(spec) = &lease.spec
+            && let Some(renew_time) = &spec.renew_time
+            && renew_time.0 >= since
         {
             return;
         }
@@ -64,7 +62,7 @@ pub(crate) async fn heartbeat(client: Client, name: &str, since: jiff::Timestamp
 }
 
 /// Waits until the cluster DNS resolves the API server's name.
-pub(crate) async fn dns(server: IpAddr, domain: &str) -> anyhow::Result<()> {
+pub(crate) async fn wait_for_cluster_dns(server: IpAddr, domain: &str) -> anyhow::Result<()> {
     let name = Name::from_str(&format!("kubernetes.default.svc.{domain}."))
         .context("the cluster domain is not a name")?;
     let mut question = Message::query();
@@ -72,14 +70,15 @@ pub(crate) async fn dns(server: IpAddr, domain: &str) -> anyhow::Result<()> {
         .add_query(Query::query(name, Family::of(server).pick(RecordType::A, RecordType::AAAA)));
     let question = question.to_vec()?;
     loop {
-        if let Ok(Ok(true)) = timeout(ASK_AGAIN, ask(server, &question)).await {
+        if let Ok(Ok(true)) = timeout(DNS_QUERY_TIMEOUT, is_query_answered(server, &question)).await
+        {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-async fn ask(server: IpAddr, question: &[u8]) -> anyhow::Result<bool> {
+async fn is_query_answered(server: IpAddr, question: &[u8]) -> anyhow::Result<bool> {
     let socket = UdpSocket::bind((Family::of(server).unspecified(), 0)).await?;
     socket.connect(SocketAddr::new(server, 53)).await?;
     socket.send(question).await?;

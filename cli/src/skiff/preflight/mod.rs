@@ -21,7 +21,7 @@ use skiff_files::data_dir::LOCK_FILE;
 use super::args::NodeArgs;
 
 /// Requires root, for interfaces, rules and containers.
-pub(super) fn need_root(command: &str) -> anyhow::Result<()> {
+pub(super) fn require_root(command: &str) -> anyhow::Result<()> {
     if skiff_advice::is_root() {
         return Ok(());
     }
@@ -30,7 +30,7 @@ pub(super) fn need_root(command: &str) -> anyhow::Result<()> {
 }
 
 /// Requires `nft`, for the rules of services.
-pub(super) fn need_nft() -> anyhow::Result<()> {
+pub(super) fn require_nft() -> anyhow::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     if std::env::split_paths(&path).any(|dir| dir.join("nft").is_file()) {
         return Ok(());
@@ -39,7 +39,7 @@ pub(super) fn need_nft() -> anyhow::Result<()> {
 }
 
 /// Requires a running Docker of a kind that runs pods.
-pub(super) fn need_docker(socket: &Path, data_dir: &Path) -> anyhow::Result<()> {
+pub(super) fn require_docker(socket: &Path, data_dir: &Path) -> anyhow::Result<()> {
     if let Some(warning) = engine::examine(socket, data_dir)?.warning {
         eprintln!("warning: {warning}");
     }
@@ -48,15 +48,15 @@ pub(super) fn need_docker(socket: &Path, data_dir: &Path) -> anyhow::Result<()> 
 
 /// Checks all requirements of a node, and reserves the network namespace for
 /// it.
-pub(super) async fn lock_namespace(
+pub(super) async fn check_node_and_lock_namespace(
     args: &NodeArgs,
     bind: Option<IpAddr>,
     data_dir: &Path,
 ) -> anyhow::Result<NamespaceLock> {
-    need_nft()?;
+    require_nft()?;
     // Each waits for another program.
-    let kernel = tokio::spawn(super::commands::check::need_modules());
-    need_docker(&args.docker_socket, data_dir)?;
+    let kernel = tokio::spawn(super::commands::check::need_kernel_modules());
+    require_docker(&args.docker_socket, data_dir)?;
     kernel.await??;
     if let Some(dir) = &args.static_pods
         && !dir.is_dir()
@@ -64,16 +64,16 @@ pub(super) async fn lock_namespace(
         bail!("{}, the directory of --static-pods, does not exist", dir.display());
     }
     let lock = NamespaceLock::take()?;
-    need_free(bind, args.agent_port, "--agent-port")?;
+    require_free_port(bind, args.agent_port, "--agent-port")?;
     Ok(lock)
 }
 
 /// Requires that the API server's port is free at `bind`, or else on all addresses.
-pub(super) fn need_free_port(bind: Option<IpAddr>, port: u16) -> anyhow::Result<()> {
-    need_free(bind, port, "--api-port")
+pub(super) fn require_free_api_port(bind: Option<IpAddr>, port: u16) -> anyhow::Result<()> {
+    require_free_port(bind, port, "--api-port")
 }
 
-fn need_free(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Result<()> {
+fn require_free_port(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Result<()> {
     let ip = bind.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
     match TcpListener::bind((ip, port)) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
@@ -94,7 +94,7 @@ fn need_free(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Result<()> 
 /// A data directory locked for this process. The kernel releases the lock when
 /// the process ends in any way.
 #[derive(Debug)]
-pub(super) struct DataDir {
+pub(super) struct LockedDataDir {
     /// The directory, absolute.
     pub(super) path: PathBuf,
     _lock: File,
@@ -102,7 +102,7 @@ pub(super) struct DataDir {
 
 /// Process that has locked a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Holder {
+pub(super) enum LockHolder {
     /// A process of this machine.
     Process(Pid),
     /// A process without an id here: it is in another PID namespace, or on
@@ -111,11 +111,11 @@ pub(super) enum Holder {
 }
 
 /// Requires that no other process uses a data directory. Changes nothing.
-pub(super) fn need_unused(path: &Path) -> anyhow::Result<()> {
-    let by = match holder(path) {
+pub(super) fn require_unused_data_dir(path: &Path) -> anyhow::Result<()> {
+    let by = match find_lock_holder(path) {
         None => return Ok(()),
-        Some(Holder::Process(pid)) => format!(" by process {pid}"),
-        Some(Holder::Unseen) => " by a process that cannot be seen from here".to_owned(),
+        Some(LockHolder::Process(pid)) => format!(" by process {pid}"),
+        Some(LockHolder::Unseen) => " by a process that cannot be seen from here".to_owned(),
     };
     bail!(
         "the data directory {} is in use{by}; stop that skiff, or choose another with --data-dir",
@@ -123,9 +123,9 @@ pub(super) fn need_unused(path: &Path) -> anyhow::Result<()> {
     )
 }
 
-impl DataDir {
+impl LockedDataDir {
     /// Creates the directory if it is missing (mode 0700) and locks it.
-    pub(super) fn take(path: &Path) -> anyhow::Result<Self> {
+    pub(super) fn create_and_lock(path: &Path) -> anyhow::Result<Self> {
         let path = std::path::absolute(path)?;
         fs::DirBuilder::new()
             .recursive(true)
@@ -139,16 +139,16 @@ impl DataDir {
             .read(true)
             .open(path.join(LOCK_FILE))
             .with_context(|| format!("cannot open {}", path.join(LOCK_FILE).display()))?;
-        match fcntl(&lock, FcntlArg::F_SETLK(&whole_file())) {
+        match fcntl(&lock, FcntlArg::F_SETLK(&write_lock_on_whole_file())) {
             Ok(_) => {
                 // A full disk must not prevent a start or a purge.
-                if let Err(error) = record_program(&lock) {
+                if let Err(error) = record_binary_path(&lock) {
                     tracing::warn!(%error, "cannot record this program in {LOCK_FILE}");
                 }
                 Ok(Self { path, _lock: lock })
             }
             Err(Errno::EAGAIN | Errno::EACCES) => {
-                need_unused(&path)?;
+                require_unused_data_dir(&path)?;
                 bail!("the data directory {} was in use just now; try again", path.display())
             }
             Err(error) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
@@ -158,29 +158,29 @@ impl DataDir {
 
 /// Adds this program's path to the lines of the lock file, unless it is there. `make down`
 /// erases only a cluster that no program but the demo's has run.
-fn record_program(mut lock: &File) -> io::Result<()> {
-    let own = std::env::current_exe()?.display().to_string();
-    let mut known = Vec::new();
-    lock.read_to_end(&mut known)?;
-    if String::from_utf8_lossy(&known).lines().any(|program| program == own) {
+fn record_binary_path(mut lock: &File) -> io::Result<()> {
+    let binary_path = std::env::current_exe()?.display().to_string();
+    let mut content = Vec::new();
+    lock.read_to_end(&mut content)?;
+    if String::from_utf8_lossy(&content).lines().any(|program| program == binary_path) {
         return Ok(());
     }
-    lock.write_all(format!("{own}\n").as_bytes())?;
+    lock.write_all(format!("{binary_path}\n").as_bytes())?;
     lock.sync_data()
 }
 
 /// Returns the other process that has locked a data directory. A holder that asks loses its lock.
-pub(super) fn holder(path: &Path) -> Option<Holder> {
+pub(super) fn find_lock_holder(path: &Path) -> Option<LockHolder> {
     let lock = File::options().read(true).write(true).open(path.join(LOCK_FILE)).ok()?;
-    let mut query = whole_file();
+    let mut query = write_lock_on_whole_file();
     fcntl(&lock, FcntlArg::F_GETLK(&mut query)).ok()?;
-    (query.l_type != libc::F_UNLCK as libc::c_short).then(|| holder_of(query.l_pid))
+    (query.l_type != libc::F_UNLCK as libc::c_short).then(|| holder_from_pid(query.l_pid))
 }
 
 /// Converts the lock's process id. For `kill`, 0 and negative numbers mean
 /// process groups, never the holder.
-fn holder_of(pid: i32) -> Holder {
-    if pid > 0 { Holder::Process(Pid::from_raw(pid)) } else { Holder::Unseen }
+fn holder_from_pid(pid: i32) -> LockHolder {
+    if pid > 0 { LockHolder::Process(Pid::from_raw(pid)) } else { LockHolder::Unseen }
 }
 
 /// Whether Skiff has used this directory.
@@ -188,7 +188,7 @@ pub(super) fn is_data_dir(path: &Path) -> bool {
     path.join(LOCK_FILE).is_file()
 }
 
-fn whole_file() -> libc::flock {
+fn write_lock_on_whole_file() -> libc::flock {
     libc::flock {
         l_type: libc::F_WRLCK as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_missing_docker_is_explained() {
-        let error = need_docker(Path::new("/nonexistent/docker.sock"), Path::new("/d"))
+        let error = require_docker(Path::new("/nonexistent/docker.sock"), Path::new("/d"))
             .unwrap_err()
             .to_string();
         assert!(
@@ -227,20 +227,20 @@ mod tests {
     fn a_used_port_is_named() {
         let taken = TcpListener::bind("0.0.0.0:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        let error = need_free_port(None, port).unwrap_err().to_string();
+        let error = require_free_api_port(None, port).unwrap_err().to_string();
         assert!(error.contains(&port.to_string()) && error.contains("--api-port"), "{error}");
         let unused = skiff_test_needs::Port::reserve();
-        need_free_port(None, unused.number).unwrap();
+        require_free_api_port(None, unused.number).unwrap();
     }
 
     #[test]
     fn an_unused_directory_has_no_holder() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(holder(dir.path()), None);
-        let taken = DataDir::take(&dir.path().join("data")).unwrap();
+        assert_eq!(find_lock_holder(dir.path()), None);
+        let taken = LockedDataDir::create_and_lock(&dir.path().join("data")).unwrap();
         assert!(taken.path.join(LOCK_FILE).exists());
         // A lock does not conflict with its own process, so there is no holder.
-        need_unused(&taken.path).unwrap();
+        require_unused_data_dir(&taken.path).unwrap();
     }
 
     #[test]
@@ -250,14 +250,14 @@ mod tests {
         fs::write(&lock, "/usr/bin/skiff\n").unwrap();
         let both = format!("/usr/bin/skiff\n{}\n", std::env::current_exe().unwrap().display());
         for _ in 0..2 {
-            DataDir::take(dir.path()).unwrap();
+            LockedDataDir::create_and_lock(dir.path()).unwrap();
             assert_eq!(fs::read_to_string(&lock).unwrap(), both);
         }
     }
 
     #[test]
     fn only_visible_processes_can_be_stopped() {
-        assert_eq!(holder_of(7), Holder::Process(Pid::from_raw(7)));
-        assert_eq!([holder_of(0), holder_of(-1)], [Holder::Unseen; 2]);
+        assert_eq!(holder_from_pid(7), LockHolder::Process(Pid::from_raw(7)));
+        assert_eq!([holder_from_pid(0), holder_from_pid(-1)], [LockHolder::Unseen; 2]);
     }
 }

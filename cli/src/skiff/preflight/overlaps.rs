@@ -24,11 +24,11 @@ pub(crate) struct Overlap<'a> {
     used: &'a Used,
 }
 
-const PODS: &str = "--cluster-cidr";
+const POD_RANGE_FLAG: &str = "--cluster-cidr";
 
 impl Overlap<'_> {
     /// A wider route, such as one to 10.0.0.0/8, does not show that the range is in use.
-    fn is_certain(&self) -> bool {
+    fn is_inside_cluster_range(&self) -> bool {
         self.range.contains(&self.used.net())
     }
 }
@@ -40,64 +40,75 @@ impl fmt::Display for Overlap<'_> {
 }
 
 /// The ranges that the machine uses.
-pub(crate) async fn used() -> anyhow::Result<Vec<Used>> {
+pub(crate) async fn ranges_used_by_machine() -> anyhow::Result<Vec<Used>> {
     survey::used().await.context("cannot read this machine's routes")
 }
 
 /// The overlaps with networks. In a running cluster, peers may be its own Services.
-pub(crate) fn with_networks(ranges: Ranges, used: &[Used]) -> Vec<Overlap<'_>> {
-    let mut found = find(ranges, used);
-    found.retain(|one| matches!(one.used, Used::Network(..)));
-    found.dedup_by_key(|one| one.range);
-    found
+pub(crate) fn overlaps_with_networks(ranges: Ranges, used: &[Used]) -> Vec<Overlap<'_>> {
+    let mut overlaps = find_overlaps(ranges, used);
+    overlaps.retain(|overlap| matches!(overlap.used, Used::Network(..)));
+    overlaps.dedup_by_key(|overlap| overlap.range);
+    overlaps
 }
 
 /// Logs the overlaps with networks.
-pub(crate) fn log(ranges: Ranges, used: &[Used]) {
-    for one in with_networks(ranges, used) {
-        warn!("{one}; an address that both use reaches only one of them");
+pub(crate) fn log_overlaps(ranges: Ranges, used: &[Used]) {
+    for overlap in overlaps_with_networks(ranges, used) {
+        warn!("{overlap}; an address that both use reaches only one of them");
     }
 }
 
 /// Refuses to create a cluster in ranges that the machine uses. Changes nothing.
-pub(crate) async fn check_founder(data_dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
+pub(crate) async fn check_new_cluster_ranges(
+    data_dir: &Path,
+    cluster: &ClusterArgs,
+) -> anyhow::Result<()> {
     // An etcd may hold a cluster already.
     if cluster.store.store.is_some() || disk::has_cluster(data_dir) || disk::has_joined(data_dir) {
         return Ok(());
     }
-    let used = used().await?;
+    let used = ranges_used_by_machine().await?;
     let ranges = Ranges::plan(cluster.ranges.wanted(), None, &used)?;
-    if let Some(one) = find(ranges, &used).into_iter().find(Overlap::is_certain) {
-        bail!("{one}; choose a free range with {}", one.flag);
+    if let Some(overlap) =
+        find_overlaps(ranges, &used).into_iter().find(Overlap::is_inside_cluster_range)
+    {
+        bail!("{overlap}; choose a free range with {}", overlap.flag);
     }
     Ok(())
 }
 
 /// Refuses the first start of a node that uses addresses of the pods. The service range is no
 /// reason: the proxy lets the machine's own traffic pass.
-pub(crate) fn check_node(data_dir: &Path, ranges: Ranges, used: &[Used]) -> anyhow::Result<()> {
+pub(crate) fn check_new_node_ranges(
+    data_dir: &Path,
+    ranges: Ranges,
+    used: &[Used],
+) -> anyhow::Result<()> {
     // The proxy and the pod network create this directory.
     let is_first = !data_dir.join("network").exists();
-    let found = find(ranges, used).into_iter().find(|one| one.flag == PODS && one.is_certain());
-    if let Some(one) = found.filter(|_| is_first) {
+    let found = find_overlaps(ranges, used)
+        .into_iter()
+        .find(|overlap| overlap.flag == POD_RANGE_FLAG && overlap.is_inside_cluster_range());
+    if let Some(overlap) = found.filter(|_| is_first) {
         bail!(
-            "{one}, and routes to pods could cut it off; remove or renumber it, \
-             or create the cluster with another {PODS}"
+            "{overlap}, and routes to pods could cut it off; remove or renumber it, \
+             or create the cluster with another {POD_RANGE_FLAG}"
         );
     }
-    log(ranges, used);
+    log_overlaps(ranges, used);
     Ok(())
 }
 
-fn find(ranges: Ranges, used: &[Used]) -> Vec<Overlap<'_>> {
-    let mut found = Vec::new();
-    for (flag, cidrs) in [(PODS, ranges.cluster), ("--service-cidr", ranges.service)] {
+fn find_overlaps(ranges: Ranges, used: &[Used]) -> Vec<Overlap<'_>> {
+    let mut overlaps = Vec::new();
+    for (flag, cidrs) in [(POD_RANGE_FLAG, ranges.cluster), ("--service-cidr", ranges.service)] {
         for range in cidrs.iter() {
             let shared = used.iter().filter(|used| overlap(used.net(), range));
-            found.extend(shared.map(|used| Overlap { flag, range, used }));
+            overlaps.extend(shared.map(|used| Overlap { flag, range, used }));
         }
     }
-    found
+    overlaps
 }
 
 #[cfg(test)]
@@ -121,9 +132,13 @@ mod tests {
         ];
         for (used, refused, warnings) in cases {
             let used = [used];
-            assert_eq!(check_node(new.path(), ranges, &used).is_err(), refused, "{used:?}");
-            assert_eq!(with_networks(ranges, &used).len(), warnings, "{used:?}");
-            check_node(old.path(), ranges, &used).unwrap();
+            assert_eq!(
+                check_new_node_ranges(new.path(), ranges, &used).is_err(),
+                refused,
+                "{used:?}"
+            );
+            assert_eq!(overlaps_with_networks(ranges, &used).len(), warnings, "{used:?}");
+            check_new_node_ranges(old.path(), ranges, &used).unwrap();
         }
     }
 }

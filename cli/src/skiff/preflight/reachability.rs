@@ -14,12 +14,12 @@ use tokio::time::timeout;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A firewall that drops packets looks silent, and one that rejects them unreachable.
-const OPEN_FIREWALL: &str =
+const OPEN_FIREWALL_ADVICE: &str =
     "open the port in its firewall (`skiff check` there prints the command)";
 
 /// State of a master's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Port {
+pub(crate) enum PortState {
     /// Somebody listens.
     Open,
     /// The machine refuses connections.
@@ -30,9 +30,9 @@ pub(crate) enum Port {
     Unreachable,
 }
 
-impl Port {
+impl PortState {
     /// The problem and its fix, unless the port is open.
-    pub(crate) fn problem(self, master: SocketAddr) -> Option<(String, String)> {
+    pub(crate) fn problem_and_fix(self, master: SocketAddr) -> Option<(String, String)> {
         let port = master.port();
         let host = master.ip();
         match self {
@@ -47,12 +47,12 @@ impl Port {
             )),
             Self::Silent => Some((
                 format!("{host} does not answer on port {port}"),
-                format!("start that machine, or {OPEN_FIREWALL}"),
+                format!("start that machine, or {OPEN_FIREWALL_ADVICE}"),
             )),
             Self::Unreachable => Some((
                 format!("there is no way to {host}"),
                 format!(
-                    "connect both machines to one network, correct the address, or {OPEN_FIREWALL}"
+                    "connect both machines to one network, correct the address, or {OPEN_FIREWALL_ADVICE}"
                 ),
             )),
         }
@@ -60,53 +60,54 @@ impl Port {
 }
 
 /// Tries to connect to a master.
-pub(crate) async fn port(master: SocketAddr) -> Port {
+pub(crate) async fn probe_port(master: SocketAddr) -> PortState {
     match timeout(TIMEOUT, TcpStream::connect(master)).await {
-        Ok(Ok(_)) => Port::Open,
+        Ok(Ok(_)) => PortState::Open,
         Ok(Err(error)) => match error.kind() {
-            std::io::ErrorKind::ConnectionRefused => Port::Closed,
-            std::io::ErrorKind::TimedOut => Port::Silent,
-            _ => Port::Unreachable,
+            std::io::ErrorKind::ConnectionRefused => PortState::Closed,
+            std::io::ErrorKind::TimedOut => PortState::Silent,
+            _ => PortState::Unreachable,
         },
-        Err(_) => Port::Silent,
+        Err(_) => PortState::Silent,
     }
 }
 
 /// Seconds by which this machine's clock is ahead of the server's; `None` if the
 /// server does not tell its time.
-pub(crate) async fn clock_ahead(client: &kube::Client) -> Option<i64> {
+pub(crate) async fn seconds_ahead_of_server(client: &kube::Client) -> Option<i64> {
     let request = http::Request::get("/healthz").body(Body::empty()).ok()?;
-    let answer = timeout(TIMEOUT, client.send(request)).await.ok()?.ok()?;
-    let date = answer.headers().get(http::header::DATE)?.to_str().ok()?;
-    let theirs = rfc2822::DateTimeParser::new().parse_timestamp(date).ok()?;
-    Some(Timestamp::now().as_second() - theirs.as_second())
+    let response = timeout(TIMEOUT, client.send(request)).await.ok()?.ok()?;
+    let date = response.headers().get(http::header::DATE)?.to_str().ok()?;
+    let server_time = rfc2822::DateTimeParser::new().parse_timestamp(date).ok()?;
+    Some(Timestamp::now().as_second() - server_time.as_second())
 }
 
 /// The masters that cannot be reached, with the fix for each; empty if all can.
-pub(crate) async fn explain(masters: &[SocketAddr]) -> String {
+pub(crate) async fn describe_unreachable_masters(masters: &[SocketAddr]) -> String {
     let mut problems = Vec::new();
     for master in masters {
-        let problem = port(*master).await.problem(*master);
+        let problem = probe_port(*master).await.problem_and_fix(*master);
         problems.extend(problem.map(|(what, fix)| format!("{what}: {fix}")));
     }
     problems.join("; ")
 }
 
 /// The fix for a [`problem_of_pods`].
-pub(crate) const FIX_FOR_PODS: &str = "start the master with a --node-ip that all nodes reach";
+pub(crate) const FIX_FOR_POD_API_ACCESS: &str =
+    "start the master with a --node-ip that all nodes reach";
 
 /// The problem of a node that reaches a master as `given`, but none as `advertised`. The node
 /// works, while its pods cannot use the API.
-pub(crate) async fn problem_of_pods(
+pub(crate) async fn pod_api_access_problem(
     given: &[SocketAddr],
     advertised: &[SocketAddr],
 ) -> Option<String> {
     let first = advertised.first()?;
-    if given.iter().any(|one| advertised.contains(one)) {
+    if given.iter().any(|address| advertised.contains(address)) {
         return None;
     }
-    let reached = first_open(given).await?;
-    first_open(advertised).await.is_none().then(|| {
+    let reached = first_reachable_master(given).await?;
+    first_reachable_master(advertised).await.is_none().then(|| {
         format!(
             "pods on this node cannot use the API: its master answers at {reached}, but not at \
              {first}, which it advertises"
@@ -114,9 +115,9 @@ pub(crate) async fn problem_of_pods(
     })
 }
 
-async fn first_open(masters: &[SocketAddr]) -> Option<SocketAddr> {
+async fn first_reachable_master(masters: &[SocketAddr]) -> Option<SocketAddr> {
     for master in masters {
-        if port(*master).await == Port::Open {
+        if probe_port(*master).await == PortState::Open {
             return Some(*master);
         }
     }
@@ -133,17 +134,20 @@ mod tests {
     async fn a_closed_port_is_named() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        assert_eq!(port(address).await, Port::Open);
-        assert_eq!(explain(&[address]).await, "");
+        assert_eq!(probe_port(address).await, PortState::Open);
+        assert_eq!(describe_unreachable_masters(&[address]).await, "");
         let closed = skiff_test_needs::Port::reserve();
-        let told = explain(&[closed.address()]).await;
-        assert!(told.starts_with(&format!("nothing listens on port {}", closed.number)), "{told}");
+        let message = describe_unreachable_masters(&[closed.address()]).await;
+        assert!(
+            message.starts_with(&format!("nothing listens on port {}", closed.number)),
+            "{message}"
+        );
 
         let open = [address];
         let closed = [closed.address()];
-        assert!(problem_of_pods(&open, &closed).await.is_some());
-        assert!(FIX_FOR_PODS.contains("--node-ip"));
-        assert_eq!(problem_of_pods(&open, &open).await, None);
-        assert_eq!(problem_of_pods(&closed, &open).await, None);
+        assert!(pod_api_access_problem(&open, &closed).await.is_some());
+        assert!(FIX_FOR_POD_API_ACCESS.contains("--node-ip"));
+        assert_eq!(pod_api_access_problem(&open, &open).await, None);
+        assert_eq!(pod_api_access_problem(&closed, &open).await, None);
     }
 }

@@ -13,8 +13,8 @@ use skiff_gateway::server::TOKEN_HEADER;
 use skiff_gateway::telemetry::{ConsumerStats, Explanation, Question, RouteStats, Stats};
 
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::discover::encode;
-use crate::skiffctl::shared::output::{columns, escape_controls};
+use crate::skiffctl::shared::discover::percent_encode;
+use crate::skiffctl::shared::output::{align_columns, escape_controls};
 
 #[derive(Debug, Args)]
 pub(crate) struct TopRoutesArgs {
@@ -34,18 +34,25 @@ pub(crate) struct TopRoutesArgs {
     no_headers: bool,
 }
 
-pub(crate) async fn top(session: &Session, args: &TopRoutesArgs) -> anyhow::Result<()> {
-    let paths = admin_paths(session).await?;
+pub(crate) async fn print_top_routes(
+    session: &Session,
+    args: &TopRoutesArgs,
+) -> anyhow::Result<()> {
+    let paths = admin_proxy_paths(session).await?;
     // Without the token, the pods hide the names of users.
-    let token = if args.consumers { Some(token(session).await.unwrap_or_default()) } else { None };
+    let token = if args.consumers {
+        Some(fetch_admin_token(session).await.unwrap_or_default())
+    } else {
+        None
+    };
     let token = token.as_deref();
-    let ask = |path: String| async move {
+    let fetch_stats = |path: String| async move {
         match token {
-            Some(token) => ask_consumers(session, path, token).await,
-            None => ask_routes(session, path).await,
+            Some(token) => fetch_consumer_stats(session, path, token).await,
+            None => fetch_route_stats(session, path).await,
         }
     };
-    let mut answers = stream::iter(paths).map(ask).buffer_unordered(16);
+    let mut answers = stream::iter(paths).map(fetch_stats).buffer_unordered(16);
     let mut routes = Vec::new();
     let mut answered = false;
     while let Some(answer) = answers.next().await {
@@ -64,28 +71,32 @@ pub(crate) async fn top(session: &Session, args: &TopRoutesArgs) -> anyhow::Resu
     if routes.is_empty() {
         eprintln!("No requests found.");
     } else {
-        print!("{}", table(routes, args));
+        print!("{}", render_stats_table(routes, args));
     }
     Ok(())
 }
 
 /// The counters of a route, or of one consumer on it.
-type Row = (RouteStats, Option<String>);
+type StatsRow = (RouteStats, Option<String>);
 
-async fn ask_routes(session: &Session, path: String) -> anyhow::Result<Vec<Row>> {
-    let answer = session.raw(Request::get(path + "/routes").body(Vec::new())?).await?;
+async fn fetch_route_stats(session: &Session, path: String) -> anyhow::Result<Vec<StatsRow>> {
+    let answer = session.send_raw_request(Request::get(path + "/routes").body(Vec::new())?).await?;
     let routes: Vec<RouteStats> = serde_json::from_slice(&answer)?;
     Ok(routes.into_iter().map(|route| (route, None)).collect())
 }
 
-async fn ask_consumers(session: &Session, path: String, token: &[u8]) -> anyhow::Result<Vec<Row>> {
+async fn fetch_consumer_stats(
+    session: &Session,
+    path: String,
+    token: &[u8],
+) -> anyhow::Result<Vec<StatsRow>> {
     let request = Request::get(path + "/consumers").header(TOKEN_HEADER, token);
-    let answer = session.raw(request.body(Vec::new())?).await?;
-    let all: Vec<ConsumerStats> = serde_json::from_slice(&answer)?;
-    Ok(all.into_iter().map(|one| (one.route, Some(one.consumer))).collect())
+    let answer = session.send_raw_request(request.body(Vec::new())?).await?;
+    let consumers: Vec<ConsumerStats> = serde_json::from_slice(&answer)?;
+    Ok(consumers.into_iter().map(|stats| (stats.route, Some(stats.consumer))).collect())
 }
 
-fn table(routes: Vec<Row>, args: &TopRoutesArgs) -> String {
+fn render_stats_table(routes: Vec<StatsRow>, args: &TopRoutesArgs) -> String {
     let mut sums: BTreeMap<_, Stats> = BTreeMap::new();
     for (RouteStats { kind, namespace, name, stats }, consumer) in routes {
         let name = if kind.is_empty() {
@@ -116,11 +127,17 @@ fn table(routes: Vec<Row>, args: &TopRoutesArgs) -> String {
         [&names[..], &counts, &latencies].concat()
     });
     let rows = [head].into_iter().chain(rows).skip(args.no_headers.into());
-    columns(&rows.map(|mut row| row.split_off((!args.all_namespaces).into())).collect::<Vec<_>>())
+    // The first column is the namespace, which only `--all-namespaces` shows.
+    let first_column = usize::from(!args.all_namespaces);
+    let rows: Vec<_> = rows.map(|mut row| row.split_off(first_column)).collect();
+    align_columns(&rows)
 }
 
 /// Reads `[METHOD] URL`. Other words name a pod.
-pub(crate) fn question(words: &[String], headers: &[String]) -> anyhow::Result<Option<Question>> {
+pub(crate) fn parse_request_question(
+    words: &[String],
+    headers: &[String],
+) -> anyhow::Result<Option<Question>> {
     let is_url = |word: &str| word.starts_with("http://") || word.starts_with("https://");
     let Some((url, method)) = words.split_last().filter(|(url, _)| is_url(url)) else {
         ensure!(headers.is_empty(), "--header needs a URL that starts with http:// or https://");
@@ -140,28 +157,34 @@ pub(crate) fn question(words: &[String], headers: &[String]) -> anyhow::Result<O
     }))
 }
 
-pub(crate) async fn why(
+pub(crate) async fn print_route_explanation(
     session: &Session,
     question: &Question,
     output: Option<&str>,
 ) -> anyhow::Result<()> {
-    let explanations = explain(session, question).await?;
+    let explanations = fetch_explanations(session, question).await?;
     match output {
         Some("yaml") => print!("{}", skiff_yaml::write(&serde_json::to_value(&explanations)?)?),
         Some(_) => println!("{:#}", serde_json::to_value(&explanations)?),
-        None => print!("{}", explanations.into_iter().map(render).collect::<Vec<_>>().join("\n")),
+        None => print!(
+            "{}",
+            explanations.into_iter().map(render_explanation).collect::<Vec<_>>().join("\n")
+        ),
     }
     Ok(())
 }
 
-async fn explain(session: &Session, question: &Question) -> anyhow::Result<Vec<Explanation>> {
-    let paths = admin_paths(session).await?;
-    let token = token(session).await?;
+async fn fetch_explanations(
+    session: &Session,
+    question: &Question,
+) -> anyhow::Result<Vec<Explanation>> {
+    let paths = admin_proxy_paths(session).await?;
+    let token = fetch_admin_token(session).await?;
     let mut answer = Ok(Vec::new());
     // All pods have the same routes.
     for path in paths.into_iter().take(3) {
         let request = Request::post(path + "/explain").header(TOKEN_HEADER, &*token);
-        answer = session.raw(request.body(serde_json::to_vec(question)?)?).await;
+        answer = session.send_raw_request(request.body(serde_json::to_vec(question)?)?).await;
         if answer.is_ok() {
             break;
         }
@@ -169,21 +192,21 @@ async fn explain(session: &Session, question: &Question) -> anyhow::Result<Vec<E
     serde_json::from_slice(&answer?).context("the gateway's answer is from another version")
 }
 
-fn render(explanation: Explanation) -> String {
+fn render_explanation(explanation: Explanation) -> String {
     let steps = explanation.steps.into_iter().chain([("Result".to_owned(), explanation.outcome)]);
     steps.map(|(stage, text)| format!("{:10}{}\n", stage + ":", escape_controls(&text))).collect()
 }
 
-async fn token(session: &Session) -> anyhow::Result<Vec<u8>> {
+async fn fetch_admin_token(session: &Session) -> anyhow::Result<Vec<u8>> {
     let secret = session.get(&format!("/api/v1/namespaces/{NAMESPACE}/secrets/{NAME}")).await?;
     skiff_json::bytes(&secret["data"]["token"]).context("the token is not base64")
 }
 
 /// Returns the proxy paths to the admin ports of the running gateway pods.
-async fn admin_paths(session: &Session) -> anyhow::Result<Vec<String>> {
+async fn admin_proxy_paths(session: &Session) -> anyhow::Result<Vec<String>> {
     let path = format!("/api/v1/namespaces/{NAMESPACE}/pods");
     let pods = session
-        .get(&format!("{path}?labelSelector={}", encode(&format!("{POD_LABEL}={NAME}"))))
+        .get(&format!("{path}?labelSelector={}", percent_encode(&format!("{POD_LABEL}={NAME}"))))
         .await?;
     let running = items(&pods["items"]).iter().filter(|pod| pod["status"]["phase"] == "Running");
     let names = running.filter_map(|pod| pod["metadata"]["name"].as_str());
@@ -216,7 +239,7 @@ mod tests {
         };
         let start = |line: &str| Vec::from_iter(line.split_whitespace().take(4)).join(" ");
         assert_eq!(
-            Vec::from_iter(table(rows.into(), &args).lines().map(start)),
+            Vec::from_iter(render_stats_table(rows.into(), &args).lines().map(start)),
             ["NAME CONSUMER REQUESTS 4XX", "ingress/shop bob 7 5", "ingress/shop a?n 5 4"]
         );
     }

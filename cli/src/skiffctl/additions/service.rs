@@ -7,10 +7,10 @@ use serde_json::Value;
 use skiff_api::conditions;
 use skiff_api::untyped::items;
 
-use crate::ports::{Front, Request, Target, scheme};
+use crate::ports::{FrontProxyClient, Request, Target, guess_url_scheme};
 use crate::published;
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::output::columns;
+use crate::skiffctl::shared::output::align_columns;
 use crate::skiffctl::shared::target;
 
 /// `service`.
@@ -42,18 +42,18 @@ enum Action {
 
 pub(crate) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<()> {
     let services = session.kinds().await?.find("services")?;
-    let reach = match Front::behind(session.server()?).await {
-        Some(front) => Reach::Lab(front),
-        None => Reach::Node(node_addresses(session).await.unwrap_or_default()),
+    let access = match FrontProxyClient::for_api_server(session.server_url()?).await {
+        Some(front) => ServiceAccess::Lab(front),
+        None => ServiceAccess::Node(node_addresses(session).await.unwrap_or_default()),
     };
     let mut rows = vec![["NAMESPACE", "NAME", "TARGET PORT", "URL"].map(str::to_owned).to_vec()];
     if let Some(Action::List { here }) = args.action {
         let scoped = here || session.global.namespace.is_some();
         let path = services.path(scoped.then_some(session.namespace.as_str()));
-        for service in target::items(session.get(&path).await?) {
-            rows.extend(rows_of(&service, &reach, args.https).await);
+        for service in target::into_list_items(session.get(&path).await?) {
+            rows.extend(service_table_rows(&service, &access, args.https).await);
         }
-        print!("{}", columns(&rows));
+        print!("{}", align_columns(&rows));
         if published::node_ports().is_some() {
             eprintln!("Only the addresses with 127.0.0.1 open on the container's host.");
         }
@@ -61,20 +61,20 @@ pub(crate) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
     }
     let name = args.name.context("name the service")?;
     let service = session.get(&services.object_path(&session.namespace, &name)).await?;
-    rows.extend(rows_of(&service, &reach, args.https).await);
+    rows.extend(service_table_rows(&service, &access, args.https).await);
     let urls = Vec::from_iter(rows[1..].iter().map(|row| &*row[3]).filter(|url| !url.is_empty()));
     if urls.is_empty() {
         bail!(
             "service {name} has no address; `skiffctl port-forward svc/{name} 8080:PORT` reaches its pods"
         );
     }
-    print!("{}", if args.url { urls.join("\n") + "\n" } else { columns(&rows) });
+    print!("{}", if args.url { urls.join("\n") + "\n" } else { align_columns(&rows) });
     let is_on_host = urls.iter().all(|url| url.contains("127.0.0.1:"));
     if let Some(ports) = published::node_ports().filter(|_| !is_on_host) {
         eprintln!(
             "This address works only inside the container. For its host use `skiffctl port-forward svc/{name} :PORT`, or give the service a nodePort that is published: {ports}."
         );
-    } else if service["spec"]["type"] == "ClusterIP" && matches!(reach, Reach::Node(_)) {
+    } else if service["spec"]["type"] == "ClusterIP" && matches!(access, ServiceAccess::Node(_)) {
         eprintln!(
             "This address works on the nodes. From elsewhere use `skiffctl port-forward svc/{name} 8080:PORT`, or make the service a NodePort."
         );
@@ -83,26 +83,31 @@ pub(crate) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
 }
 
 /// The way from this machine to the services.
-enum Reach {
+enum ServiceAccess {
     /// The host has no route into a lab, whose front proxy opens ports instead.
-    Lab(Front),
+    Lab(FrontProxyClient),
     /// The addresses of a node.
     Node(Vec<String>),
 }
 
 /// Addresses of a ready node, through which node ports are reachable; external ones first.
 async fn node_addresses(session: &Session) -> Option<Vec<String>> {
-    let nodes = target::items(session.get("/api/v1/nodes").await.ok()?);
+    let nodes = target::into_list_items(session.get("/api/v1/nodes").await.ok()?);
     let ready = |node: &&Value| conditions::is_true(conditions::of(&node["status"]), "Ready");
     let node = nodes.iter().find(ready).or(nodes.first())?;
     let addresses = node["status"]["addresses"].as_array()?;
-    let of = |kind: &'static str| addresses.iter().filter(move |address| address["type"] == kind);
-    let all = of("ExternalIP").chain(of("InternalIP"));
+    let of_type =
+        |kind: &'static str| addresses.iter().filter(move |address| address["type"] == kind);
+    let all = of_type("ExternalIP").chain(of_type("InternalIP"));
     Some(all.filter_map(|address| address["address"].as_str().map(str::to_owned)).collect())
 }
 
 /// A row for each port of a service. Its URL is empty if it has none.
-async fn rows_of(service: &Value, reach: &Reach, https: bool) -> Vec<Vec<String>> {
+async fn service_table_rows(
+    service: &Value,
+    access: &ServiceAccess,
+    https: bool,
+) -> Vec<Vec<String>> {
     let text = |field: &str| service["metadata"][field].as_str().unwrap_or_default().to_owned();
     let row = |port, url| vec![text("namespace"), text("name"), port, url];
     let mut rows = Vec::new();
@@ -111,20 +116,27 @@ async fn rows_of(service: &Value, reach: &Reach, https: bool) -> Vec<Vec<String>
             Some(name) => format!("{name}/{}", port["port"]),
             None => port["port"].to_string(),
         };
-        let address = match reach {
-            Reach::Lab(front) => loopback_address(service, port, *front).await,
-            Reach::Node(node) => {
-                published_address(service, port, node).or_else(|| address(service, port, node))
-            }
+        let address = match access {
+            ServiceAccess::Lab(front) => open_lab_loopback_port(service, port, *front).await,
+            ServiceAccess::Node(node) => published_address(service, port, node)
+                .or_else(|| most_reachable_address(service, port, node)),
         };
-        let scheme = if https { "https://" } else { scheme(port) };
-        rows.push(row(shown, address.map(|it| format!("{scheme}{it}")).unwrap_or_default()));
+        let scheme = if https { "https://" } else { guess_url_scheme(port) };
+        rows.push(row(
+            shown,
+            address.map(|address| format!("{scheme}{address}")).unwrap_or_default(),
+        ));
     }
     if rows.is_empty() { vec![row("No port".into(), String::new())] } else { rows }
 }
 
-async fn loopback_address(service: &Value, port: &Value, front: Front) -> Option<String> {
-    let opened = front.ask(&Request::Open(Target::of(service, port)?, None)).await;
+async fn open_lab_loopback_port(
+    service: &Value,
+    port: &Value,
+    front: FrontProxyClient,
+) -> Option<String> {
+    let opened =
+        front.send_request(&Request::Open(Target::for_service_port(service, port)?, None)).await;
     let port = opened.inspect_err(|error| warn(&format!("{error:#}"))).ok()?;
     Some(format!("127.0.0.1:{port}"))
 }
@@ -132,14 +144,15 @@ async fn loopback_address(service: &Value, port: &Value, front: Front) -> Option
 /// The address on the host of Skiff's container, if Docker publishes the port.
 fn published_address(service: &Value, port: &Value, node: &[String]) -> Option<String> {
     let mut entries = items(&service["status"]["loadBalancer"]["ingress"]).iter();
-    let is_balanced = entries.any(|entry| node.iter().any(|own| entry["ip"] == *own));
-    let on_host = |field| published::on_host(u16::try_from(port[field].as_u64()?).ok()?);
+    let is_balanced =
+        entries.any(|entry| node.iter().any(|node_address| entry["ip"] == *node_address));
+    let on_host = |field| published::host_port_for(u16::try_from(port[field].as_u64()?).ok()?);
     let number = on_host("port").filter(|_| is_balanced).or_else(|| on_host("nodePort"))?;
     (port["protocol"] == "TCP").then(|| format!("127.0.0.1:{number}"))
 }
 
 /// The `HOST:PORT` of a service's port that works from the most places.
-fn address(service: &Value, port: &Value, node: &[String]) -> Option<String> {
+fn most_reachable_address(service: &Value, port: &Value, node: &[String]) -> Option<String> {
     let spec = &service["spec"];
     let is_ipv6 = spec["ipFamilies"][0] == "IPv6";
     let node = node.iter().map(String::as_str).find(|address| address.contains(':') == is_ipv6);
@@ -188,8 +201,11 @@ mod tests {
             ),
         ];
         for (spec, status, expected) in cases {
-            let reach = Reach::Node(vec!["fd00::1".into(), "1.2.3.4".into()]);
-            assert_eq!(rows_of(&service(spec, status), &reach, false).await[0][3], expected);
+            let access = ServiceAccess::Node(vec!["fd00::1".into(), "1.2.3.4".into()]);
+            assert_eq!(
+                service_table_rows(&service(spec, status), &access, false).await[0][3],
+                expected
+            );
         }
     }
 }

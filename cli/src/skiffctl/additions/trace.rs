@@ -14,17 +14,17 @@ use skiff_observability::trace::{Diagnosis, Excerpt, Stage, State, Step};
 
 use crate::skiffctl::FAILED;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors::is_unknown_path;
 use crate::skiffctl::shared::output::escape_controls;
 
 /// Delay before a watch that has ended starts again.
-const RECONNECT: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// A watch does not print waits that end within this time.
 const BRIEF_WAIT: Duration = Duration::from_secs(1);
 /// Room beside a name for the kind and the suffix of objects that appear later.
-const NAME_ROOM: usize = 22;
-const OTHER_VERSION: &str = "the server's answer is from another version; update skiffctl";
+const OBJECT_COLUMN_EXTRA_WIDTH: usize = 22;
+const VERSION_MISMATCH: &str = "the server's answer is from another version; update skiffctl";
 
 /// `trace`.
 #[derive(Debug, Args)]
@@ -44,11 +44,11 @@ pub(crate) struct TraceArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<ExitCode> {
-    super::paused::note(session).await;
+    super::paused::print_notice(session).await;
     let target = args.target.join("/");
-    let (word, name) = target.split_once('/').unwrap_or(("pods", &target));
+    let (type_name, name) = target.split_once('/').unwrap_or(("pods", &target));
     crate::skiffctl::shared::request::check_name(name)?;
-    let kind = session.kinds().await?.find(word)?;
+    let kind = session.kinds().await?.find(type_name)?;
     if !Kind::of_resource(&kind.group, &kind.plural).is_some_and(Kind::is_traceable) {
         bail!(
             "{target} has no trace; name a pod, a workload, a Service, an Ingress, a route, a claim, an autoscaler or a disruption budget"
@@ -57,23 +57,29 @@ pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<Ex
     let path = format!(
         "/skiff/trace?kind={}&namespace={}&name={}&pods={}&watch={}",
         kind.kind,
-        encode(&session.namespace),
-        encode(name),
+        percent_encode(&session.namespace),
+        percent_encode(name),
         args.pods,
         args.watch
     );
-    let mut printer = Printer { output: args.output, ..Printer::default() };
+    let mut printer = TracePrinter { output: args.output, ..TracePrinter::default() };
     if args.watch {
-        printer.width = name.len() + NAME_ROOM;
-        return watch(session, &path, printer).await;
+        printer.object_column_width = name.len() + OBJECT_COLUMN_EXTRA_WIDTH;
+        return watch_trace(session, &path, printer).await;
     }
-    let answer = match session.raw(http::Request::get(path).body(Vec::new())?).await {
+    let answer = match session.send_raw_request(http::Request::get(path).body(Vec::new())?).await {
         Ok(answer) => answer,
         Err(error) => {
-            return Err(super::suggest::add_hint(session, kind, name, explain(error)).await);
+            return Err(super::suggest::add_not_found_hint(
+                session,
+                kind,
+                name,
+                explain_missing_trace_api(error),
+            )
+            .await);
         }
     };
-    let diagnosis: Diagnosis = serde_json::from_slice(&answer).context(OTHER_VERSION)?;
+    let diagnosis: Diagnosis = serde_json::from_slice(&answer).context(VERSION_MISMATCH)?;
     printer.print(&diagnosis)?;
     let trace = diagnosis.trace;
     if printer.output.is_none() {
@@ -84,16 +90,23 @@ pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<Ex
     Ok(if trace.state == State::Failed { ExitCode::from(FAILED) } else { ExitCode::SUCCESS })
 }
 
-async fn watch(session: &Session, path: &str, mut printer: Printer) -> anyhow::Result<ExitCode> {
+async fn watch_trace(
+    session: &Session,
+    path: &str,
+    mut printer: TracePrinter,
+) -> anyhow::Result<ExitCode> {
     loop {
-        let stream = session.stream(path, "application/json").await.map_err(explain)?;
+        let stream = session
+            .get_stream(path, "application/json")
+            .await
+            .map_err(explain_missing_trace_api)?;
         let mut lines = std::pin::pin!(stream.lines());
         // If the server is gone, the next request says so.
         let mut next = lines.next().await;
         while let Some(Ok(line)) = next {
             let diagnosis: Diagnosis =
-                serde_json::from_slice(line.as_bytes()).context(OTHER_VERSION)?;
-            printer.print(&printer.without_new_waits(&diagnosis))?;
+                serde_json::from_slice(line.as_bytes()).context(VERSION_MISMATCH)?;
+            printer.print(&printer.without_new_waiting_steps(&diagnosis))?;
             next = match tokio::time::timeout(BRIEF_WAIT, lines.next()).await {
                 Ok(next) => next,
                 Err(_) => {
@@ -104,12 +117,12 @@ async fn watch(session: &Session, path: &str, mut printer: Printer) -> anyhow::R
                 }
             };
         }
-        tokio::time::sleep(RECONNECT).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Tells an unknown path from an unknown object.
-fn explain(error: anyhow::Error) -> anyhow::Error {
+fn explain_missing_trace_api(error: anyhow::Error) -> anyhow::Error {
     if is_unknown_path(&error) {
         return anyhow!("the server has no traces; it is no Skiff, or older");
     }
@@ -118,57 +131,61 @@ fn explain(error: anyhow::Error) -> anyhow::Error {
 
 /// Prints the steps that are new since the last trace.
 #[derive(Default)]
-struct Printer {
+struct TracePrinter {
     output: Option<String>,
     /// Width of the column of objects.
-    width: usize,
+    object_column_width: usize,
     /// The steps of the last trace by id.
-    printed: BTreeMap<String, Step>,
+    previous_steps: BTreeMap<String, Step>,
     /// Their excerpts of logs.
-    quoted: BTreeMap<String, Excerpt>,
+    previous_logs: BTreeMap<String, Excerpt>,
 }
 
-impl Printer {
+impl TracePrinter {
     fn print(&mut self, diagnosis: &Diagnosis) -> anyhow::Result<()> {
         match self.output.as_deref() {
             Some("yaml") => {
                 print!("---\n{}", skiff_yaml::write(&serde_json::to_value(diagnosis)?)?)
             }
             Some(_) => println!("{}", serde_json::to_string(diagnosis)?),
-            None => print!("{}", self.render(diagnosis)),
+            None => print!("{}", self.render_changed_steps(diagnosis)),
         }
         Ok(())
     }
 
-    fn without_new_waits(&self, diagnosis: &Diagnosis) -> Diagnosis {
+    fn without_new_waiting_steps(&self, diagnosis: &Diagnosis) -> Diagnosis {
         let mut diagnosis = diagnosis.clone();
         if self.output.is_none() {
             diagnosis.trace.steps.retain(|step| {
-                step.state != State::Waiting || self.printed.get(&step.id) == Some(step)
+                step.state != State::Waiting || self.previous_steps.get(&step.id) == Some(step)
             });
         }
         diagnosis
     }
 
-    fn render(&mut self, diagnosis: &Diagnosis) -> String {
+    fn render_changed_steps(&mut self, diagnosis: &Diagnosis) -> String {
         let Diagnosis { trace, logs, .. } = diagnosis;
-        let quoted = std::mem::replace(&mut self.quoted, logs.clone());
+        let earlier_logs = std::mem::replace(&mut self.previous_logs, logs.clone());
         let current = trace.steps.iter().map(|step| (step.id.clone(), step.clone())).collect();
-        let earlier = std::mem::replace(&mut self.printed, current);
+        let earlier_steps = std::mem::replace(&mut self.previous_steps, current);
         if trace.steps.is_empty() {
             return format!("{}\n", escape_controls(&trace.summary));
         }
-        self.width = trace.steps.iter().map(|step| step.object.len()).fold(self.width, usize::max);
+        self.object_column_width = trace
+            .steps
+            .iter()
+            .map(|step| step.object.len())
+            .fold(self.object_column_width, usize::max);
         let mut text = String::new();
-        if earlier.is_empty() {
-            text += &self.row(["TIME", "AFTER", " ", "STEP", "OBJECT", "MESSAGE"]);
+        if earlier_steps.is_empty() {
+            text += &self.format_row(["TIME", "AFTER", " ", "STEP", "OBJECT", "MESSAGE"]);
         }
         let is_new = |step: &&Step| {
-            earlier.get(&step.id).is_none_or(|old| {
+            earlier_steps.get(&step.id).is_none_or(|old| {
                 let may_change = step.state != State::Done
                     || matches!(step.stage, Stage::Packets | Stage::Container);
                 let has_new_log =
-                    logs.get(&step.id).is_some_and(|log| quoted.get(&step.id) != Some(log));
+                    logs.get(&step.id).is_some_and(|log| earlier_logs.get(&step.id) != Some(log));
                 has_new_log
                     || old.state != step.state
                     || (may_change && old.message != step.message)
@@ -176,7 +193,7 @@ impl Printer {
         };
         let mut steps = trace.steps.iter().filter(is_new).peekable();
         while let Some(step) = steps.next() {
-            text += &complete(&self.line(step));
+            text += &complete(&self.format_step(step));
             // Replicas often share their log and their advice.
             if let Some(log) = logs.get(&step.id)
                 && steps.peek().is_none_or(|next| logs.get(&next.id) != Some(log))
@@ -194,7 +211,7 @@ impl Printer {
         text
     }
 
-    fn line(&self, step: &Step) -> String {
+    fn format_step(&self, step: &Step) -> String {
         let time = step.time.map(|time| {
             let zoned = time.to_zoned(TimeZone::system());
             let format = match step.exact {
@@ -208,21 +225,28 @@ impl Printer {
             ..10_000 => format!("+{millis}ms"),
             _ => format!("+{}s", millis / 1000),
         });
-        let sign = sign(step.state);
+        let sign = state_symbol(step.state);
         let time = time.unwrap_or_default();
         let after = after.unwrap_or_default();
         let stage = format!("{:?}", step.stage);
-        self.row([&time, &after, sign, &stage, &step.object, &step.message.replace('\n', " ")])
+        self.format_row([
+            &time,
+            &after,
+            sign,
+            &stage,
+            &step.object,
+            &step.message.replace('\n', " "),
+        ])
     }
 
-    fn row(&self, cells: [&str; 6]) -> String {
+    fn format_row(&self, cells: [&str; 6]) -> String {
         let [time, after, sign, stage, object, message] = cells.map(escape_controls);
-        let width = self.width.min(80);
+        let width = self.object_column_width.min(80);
         format!("{time:12} {after:>8}  {sign} {stage:10}  {object:width$}  {message}\n")
     }
 }
 
-pub(crate) fn sign(state: State) -> &'static str {
+pub(crate) fn state_symbol(state: State) -> &'static str {
     match state {
         State::Done => "✓",
         State::Unchecked => "?",

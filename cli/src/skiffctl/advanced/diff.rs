@@ -13,12 +13,12 @@ use serde_json::Value;
 use super::apply;
 use crate::skiffctl::args::FileArgs;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::errors::{During, is_not_found, with_code};
+use crate::skiffctl::shared::errors::{FailedOperation, is_not_found, with_exit_code};
 use crate::skiffctl::shared::select::Selector;
 use crate::skiffctl::shared::{manifest, output, target};
 
 /// Exit code when the comparison failed; 1 means that there are differences.
-const FAILED: u8 = 2;
+const COMPARISON_FAILED: u8 = 2;
 
 /// `diff`.
 #[derive(Debug, Args)]
@@ -43,40 +43,42 @@ pub(crate) struct DiffArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: DiffArgs) -> anyhow::Result<ExitCode> {
-    compare(session, args).await.map_err(|error| with_code(FAILED, &error))
+    compare_with_cluster(session, args)
+        .await
+        .map_err(|error| with_exit_code(COMPARISON_FAILED, &error))
 }
 
-async fn compare(session: &Session, args: DiffArgs) -> anyhow::Result<ExitCode> {
+async fn compare_with_cluster(session: &Session, args: DiffArgs) -> anyhow::Result<ExitCode> {
     let root = tempfile::tempdir()?;
     let live = root.path().join("LIVE");
     let merged = root.path().join("MERGED");
     std::fs::create_dir(&live)?;
     std::fs::create_dir(&merged)?;
-    write_both(session, &args, &live, &merged).await?;
-    start_diff(&live, &merged)
+    write_live_and_merged(session, &args, &live, &merged).await?;
+    run_diff_tool(&live, &merged)
 }
 
 /// Writes the objects as they are and as they would be.
-async fn write_both(
+async fn write_live_and_merged(
     session: &Session,
     args: &DiffArgs,
     live: &Path,
     merged: &Path,
 ) -> anyhow::Result<()> {
-    let how = apply::ApplyArgs::for_diff(
+    let apply_args = apply::ApplyArgs::for_diff(
         args.server_side,
         args.force_conflicts,
         args.field_manager.clone(),
     );
-    let labels = args.selector.labels()?;
+    let labels = args.selector.to_label_selector()?;
     let manifests = manifest::load(session, &args.files).await?;
     for manifest in &manifests {
-        if !manifest.matches(&labels)? {
+        if !manifest.matches_selector(&labels)? {
             continue;
         }
-        let during = || During(format!("error when comparing {:?}", manifest.source));
+        let during = || FailedOperation(format!("error when comparing {:?}", manifest.source));
         let kind = manifest.kind(session, false).await?;
-        let explain = |error| manifest.origin.explain(error);
+        let explain = |error| manifest.origin.add_mistake_to_error(error);
         let namespace = target::namespace_of(session, &kind, &manifest.object).map_err(explain)?;
         let name = manifest.object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let mut before = match session.get(&kind.object_path(&namespace, &name)).await {
@@ -84,13 +86,15 @@ async fn write_both(
             Err(error) if is_not_found(&error) => Value::Null,
             Err(error) => return Err(explain(error)).with_context(during),
         };
-        let applied = apply::apply(session, &how, &kind, &namespace, manifest.object.clone()).await;
+        let applied =
+            apply::apply_object(session, &apply_args, &kind, &namespace, manifest.object.clone())
+                .await;
         let (_, mut after) = applied.map_err(explain).with_context(during)?;
         if !args.show_managed_fields {
             [&mut before, &mut after].into_iter().for_each(output::hide_managed_fields);
         }
         if kind.kind == "Secret" {
-            mask(&mut before, &mut after);
+            mask_secret_values(&mut before, &mut after);
         }
         let version = if kind.group.is_empty() {
             kind.version.clone()
@@ -107,15 +111,14 @@ async fn write_both(
 }
 
 /// Hides the values of a secret, and shows which ones change.
-fn mask(before: &mut Value, after: &mut Value) {
+fn mask_secret_values(before: &mut Value, after: &mut Value) {
     let old = before["data"].clone();
     let new = after["data"].clone();
-    for (object, mark) in [(before, "*** (before)"), (after, "*** (after)")] {
-        for (key, value) in
-            object.pointer_mut("/data").and_then(Value::as_object_mut).into_iter().flatten()
-        {
-            let changes = !old[key].is_null() && !new[key].is_null() && old[key] != new[key];
-            *value = if changes { mark } else { "***" }.into();
+    for (object, changed_placeholder) in [(before, "*** (before)"), (after, "*** (after)")] {
+        let data = object.pointer_mut("/data").and_then(Value::as_object_mut);
+        for (key, value) in data.into_iter().flatten() {
+            let is_changed = !old[key].is_null() && !new[key].is_null() && old[key] != new[key];
+            *value = if is_changed { changed_placeholder } else { "***" }.into();
         }
         // The annotation repeats the values.
         let annotations = object.pointer_mut("/metadata/annotations");
@@ -125,13 +128,13 @@ fn mask(before: &mut Value, after: &mut Value) {
     }
 }
 
-fn start_diff(live: &Path, merged: &Path) -> anyhow::Result<ExitCode> {
-    let chosen = std::env::var("KUBECTL_EXTERNAL_DIFF").unwrap_or_default();
-    let mut words = chosen.split_whitespace();
+fn run_diff_tool(live: &Path, merged: &Path) -> anyhow::Result<ExitCode> {
+    let custom_command = std::env::var("KUBECTL_EXTERNAL_DIFF").unwrap_or_default();
+    let mut words = custom_command.split_whitespace();
     let program = words.next().unwrap_or("diff");
     let mut command = Command::new(program);
     command.args(words);
-    if chosen.is_empty() {
+    if custom_command.is_empty() {
         command.args(["-u", "-N"]);
         if std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none() {
             command.arg("--color=always");
@@ -145,7 +148,7 @@ fn start_diff(live: &Path, merged: &Path) -> anyhow::Result<ExitCode> {
         Some(0) => Ok(ExitCode::SUCCESS),
         Some(1) => Ok(ExitCode::FAILURE),
         None if status.signal() == Some(Signal::SIGPIPE as i32) => {
-            Ok(crate::console::CLOSED.into())
+            Ok(crate::console::EXIT_STDOUT_CLOSED.into())
         }
         _ => bail!("{program:?} failed: {status}"),
     }
@@ -161,7 +164,7 @@ mod tests {
     fn secrets_are_masked() {
         let mut before = json!({"data": {"a": "1", "b": "2"}});
         let mut after = json!({"data": {"a": "1", "b": "3", "c": "4"}});
-        mask(&mut before, &mut after);
+        mask_secret_values(&mut before, &mut after);
         assert_eq!(before, json!({"data": {"a": "***", "b": "*** (before)"}}));
         assert_eq!(after, json!({"data": {"a": "***", "b": "*** (after)", "c": "***"}}));
     }

@@ -8,11 +8,13 @@ use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 
 use crate::skiffctl::args::{DryRun, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::errors::status;
+use crate::skiffctl::shared::errors::api_status_of;
 use crate::skiffctl::shared::manifest;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{JSON_PATCH, MERGE, Report, STRATEGIC, query};
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{
+    JSON_PATCH, MERGE_PATCH, ResultPrinter, STRATEGIC_MERGE_PATCH, field_manager_query,
+};
 
 /// `patch`.
 #[derive(Debug, Args)]
@@ -50,61 +52,68 @@ pub(crate) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
         }
     };
     let documents =
-        manifest::documents(&text).with_context(|| format!("unable to parse {text:?}"))?;
+        manifest::parse_documents(&text).with_context(|| format!("unable to parse {text:?}"))?;
     let [patch] = documents.as_slice() else { bail!("the patch is not one document") };
     let content_type = match args.r#type.as_str() {
         "json" => JSON_PATCH,
-        "merge" => MERGE,
-        _ => STRATEGIC,
+        "merge" => MERGE_PATCH,
+        _ => STRATEGIC_MERGE_PATCH,
     };
-    if patch.is_array() != (content_type == JSON_PATCH) || !(patch.is_array() || patch.is_object())
-    {
+    let has_expected_form =
+        if content_type == JSON_PATCH { patch.is_array() } else { patch.is_object() };
+    if !has_expected_form {
         bail!(
             "the patch has to be {} for --type={}",
             if content_type == JSON_PATCH { "a list" } else { "a mapping" },
             args.r#type
         );
     }
-    let report = Report::new(&args.write)?;
-    for mut found in target::find(session, &args.targets, &args.select, args.local).await? {
-        let path = found.path_of(args.subresource.as_deref());
+    let report = ResultPrinter::new(&args.write)?;
+    for mut found in target::find_objects(session, &args.targets, &args.select, args.local).await? {
+        let path = found.subresource_path(args.subresource.as_deref());
         if args.subresource.is_some() && !args.local {
             found.object = session.get(&path).await?;
         }
         let before = &found.object;
         let after = if args.local || args.write.dry_run == DryRun::Client {
-            apply(&found, patch, content_type)?
+            apply_patch_locally(&found, patch, content_type)?
         } else {
-            let path = path + &query(&args.write, "patch");
+            let path = path + &field_manager_query(&args.write, "patch");
             session.patch(&path, content_type, patch).await.map_err(|error| {
                 // Custom kinds have no strategic merge.
-                if status(&error).is_some_and(|status| status.code == 415) {
-                    error.context(format!("{} needs --type=merge", found.shown()))
+                if api_status_of(&error).is_some_and(|status| status.code == 415) {
+                    error.context(format!("{} needs --type=merge", found.type_and_name()))
                 } else {
                     error
                 }
             })?
         };
-        let same = after == *before
-            || (args.subresource.is_none()
-                && !after["metadata"]["resourceVersion"].is_null()
-                && args.write.dry_run == DryRun::None
-                && !args.local
-                && after["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"]);
-        report.show(&found.kind, after, if same { "patched (no change)" } else { "patched" })?;
+        // After a real write to the main resource, an unchanged `resourceVersion` also shows
+        // that the patch had no effect.
+        let was_written =
+            args.subresource.is_none() && args.write.dry_run == DryRun::None && !args.local;
+        let has_same_version = !after["metadata"]["resourceVersion"].is_null()
+            && after["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"];
+        let is_unchanged = after == *before || (was_written && has_same_version);
+        let outcome = if is_unchanged { "patched (no change)" } else { "patched" };
+        report.print_result(&found.kind, after, outcome)?;
     }
     Ok(())
 }
 
 /// Applies a patch without the server.
-fn apply(found: &Found, patch: &Value, content_type: &str) -> anyhow::Result<Value> {
+fn apply_patch_locally(
+    found: &FoundObject,
+    patch: &Value,
+    content_type: &str,
+) -> anyhow::Result<Value> {
     let mut object = found.object.clone();
     let kind = &found.kind;
     let shape = Outline::find(&kind.group, &kind.version, &kind.plural).and_then(Outline::shape);
     match (content_type, shape) {
         (JSON_PATCH, _) => apply_json(&mut object, patch)?,
-        (STRATEGIC, Some(shape)) => apply_strategic(&mut object, patch, shape)?,
-        (STRATEGIC, None) => bail!("{} needs --type=merge", found.shown()),
+        (STRATEGIC_MERGE_PATCH, Some(shape)) => apply_strategic(&mut object, patch, shape)?,
+        (STRATEGIC_MERGE_PATCH, None) => bail!("{} needs --type=merge", found.type_and_name()),
         _ => apply_merge(&mut object, patch),
     }
     Ok(object)

@@ -8,12 +8,12 @@ use skiff_api::untyped::Place as _;
 
 use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::errors::{During, Failures, is_not_found, status};
+use crate::skiffctl::shared::errors::{FailedOperation, Failures, api_status_of, is_not_found};
 use crate::skiffctl::shared::manifest;
 use crate::skiffctl::shared::origin::Origin;
 use crate::skiffctl::shared::recreate::{self, Replacement};
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{Report, query};
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{ResultPrinter, field_manager_query};
 
 /// `replace`.
 #[derive(Debug, Args)]
@@ -48,62 +48,68 @@ pub(crate) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
     if !args.force && args.grace_period.is_some_and(|seconds| seconds >= 0) {
         bail!("--grace-period needs --force");
     }
-    let report = Report::new(&args.write)?;
+    let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
-    let query = query(&args.write, "replace") + "&fieldValidation=" + args.validate.level();
-    let mut forced = Vec::new();
+    let query = field_manager_query(&args.write, "replace")
+        + "&fieldValidation="
+        + args.validate.field_validation();
+    let mut to_recreate = Vec::new();
     for manifest in manifest::load(session, &args.files).await? {
         let kind = manifest.kind(session, false).await?;
         let manifest::Manifest { source, mut object, origin } = manifest;
-        let namespace =
-            target::namespace_of(session, &kind, &object).map_err(|it| origin.explain(it))?;
+        let namespace = target::namespace_of(session, &kind, &object)
+            .map_err(|error| origin.add_mistake_to_error(error))?;
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         if name.is_empty() {
-            return Err(origin.explain(anyhow!("an object of {source} has no metadata.name")));
+            return Err(
+                origin.add_mistake_to_error(anyhow!("an object of {source} has no metadata.name"))
+            );
         }
         if kind.namespaced {
             object.put(&["metadata", "namespace"], namespace.clone());
         }
-        if args.save_config || super::apply::is_annotated(&object) {
-            super::apply::annotate(&mut object)?;
+        if args.save_config || super::apply::has_last_applied_annotation(&object) {
+            super::apply::set_last_applied_annotation(&mut object)?;
         }
-        let new = Found { kind: kind.clone(), namespace, object };
-        let during = During(format!("error when replacing {source:?}"));
+        let new = FoundObject { kind: kind.clone(), namespace, object };
+        let during = FailedOperation(format!("error when replacing {source:?}"));
         if args.force {
-            forced.push((new, origin, during));
+            to_recreate.push((new, origin, during));
             continue;
         }
-        match replace(session, &args, &query, new).await {
-            Ok(object) => report.show(&kind, object, "replaced")?,
-            Err(error) => failures.add(origin.explain(error).context(during)),
+        match replace_object(session, &args, &query, new).await {
+            Ok(object) => report.print_result(&kind, object, "replaced")?,
+            Err(error) => failures.add(origin.add_mistake_to_error(error).context(during)),
         }
     }
     if args.force {
-        return replace_by_force(session, &args, &query, &report, forced).await;
+        return replace_by_force(session, &args, &query, &report, to_recreate).await;
     }
-    failures.result()
+    failures.into_result()
 }
 
-async fn replace(
+async fn replace_object(
     session: &Session,
     args: &ReplaceArgs,
     query: &str,
-    mut new: Found,
+    mut new: FoundObject,
 ) -> anyhow::Result<Value> {
     if args.write.dry_run == DryRun::Client {
         return Ok(new.object);
     }
-    let path = new.path_of(args.subresource.as_deref());
-    let put = format!("{path}{query}");
+    let path = new.subresource_path(args.subresource.as_deref());
+    let put_path = format!("{path}{query}");
     let has_version = new.object["metadata"]["resourceVersion"].is_string();
-    match session.call(Method::PUT, &put, Some(&new.object)).await {
+    match session.request_json(Method::PUT, &put_path, Some(&new.object)).await {
         // Custom kinds and a few others refuse an update without a version.
-        Err(error) if !has_version && status(&error).is_some_and(|it| it.code == 422) => {}
+        Err(error)
+            if !has_version && api_status_of(&error).is_some_and(|refusal| refusal.code == 422) => {
+        }
         replaced => return replaced,
     }
     let live = session.get(&path).await?;
     new.object.put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
-    session.call(Method::PUT, &put, Some(&new.object)).await
+    session.request_json(Method::PUT, &put_path, Some(&new.object)).await
 }
 
 /// Deletes nothing unless every object passes its check.
@@ -111,36 +117,38 @@ async fn replace_by_force(
     session: &Session,
     args: &ReplaceArgs,
     query: &str,
-    report: &Report,
-    objects: Vec<(Found, Origin, During)>,
+    report: &ResultPrinter,
+    objects: Vec<(FoundObject, Origin, FailedOperation)>,
 ) -> anyhow::Result<()> {
     let mut checked: Vec<Replacement> = Vec::new();
     let mut contexts = Vec::new();
     for (new, origin, during) in objects {
         let old = match session.get(&new.path()).await {
-            Ok(object) => Some(Found { object, ..new.clone() }),
+            Ok(object) => Some(FoundObject { object, ..new.clone() }),
             Err(error) if is_not_found(&error) => None,
             Err(error) => return Err(error.context(during)),
         };
         let replacement = Replacement { old, new };
-        if let Err(error) = recreate::check(session, &replacement, &checked, query).await {
-            return Err(origin.explain(error).context(during));
+        if let Err(error) =
+            recreate::check_with_dry_run(session, &replacement, &checked, query).await
+        {
+            return Err(origin.add_mistake_to_error(error).context(during));
         }
         checked.push(replacement);
         contexts.push(during);
     }
     // With 0 the new pod could start while the old one still runs.
     let grace = args.grace_period.filter(|seconds| *seconds >= 0).map(|seconds| seconds.max(1));
-    let results = recreate::all(session, &checked, query, grace).await;
+    let results = recreate::replace_all(session, &checked, query, grace).await;
     let mut failures = Failures::default();
     for ((Replacement { old, new }, result), during) in checked.iter().zip(results).zip(contexts) {
         if old.is_some() && result.is_ok() && !report.prints_objects() {
-            println!("{} {:?} deleted", new.kind.full_singular(), new.name());
+            println!("{} {:?} deleted", new.kind.singular_with_group(), new.name());
         }
         match result {
-            Ok(object) => report.show(&new.kind, object, "replaced")?,
+            Ok(object) => report.print_result(&new.kind, object, "replaced")?,
             Err(error) => failures.add(error.context(during)),
         }
     }
-    failures.result()
+    failures.into_result()
 }

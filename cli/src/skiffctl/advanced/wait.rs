@@ -11,8 +11,10 @@ use skiff_api::jsonpath::Template;
 
 use crate::skiffctl::additions::paused;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::{Kind, encode};
-use crate::skiffctl::shared::errors::{Failures, is_not_found, is_refused, status};
+use crate::skiffctl::shared::discover::{Kind, percent_encode};
+use crate::skiffctl::shared::errors::{
+    Failures, api_status_of, is_forbidden_or_unsupported, is_not_found,
+};
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::{duration, target};
 
@@ -20,7 +22,7 @@ use crate::skiffctl::shared::{duration, target};
 const SINGLE_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time between two reads of an object that cannot be watched, or from a lost server.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// `wait`.
 #[derive(Debug, Args)]
@@ -42,7 +44,7 @@ pub(crate) struct WaitArgs {
 
 /// The state to wait for.
 #[derive(Debug, PartialEq)]
-enum Goal {
+enum WaitGoal {
     Create,
     Delete,
     /// Name and value of a condition, in lower case.
@@ -52,7 +54,7 @@ enum Goal {
 }
 
 /// An object to wait for. It may not exist yet.
-struct Awaited {
+struct AwaitedObject {
     kind: Kind,
     namespace: String,
     name: String,
@@ -60,31 +62,34 @@ struct Awaited {
 }
 
 pub(crate) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()> {
-    let goals =
-        args.condition.iter().map(|text| parse(text)).collect::<anyhow::Result<Vec<_>>>()?;
-    let limit = duration::timeout(&args.timeout)?;
+    let goals = args
+        .condition
+        .iter()
+        .map(|text| parse_wait_goal(text))
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    let limit = duration::parse_timeout(&args.timeout)?;
     let format =
         args.output.as_deref().map(crate::skiffctl::shared::output::Format::parse).transpose()?;
-    let once = limit.is_zero();
-    let limit = if once { SINGLE_CHECK_TIMEOUT } else { limit };
+    let checks_once = limit.is_zero();
+    let limit = if checks_once { SINGLE_CHECK_TIMEOUT } else { limit };
     let deadline = skiff_clock::after(tokio::time::Instant::now(), limit);
-    if goals.contains(&Goal::Create) && !once {
-        let created = tokio::time::timeout_at(deadline, first_selected(session, &args)).await;
+    if goals.contains(&WaitGoal::Create) && !checks_once {
+        let created = tokio::time::timeout_at(deadline, wait_for_first_match(session, &args)).await;
         created.map_err(|_| anyhow!("timed out waiting for a matching object"))??;
     }
-    let objects = objects(session, &args, &goals).await?;
+    let objects = find_awaited_objects(session, &args, &goals).await?;
     if objects.is_empty() {
-        if goals.contains(&Goal::Delete) {
+        if goals.contains(&WaitGoal::Delete) {
             return Ok(());
         }
-        paused::remind(session).await;
+        paused::print_notice_once(session).await;
         bail!("no matching resources found");
     }
     let waits = objects.iter().map(|object| async {
         for goal in &goals {
-            let waited = reach(session, object, goal, once);
-            let reached = tokio::time::timeout_at(deadline, waited).await;
-            let late = || {
+            let waiting = wait_for_goal(session, object, goal, checks_once);
+            let reached = tokio::time::timeout_at(deadline, waiting).await;
+            let timeout_error = || {
                 anyhow!(
                     "timed out waiting for the condition on {}/{}",
                     object.kind.plural,
@@ -92,11 +97,11 @@ pub(crate) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
                 )
             };
             match reached {
-                Ok(Ok(Some(found))) => match &format {
-                    Some(format) => format.print(vec![(object.kind.clone(), found)], true)?,
-                    None => println!("{} condition met", object.kind.named(&object.name)),
+                Ok(Ok(Some(live_object))) => match &format {
+                    Some(format) => format.print(vec![(object.kind.clone(), live_object)], true)?,
+                    None => println!("{} condition met", object.kind.type_and_name(&object.name)),
                 },
-                Ok(Ok(None)) | Err(_) => return Err(late()),
+                Ok(Ok(None)) | Err(_) => return Err(timeout_error()),
                 Ok(Err(error)) => return Err(error),
             }
         }
@@ -105,83 +110,88 @@ pub(crate) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
     let mut failures = Failures::default();
     let results: Vec<anyhow::Result<()>> = futures::future::join_all(waits).await;
     results.into_iter().filter_map(Result::err).for_each(|error| failures.add(error));
-    failures.result()
+    failures.into_result()
 }
 
 /// Waits until the selectors match an object. Names need no such wait.
-async fn first_selected(session: &Session, args: &WaitArgs) -> anyhow::Result<()> {
-    if args.select.has_files() || !args.select.selects() {
+async fn wait_for_first_match(session: &Session, args: &WaitArgs) -> anyhow::Result<()> {
+    if args.select.has_files() || !args.select.has_selector_or_all() {
         return Ok(());
     }
     let targets = args.select.all_by_default().targets(session, &args.targets).await?;
-    let paths = targets.iter().map(|one| args.select.list_path(&one.kind, &one.namespace));
-    let mut waits: FuturesUnordered<_> =
-        paths.map(|path| follow(session, path, false, |found| found.map(|_| ()))).collect();
+    let paths = targets.iter().map(|target| args.select.list_path(&target.kind, &target.namespace));
+    let mut waits: FuturesUnordered<_> = paths
+        .map(|path| watch_collection_until(session, path, false, |object| object.map(|_| ())))
+        .collect();
     waits.try_next().await.map(drop)
 }
 
-fn parse(text: &str) -> anyhow::Result<Goal> {
+fn parse_wait_goal(text: &str) -> anyhow::Result<WaitGoal> {
     let lower = text.to_lowercase();
     if lower == "delete" || lower == "create" {
-        return Ok(if lower == "delete" { Goal::Delete } else { Goal::Create });
+        return Ok(if lower == "delete" { WaitGoal::Delete } else { WaitGoal::Create });
     }
     if let Some(condition) = lower.strip_prefix("condition=") {
         let (name, value) = condition.split_once('=').unwrap_or((condition, "true"));
-        return Ok(Goal::Condition(name.to_owned(), value.to_owned()));
+        return Ok(WaitGoal::Condition(name.to_owned(), value.to_owned()));
     }
     if let Some(path) = text.strip_prefix("jsonpath=") {
-        // Filters in brackets may contain `=`.
-        let mut depth = 0;
-        let split = path.split_once(|one: char| {
-            depth += i32::from(one == '[') - i32::from(one == ']');
-            one == '=' && depth == 0
+        // Split at the first `=` outside brackets, because a JSONPath filter in brackets may
+        // contain `=` too.
+        let mut bracket_depth = 0;
+        let path_and_value = path.split_once(|character: char| {
+            bracket_depth += i32::from(character == '[') - i32::from(character == ']');
+            character == '=' && bracket_depth == 0
         });
-        let (path, value) = split.map_or((path, None), |(path, value)| {
-            (path, Some(value.trim_matches(['"', '\'']).to_owned()))
-        });
-        if path.ends_with(['!', '<', '>', ' '])
-            || path.contains('}') != path.ends_with('}')
-            || value.as_ref().is_some_and(|value| value.is_empty() || value.starts_with('='))
-        {
+        let (path, value) = match path_and_value {
+            Some((path, value)) => (path, Some(value.trim_matches(['"', '\'']).to_owned())),
+            None => (path, None),
+        };
+        // Only `=` is supported, not comparisons such as `!=`, `>=` or `==`.
+        let has_invalid_path =
+            path.ends_with(['!', '<', '>', ' ']) || path.contains('}') != path.ends_with('}');
+        let has_invalid_value =
+            value.as_ref().is_some_and(|value| value.is_empty() || value.starts_with('='));
+        if has_invalid_path || has_invalid_value {
             bail!("{text:?} is neither jsonpath='{{PATH}}' nor jsonpath='{{PATH}}'=VALUE");
         }
-        return Ok(Goal::Path(Template::parse_path(path)?, value));
+        return Ok(WaitGoal::Path(Template::parse_path(path)?, value));
     }
     bail!(
         "unrecognized condition: {text:?}; use create, delete, condition=NAME or jsonpath='{{PATH}}'=VALUE"
     )
 }
 
-async fn objects(
+async fn find_awaited_objects(
     session: &Session,
     args: &WaitArgs,
-    goals: &[Goal],
-) -> anyhow::Result<Vec<Awaited>> {
-    let awaited = |found: target::Found| Awaited {
+    goals: &[WaitGoal],
+) -> anyhow::Result<Vec<AwaitedObject>> {
+    let awaited = |found: target::FoundObject| AwaitedObject {
         uid: found.object["metadata"]["uid"].as_str().map(str::to_owned),
         name: found.name().to_owned(),
         namespace: found.namespace,
         kind: found.kind,
     };
     // Objects that may be missing are named only.
-    let may_miss = goals.contains(&Goal::Create) || goals.contains(&Goal::Delete);
+    let may_be_missing = goals.contains(&WaitGoal::Create) || goals.contains(&WaitGoal::Delete);
     let mut objects = Vec::new();
     let select = args.select.all_by_default().by_file_labels();
     for target::Target { kind, namespace, name } in select.targets(session, &args.targets).await? {
         let Some(name) = name else {
-            let listed = target::list(session, &kind, &namespace, &select).await?;
+            let listed = target::list_selected(session, &kind, &namespace, &select).await?;
             objects.extend(listed.into_iter().map(awaited));
             continue;
         };
-        if select.has_files() && !goals.contains(&Goal::Delete) {
-            objects.push(Awaited { kind, namespace, name, uid: None });
+        if select.has_files() && !goals.contains(&WaitGoal::Delete) {
+            objects.push(AwaitedObject { kind, namespace, name, uid: None });
             continue;
         }
         match session.get(&kind.object_path(&namespace, &name)).await {
-            Ok(object) => objects.push(awaited(target::Found { kind, namespace, object })),
-            Err(error) if may_miss && is_not_found(&error) => {
-                if !goals.contains(&Goal::Delete) {
-                    objects.push(Awaited { kind, namespace, name, uid: None });
+            Ok(object) => objects.push(awaited(target::FoundObject { kind, namespace, object })),
+            Err(error) if may_be_missing && is_not_found(&error) => {
+                if !goals.contains(&WaitGoal::Delete) {
+                    objects.push(AwaitedObject { kind, namespace, name, uid: None });
                 }
             }
             Err(error) => return Err(error),
@@ -191,49 +201,62 @@ async fn objects(
 }
 
 /// Waits for a goal. Returns the object, or `None` if it is not reached and
-/// `once` is set.
-async fn reach(
+/// `checks_once` is set.
+async fn wait_for_goal(
     session: &Session,
-    object: &Awaited,
-    goal: &Goal,
-    once: bool,
+    object: &AwaitedObject,
+    goal: &WaitGoal,
+    checks_once: bool,
 ) -> anyhow::Result<Option<Value>> {
-    let reached = |found: Option<&Value>| -> Option<anyhow::Result<Value>> {
-        let same = |found: &&Value| match &object.uid {
-            Some(uid) => found["metadata"]["uid"] == **uid,
+    let result_if_reached = |live_object: Option<&Value>| -> Option<anyhow::Result<Value>> {
+        // An object with another UID is a new object that has the same name.
+        let has_same_uid = |live_object: &&Value| match &object.uid {
+            Some(uid) => live_object["metadata"]["uid"] == **uid,
             None => true,
         };
-        match (goal, found) {
-            (Goal::Delete, found) => found.filter(same).is_none().then_some(Ok(Value::Null)),
-            (goal, Some(found)) => {
-                fulfils(found, goal).map(|met| met.then(|| found.clone())).transpose()
-            }
-            _ => None,
+        if matches!(goal, WaitGoal::Delete) {
+            let is_deleted = live_object.filter(has_same_uid).is_none();
+            return is_deleted.then_some(Ok(Value::Null));
+        }
+        let live_object = live_object?;
+        match meets_goal(live_object, goal) {
+            Ok(true) => Some(Ok(live_object.clone())),
+            Ok(false) => None,
+            Err(error) => Some(Err(error)),
         }
     };
-    watch(session, &object.kind, &object.namespace, &object.name, once, reached).await?.transpose()
+    watch_object_until(
+        session,
+        &object.kind,
+        &object.namespace,
+        &object.name,
+        checks_once,
+        result_if_reached,
+    )
+    .await?
+    .transpose()
 }
 
 /// Follows one object until `decide` returns a value. It gets `None` while the
 /// object does not exist.
-pub(crate) async fn watch<T>(
+pub(crate) async fn watch_object_until<T>(
     session: &Session,
     kind: &Kind,
     namespace: &str,
     name: &str,
-    once: bool,
+    checks_once: bool,
     decide: impl FnMut(Option<&Value>) -> Option<T>,
 ) -> anyhow::Result<Option<T>> {
-    let field = encode(&format!("metadata.name={name}"));
+    let field = percent_encode(&format!("metadata.name={name}"));
     let path = format!("{}?fieldSelector={field}", kind.path(Some(namespace)));
-    follow(session, path, once, decide).await
+    watch_collection_until(session, path, checks_once, decide).await
 }
 
 /// Follows a collection until `decide` has a result.
-async fn follow<T>(
+async fn watch_collection_until<T>(
     session: &Session,
     path: String,
-    once: bool,
+    checks_once: bool,
     mut decide: impl FnMut(Option<&Value>) -> Option<T>,
 ) -> anyhow::Result<Option<T>> {
     let mut decided = None;
@@ -241,7 +264,7 @@ async fn follow<T>(
         decided = decide(object);
         decided.is_some()
     };
-    list_and_watch(session, path, once, &mut is_done).await?;
+    list_and_watch(session, path, checks_once, &mut is_done).await?;
     Ok(decided)
 }
 
@@ -250,16 +273,16 @@ async fn follow<T>(
 async fn list_and_watch(
     session: &Session,
     path: String,
-    once: bool,
+    checks_once: bool,
     is_done: &mut dyn FnMut(Option<&Value>) -> bool,
 ) -> anyhow::Result<()> {
     let is_transient = |error: &anyhow::Error| {
-        status(error).is_none_or(|status| matches!(status.code, 410 | 429 | 500..))
+        api_status_of(error).is_none_or(|status| matches!(status.code, 410 | 429 | 500..))
     };
     let mut is_first = true;
     loop {
         if !is_first {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let list = match session.get(&path).await {
             Err(error) if !is_first && is_transient(&error) => continue,
@@ -267,11 +290,11 @@ async fn list_and_watch(
         };
         is_first = false;
         let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
-        if is_done(target::items(list).first()) {
+        if is_done(target::into_list_items(list).first()) {
             return Ok(());
         }
-        paused::remind(session).await;
-        if once {
+        paused::print_notice_once(session).await;
+        if checks_once {
             return Ok(());
         }
         let mut lines = match session.watch(&path, &version, "application/json").await {
@@ -297,16 +320,16 @@ async fn list_and_watch(
 /// Gives the workload or service TYPE/NAME some time to get its first pod.
 pub(crate) async fn until_any_pod(
     session: &Session,
-    word: &str,
+    type_and_name: &str,
     limit: Duration,
 ) -> anyhow::Result<()> {
-    let Some((kind, name)) = word.split_once('/') else { return Ok(()) };
+    let Some((kind, name)) = type_and_name.split_once('/') else { return Ok(()) };
     let kinds = session.kinds().await?;
     let owner = session.get(&kinds.find(kind)?.object_path(&session.namespace, name)).await?;
     let Some(selector) = target::selector_of(&owner) else { return Ok(()) };
     let path = kinds.find("pods")?.selector_path(&session.namespace, &selector);
-    let found = follow(session, path, false, |pod| pod.map(|_| ()));
-    tokio::time::timeout(limit, found).await.unwrap_or(Ok(None)).map(drop)
+    let first_pod = watch_collection_until(session, path, false, |pod| pod.map(|_| ()));
+    tokio::time::timeout(limit, first_pod).await.unwrap_or(Ok(None)).map(drop)
 }
 
 /// Waits until an object is removed. One with another UID is a new one.
@@ -317,55 +340,58 @@ pub(crate) async fn until_gone(
     name: &str,
     uid: Option<&str>,
 ) -> anyhow::Result<()> {
-    let gone = |found: Option<&Value>| match (found, uid) {
+    let gone = |object: Option<&Value>| match (object, uid) {
         (None, _) => Some(()),
-        (Some(found), Some(uid)) => (found["metadata"]["uid"] != uid).then_some(()),
+        (Some(object), Some(uid)) => (object["metadata"]["uid"] != uid).then_some(()),
         _ => None,
     };
-    match watch(session, kind, namespace, name, false, gone).await {
+    match watch_object_until(session, kind, namespace, name, false, gone).await {
         // A type is gone with its definition.
-        Err(error) if is_refused(&error) || is_not_found(&error) => {}
+        Err(error) if is_forbidden_or_unsupported(&error) || is_not_found(&error) => {}
         watched => return watched.map(drop),
     }
     loop {
         match session.get(&kind.object_path(namespace, name)).await {
-            Ok(found) if gone(Some(&found)).is_none() => tokio::time::sleep(POLL).await,
+            Ok(object) if gone(Some(&object)).is_none() => tokio::time::sleep(POLL_INTERVAL).await,
             Err(error) if !is_not_found(&error) => return Err(error),
             _ => return Ok(()),
         }
     }
 }
 
-fn fulfils(object: &Value, goal: &Goal) -> anyhow::Result<bool> {
+fn meets_goal(object: &Value, goal: &WaitGoal) -> anyhow::Result<bool> {
     Ok(match goal {
-        Goal::Create => true,
-        Goal::Delete => false,
-        Goal::Condition(name, value) => {
-            let text = |value: &Value| value.as_str().unwrap_or_default().to_lowercase();
+        WaitGoal::Create => true,
+        WaitGoal::Delete => false,
+        WaitGoal::Condition(name, value) => {
+            let lower_case = |value: &Value| value.as_str().unwrap_or_default().to_lowercase();
             let generation = object["metadata"]["generation"].as_i64();
-            // A status of an earlier generation says nothing about this one.
-            let is_old = |condition: &Value| {
-                condition["observedGeneration"]
+            // Ignore a condition that was observed for an earlier generation of the object,
+            // because it may not be true for the current spec.
+            let is_outdated = |condition: &Value| {
+                let observed_generation = condition["observedGeneration"]
                     .as_i64()
-                    .or(object["status"]["observedGeneration"].as_i64())
-                    .zip(generation)
-                    .is_some_and(|(seen, now)| seen < now)
+                    .or(object["status"]["observedGeneration"].as_i64());
+                match (observed_generation, generation) {
+                    (Some(observed), Some(current)) => observed < current,
+                    _ => false,
+                }
             };
             let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
             conditions.any(|condition| {
-                text(&condition["type"]) == *name
-                    && text(&condition["status"]) == *value
-                    && !is_old(condition)
+                lower_case(&condition["type"]) == *name
+                    && lower_case(&condition["status"]) == *value
+                    && !is_outdated(condition)
             })
         }
-        Goal::Path(path, value) => match (path.all(object).as_slice(), value) {
+        WaitGoal::Path(path, value) => match (path.all(object).as_slice(), value) {
             ([], _) => false,
             ([_], None) => true,
             ([Value::Array(_) | Value::Object(_)], _) | ([_, _, ..], _) => {
                 bail!("the jsonpath matches more than one value; narrow it to a single one")
             }
             ([found], Some(value)) => {
-                crate::skiffctl::shared::output::cell(found).trim() == value.trim()
+                crate::skiffctl::shared::output::cell_text(found).trim() == value.trim()
             }
         },
     })
@@ -398,8 +424,8 @@ mod tests {
             ("create", true),
         ];
         for (text, expected) in cases {
-            let goal = parse(&text.replace('\'', "")).unwrap();
-            assert_eq!(fulfils(&object, &goal).unwrap(), expected, "{text}");
+            let goal = parse_wait_goal(&text.replace('\'', "")).unwrap();
+            assert_eq!(meets_goal(&object, &goal).unwrap(), expected, "{text}");
         }
         for text in [
             "ready",
@@ -410,7 +436,7 @@ mod tests {
             "jsonpath={.a}==b",
             "jsonpath={.a[",
         ] {
-            assert!(parse(text).is_err(), "{text}");
+            assert!(parse_wait_goal(text).is_err(), "{text}");
         }
     }
 }

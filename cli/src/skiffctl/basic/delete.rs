@@ -12,11 +12,11 @@ use crate::skiffctl::advanced::wait;
 use crate::skiffctl::args::DryRun;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::Kind;
-use crate::skiffctl::shared::errors::{Failures, is_not_found, is_refused};
-use crate::skiffctl::shared::manifest::NoObjects;
+use crate::skiffctl::shared::errors::{Failures, is_forbidden_or_unsupported, is_not_found};
+use crate::skiffctl::shared::manifest::NoObjectsError;
 use crate::skiffctl::shared::origin::Origin;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::write::suffix;
+use crate::skiffctl::shared::write::dry_run_suffix;
 use crate::skiffctl::shared::{duration, target};
 
 /// `delete`.
@@ -60,7 +60,7 @@ pub(crate) struct DeleteArgs {
 
 /// An object to delete.
 #[derive(Debug)]
-struct Victim {
+struct ObjectToDelete {
     kind: Kind,
     namespace: String,
     name: String,
@@ -80,20 +80,21 @@ pub(crate) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
             args.output.unwrap_or_default()
         );
     }
-    let limit = duration::timeout(&args.timeout)?;
-    let victims = match victims(session, &args).await {
-        Err(error) if error.is::<NoObjects>() => Vec::new(),
+    let limit = duration::parse_timeout(&args.timeout)?;
+    let objects = match find_objects_to_delete(session, &args).await {
+        Err(error) if error.is::<NoObjectsError>() => Vec::new(),
         found => found?,
     };
-    if victims.is_empty() {
+    if objects.is_empty() {
         println!("No resources found");
         return Ok(());
     }
-    if session.global.given_namespace().is_some() && victims.iter().any(|one| !one.kind.namespaced)
+    if session.global.given_namespace().is_some()
+        && objects.iter().any(|object| !object.kind.namespaced)
     {
         warn("-n does not limit the deletion of cluster-scoped resources");
     }
-    if args.interactive && !confirmed(&victims)? {
+    if args.interactive && !ask_for_confirmation(&objects)? {
         println!("deletion is cancelled");
         return Ok(());
     }
@@ -102,55 +103,60 @@ pub(crate) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
             "Immediate deletion does not wait for confirmation that the running resource has been terminated. The resource may continue to run on the cluster indefinitely.",
         );
     }
-    let may_miss = args.ignore_not_found.unwrap_or(args.select.selects());
-    let options = options(&args);
+    let may_be_missing = args.ignore_not_found.unwrap_or(args.select.has_selector_or_all());
+    let options = build_delete_options(&args);
     let mut failures = Failures::default();
-    let mut going = Vec::new();
-    for object in victims {
+    let mut terminating = Vec::new();
+    for object in objects {
         let path = object.kind.object_path(&object.namespace, &object.name);
         let deleted = if args.dry_run == DryRun::Client {
             session.get(&path).await
         } else {
-            session.call(Method::DELETE, &path, Some(&options)).await
+            session.request_json(Method::DELETE, &path, Some(&options)).await
         };
         match deleted {
-            Ok(answer) => {
-                say(&args, &object);
-                going.push((object, answer));
+            Ok(response) => {
+                print_deleted(&args, &object);
+                terminating.push((object, response));
             }
-            Err(error) if may_miss && is_not_found(&error) => {}
-            Err(error) => failures.add(object.origin.explain(error)),
+            Err(error) if may_be_missing && is_not_found(&error) => {}
+            Err(error) => failures.add(object.origin.add_mistake_to_error(error)),
         }
     }
     if args.wait && args.dry_run == DryRun::None {
         let limit = if limit.is_zero() { duration::FOREVER } else { limit };
         let deadline = skiff_clock::after(tokio::time::Instant::now(), limit);
-        for (object, answer) in &going {
+        for (object, response) in &terminating {
             // The answer is the object, or a status about it.
-            let uid = answer["metadata"]["uid"].as_str().or(answer["details"]["uid"].as_str());
-            let Victim { kind, namespace, name, .. } = object;
+            let uid = response["metadata"]["uid"].as_str().or(response["details"]["uid"].as_str());
+            let ObjectToDelete { kind, namespace, name, .. } = object;
             let gone = wait::until_gone(session, kind, namespace, name, uid);
             match tokio::time::timeout_at(deadline, gone).await {
                 // The right to delete is enough.
-                Ok(Err(error)) if is_refused(&error) => {}
+                Ok(Err(error)) if is_forbidden_or_unsupported(&error) => {}
                 Ok(gone) => gone?,
                 Err(_) => bail!("timed out waiting for the condition on {}/{name}", kind.plural),
             }
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
-fn say(args: &DeleteArgs, object: &Victim) {
+fn print_deleted(args: &DeleteArgs, object: &ObjectToDelete) {
     if args.output.is_some() {
-        println!("{}", object.kind.named(&object.name));
+        println!("{}", object.kind.type_and_name(&object.name));
         return;
     }
-    let how = if args.force { "force deleted" } else { "deleted" };
-    println!("{} {:?} {how}{}", object.kind.full_singular(), object.name, suffix(args.dry_run));
+    let outcome = if args.force { "force deleted" } else { "deleted" };
+    println!(
+        "{} {:?} {outcome}{}",
+        object.kind.singular_with_group(),
+        object.name,
+        dry_run_suffix(args.dry_run)
+    );
 }
 
-fn options(args: &DeleteArgs) -> Value {
+fn build_delete_options(args: &DeleteArgs) -> Value {
     let policy = match args.cascade.as_str() {
         "foreground" => "Foreground",
         "orphan" | "false" => "Orphan",
@@ -158,17 +164,23 @@ fn options(args: &DeleteArgs) -> Value {
     };
     let mut options =
         json!({"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": policy});
-    let grace = args.grace_period.filter(|seconds| *seconds >= 0);
-    if let Some(seconds) = grace.or(args.now.then_some(1)).or(args.force.then_some(0)) {
+    let given_grace = args.grace_period.filter(|seconds| *seconds >= 0);
+    let grace = match given_grace {
+        Some(seconds) => Some(seconds),
+        None if args.now => Some(1),
+        None if args.force => Some(0),
+        None => None,
+    };
+    if let Some(seconds) = grace {
         // Without --force a pod needs a moment to end.
         options.put(&["gracePeriodSeconds"], if args.force { seconds } else { seconds.max(1) });
     }
     options
 }
 
-fn confirmed(victims: &[Victim]) -> anyhow::Result<bool> {
-    println!("You are about to delete the following {} resource(s):", victims.len());
-    victims.iter().for_each(|object| println!("{}", object.kind.named(&object.name)));
+fn ask_for_confirmation(objects: &[ObjectToDelete]) -> anyhow::Result<bool> {
+    println!("You are about to delete the following {} resource(s):", objects.len());
+    objects.iter().for_each(|object| println!("{}", object.kind.type_and_name(&object.name)));
     print!("Do you want to continue? (y/N): ");
     std::io::stdout().flush()?;
     let mut answer = String::new();
@@ -176,16 +188,19 @@ fn confirmed(victims: &[Victim]) -> anyhow::Result<bool> {
     Ok(answer.trim().eq_ignore_ascii_case("y"))
 }
 
-async fn victims(session: &Session, args: &DeleteArgs) -> anyhow::Result<Vec<Victim>> {
+async fn find_objects_to_delete(
+    session: &Session,
+    args: &DeleteArgs,
+) -> anyhow::Result<Vec<ObjectToDelete>> {
     let select = args.select.by_file_labels();
-    let mut victims = Vec::new();
+    let mut objects = Vec::new();
     let targets = select.targets_with_origins(session, &args.targets).await?;
     for (target::Target { kind, namespace, name }, origin) in targets {
         match name {
-            Some(name) => victims.push(Victim { kind, namespace, name, origin }),
+            Some(name) => objects.push(ObjectToDelete { kind, namespace, name, origin }),
             None => {
-                let found = target::list(session, &kind, &namespace, &select).await?;
-                victims.extend(found.into_iter().map(|found| Victim {
+                let listed = target::list_selected(session, &kind, &namespace, &select).await?;
+                objects.extend(listed.into_iter().map(|found| ObjectToDelete {
                     name: found.name().to_owned(),
                     namespace: found.namespace,
                     kind: found.kind,
@@ -194,5 +209,5 @@ async fn victims(session: &Session, args: &DeleteArgs) -> anyhow::Result<Vec<Vic
             }
         }
     }
-    Ok(victims)
+    Ok(objects)
 }

@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 
 use crate::skiffctl::args::{ValidateArgs, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::errors::{self, During};
+use crate::skiffctl::shared::errors::{self, FailedOperation};
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{self, Report};
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{self, ResultPrinter};
 use crate::skiffctl::shared::{manifest, output};
 
-const HEAD: &str = "\
+const FILE_HEADER: &str = "\
 # Please edit the object below. Lines beginning with a '#' will be ignored,
 # and an empty file will abort the edit. If an error occurs while saving this file will be
 # reopened with the relevant failures.
@@ -45,25 +45,26 @@ pub(crate) struct EditArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()> {
-    let mut found =
-        target::find(session, &args.targets, &args.select.all_by_default(), false).await?;
-    if found.is_empty() {
+    let mut originals =
+        target::find_objects(session, &args.targets, &args.select.all_by_default(), false).await?;
+    if originals.is_empty() {
         bail!("edit cancelled, no objects found");
     }
     if args.subresource.is_some() {
-        for found in &mut found {
-            found.object = session.get(&found.path_of(args.subresource.as_deref())).await?;
+        for found in &mut originals {
+            found.object =
+                session.get(&found.subresource_path(args.subresource.as_deref())).await?;
         }
     }
     // Only the user can read the file, as secrets may be in it.
     let suffix = format!(".{}", args.output);
     let file = tempfile::Builder::new().prefix("skiffctl-edit-").suffix(&suffix).tempfile()?;
-    let edited = edit_until_accepted(session, &args, &found, file.path()).await;
+    let edited = edit_until_accepted(session, &args, &originals, file.path()).await;
     // Nobody wants to write the changes again.
     edited.map_err(|error| match file.keep() {
         Ok((_, path)) => {
             let stored = format!("a copy of your changes has been stored to {}", path.display());
-            error.context(During(stored))
+            error.context(FailedOperation(stored))
         }
         Err(_) => error,
     })
@@ -73,27 +74,29 @@ pub(crate) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()>
 async fn edit_until_accepted(
     session: &Session,
     args: &EditArgs,
-    found: &[Found],
+    originals: &[FoundObject],
     path: &Path,
 ) -> anyhow::Result<()> {
-    let report = Report::new(&WriteArgs::default())?;
-    let mut text = document(args, found)?;
-    let mut head = HEAD.to_owned();
+    let report = ResultPrinter::new(&WriteArgs::default())?;
+    let mut text = render_for_editor(args, originals)?;
+    let mut header = FILE_HEADER.to_owned();
     loop {
-        let before = format!("{}{text}", if args.output == "yaml" { head.as_str() } else { "" });
+        let before = format!("{}{text}", if args.output == "yaml" { header.as_str() } else { "" });
         std::fs::write(path, &before)?;
         open_editor(path)?;
         let after = manifest::read(path)?;
-        if after == before || after.lines().all(|line| line.is_empty() || line.starts_with('#')) {
-            let unchanged = head == HEAD;
-            if unchanged {
+        let has_no_content = || after.lines().all(|line| line.is_empty() || line.starts_with('#'));
+        if after == before || has_no_content() {
+            // After a failed attempt, the header also contains the error message.
+            let is_first_attempt = header == FILE_HEADER;
+            if is_first_attempt {
                 println!("Edit cancelled, no changes made.");
                 return Ok(());
             }
             bail!("edit cancelled, no valid changes were saved");
         }
         let sent = match manifest::parse(&after) {
-            Ok(objects) => send(session, args, found, objects, &report).await,
+            Ok(objects) => send_edited_objects(session, args, originals, objects, &report).await,
             Err(error) => Err(error),
         };
         let Err(error) = sent else { return Ok(()) };
@@ -102,9 +105,9 @@ async fn edit_until_accepted(
             return Err(error);
         }
         // The file is opened again with the reason above it.
-        let why = errors::explain(&error);
-        head = format!("{HEAD}# {why}\n#\n");
-        eprintln!("{why}");
+        let error_message = errors::format_error(&error);
+        header = format!("{FILE_HEADER}# {error_message}\n#\n");
+        eprintln!("{error_message}");
         text = after
             .lines()
             .filter(|line| !line.starts_with('#'))
@@ -113,8 +116,8 @@ async fn edit_until_accepted(
     }
 }
 
-fn document(args: &EditArgs, found: &[Found]) -> anyhow::Result<String> {
-    let mut objects: Vec<Value> = found.iter().map(|found| found.object.clone()).collect();
+fn render_for_editor(args: &EditArgs, originals: &[FoundObject]) -> anyhow::Result<String> {
+    let mut objects: Vec<Value> = originals.iter().map(|found| found.object.clone()).collect();
     objects.iter_mut().for_each(output::hide_managed_fields);
     let document = match objects.len() {
         1 => objects.remove(0),
@@ -144,38 +147,38 @@ fn open_editor(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn send(
+async fn send_edited_objects(
     session: &Session,
     args: &EditArgs,
-    found: &[Found],
+    originals: &[FoundObject],
     objects: Vec<Value>,
-    report: &Report,
+    report: &ResultPrinter,
 ) -> anyhow::Result<()> {
     let write_args =
         WriteArgs { field_manager: args.field_manager.clone(), ..WriteArgs::default() };
     for after in objects {
-        let same = |found: &&Found| {
-            ["kind", "apiVersion"].iter().all(|key| found.object[*key] == after[*key])
+        let has_same_identity = |original: &&FoundObject| {
+            ["kind", "apiVersion"].iter().all(|key| original.object[*key] == after[*key])
                 && ["name", "namespace"]
                     .iter()
-                    .all(|key| found.object["metadata"][*key] == after["metadata"][*key])
+                    .all(|key| original.object["metadata"][*key] == after["metadata"][*key])
         };
-        let Some(found) = found.iter().find(same) else {
+        let Some(original) = originals.iter().find(has_same_identity) else {
             bail!("apiVersion, kind, name and namespace of an object cannot be edited");
         };
-        let mut before = found.object.clone();
+        let mut before = original.object.clone();
         output::hide_managed_fields(&mut before);
-        let (patch, content_type) = write::difference(&found.kind, &before, &after);
+        let (patch, content_type) = write::patch_between(&original.kind, &before, &after);
         if patch == json!({}) {
-            println!("{} skipped", found.shown());
+            println!("{} skipped", original.type_and_name());
             continue;
         }
-        let path = found.path_of(args.subresource.as_deref())
-            + &write::query(&write_args, "edit")
+        let path = original.subresource_path(args.subresource.as_deref())
+            + &write::field_manager_query(&write_args, "edit")
             + "&fieldValidation="
-            + args.validate.level();
-        let edited = write::send(session, found, &path, content_type, patch).await?;
-        report.show(&found.kind, edited, "edited")?;
+            + args.validate.field_validation();
+        let edited = write::send_patch(session, original, &path, content_type, patch).await?;
+        report.print_result(&original.kind, edited, "edited")?;
     }
     Ok(())
 }

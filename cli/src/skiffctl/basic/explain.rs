@@ -9,7 +9,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 
 /// Width of descriptions.
-const WIDTH: usize = 80;
+const LINE_WIDTH: usize = 80;
 
 /// `explain`.
 #[derive(Debug, Args)]
@@ -28,21 +28,24 @@ pub(crate) struct ExplainArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: ExplainArgs) -> anyhow::Result<()> {
-    let (kind, fields) = find(session, &args).await?;
+    let (kind, fields) = resolve_kind_and_fields(session, &args).await?;
     let root = if kind.group.is_empty() { "api" } else { "apis" };
     let document = session.get(&format!("/openapi/v3/{root}/{}", kind.api_version())).await?;
     let schemas = &document["components"]["schemas"];
-    print!("{}", explain(schemas, &kind, &fields, args.recursive)?);
+    print!("{}", render_explanation(schemas, &kind, &fields, args.recursive)?);
     Ok(())
 }
 
 /// Finds the type. Its name may contain a group (`ingresses.networking.k8s.io`).
-async fn find(session: &Session, args: &ExplainArgs) -> anyhow::Result<(Kind, Vec<String>)> {
+async fn resolve_kind_and_fields(
+    session: &Session,
+    args: &ExplainArgs,
+) -> anyhow::Result<(Kind, Vec<String>)> {
     let kinds = session.kinds().await?;
     let words: Vec<&str> = args.path.trim_matches('.').split('.').collect();
     if let Some(version) = &args.api_version {
-        let named = |kind: &&Kind| kind.api_version() == *version && kind.is_named(words[0]);
-        let found = kinds.0.iter().find(named);
+        let is_requested = |kind: &&Kind| kind.api_version() == *version && kind.is_named(words[0]);
+        let found = kinds.0.iter().find(is_requested);
         let found = found
             .with_context(|| format!("couldn't find resource for {version:?}, {}", words[0]))?;
         return Ok((found.clone(), words[1..].iter().map(|word| (*word).to_owned()).collect()));
@@ -57,13 +60,13 @@ async fn find(session: &Session, args: &ExplainArgs) -> anyhow::Result<(Kind, Ve
     Ok((kind.clone(), words[length..].iter().map(|word| (*word).to_owned()).collect()))
 }
 
-fn explain(
+fn render_explanation(
     schemas: &Value,
     kind: &Kind,
     fields: &[String],
     recursive: bool,
 ) -> anyhow::Result<String> {
-    let is_meant = |schema: &Value| {
+    let describes_kind = |schema: &Value| {
         let names = items(&schema["x-kubernetes-group-version-kind"]).iter();
         names.into_iter().any(|name| {
             name["group"] == *kind.group
@@ -72,7 +75,7 @@ fn explain(
         })
     };
     let all = schemas.as_object().into_iter().flatten();
-    let schema = all.map(|(_, schema)| schema).find(|schema| is_meant(schema));
+    let schema = all.map(|(_, schema)| schema).find(|schema| describes_kind(schema));
     let mut schema =
         schema.with_context(|| format!("the server does not describe {}", kind.kind))?;
     let mut text = String::new();
@@ -82,69 +85,78 @@ fn explain(
     text.push_str(&format!("KIND:       {}\nVERSION:    {}\n\n", kind.kind, kind.version));
     let mut description = schema["description"].as_str().unwrap_or_default().to_owned();
     for field in fields {
-        let found = inner(schemas, schema)["properties"].get(field);
-        let found = found.with_context(|| format!("field {field:?} does not exist"))?;
-        description = describe(schemas, found);
+        let field_schema = innermost_schema(schemas, schema)["properties"].get(field);
+        let field_schema =
+            field_schema.with_context(|| format!("field {field:?} does not exist"))?;
+        description = field_description(schemas, field_schema);
         // The type has a description of its own.
-        let of_type = inner(schemas, found)["description"].as_str().unwrap_or_default();
-        if !description.is_empty() && !description.contains(of_type) {
-            description = format!("{description}\n{of_type}");
+        let type_description =
+            innermost_schema(schemas, field_schema)["description"].as_str().unwrap_or_default();
+        if !description.is_empty() && !description.contains(type_description) {
+            description = format!("{description}\n{type_description}");
         }
-        schema = found;
+        schema = field_schema;
     }
     if let Some(field) = fields.last() {
-        text.push_str(&format!("FIELD: {field} <{}>\n", type_of(schemas, schema)));
-        text.push_str(&enumeration(schema, 0));
+        text.push_str(&format!("FIELD: {field} <{}>\n", field_type_name(schemas, schema)));
+        text.push_str(&render_enum_values(schema, 0));
         text.push('\n');
     }
-    text.push_str("\nDESCRIPTION:\n".trim_start_matches(if fields.is_empty() { "\n" } else { "" }));
+    if !fields.is_empty() {
+        text.push('\n');
+    }
+    text.push_str("DESCRIPTION:\n");
     let description = if description.is_empty() { "<empty>".into() } else { description };
-    text.push_str(&wrap(&description, 4));
+    text.push_str(&wrap_and_indent(&description, 4));
     text.push_str("    \n");
-    let inner = inner(schemas, schema);
-    if inner["properties"].is_object() {
+    let innermost = innermost_schema(schemas, schema);
+    if innermost["properties"].is_object() {
         text.push_str("FIELDS:\n");
-        list_fields(schemas, inner, recursive, &[], &mut text);
+        append_field_list(schemas, innermost, recursive, &[], &mut text);
     }
     Ok(text + "\n")
 }
 
-fn list_fields(
+fn append_field_list(
     schemas: &Value,
     schema: &Value,
     recursive: bool,
-    above: &[&Value],
+    enclosing_schemas: &[&Value],
     text: &mut String,
 ) {
     // A type may contain itself.
-    if above.iter().any(|outer| std::ptr::eq(*outer, schema)) {
+    if enclosing_schemas.iter().any(|outer| std::ptr::eq(*outer, schema)) {
         return;
     }
-    let level = above.len() + 1;
-    let path = [above, &[schema]].concat();
+    let level = enclosing_schemas.len() + 1;
+    let path = [enclosing_schemas, &[schema]].concat();
     let required = schema["required"].as_array().map_or(&[][..], Vec::as_slice);
     let mut fields: Vec<_> = schema["properties"].as_object().into_iter().flatten().collect();
     fields.sort_by_key(|(name, _)| *name);
     for (name, field) in fields {
-        let mark = if required.iter().any(|known| known == name) { " -required-" } else { "" };
+        let required_suffix =
+            if required.iter().any(|known| known == name) { " -required-" } else { "" };
         let indent = "  ".repeat(level);
-        text.push_str(&format!("{indent}{name}\t<{}>{mark}\n", type_of(schemas, field)));
-        text.push_str(&enumeration(field, level));
+        text.push_str(&format!(
+            "{indent}{name}\t<{}>{required_suffix}\n",
+            field_type_name(schemas, field)
+        ));
+        text.push_str(&render_enum_values(field, level));
         if recursive {
-            list_fields(schemas, inner(schemas, field), true, &path, text);
+            append_field_list(schemas, innermost_schema(schemas, field), true, &path, text);
         } else {
-            let description = describe(schemas, field);
+            let description = field_description(schemas, field);
             let description =
                 if description.is_empty() { "<no description>".into() } else { description };
-            text.push_str(&wrap(&description, 4));
+            text.push_str(&wrap_and_indent(&description, 4));
             text.push('\n');
         }
     }
 }
 
-fn enumeration(field: &Value, level: usize) -> String {
+fn render_enum_values(field: &Value, level: usize) -> String {
     let values: Vec<String> =
-        items(&field["enum"]).iter().map(crate::skiffctl::shared::output::cell).collect();
+        items(&field["enum"]).iter().map(crate::skiffctl::shared::output::cell_text).collect();
     if values.is_empty() {
         return String::new();
     }
@@ -152,7 +164,7 @@ fn enumeration(field: &Value, level: usize) -> String {
 }
 
 /// Follows a reference.
-fn resolve<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
+fn resolve_reference<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
     let reference = schema["$ref"].as_str().or(schema["allOf"][0]["$ref"].as_str());
     match reference.and_then(|reference| reference.rsplit('/').next()) {
         Some(name) => &schemas[name],
@@ -162,25 +174,28 @@ fn resolve<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
 
 /// The schema whose fields a path continues with: that of items, for lists and
 /// mappings.
-fn inner<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
-    let schema = resolve(schemas, schema);
+fn innermost_schema<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
+    let schema = resolve_reference(schemas, schema);
     match (&schema["items"], &schema["additionalProperties"]) {
-        (items @ Value::Object(_), _) => inner(schemas, items),
-        (_, values @ Value::Object(_)) => inner(schemas, values),
+        (items @ Value::Object(_), _) => innermost_schema(schemas, items),
+        (_, values @ Value::Object(_)) => innermost_schema(schemas, values),
         _ => schema,
     }
 }
 
-fn describe(schemas: &Value, field: &Value) -> String {
-    let own = field["description"].as_str().filter(|text| !text.is_empty());
-    own.or(resolve(schemas, field)["description"].as_str()).unwrap_or_default().to_owned()
+fn field_description(schemas: &Value, field: &Value) -> String {
+    let description = field["description"].as_str().filter(|text| !text.is_empty());
+    description
+        .or(resolve_reference(schemas, field)["description"].as_str())
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// `string`, `[]Container`, `map[string]string`.
-fn type_of(schemas: &Value, field: &Value) -> String {
+fn field_type_name(schemas: &Value, field: &Value) -> String {
     let reference = field["$ref"].as_str().or(field["allOf"][0]["$ref"].as_str());
     if let Some(reference) = reference {
-        let schema = resolve(schemas, field);
+        let schema = resolve_reference(schemas, field);
         // Times and quantities are texts with a name.
         let name = reference.rsplit(['.', '/']).next().unwrap_or_default();
         let is_plain = !schema["properties"].is_object() && schema["type"] == "string";
@@ -191,9 +206,9 @@ fn type_of(schemas: &Value, field: &Value) -> String {
         };
     }
     match field["type"].as_str() {
-        Some("array") => format!("[]{}", type_of(schemas, &field["items"])),
+        Some("array") => format!("[]{}", field_type_name(schemas, &field["items"])),
         Some("object") if field["additionalProperties"].is_object() => {
-            format!("map[string]{}", type_of(schemas, &field["additionalProperties"]))
+            format!("map[string]{}", field_type_name(schemas, &field["additionalProperties"]))
         }
         Some("object") | None => "Object".into(),
         Some(plain) => plain.to_owned(),
@@ -201,7 +216,7 @@ fn type_of(schemas: &Value, field: &Value) -> String {
 }
 
 /// Breaks text between words, and indents it.
-fn wrap(text: &str, indent: usize) -> String {
+fn wrap_and_indent(text: &str, indent: usize) -> String {
     let mut wrapped = String::new();
     for paragraph in text.trim_end().split('\n') {
         let words = paragraph.trim_start();
@@ -209,7 +224,7 @@ fn wrap(text: &str, indent: usize) -> String {
         let mut line = paragraph[..paragraph.len() - words.len()].to_owned();
         for word in words.split(' ') {
             let has_words = !line.trim_start().is_empty();
-            if has_words && indent + line.chars().count() + 1 + word.chars().count() > WIDTH {
+            if has_words && indent + line.chars().count() + 1 + word.chars().count() > LINE_WIDTH {
                 wrapped.push_str(&format!("{:indent$}{}\n", "", line.trim_end()));
                 line.clear();
             } else if has_words {
@@ -229,7 +244,7 @@ mod tests {
     #[test]
     fn descriptions_are_wrapped_between_words() {
         let long = "word ".repeat(20);
-        let wrapped = wrap(&format!("{long}\n  * item"), 4);
+        let wrapped = wrap_and_indent(&format!("{long}\n  * item"), 4);
         let lines: Vec<&str> = wrapped.lines().collect();
         assert_eq!(lines[0], format!("    {}", "word ".repeat(15).trim_end()));
         assert_eq!(

@@ -9,7 +9,7 @@ use crate::skiffctl::args::{DryRun, FileArgs, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
-use crate::skiffctl::shared::write::{Report, create};
+use crate::skiffctl::shared::write::{ResultPrinter, create};
 
 /// `expose`.
 #[derive(Debug, Args)]
@@ -59,23 +59,23 @@ pub(crate) struct ExposeArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<()> {
-    let is_alias = args.service_type.as_deref() == Some("ExternalName");
-    if is_alias && args.external_name.is_none() && args.write.dry_run != DryRun::Client {
+    let is_external_name = args.service_type.as_deref() == Some("ExternalName");
+    if is_external_name && args.external_name.is_none() && args.write.dry_run != DryRun::Client {
         bail!(
             "a service of type ExternalName stands for a host; name it with --external-name=HOST"
         );
     }
-    let report = Report::new(&args.write)?;
+    let report = ResultPrinter::new(&args.write)?;
     let services = session.kinds().await?.find("services")?;
-    let select = SelectArgs::of_files(&args.files);
-    for found in target::find(session, &args.targets, &select, false).await? {
+    let select = SelectArgs::from_files(&args.files);
+    for found in target::find_objects(session, &args.targets, &select, false).await? {
         let mut service = plan_service(&args, &found.object, found.name())?;
         if let Some(namespace) = session.global.given_namespace() {
             service.put(&["metadata", "namespace"], namespace);
         }
-        let made =
+        let created =
             create(session, &args.write, "expose", services, &found.namespace, service).await?;
-        report.show(services, made, "exposed")?;
+        report.print_result(services, created, "exposed")?;
     }
     Ok(())
 }
@@ -83,14 +83,13 @@ pub(crate) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<(
 /// Plans the service for the pods of `object`.
 fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result<Value> {
     let selector = match args.selector.as_ref().filter(|text| !text.is_empty()) {
-        Some(text) => key_values(text.split(','))?,
+        Some(text) => parse_key_values(text.split(','))?,
         // Without the expressions the service would select more pods than the object.
         None if object["spec"]["selector"]["matchExpressions"].get(0).is_some() => {
             bail!("a service cannot select with the matchExpressions of {name}; use --selector")
         }
-        None => {
-            pod_labels(object).context("the object selects no pods; say which with --selector")?
-        }
+        None => pod_selector_labels(object)
+            .context("the object selects no pods; say which with --selector")?,
     };
     let ports = plan_ports(args, object);
     if ports.is_empty()
@@ -105,9 +104,9 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
         "spec": {"selector": selector, "ports": ports}
     });
     if let Some(text) = args.labels.as_ref().filter(|text| !text.is_empty()) {
-        service.put(&["metadata", "labels"], key_values(text.split(','))?);
-    } else if let Some(own) = object["metadata"]["labels"].as_object() {
-        service.put(&["metadata", "labels"], json!(own));
+        service.put(&["metadata", "labels"], parse_key_values(text.split(','))?);
+    } else if let Some(object_labels) = object["metadata"]["labels"].as_object() {
+        service.put(&["metadata", "labels"], json!(object_labels));
     }
     if let Some(kind) = &args.service_type {
         service.put(&["spec", "type"], kind.clone());
@@ -131,7 +130,7 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
     Ok(service)
 }
 
-pub(super) fn key_values<'a>(
+pub(super) fn parse_key_values<'a>(
     pairs: impl Iterator<Item = &'a str>,
 ) -> anyhow::Result<Map<String, Value>> {
     let mut labels = Map::new();
@@ -144,13 +143,13 @@ pub(super) fn key_values<'a>(
 }
 
 /// Returns a pod's own labels, or the selector of a workload or service.
-fn pod_labels(object: &Value) -> Option<Map<String, Value>> {
+fn pod_selector_labels(object: &Value) -> Option<Map<String, Value>> {
     let selector = &object["spec"]["selector"];
-    let found = match object["kind"].as_str() {
+    let labels = match object["kind"].as_str() {
         Some("Pod") => &object["metadata"]["labels"],
         _ => selector.get("matchLabels").unwrap_or(selector),
     };
-    found.as_object().filter(|labels| !labels.is_empty()).cloned()
+    labels.as_object().filter(|labels| !labels.is_empty()).cloned()
 }
 
 /// Plans a port for each number and protocol.
@@ -161,21 +160,22 @@ fn plan_ports(args: &ExposeArgs, object: &Value) -> Vec<Value> {
         declared.resize(1, (wanted, vec!["TCP"]));
     }
     let mut ports = Vec::new();
-    for (place, (number, own)) in (1..).zip(&declared) {
-        let protocols = args.protocol.as_deref().map_or(own.clone(), |given| vec![given]);
-        let target = args
-            .target_port
-            .as_ref()
-            .filter(|port| !port.is_empty())
-            .map_or(json!(number), |target| {
-                target.parse::<u16>().map_or_else(|_| json!(target), Value::from)
-            });
+    for (position, (number, declared_protocols)) in (1..).zip(&declared) {
+        let protocols = match args.protocol.as_deref() {
+            Some(given) => vec![given],
+            None => declared_protocols.clone(),
+        };
+        // The target port is a number or a name. By default it is the same as the Service's port.
+        let target = match args.target_port.as_ref().filter(|port| !port.is_empty()) {
+            Some(target) => target.parse::<u16>().map_or_else(|_| json!(target), Value::from),
+            None => json!(number),
+        };
         for protocol in &protocols {
             let mut port = json!({"port": number, "protocol": protocol, "targetPort": target});
             if protocols.len() > 1 {
-                port.put(&["name"], format!("port-{place}-{}", protocol.to_lowercase()));
+                port.put(&["name"], format!("port-{position}-{}", protocol.to_lowercase()));
             } else if declared.len() > 1 {
-                port.put(&["name"], format!("port-{place}"));
+                port.put(&["name"], format!("port-{position}"));
             }
             ports.push(port);
         }
@@ -208,8 +208,8 @@ mod tests {
     use crate::skiffctl::args::Cli;
     use crate::skiffctl::verbs::Command;
 
-    fn plan(words: &str, object: Value) -> Result<Value, String> {
-        let line = format!("skiffctl expose deploy web {words}");
+    fn plan_service_with_flags(flags: &str, object: Value) -> Result<Value, String> {
+        let line = format!("skiffctl expose deploy web {flags}");
         let Command::Expose(args) = Cli::parse_from(line.split_whitespace()).command else {
             panic!("not expose")
         };
@@ -221,14 +221,17 @@ mod tests {
         let web = json!({"kind": "Deployment", "metadata": {"labels": {"a": "b"}}, "spec": {
             "selector": {"matchLabels": {"app": "web"}},
             "template": {"spec": {"containers": [{"ports": [{"containerPort": 80}]}]}}}});
-        let service = plan("", web.clone()).unwrap();
+        let service = plan_service_with_flags("", web.clone()).unwrap();
         assert_eq!(
             service["spec"],
             json!({"selector": {"app": "web"}, "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80}]})
         );
         assert_eq!(service["metadata"], json!({"name": "web", "labels": {"a": "b"}}));
-        let service =
-            plan("--port 8080 --target-port http --name front --type NodePort", web).unwrap();
+        let service = plan_service_with_flags(
+            "--port 8080 --target-port http --name front --type NodePort",
+            web,
+        )
+        .unwrap();
         assert_eq!(
             service["spec"]["ports"],
             json!([{"port": 8080, "protocol": "TCP", "targetPort": "http"}])
@@ -242,10 +245,14 @@ mod tests {
     #[test]
     fn objects_without_ports_or_pods_are_refused() {
         assert!(
-            plan("", json!({"spec": {"selector": {"matchLabels": {"a": "b"}}}}))
+            plan_service_with_flags("", json!({"spec": {"selector": {"matchLabels": {"a": "b"}}}}))
                 .unwrap_err()
                 .contains("port")
         );
-        assert!(plan("--port 1", json!({"spec": {}})).unwrap_err().contains("--selector"));
+        assert!(
+            plan_service_with_flags("--port 1", json!({"spec": {}}))
+                .unwrap_err()
+                .contains("--selector")
+        );
     }
 }

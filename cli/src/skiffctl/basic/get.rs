@@ -13,14 +13,14 @@ use skiff_api::untyped::{Place as _, items, text};
 use tokio::io::AsyncWriteExt;
 
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::discover::{Kind, encode};
+use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::errors::{Failures, is_not_found};
-use crate::skiffctl::shared::output::{self, Format, cell, table_cell};
+use crate::skiffctl::shared::output::{self, Format, cell_text, table_cell};
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target::{self, Target};
 
 /// Accepts a table, or plain objects from servers without tables.
-const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
 /// `get`.
 #[derive(Debug, Args)]
@@ -77,9 +77,9 @@ pub(crate) struct GetArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: GetArgs) -> anyhow::Result<()> {
-    check(&args)?;
+    check_flag_combinations(&args)?;
     if let Some(path) = &args.raw {
-        return raw(session, path).await;
+        return print_raw_response(session, path).await;
     }
     let mut output = args.output.clone().unwrap_or_default();
     if let Some(template) = &args.template {
@@ -90,36 +90,37 @@ pub(crate) async fn run(session: &Session, args: GetArgs) -> anyhow::Result<()> 
     if args.no_headers {
         format = format.without_headers();
     }
-    let places = args.select.all_by_default().targets(session, &args.targets).await?;
+    let targets = args.select.all_by_default().targets(session, &args.targets).await?;
     if args.watch || args.watch_only {
-        return watch(session, &args, &format, &places).await;
+        return watch_and_print(session, &args, &format, &targets).await;
     }
     match format {
-        Format::Table { wide } => tables(session, &args, wide, &places).await,
-        format => objects(session, &args, &format, &places).await,
+        Format::Table { wide } => print_tables(session, &args, wide, &targets).await,
+        format => print_objects(session, &args, &format, &targets).await,
     }
 }
 
 /// Prints a response as it arrives.
-async fn raw(session: &Session, path: &str) -> anyhow::Result<()> {
+async fn print_raw_response(session: &Session, path: &str) -> anyhow::Result<()> {
     if !path.starts_with('/') {
         bail!("--raw {path:?} is not a path that begins with /");
     }
     let mut stdout = tokio::io::stdout();
     if path.split(['?', '&', '=']).any(|word| word == "watch" || word == "follow") {
-        let stream = session.stream(path, "*/*").await?;
+        let stream = session.get_stream(path, "*/*").await?;
         futures::io::copy_buf(stream, &mut futures::io::AllowStdIo::new(std::io::stdout())).await?;
         return Ok(());
     }
-    let answer = session.raw(Request::get(path).body(Vec::new())?).await?;
-    stdout.write_all(&answer).await?;
+    let response = session.send_raw_request(Request::get(path).body(Vec::new())?).await?;
+    stdout.write_all(&response).await?;
     Ok(stdout.flush().await?)
 }
 
 /// Refuses flags that would have no effect.
-fn check(args: &GetArgs) -> anyhow::Result<()> {
+fn check_flag_combinations(args: &GetArgs) -> anyhow::Result<()> {
     let watches = args.watch || args.watch_only;
-    let selects = !args.targets.is_empty() || args.select.selects() || args.select.has_files();
+    let selects =
+        !args.targets.is_empty() || args.select.has_selector_or_all() || args.select.has_files();
     let formats = args.output.is_some() || args.template.is_some() || args.sort_by.is_some();
     if args.raw.is_some() && (watches || selects || formats || args.subresource.is_some()) {
         bail!("--raw prints the answer unchanged; put selectors and options into its path");
@@ -127,7 +128,7 @@ fn check(args: &GetArgs) -> anyhow::Result<()> {
     if args.output_watch_events && !watches {
         bail!("--output-watch-events needs --watch or --watch-only");
     }
-    if watches && has_own_object(args) {
+    if watches && selects_separate_subresource(args) {
         bail!("--watch shows whole objects; use it without --subresource");
     }
     if watches && args.sort_by.is_some() {
@@ -137,43 +138,43 @@ fn check(args: &GetArgs) -> anyhow::Result<()> {
 }
 
 /// Whether the subresource differs from the object, which that of the status does not.
-fn has_own_object(args: &GetArgs) -> bool {
+fn selects_separate_subresource(args: &GetArgs) -> bool {
     args.subresource.as_ref().is_some_and(|name| name != "status")
 }
 
 /// Path of a target, with the selectors.
-fn path(args: &GetArgs, place: &Target) -> anyhow::Result<String> {
-    let Some(name) = &place.name else {
-        if has_own_object(args) {
-            bail!("a list has no such --subresource; name the {}", place.kind.plural);
+fn target_path(args: &GetArgs, target: &Target) -> anyhow::Result<String> {
+    let Some(name) = &target.name else {
+        if selects_separate_subresource(args) {
+            bail!("a list has no such --subresource; name the {}", target.kind.plural);
         }
-        return Ok(args.select.list_path(&place.kind, &place.namespace));
+        return Ok(args.select.list_path(&target.kind, &target.namespace));
     };
-    let path = place.kind.object_path(&place.namespace, name);
+    let path = target.kind.object_path(&target.namespace, name);
     Ok(match &args.subresource {
-        Some(subresource) => format!("{path}/{}", encode(subresource)),
+        Some(subresource) => format!("{path}/{}", percent_encode(subresource)),
         None => path,
     })
 }
 
-async fn objects(
+async fn print_objects(
     session: &Session,
     args: &GetArgs,
     format: &Format,
-    places: &[Target],
+    targets: &[Target],
 ) -> anyhow::Result<()> {
-    let mut found = Vec::new();
+    let mut objects = Vec::new();
     let mut failures = Failures::default();
-    for place in places {
-        match session.get(&path(args, place)?).await {
-            Ok(object) if place.name.is_some() => found.push((place.kind.clone(), object)),
+    for target in targets {
+        match session.get(&target_path(args, target)?).await {
+            Ok(object) if target.name.is_some() => objects.push((target.kind.clone(), object)),
             Ok(list) => {
-                let api_version = place.kind.api_version();
-                found.extend(target::items(list).into_iter().map(|mut item| {
+                let api_version = target.kind.api_version();
+                objects.extend(target::into_list_items(list).into_iter().map(|mut item| {
                     // Items of a typed list have no `apiVersion` and `kind`.
                     item.put(&["apiVersion"], api_version.clone());
-                    item.put(&["kind"], place.kind.kind.clone());
-                    (place.kind.clone(), item)
+                    item.put(&["kind"], target.kind.kind.clone());
+                    (target.kind.clone(), item)
                 }));
             }
             Err(error) if args.ignore_not_found && is_not_found(&error) => {}
@@ -181,95 +182,105 @@ async fn objects(
         }
     }
     if let Some(path) = &args.sort_by {
-        sort(&mut found, path, |(_, object)| object)?;
+        sort_by_json_path(&mut objects, path, |(_, object)| object)?;
     }
-    let alone = places.len() == 1 && places[0].name.is_some();
-    if !(found.is_empty() && (alone || args.ignore_not_found)) {
-        format.print(found, alone)?;
+    let is_single_object = targets.len() == 1 && targets[0].name.is_some();
+    // An empty list is printed, but a missing object is not.
+    let prints_nothing = objects.is_empty() && (is_single_object || args.ignore_not_found);
+    if !prints_nothing {
+        format.print(objects, is_single_object)?;
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// Sorts by a path. Objects without the field come first.
-fn sort<T>(rows: &mut [T], path: &str, object: impl Fn(&T) -> &Value) -> anyhow::Result<()> {
+fn sort_by_json_path<T>(
+    rows: &mut [T],
+    path: &str,
+    object: impl Fn(&T) -> &Value,
+) -> anyhow::Result<()> {
     let template = Template::parse_path(path)?;
     if !rows.is_empty() && rows.iter().all(|row| template.first(object(row)).is_none()) {
         bail!("couldn't find any field with path {path:?} in the list of objects");
     }
     // One comparison serves the whole column. Chosen for each pair, it would be no total
     // order, on which sorting panics: `1k` < `1x` < `2` < `1k`.
-    let field = |row: &T| template.first(object(row)).filter(|value| !value.is_null()).map(cell);
+    let field =
+        |row: &T| template.first(object(row)).filter(|value| !value.is_null()).map(cell_text);
     let number = |row: &T| template.first(object(row)).and_then(Value::as_f64);
     let quantity = |row: &T| field(row)?.parse::<Quantity>().ok();
     if rows.iter().all(|row| field(row).is_none() || number(row).is_some()) {
         let number = |row: &T| number(row).unwrap_or(f64::NEG_INFINITY);
-        rows.sort_by(|one, other| number(one).total_cmp(&number(other)));
+        rows.sort_by(|left, right| number(left).total_cmp(&number(right)));
     } else if rows.iter().all(|row| field(row).is_none() || quantity(row).is_some()) {
         rows.sort_by_cached_key(quantity);
     } else {
-        rows.sort_by(|one, other| match (field(one), field(other)) {
-            (Some(one), Some(other)) => natural(&one, &other),
-            (one, other) => one.cmp(&other),
+        rows.sort_by(|left, right| match (field(left), field(right)) {
+            (Some(left), Some(right)) => compare_naturally(&left, &right),
+            (left, right) => left.cmp(&right),
         });
     }
     Ok(())
 }
 
 /// Compares text with the numbers in it: `web-2` comes before `web-10`.
-fn natural(one: &str, other: &str) -> Ordering {
-    let mut one = one;
-    let mut other = other;
+fn compare_naturally(mut left: &str, mut right: &str) -> Ordering {
+    let leading_digits =
+        |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     loop {
-        let digits = |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let here = digits(one);
-        let there = digits(other);
-        if here > 0 && there > 0 {
-            let number = |text: &str| text.trim_start_matches('0').to_owned();
-            let first = number(&one[..here]);
-            let second = number(&other[..there]);
-            let order = first.len().cmp(&second.len()).then_with(|| first.cmp(&second));
+        let left_digits = leading_digits(left);
+        let right_digits = leading_digits(right);
+        if left_digits > 0 && right_digits > 0 {
+            // Without leading zeros, a longer number is always the larger number.
+            let left_number = left[..left_digits].trim_start_matches('0');
+            let right_number = right[..right_digits].trim_start_matches('0');
+            let by_length = left_number.len().cmp(&right_number.len());
+            let order = by_length.then_with(|| left_number.cmp(right_number));
             if order.is_ne() {
                 return order;
             }
-            (one, other) = (&one[here..], &other[there..]);
+            left = &left[left_digits..];
+            right = &right[right_digits..];
             continue;
         }
-        let mut left = one.chars();
-        let mut right = other.chars();
-        match (left.next(), right.next()) {
-            (Some(first), Some(second)) if first == second => {}
-            (first, second) => return first.cmp(&second),
+        let mut left_chars = left.chars();
+        let mut right_chars = right.chars();
+        match (left_chars.next(), right_chars.next()) {
+            (Some(left_char), Some(right_char)) if left_char == right_char => {}
+            (left_char, right_char) => return left_char.cmp(&right_char),
         }
-        (one, other) = (left.as_str(), right.as_str());
+        left = left_chars.as_str();
+        right = right_chars.as_str();
     }
 }
 
-async fn tables(
+async fn print_tables(
     session: &Session,
     args: &GetArgs,
     wide: bool,
-    places: &[Target],
+    targets: &[Target],
 ) -> anyhow::Result<()> {
     // Objects of one kind share a table. With several kinds the names have the
     // kind as a prefix.
     let mut groups: Vec<(Kind, Vec<Value>)> = Vec::new();
     let mut failures = Failures::default();
-    for place in places {
-        match session.get_as(&with_objects(args, path(args, place)?), TABLE).await {
-            Ok(table) => match groups
-                .iter_mut()
-                .find(|(kind, _)| kind.full_plural() == place.kind.full_plural())
-            {
-                Some((_, tables)) => tables.push(table),
-                None => groups.push((place.kind.clone(), vec![table])),
-            },
+    for target in targets {
+        let path = include_objects_if_sorted(args, target_path(args, target)?);
+        match session.get_with_accept(&path, ACCEPT_TABLE).await {
+            Ok(table) => {
+                let plural = target.kind.plural_with_group();
+                match groups.iter_mut().find(|(kind, _)| kind.plural_with_group() == plural) {
+                    Some((_, tables)) => tables.push(table),
+                    None => groups.push((target.kind.clone(), vec![table])),
+                }
+            }
             Err(error) if args.ignore_not_found && is_not_found(&error) => {}
             Err(error) => failures.add(error),
         }
     }
     let with_kind = args.show_kind || groups.len() > 1;
-    let mut shown = 0;
-    let listed = groups.len();
+    let mut printed_rows = 0;
+    let listed_kinds = groups.len();
     for (kind, tables) in &groups {
         let mut rows: Vec<&Value> =
             tables.iter().filter_map(|table| table["rows"].as_array()).flatten().collect();
@@ -277,30 +288,30 @@ async fn tables(
             continue;
         }
         if let Some(path) = &args.sort_by {
-            sort(&mut rows, path, |row| &row["object"])?;
+            sort_by_json_path(&mut rows, path, |row| &row["object"])?;
         }
-        if shown > 0 && !args.no_headers {
+        if printed_rows > 0 && !args.no_headers {
             println!();
         }
-        shown += rows.len();
-        let layout = Layout::of(args, kind, &tables[0], wide, with_kind);
+        printed_rows += rows.len();
+        let layout = TableLayout::new(args, kind, &tables[0], wide, with_kind);
         let mut lines = if args.no_headers { Vec::new() } else { vec![layout.header()] };
         lines.extend(rows.iter().map(|row| layout.row(row)));
-        print!("{}", output::columns(&lines));
+        print!("{}", output::align_columns(&lines));
     }
-    if shown == 0 && listed > 0 && !args.ignore_not_found {
-        let scoped = places.iter().any(|place| place.kind.namespaced);
-        if scoped && !args.select.all_namespaces() {
+    if printed_rows == 0 && listed_kinds > 0 && !args.ignore_not_found {
+        let has_namespaced_kind = targets.iter().any(|target| target.kind.namespaced);
+        if has_namespaced_kind && !args.select.all_namespaces() {
             eprintln!("No resources found in {} namespace.", session.namespace);
         } else {
             eprintln!("No resources found");
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// Asks for whole objects in the table if they are sorted by a field.
-fn with_objects(args: &GetArgs, path: String) -> String {
+fn include_objects_if_sorted(args: &GetArgs, path: String) -> String {
     match &args.sort_by {
         Some(_) => {
             format!("{path}{}includeObject=Object", if path.contains('?') { '&' } else { '?' })
@@ -310,25 +321,25 @@ fn with_objects(args: &GetArgs, path: String) -> String {
 }
 
 /// Columns to print: some of the server's, and additional ones.
-struct Layout<'a> {
+struct TableLayout<'a> {
     args: &'a GetArgs,
     kind: &'a Kind,
-    places: Vec<(usize, String)>,
+    server_columns: Vec<(usize, String)>,
     with_namespace: bool,
     with_kind: bool,
 }
 
-impl<'a> Layout<'a> {
-    fn of(args: &'a GetArgs, kind: &'a Kind, table: &Value, wide: bool, with_kind: bool) -> Self {
+impl<'a> TableLayout<'a> {
+    fn new(args: &'a GetArgs, kind: &'a Kind, table: &Value, wide: bool, with_kind: bool) -> Self {
         let definitions = items(&table["columnDefinitions"]);
-        let places = (definitions.iter().enumerate())
+        let server_columns = (definitions.iter().enumerate())
             .filter(|(_, column)| wide || column["priority"].as_i64().unwrap_or(0) == 0)
-            .map(|(place, column)| (place, text(&column["name"]).to_uppercase()))
+            .map(|(index, column)| (index, text(&column["name"]).to_uppercase()))
             .collect();
         Self {
             args,
             kind,
-            places,
+            server_columns,
             with_namespace: args.select.all_namespaces() && kind.namespaced,
             with_kind,
         }
@@ -344,7 +355,7 @@ impl<'a> Layout<'a> {
         let all_labels = self.args.show_labels.then(|| "LABELS".to_owned());
         namespace
             .into_iter()
-            .chain(self.places.iter().map(|(_, name)| name.clone()))
+            .chain(self.server_columns.iter().map(|(_, name)| name.clone()))
             .chain(labels)
             .chain(all_labels)
             .collect()
@@ -354,12 +365,12 @@ impl<'a> Layout<'a> {
         let meta = &row["object"]["metadata"];
         let mut cells = Vec::new();
         if self.with_namespace {
-            cells.push(cell(&meta["namespace"]));
+            cells.push(cell_text(&meta["namespace"]));
         }
-        for (place, header) in &self.places {
-            let text = table_cell(&row["cells"][*place]);
+        for (index, header) in &self.server_columns {
+            let text = table_cell(&row["cells"][*index]);
             cells.push(if header == "NAME" && self.with_kind {
-                format!("{}/{text}", self.kind.full_singular())
+                format!("{}/{text}", self.kind.singular_with_group())
             } else {
                 text
             });
@@ -373,7 +384,7 @@ impl<'a> Layout<'a> {
         if self.args.show_labels {
             let labels = meta["labels"].as_object().into_iter().flatten();
             let labels: Vec<String> =
-                labels.map(|(key, value)| format!("{key}={}", cell(value))).collect();
+                labels.map(|(key, value)| format!("{key}={}", cell_text(value))).collect();
             cells.push(if labels.is_empty() { "<none>".into() } else { labels.join(",") });
         }
         cells
@@ -381,69 +392,75 @@ impl<'a> Layout<'a> {
 }
 
 /// Prints the objects of one kind, then every change until interrupted.
-async fn watch(
+async fn watch_and_print(
     session: &Session,
     args: &GetArgs,
     format: &Format,
-    places: &[Target],
+    targets: &[Target],
 ) -> anyhow::Result<()> {
-    let [place] = places else {
+    let [target] = targets else {
         bail!("you may only specify a single resource type, or a single name, with --watch")
     };
-    let list_path = match &place.name {
+    let list_path = match &target.name {
         // A single object is watched as a collection with a field selector.
         Some(name) => {
             // Reports a missing object.
-            session.get(&place.kind.object_path(&place.namespace, name)).await?;
-            let path = place.kind.path(Some(&place.namespace));
-            format!("{path}?fieldSelector={}", encode(&format!("metadata.name={name}")))
+            session.get(&target.kind.object_path(&target.namespace, name)).await?;
+            let path = target.kind.path(Some(&target.namespace));
+            format!("{path}?fieldSelector={}", percent_encode(&format!("metadata.name={name}")))
         }
-        None => path(args, place)?,
+        None => target_path(args, target)?,
     };
-    let accept = if matches!(format, Format::Table { .. }) { TABLE } else { "application/json" };
-    let list = session.get_as(&list_path, accept).await?;
+    let accept =
+        if matches!(format, Format::Table { .. }) { ACCEPT_TABLE } else { "application/json" };
+    let list = session.get_with_accept(&list_path, accept).await?;
     let version = text(&list["metadata"]["resourceVersion"]).to_owned();
-    let mut printer = Printer {
+    let mut printer = WatchPrinter {
         args,
-        kind: &place.kind,
+        kind: &target.kind,
         format,
-        headed: args.no_headers,
+        skips_header: args.no_headers,
         widths: Vec::new(),
         columns: json!({"columnDefinitions": list["columnDefinitions"]}),
     };
     if !args.watch_only {
-        printer.show(list, "ADDED")?;
+        printer.print_event(list, "ADDED")?;
     }
-    crate::skiffctl::additions::paused::remind(session).await;
+    crate::skiffctl::additions::paused::print_notice_once(session).await;
     let mut lines = session.watch(&list_path, &version, accept).await?.lines();
     while let Some(line) = lines.try_next().await? {
         let event: Value = serde_json::from_str(&line)?;
         match event["type"].as_str() {
-            Some("ERROR") => bail!("the watch failed: {}", cell(&event["object"]["message"])),
+            Some("ERROR") => bail!("the watch failed: {}", cell_text(&event["object"]["message"])),
             Some("BOOKMARK") => {}
-            kind => printer.show(event["object"].clone(), kind.unwrap_or_default())?,
+            event_type => {
+                printer.print_event(event["object"].clone(), event_type.unwrap_or_default())?
+            }
         }
     }
     Ok(())
 }
 
 /// Prints the events of a watch below one header.
-struct Printer<'a> {
+struct WatchPrinter<'a> {
     args: &'a GetArgs,
     kind: &'a Kind,
     format: &'a Format,
-    headed: bool,
+    skips_header: bool,
     widths: Vec<usize>,
     /// The columns of the list; the tables of a watch need not repeat them.
     columns: Value,
 }
 
-impl Printer<'_> {
+impl WatchPrinter<'_> {
     /// Prints a list, or the object of an event.
-    fn show(&mut self, value: Value, event: &str) -> anyhow::Result<()> {
+    fn print_event(&mut self, value: Value, event: &str) -> anyhow::Result<()> {
         let Format::Table { wide } = *self.format else {
-            let objects =
-                if value["items"].is_array() { target::items(value) } else { vec![value] };
+            let objects = if value["items"].is_array() {
+                target::into_list_items(value)
+            } else {
+                vec![value]
+            };
             for mut object in objects {
                 object.put(&["apiVersion"], self.kind.api_version());
                 object.put(&["kind"], self.kind.kind.clone());
@@ -454,11 +471,12 @@ impl Printer<'_> {
             }
             return Ok(());
         };
-        let layout = Layout::of(self.args, self.kind, &self.columns, wide, self.args.show_kind);
+        let layout =
+            TableLayout::new(self.args, self.kind, &self.columns, wide, self.args.show_kind);
         let mut lines = Vec::new();
-        if !self.headed && value["rows"].get(0).is_some() {
+        if !self.skips_header && value["rows"].get(0).is_some() {
             lines.push(layout.header());
-            self.headed = true;
+            self.skips_header = true;
         }
         let rows = items(&value["rows"]);
         lines.extend(rows.iter().map(|row| layout.row(row)));
@@ -503,7 +521,7 @@ mod tests {
         for expected in sorted {
             let expected = Vec::from_iter(expected.iter().map(|value| json!({"v": value})));
             let mut rows = Vec::from_iter(expected.iter().rev().cloned());
-            sort(&mut rows, ".v", |row| row).unwrap();
+            sort_by_json_path(&mut rows, ".v", |row| row).unwrap();
             assert_eq!(rows, expected);
         }
     }

@@ -12,14 +12,14 @@ use serde_json::{Map, Value, json};
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 use skiff_api::untyped::Place as _;
 
-use super::expose::key_values;
+use super::expose::parse_key_values;
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::args::{DryRun, WriteArgs};
-use crate::skiffctl::shared::backlog::Backlog;
+use crate::skiffctl::shared::backlog::OutputBacklog;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
-use crate::skiffctl::shared::target::Found;
-use crate::skiffctl::shared::write::{self, Report};
+use crate::skiffctl::shared::target::FoundObject;
+use crate::skiffctl::shared::write::{self, ResultPrinter};
 use crate::skiffctl::shared::{duration, streams};
 use crate::skiffctl::troubleshooting::attach;
 
@@ -108,19 +108,20 @@ pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
     let limit = duration::parse(&args.pod_running_timeout)?;
     let mut pod = plan_pod(&args)?;
     if let Some(text) = &args.overrides {
-        change(&mut pod, text, &args.override_type)?;
+        apply_overrides(&mut pod, text, &args.override_type)?;
     }
     if let Some(namespace) = session.global.given_namespace() {
         pod.put(&["metadata", "namespace"], namespace);
     }
     let kind = session.kind_of(&pod, true).await?;
-    let report = Report::new(&args.write)?;
+    let report = ResultPrinter::new(&args.write)?;
     let namespace = &session.namespace;
     let created = write::create(session, &args.write, "run", &kind, namespace, pod).await?;
     if !attaches {
-        report.show(&kind, created.clone(), "created")?;
+        report.print_result(&kind, created.clone(), "created")?;
     }
-    let mut made = vec![Found { kind, namespace: namespace.clone(), object: created.clone() }];
+    let mut created_objects =
+        vec![FoundObject { kind, namespace: namespace.clone(), object: created.clone() }];
     if args.expose {
         let mut service = plan_service(&args, &created);
         if let Some(namespace) = session.global.given_namespace() {
@@ -129,44 +130,48 @@ pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
         let services = session.kind_of(&service, true).await?;
         let service =
             write::create(session, &args.write, "run", &services, namespace, service).await?;
-        report.show(&services, service.clone(), "created")?;
-        made.push(Found { kind: services, namespace: namespace.clone(), object: service });
+        report.print_result(&services, service.clone(), "created")?;
+        created_objects.push(FoundObject {
+            kind: services,
+            namespace: namespace.clone(),
+            object: service,
+        });
     }
     if !attaches {
         return Ok(ExitCode::SUCCESS);
     }
-    let connected = tokio::select! {
-        ended = follow(session, &args, &made[0], limit) => ended,
+    let session_result = tokio::select! {
+        result = attach_and_wait_for_exit(session, &args, &created_objects[0], limit) => result,
         _ = tokio::signal::ctrl_c(), if args.rm => Ok(ExitCode::from(130)),
     };
     if args.rm {
-        for found in &made {
+        for found in &created_objects {
             write::delete(session, found, None).await?;
             if !args.quiet {
                 println!("{} {:?} deleted", found.kind.singular, found.name());
             }
         }
     }
-    connected
+    session_result
 }
 
 /// Connects to the container as soon as it runs. Returns its exit code.
-async fn follow(
+async fn attach_and_wait_for_exit(
     session: &Session,
     args: &RunArgs,
-    pod: &Found,
+    pod: &FoundObject,
     limit: Duration,
 ) -> anyhow::Result<ExitCode> {
     // `--overrides` may have changed the name.
     let kind = &pod.kind;
     let name = pod.name();
-    let pod = started(session, kind, name, limit).await?;
-    let container = streams::container(&pod, None, args.quiet)?;
+    let pod = wait_for_pod_start(session, kind, name, limit).await?;
+    let container = streams::choose_container(&pod, None, args.quiet)?;
     let stdin = args.stdin;
     let tty = args.tty;
     let quiet = args.quiet;
-    let backlog = &mut Backlog::new(session, name, &container);
-    attach::attach_or_log(session, backlog, &pod, &container, stdin, tty, quiet).await?;
+    let backlog = &mut OutputBacklog::new(session, name, &container);
+    attach::attach_or_print_log(session, backlog, &pod, &container, stdin, tty, quiet).await?;
     if args.restart == "Always" || args.leave_stdin_open {
         if !args.rm && !args.quiet {
             eprintln!(
@@ -175,9 +180,14 @@ async fn follow(
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let ended =
-        |pod: Option<&Value>| pod.map_or(Some(None), |pod| exit_code(pod, &container).map(Some));
-    let code = wait::watch(session, kind, &session.namespace, name, false, ended).await?;
+    // The watch stops with `Some(code)` when the container exits, or with `None` if the pod is
+    // deleted first.
+    let ended = |pod: Option<&Value>| match pod {
+        Some(pod) => container_exit_code(pod, &container).map(Some),
+        None => Some(None),
+    };
+    let code =
+        wait::watch_object_until(session, kind, &session.namespace, name, false, ended).await?;
     let code = code.flatten().with_context(|| format!("pod {name} was deleted before its end"))?;
     // With a terminal, the end of the input detaches. The exit code counts even without a log.
     let _ = backlog.catch_up().await;
@@ -188,8 +198,8 @@ async fn follow(
 }
 
 /// The code of a container that has ended, or whose pod has failed without it.
-fn exit_code(pod: &Value, container: &str) -> Option<i64> {
-    let code = attach::state_of(pod, container)["terminated"]["exitCode"].as_i64();
+fn container_exit_code(pod: &Value, container: &str) -> Option<i64> {
+    let code = attach::container_state_of(pod, container)["terminated"]["exitCode"].as_i64();
     if pod["status"]["phase"] == "Failed" {
         return code.filter(|code| *code != 0).or(Some(1));
     }
@@ -197,29 +207,30 @@ fn exit_code(pod: &Value, container: &str) -> Option<i64> {
 }
 
 /// Waits until a pod runs or has ended. Explains what it waits for.
-pub(crate) async fn started(
+pub(crate) async fn wait_for_pod_start(
     session: &Session,
     kind: &Kind,
     name: &str,
     limit: Duration,
 ) -> anyhow::Result<Value> {
     let mut reported = Vec::new();
-    let started = |pod: Option<&Value>| {
+    let result_if_started = |pod: Option<&Value>| {
         let Some(pod) = pod else { return Some(Err(())) };
         let status = &pod["status"];
         if matches!(status["phase"].as_str(), Some("Running" | "Succeeded" | "Failed")) {
             return Some(Ok(pod.clone()));
         }
         let waiting = &status["containerStatuses"][0]["state"]["waiting"];
-        let why = waiting["message"].as_str().or(waiting["reason"].as_str()).unwrap_or_default();
-        let is_usual = why.is_empty() || why == "ContainerCreating";
-        if !is_usual && !reported.iter().any(|known| known == why) {
-            eprintln!("waiting for pod {name}: {why}");
-            reported.push(why.to_owned());
+        let reason = waiting["message"].as_str().or(waiting["reason"].as_str()).unwrap_or_default();
+        let is_usual = reason.is_empty() || reason == "ContainerCreating";
+        if !is_usual && !reported.iter().any(|known| known == reason) {
+            eprintln!("waiting for pod {name}: {reason}");
+            reported.push(reason.to_owned());
         }
         None
     };
-    let watched = wait::watch(session, kind, &session.namespace, name, false, started);
+    let watched =
+        wait::watch_object_until(session, kind, &session.namespace, name, false, result_if_started);
     let pod = tokio::time::timeout(limit, watched).await.with_context(|| {
         format!("timed out waiting for pod {name} to run; `skiffctl describe pod {name}` tells why")
     })??;
@@ -230,11 +241,11 @@ pub(crate) async fn started(
 }
 
 /// Applies `--overrides`.
-fn change(pod: &mut Value, text: &str, form: &str) -> anyhow::Result<()> {
+fn apply_overrides(pod: &mut Value, text: &str, patch_type: &str) -> anyhow::Result<()> {
     let documents = skiff_yaml::read_all(text).context("invalid --overrides")?;
     let [patch] = documents.as_slice() else { bail!("--overrides is not one document") };
     let shape = skiff_api::shape::Struct::named("core.v1.Pod");
-    match (form, shape) {
+    match (patch_type, shape) {
         ("json", _) => apply_json(pod, patch)?,
         ("strategic", Some(shape)) => apply_strategic(pod, patch, shape)?,
         _ => apply_merge(pod, patch),
@@ -260,7 +271,7 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
         bail!("--image is required");
     }
     let labels = match args.labels.as_ref().filter(|text| !text.is_empty()) {
-        Some(text) => key_values(text.split(','))?,
+        Some(text) => parse_key_values(text.split(','))?,
         None => Map::from_iter([("run".to_owned(), args.name.clone().into())]),
     };
     let mut container = json!({"name": args.name, "image": args.image});
@@ -287,7 +298,8 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
     }
     let mut metadata = json!({"name": args.name, "labels": labels});
     if !args.annotations.is_empty() {
-        metadata.put(&["annotations"], key_values(args.annotations.iter().map(String::as_str))?);
+        metadata
+            .put(&["annotations"], parse_key_values(args.annotations.iter().map(String::as_str))?);
     }
     Ok(json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": metadata,

@@ -12,7 +12,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 
-const REQUESTS: &str = "certificatesigningrequests.certificates.k8s.io";
+const CSR_RESOURCE: &str = "certificatesigningrequests.certificates.k8s.io";
 
 /// `certificate`.
 #[derive(Debug, Args)]
@@ -37,24 +37,33 @@ pub(crate) async fn run(session: &Session, args: CertificateArgs) -> anyhow::Res
         Decision::Approve => ("Approved", "Denied", "SkiffctlApprove"),
         Decision::Deny => ("Denied", "Approved", "SkiffctlDeny"),
     };
-    let typed = |name: &String| {
-        if name.contains('/') { name.clone() } else { format!("{REQUESTS}/{name}") }
+    let with_resource_type = |name: &String| {
+        if name.contains('/') { name.clone() } else { format!("{CSR_RESOURCE}/{name}") }
     };
-    let words: Vec<String> = args.names.iter().map(typed).collect();
+    let words: Vec<String> = args.names.iter().map(with_resource_type).collect();
     for mut found in
-        target::find(session, &words, &SelectArgs::of_files(&args.files), false).await?
+        target::find_objects(session, &words, &SelectArgs::from_files(&args.files), false).await?
     {
-        let shown = found.shown();
+        let display_name = found.type_and_name();
         let path = found.path() + "/approval";
-        ensure!(found.kind.full_plural() == REQUESTS, "{shown} is not a signing request");
-        let decided = conditions::of_mut(found.object.place(&["status"]));
-        let is = |condition: &str| decided.iter().any(|one| one["type"] == condition);
-        ensure!(!is(opposite), "{shown} is already {opposite}; create a new request");
-        if !is(condition) {
-            decided.push(json!({"type": condition, "status": "True", "reason": reason}));
-            session.call(Method::PUT, &path, Some(&found.object)).await?;
+        ensure!(
+            found.kind.plural_with_group() == CSR_RESOURCE,
+            "{display_name} is not a signing request"
+        );
+        let existing_conditions = conditions::of_mut(found.object.place(&["status"]));
+        let has_condition = |condition: &str| {
+            existing_conditions.iter().any(|existing| existing["type"] == condition)
+        };
+        ensure!(
+            !has_condition(opposite),
+            "{display_name} is already {opposite}; create a new request"
+        );
+        if !has_condition(condition) {
+            existing_conditions
+                .push(json!({"type": condition, "status": "True", "reason": reason}));
+            session.request_json(Method::PUT, &path, Some(&found.object)).await?;
         }
-        println!("{shown} {}", condition.to_lowercase());
+        println!("{display_name} {}", condition.to_lowercase());
     }
     Ok(())
 }

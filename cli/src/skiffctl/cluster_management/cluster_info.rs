@@ -16,11 +16,11 @@ use crate::skiffctl::shared::target;
 #[derive(Debug, Args)]
 pub(crate) struct ClusterInfoArgs {
     #[command(subcommand)]
-    action: Option<Action>,
+    action: Option<ClusterInfoSubcommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum ClusterInfoSubcommand {
     /// Print or save objects and logs, for a report of a problem
     Dump {
         /// Directory for the files; standard output if missing
@@ -36,10 +36,12 @@ enum Action {
 }
 
 pub(crate) async fn run(session: &Session, args: ClusterInfoArgs) -> anyhow::Result<()> {
-    if let Some(Action::Dump { output_directory, namespaces, all_namespaces }) = args.action {
-        return dump(session, output_directory, namespaces, all_namespaces).await;
+    if let Some(ClusterInfoSubcommand::Dump { output_directory, namespaces, all_namespaces }) =
+        args.action
+    {
+        return dump_objects_and_logs(session, output_directory, namespaces, all_namespaces).await;
     }
-    let server = session.server()?.to_string();
+    let server = session.server_url()?.to_string();
     let server = server.trim_end_matches('/');
     let services = session
         .get("/api/v1/namespaces/kube-system/services?labelSelector=kubernetes.io/cluster-service%3Dtrue")
@@ -53,7 +55,7 @@ pub(crate) async fn run(session: &Session, args: ClusterInfoArgs) -> anyhow::Res
         }
     };
     show("Kubernetes control plane", server);
-    for service in target::items(services) {
+    for service in target::into_list_items(services) {
         let name = service["metadata"]["name"].as_str().unwrap_or_default();
         let title = service["metadata"]["labels"]["kubernetes.io/name"].as_str().unwrap_or(name);
         let port = match service["spec"]["ports"][0]["name"].as_str() {
@@ -67,11 +69,11 @@ pub(crate) async fn run(session: &Session, args: ClusterInfoArgs) -> anyhow::Res
 }
 
 /// Writes what a report of a problem needs. Secrets are left out.
-async fn dump(
+async fn dump_objects_and_logs(
     session: &Session,
     directory: Option<PathBuf>,
     mut namespaces: Vec<String>,
-    all: bool,
+    all_namespaces: bool,
 ) -> anyhow::Result<()> {
     const KINDS: [&str; 8] = [
         "events.v1",
@@ -94,20 +96,20 @@ async fn dump(
         }
         std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
     };
-    let tidy = |mut list: Value| {
+    let render_list = |mut list: Value| {
         list.place(&["items"]).as_array_mut().into_iter().flatten().for_each(hide_managed_fields);
         json_text(list)
     };
-    if all {
-        let found = target::items(session.get("/api/v1/namespaces").await?);
-        namespaces = found
+    if all_namespaces {
+        let listed = target::into_list_items(session.get("/api/v1/namespaces").await?);
+        namespaces = listed
             .iter()
-            .filter_map(|one| one["metadata"]["name"].as_str().map(str::to_owned))
+            .filter_map(|namespace| namespace["metadata"]["name"].as_str().map(str::to_owned))
             .collect();
     } else if namespaces.is_empty() {
         namespaces = vec!["kube-system".into(), session.namespace.clone()];
     }
-    write("nodes.json".into(), &tidy(session.get("/api/v1/nodes").await?)?)?;
+    write("nodes.json".into(), &render_list(session.get("/api/v1/nodes").await?)?)?;
     let kinds = session.kinds().await?;
     for namespace in &namespaces {
         for resource in KINDS {
@@ -122,7 +124,9 @@ async fn dump(
                             "{}/log?container={container}",
                             kind.object_path(namespace, name)
                         );
-                        let log = session.raw(http::Request::get(path).body(Vec::new())?).await;
+                        let log = session
+                            .send_raw_request(http::Request::get(path).body(Vec::new())?)
+                            .await;
                         // A container that never ran has no log.
                         let log = log.unwrap_or_else(|error| format!("{error:#}\n").into_bytes());
                         write(
@@ -132,7 +136,7 @@ async fn dump(
                     }
                 }
             }
-            write(format!("{namespace}/{}.json", kind.plural), &tidy(list)?)?;
+            write(format!("{namespace}/{}.json", kind.plural), &render_list(list)?)?;
         }
     }
     if let Some(directory) = &directory {

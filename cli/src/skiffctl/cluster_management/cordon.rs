@@ -7,8 +7,8 @@ use skiff_api::untyped::Place as _;
 use crate::skiffctl::args::{DryRun, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::{SelectArgs, Selector};
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{suffix, unset, update};
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{dry_run_suffix, remove_field, update};
 
 /// `cordon` and `uncordon`.
 #[derive(Debug, Args)]
@@ -24,61 +24,70 @@ pub(crate) struct CordonArgs {
 }
 
 pub(crate) async fn cordon(session: &Session, args: CordonArgs) -> anyhow::Result<()> {
-    run(session, &args, true).await
+    cordon_or_uncordon_nodes(session, &args, true).await
 }
 
 pub(crate) async fn uncordon(session: &Session, args: CordonArgs) -> anyhow::Result<()> {
-    run(session, &args, false).await
+    cordon_or_uncordon_nodes(session, &args, false).await
 }
 
-async fn run(session: &Session, args: &CordonArgs, closed: bool) -> anyhow::Result<()> {
-    for node in nodes(session, &args.nodes, &args.selector).await? {
-        close(session, &node, closed, args.dry_run).await?;
+async fn cordon_or_uncordon_nodes(
+    session: &Session,
+    args: &CordonArgs,
+    unschedulable: bool,
+) -> anyhow::Result<()> {
+    for node in find_nodes(session, &args.nodes, &args.selector).await? {
+        set_unschedulable(session, &node, unschedulable, args.dry_run).await?;
     }
     Ok(())
 }
 
 /// Finds nodes by name or label.
-pub(crate) async fn nodes(
+pub(crate) async fn find_nodes(
     session: &Session,
     names: &[String],
     selector: &Selector,
-) -> anyhow::Result<Vec<Found>> {
+) -> anyhow::Result<Vec<FoundObject>> {
     if names.is_empty() && !selector.is_given() {
         bail!("name the nodes, or select them with -l");
     }
     // Both `node-1` and `node/node-1` are names.
-    let typed =
+    let with_resource_type =
         |name: &String| if name.contains('/') { name.clone() } else { format!("nodes/{name}") };
-    let words =
-        if names.is_empty() { vec!["nodes".into()] } else { names.iter().map(typed).collect() };
-    let found = target::find(session, &words, &SelectArgs::of_labels(selector), false).await?;
-    if let Some(other) = found.iter().find(|found| found.kind.full_plural() != "nodes") {
-        bail!("{} is not a node", other.shown());
+    let words = if names.is_empty() {
+        vec!["nodes".into()]
+    } else {
+        names.iter().map(with_resource_type).collect()
+    };
+    let found =
+        target::find_objects(session, &words, &SelectArgs::from_label_selector(selector), false)
+            .await?;
+    if let Some(other) = found.iter().find(|found| found.kind.plural_with_group() != "nodes") {
+        bail!("{} is not a node", other.type_and_name());
     }
     Ok(found)
 }
 
 /// Closes or opens a node, and says so.
-pub(crate) async fn close(
+pub(crate) async fn set_unschedulable(
     session: &Session,
-    node: &Found,
-    closed: bool,
+    node: &FoundObject,
+    unschedulable: bool,
     dry_run: DryRun,
 ) -> anyhow::Result<()> {
-    let done = if closed { "cordoned" } else { "uncordoned" };
-    if (node.object["spec"]["unschedulable"] == true) == closed {
-        println!("{} already {done}{}", node.shown(), suffix(dry_run));
+    let outcome = if unschedulable { "cordoned" } else { "uncordoned" };
+    if (node.object["spec"]["unschedulable"] == true) == unschedulable {
+        println!("{} already {outcome}{}", node.type_and_name(), dry_run_suffix(dry_run));
         return Ok(());
     }
     let mut after = node.object.clone();
-    if closed {
+    if unschedulable {
         after.put(&["spec", "unschedulable"], true);
     } else {
-        unset(after.place(&["spec"]), "unschedulable");
+        remove_field(after.place(&["spec"]), "unschedulable");
     }
     let write = WriteArgs { dry_run, ..WriteArgs::default() };
     update(session, &write, "cordon", node, &after).await?;
-    println!("{} {done}{}", node.shown(), suffix(dry_run));
+    println!("{} {outcome}{}", node.type_and_name(), dry_run_suffix(dry_run));
     Ok(())
 }

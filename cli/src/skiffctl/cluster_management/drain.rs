@@ -23,16 +23,16 @@ use crate::skiffctl::additions::volume;
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::args::DryRun;
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::discover::encode;
-use crate::skiffctl::shared::errors::{Failures, is_conflict, is_not_found, status};
+use crate::skiffctl::shared::discover::percent_encode;
+use crate::skiffctl::shared::errors::{Failures, api_status_of, is_conflict, is_not_found};
 use crate::skiffctl::shared::select::Selector;
-use crate::skiffctl::shared::write::suffix;
+use crate::skiffctl::shared::write::dry_run_suffix;
 use crate::skiffctl::shared::{duration, target};
 
 /// Time between two attempts to evict a pod that a budget protects.
-const RETRY: Duration = Duration::from_secs(5);
+const EVICTION_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Annotation of static pods, which only their node can remove.
-const MIRROR: &str = "kubernetes.io/config.mirror";
+const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 /// `drain`.
 #[derive(Debug, Args)]
@@ -74,17 +74,17 @@ pub(crate) struct DrainArgs {
 pub(crate) async fn run(session: &Session, args: DrainArgs) -> anyhow::Result<()> {
     let limit = duration::parse(&args.timeout)?;
     let limit = if limit.is_zero() { duration::FOREVER } else { limit };
-    args.pod_selector.labels().context("invalid --pod-selector")?;
-    let nodes = cordon::nodes(session, &args.nodes, &args.selector).await?;
+    args.pod_selector.to_label_selector().context("invalid --pod-selector")?;
+    let nodes = cordon::find_nodes(session, &args.nodes, &args.selector).await?;
     for node in &nodes {
-        cordon::close(session, node, true, args.dry_run).await?;
+        cordon::set_unschedulable(session, node, true, args.dry_run).await?;
     }
     let mut failures = Failures::default();
     for node in &nodes {
-        match tokio::time::timeout(limit, evict_all(session, &args, node.name())).await {
+        match tokio::time::timeout(limit, evict_pods_on_node(session, &args, node.name())).await {
             Ok(Ok(())) => {
-                println!("{} drained{}", node.shown(), suffix(args.dry_run));
-                if let Some(hint) = volume::hint(session, node.name()).await {
+                println!("{} drained{}", node.type_and_name(), dry_run_suffix(args.dry_run));
+                if let Some(hint) = volume::drained_node_advice(session, node.name()).await {
                     warn(&hint);
                 }
             }
@@ -97,46 +97,48 @@ pub(crate) async fn run(session: &Session, args: DrainArgs) -> anyhow::Result<()
             )),
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
-async fn evict_all(session: &Session, args: &DrainArgs, node: &str) -> anyhow::Result<()> {
+async fn evict_pods_on_node(session: &Session, args: &DrainArgs, node: &str) -> anyhow::Result<()> {
     let pods = session.kinds().await?.find("pods")?;
-    let mut path = format!("{}?fieldSelector=spec.nodeName%3D{}", pods.path(None), encode(node));
+    let mut path =
+        format!("{}?fieldSelector=spec.nodeName%3D{}", pods.path(None), percent_encode(node));
     if let Some(selector) = args.pod_selector.text() {
-        path.push_str(&format!("&labelSelector={}", encode(selector)));
+        path.push_str(&format!("&labelSelector={}", percent_encode(selector)));
     }
-    let mut listed = target::items(session.get(&path).await?);
-    listed.retain(|pod| deletion_timeout(args, pod, Timestamp::now()) != Some(Duration::ZERO));
-    let plan = plan(&listed, args)?;
+    let mut listed = target::into_list_items(session.get(&path).await?);
+    listed
+        .retain(|pod| remaining_deletion_wait(args, pod, Timestamp::now()) != Some(Duration::ZERO));
+    let plan = plan_evictions(&listed, args)?;
     if !plan.warnings.is_empty() {
         warn(&plan.warnings.join("; "));
     }
-    let evictions = plan.evicted.iter().map(|pod| evict(session, args, pod));
+    let evictions = plan.pods_to_evict.iter().map(|pod| evict_pod_and_wait(session, args, pod));
     let results = futures::future::join_all(evictions).await;
     let mut failures = Failures::default();
     results.into_iter().filter_map(Result::err).for_each(|error| failures.add(error));
-    failures.result()
+    failures.into_result()
 }
 
 /// Pods to evict, and remarks about the others.
 #[derive(Debug, Default)]
-struct Plan<'a> {
-    evicted: Vec<&'a Value>,
+struct EvictionPlan<'a> {
+    pods_to_evict: Vec<&'a Value>,
     warnings: Vec<String>,
 }
 
 /// Decides which pods are evicted. Refuses pods that would be lost.
-fn plan<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<Plan<'a>> {
-    const NO_DAEMON_SETS: &str =
+fn plan_evictions<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<EvictionPlan<'a>> {
+    const DAEMON_SET_REFUSAL: &str =
         "cannot delete DaemonSet-managed Pods (use --ignore-daemonsets to ignore)";
-    const NO_DATA: &str =
+    const LOCAL_STORAGE_REFUSAL: &str =
         "cannot delete Pods with local storage (use --delete-emptydir-data to override)";
-    const NO_CONTROLLER: &str =
+    const NO_CONTROLLER_REFUSAL: &str =
         "cannot delete Pods that declare no controller (use --force to override)";
-    let mut plan = Plan::default();
+    let mut plan = EvictionPlan::default();
     let mut remarks: Vec<(&str, bool, Vec<String>)> = Vec::new();
-    let mut remark =
+    let mut add_remark =
         |is_allowed: bool, warning: &'static str, refusal: &'static str, pod: &Value| {
             let (text, refused) = if is_allowed { (warning, false) } else { (refusal, true) };
             let name = format!("{}/{}", meta::namespace(pod), meta::name(pod));
@@ -148,47 +150,65 @@ fn plan<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<Plan<'a>> {
     for pod in pods {
         let owners = items(&pod["metadata"]["ownerReferences"]).iter();
         let controller = owners.into_iter().find(|owner| owner["controller"] == true);
-        let ended = pod["status"]["phase"].as_str().is_some_and(is_terminal_phase);
+        let has_finished = pod["status"]["phase"].as_str().is_some_and(is_terminal_phase);
         let volumes = items(&pod["spec"]["volumes"]).iter();
-        let has_data = volumes.into_iter().any(|volume| volume["emptyDir"].is_object());
-        if !pod["metadata"]["annotations"][MIRROR].is_null() {
+        let has_local_storage = volumes.into_iter().any(|volume| volume["emptyDir"].is_object());
+        if !pod["metadata"]["annotations"][MIRROR_POD_ANNOTATION].is_null() {
             continue;
         }
-        if controller.is_some_and(|owner| owner["kind"] == "DaemonSet") && !ended {
-            remark(args.ignore_daemonsets, "ignoring DaemonSet-managed Pods", NO_DAEMON_SETS, pod);
+        if controller.is_some_and(|owner| owner["kind"] == "DaemonSet") && !has_finished {
+            add_remark(
+                args.ignore_daemonsets,
+                "ignoring DaemonSet-managed Pods",
+                DAEMON_SET_REFUSAL,
+                pod,
+            );
             continue;
         }
-        if has_data && !ended {
-            remark(args.delete_emptydir_data, "deleting Pods with local storage", NO_DATA, pod);
+        if has_local_storage && !has_finished {
+            add_remark(
+                args.delete_emptydir_data,
+                "deleting Pods with local storage",
+                LOCAL_STORAGE_REFUSAL,
+                pod,
+            );
         }
-        if controller.is_none() && !ended {
-            remark(args.force, "deleting Pods that declare no controller", NO_CONTROLLER, pod);
+        if controller.is_none() && !has_finished {
+            add_remark(
+                args.force,
+                "deleting Pods that declare no controller",
+                NO_CONTROLLER_REFUSAL,
+                pod,
+            );
         }
-        plan.evicted.push(pod);
+        plan.pods_to_evict.push(pod);
     }
-    let show =
+    let format_remark =
         |(text, _, names): &(&str, bool, Vec<String>)| format!("{text}: {}", names.join(", "));
     let refused: Vec<String> =
-        remarks.iter().filter(|(_, refused, _)| *refused).map(show).collect();
+        remarks.iter().filter(|(_, refused, _)| *refused).map(format_remark).collect();
     if !refused.is_empty() {
         bail!("{}", refused.join(", "));
     }
-    plan.warnings = remarks.iter().map(show).collect();
+    plan.warnings = remarks.iter().map(format_remark).collect();
     Ok(plan)
 }
 
 /// Evicts a pod, and waits until it is gone.
-async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Result<()> {
-    let text = |field: &str| pod["metadata"][field].as_str().unwrap_or_default();
-    let namespace = text("namespace");
-    let name = text("name");
-    let what = if args.disable_eviction { "deleting" } else { "evicting" };
-    println!("{what} pod {namespace}/{name}{}", suffix(args.dry_run));
+async fn evict_pod_and_wait(
+    session: &Session,
+    args: &DrainArgs,
+    pod: &Value,
+) -> anyhow::Result<()> {
+    let metadata_field = |field: &str| pod["metadata"][field].as_str().unwrap_or_default();
+    let namespace = metadata_field("namespace");
+    let name = metadata_field("name");
+    let action = if args.disable_eviction { "deleting" } else { "evicting" };
+    println!("{action} pod {namespace}/{name}{}", dry_run_suffix(args.dry_run));
     if args.dry_run == DryRun::Client {
         return Ok(());
     }
-    let mut options =
-        json!({"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": text("uid")}});
+    let mut options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": metadata_field("uid")}});
     if args.grace_period >= 0 {
         options.put(&["gracePeriodSeconds"], args.grace_period);
     }
@@ -196,17 +216,17 @@ async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Resu
     let path = pods.object_path(namespace, name);
     loop {
         let sent = if args.disable_eviction {
-            session.call(Method::DELETE, &path, Some(&options)).await
+            session.request_json(Method::DELETE, &path, Some(&options)).await
         } else {
             let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction",
                 "metadata": {"name": name, "namespace": namespace}, "deleteOptions": options});
-            session.call(Method::POST, &format!("{path}/eviction"), Some(&eviction)).await
+            session.request_json(Method::POST, &format!("{path}/eviction"), Some(&eviction)).await
         };
         match sent {
             Ok(_) => break,
             Err(error) if is_not_found(&error) => break,
             // The deletion of the namespace removes the pod.
-            Err(error) if status(&error).is_some_and(is_namespace_terminating) => break,
+            Err(error) if api_status_of(&error).is_some_and(is_namespace_terminating) => break,
             // Another pod may have taken the name.
             Err(error) if is_conflict(&error) => match session.get(&path).await {
                 Ok(live) if live["metadata"]["uid"] != pod["metadata"]["uid"] => break,
@@ -214,12 +234,12 @@ async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Resu
                 _ => return Err(error),
             },
             // A disruption budget does not allow it yet.
-            Err(error) if status(&error).is_some_and(|status| status.code == 429) => {
+            Err(error) if api_status_of(&error).is_some_and(|status| status.code == 429) => {
                 eprintln!(
                     "error when evicting pods/{name:?} -n {namespace:?} (will retry after 5s): {}",
-                    status(&error).map_or("", |status| &status.message)
+                    api_status_of(&error).map_or("", |status| &status.message)
                 );
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(EVICTION_RETRY_DELAY).await;
             }
             Err(error) => return Err(error),
         }
@@ -229,11 +249,11 @@ async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Resu
     }
     // The eviction has set the time of the deletion.
     let limit = match session.get(&path).await {
-        Ok(pod) => deletion_timeout(args, &pod, Timestamp::now()),
+        Ok(pod) => remaining_deletion_wait(args, &pod, Timestamp::now()),
         Err(error) if is_not_found(&error) => None,
         Err(error) => return Err(error),
     };
-    let gone = wait::until_gone(session, pods, namespace, name, Some(text("uid")));
+    let gone = wait::until_gone(session, pods, namespace, name, Some(metadata_field("uid")));
     if let Ok(gone) = tokio::time::timeout(limit.unwrap_or(Duration::MAX), gone).await {
         gone?;
         println!("pod/{name} {}", if args.disable_eviction { "deleted" } else { "evicted" });
@@ -247,11 +267,12 @@ fn is_namespace_terminating(refusal: &kube::core::Status) -> bool {
 }
 
 /// Time until `--skip-wait-for-delete-timeout` gives up on a pod; `None` for never.
-fn deletion_timeout(args: &DrainArgs, pod: &Value, now: Timestamp) -> Option<Duration> {
+fn remaining_deletion_wait(args: &DrainArgs, pod: &Value, now: Timestamp) -> Option<Duration> {
     let limit = Some(args.skip_wait_for_delete_timeout).filter(|seconds| *seconds > 0)?;
-    let due: Timestamp = pod["metadata"]["deletionTimestamp"].as_str()?.parse().ok()?;
-    let left = limit.saturating_sub(now.duration_since(due).as_secs());
-    Some(Duration::from_secs(left.try_into().unwrap_or(0)))
+    let grace_period_end: Timestamp =
+        pod["metadata"]["deletionTimestamp"].as_str()?.parse().ok()?;
+    let seconds_left = limit.saturating_sub(now.duration_since(grace_period_end).as_secs());
+    Some(Duration::from_secs(seconds_left.try_into().unwrap_or(0)))
 }
 
 #[cfg(test)]
@@ -262,12 +283,14 @@ mod tests {
     use crate::skiffctl::args::Cli;
     use crate::skiffctl::verbs::Command;
 
-    fn evicted(flags: &str, pods: &[Value]) -> Result<usize, String> {
+    fn count_planned_evictions(flags: &str, pods: &[Value]) -> Result<usize, String> {
         let line = format!("skiffctl drain n {flags}");
         let Command::Drain(args) = Cli::parse_from(line.split_whitespace()).command else {
             panic!("not drain")
         };
-        plan(pods, &args).map(|plan| plan.evicted.len()).map_err(|error| error.to_string())
+        plan_evictions(pods, &args)
+            .map(|plan| plan.pods_to_evict.len())
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -287,25 +310,25 @@ mod tests {
             json!({"metadata": {"name": "p", "namespace": "d", "ownerReferences": owners},
                 "spec": {"volumes": volumes}, "status": {"phase": phase}})
         };
-        let fine = pod(Some("ReplicaSet"), json!([]), "Running");
+        let replicated = pod(Some("ReplicaSet"), json!([]), "Running");
         let daemon = pod(Some("DaemonSet"), json!([]), "Running");
-        let data = pod(Some("ReplicaSet"), json!([{"emptyDir": {}}]), "Running");
-        let alone = pod(None, json!([]), "Running");
-        let ended = pod(None, json!([{"emptyDir": {}}]), "Succeeded");
+        let with_local_storage = pod(Some("ReplicaSet"), json!([{"emptyDir": {}}]), "Running");
+        let without_controller = pod(None, json!([]), "Running");
+        let finished = pod(None, json!([{"emptyDir": {}}]), "Succeeded");
         let cases = [
-            ("", vec![&fine, &ended], Ok(2)),
+            ("", vec![&replicated, &finished], Ok(2)),
             ("", vec![&daemon], Err("--ignore-daemonsets")),
-            ("--ignore-daemonsets", vec![&daemon, &fine], Ok(1)),
-            ("", vec![&data], Err("--delete-emptydir-data")),
-            ("--delete-emptydir-data", vec![&data], Ok(1)),
-            ("", vec![&alone], Err("--force")),
-            ("--force", vec![&alone], Ok(1)),
+            ("--ignore-daemonsets", vec![&daemon, &replicated], Ok(1)),
+            ("", vec![&with_local_storage], Err("--delete-emptydir-data")),
+            ("--delete-emptydir-data", vec![&with_local_storage], Ok(1)),
+            ("", vec![&without_controller], Err("--force")),
+            ("--force", vec![&without_controller], Ok(1)),
         ];
         for (flags, pods, expected) in cases {
             let pods: Vec<Value> = pods.into_iter().cloned().collect();
-            match (evicted(flags, &pods), expected) {
+            match (count_planned_evictions(flags, &pods), expected) {
                 (Ok(count), Ok(expected)) => assert_eq!(count, expected, "{flags}"),
-                (Err(told), Err(expected)) => assert!(told.contains(expected), "{told}"),
+                (Err(message), Err(expected)) => assert!(message.contains(expected), "{message}"),
                 other => panic!("{flags}: {other:?}"),
             }
         }

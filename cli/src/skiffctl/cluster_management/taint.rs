@@ -10,7 +10,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
-use crate::skiffctl::shared::write::{Report, update};
+use crate::skiffctl::shared::write::{ResultPrinter, update};
 
 /// Effects of taints.
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
@@ -32,7 +32,7 @@ pub(crate) struct TaintArgs {
 
 /// Taints to set and to remove.
 #[derive(Debug, Default, PartialEq)]
-struct Changes {
+struct TaintChanges {
     set: Vec<Value>,
     /// Keys, with an effect or for all.
     removed: Vec<(String, Option<String>)>,
@@ -40,32 +40,35 @@ struct Changes {
 
 pub(crate) async fn run(session: &Session, args: TaintArgs) -> anyhow::Result<()> {
     let is_taint = |word: &String| word.ends_with('-') || word.contains(':') || word.contains('=');
-    let start = args.words.iter().position(is_taint).unwrap_or(args.words.len());
-    let changes = parse(&args.words[start..])?;
-    let report = Report::new(&args.write)?;
+    let first_taint = args.words.iter().position(is_taint).unwrap_or(args.words.len());
+    let changes = parse_taint_changes(&args.words[first_taint..])?;
+    let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
-    for found in target::find(session, &args.words[..start], &args.select, false).await? {
+    for found in
+        target::find_objects(session, &args.words[..first_taint], &args.select, false).await?
+    {
         if found.kind.kind != "Node" {
             bail!("invalid resource type {}, only node is supported", found.kind.plural);
         }
-        let sent = match plan(&found.object, &changes, args.overwrite) {
-            Ok((after, done)) => {
-                update(session, &args.write, "taint", &found, &after).await.map(|node| (node, done))
-            }
+        let sent = match plan_node_taints(&found.object, &changes, args.overwrite) {
+            Ok((after, outcome)) => update(session, &args.write, "taint", &found, &after)
+                .await
+                .map(|node| (node, outcome)),
             Err(error) => Err(error),
         };
         match sent {
-            Ok((node, done)) => report.show(&found.kind, node, done)?,
+            Ok((node, outcome)) => report.print_result(&found.kind, node, outcome)?,
             Err(error) => failures.add(error),
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
-fn parse(words: &[String]) -> anyhow::Result<Changes> {
-    let mut changes = Changes::default();
+fn parse_taint_changes(words: &[String]) -> anyhow::Result<TaintChanges> {
+    let mut changes = TaintChanges::default();
     for word in words {
-        let wrong = || format!("{word:?} is neither KEY[=VALUE]:EFFECT nor KEY[:EFFECT]-");
+        let invalid_taint_message =
+            || format!("{word:?} is neither KEY[=VALUE]:EFFECT nor KEY[:EFFECT]-");
         let (taint, effect) = match word.trim_end_matches('-').split_once(':') {
             Some((taint, effect)) => (taint, Some(effect)),
             None => (word.trim_end_matches('-'), None),
@@ -75,12 +78,13 @@ fn parse(words: &[String]) -> anyhow::Result<Changes> {
         }
         let (key, value) = taint.split_once('=').unwrap_or((taint, ""));
         if key.is_empty() || (effect.is_none() && taint.contains('=')) {
-            bail!(wrong());
+            bail!(invalid_taint_message());
         }
         if word.ends_with('-') {
             changes.removed.push((key.to_owned(), effect.map(str::to_owned)));
         } else {
-            let mut taint = json!({"key": key, "effect": effect.with_context(wrong)?});
+            let mut taint =
+                json!({"key": key, "effect": effect.with_context(invalid_taint_message)?});
             if !value.is_empty() {
                 taint.put(&["value"], value);
             }
@@ -88,53 +92,60 @@ fn parse(words: &[String]) -> anyhow::Result<Changes> {
         }
     }
     for (key, effect) in &changes.removed {
-        if changes.set.iter().any(|taint| is_meant(taint, key, effect.as_deref())) {
+        if changes.set.iter().any(|taint| has_key_and_effect(taint, key, effect.as_deref())) {
             bail!("the taint {key:?} is both set and removed; to change it, use --overwrite");
         }
     }
-    if changes == Changes::default() {
+    if changes == TaintChanges::default() {
         bail!("at least one taint update is required, as KEY=VALUE:EFFECT or KEY-");
     }
     Ok(changes)
 }
 
-fn is_meant(taint: &Value, key: &str, effect: Option<&str>) -> bool {
+fn has_key_and_effect(taint: &Value, key: &str, effect: Option<&str>) -> bool {
     taint["key"] == key && effect.is_none_or(|effect| taint["effect"] == effect)
 }
 
 /// Plans the taints of a node. Returns what happened.
-fn plan(node: &Value, changes: &Changes, overwrite: bool) -> anyhow::Result<(Value, &'static str)> {
+fn plan_node_taints(
+    node: &Value,
+    changes: &TaintChanges,
+    overwrite: bool,
+) -> anyhow::Result<(Value, &'static str)> {
     let name = text(&node["metadata"]["name"]);
     let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
     for (key, effect) in &changes.removed {
         let before = taints.len();
-        taints.retain(|taint| !is_meant(taint, key, effect.as_deref()));
+        taints.retain(|taint| !has_key_and_effect(taint, key, effect.as_deref()));
         if taints.len() == before {
             bail!("taint {key:?} not found on node {name}");
         }
     }
-    for wanted in &changes.set {
-        let same =
-            |taint: &Value| taint["key"] == wanted["key"] && taint["effect"] == wanted["effect"];
-        if let Some(existing) = taints.iter().position(same) {
+    for desired in &changes.set {
+        let is_same_taint =
+            |taint: &Value| taint["key"] == desired["key"] && taint["effect"] == desired["effect"];
+        if let Some(existing) = taints.iter().position(is_same_taint) {
             if !overwrite {
                 bail!(
                     "node {name} already has {} taint(s) with same effect(s) and --overwrite is false",
-                    text(&wanted["key"])
+                    text(&desired["key"])
                 );
             }
             taints.remove(existing);
         }
-        taints.push(wanted.clone());
+        taints.push(desired.clone());
     }
-    let done = match () {
-        () if !changes.set.is_empty() && !changes.removed.is_empty() || overwrite => "modified",
-        () if changes.set.is_empty() => "untainted",
-        () => "tainted",
+    let sets_and_removes = !changes.set.is_empty() && !changes.removed.is_empty();
+    let outcome = if sets_and_removes || overwrite {
+        "modified"
+    } else if changes.set.is_empty() {
+        "untainted"
+    } else {
+        "tainted"
     };
     let mut after = node.clone();
     after.put(&["spec", "taints"], taints);
-    Ok((after, done))
+    Ok((after, outcome))
 }
 
 #[cfg(test)]
@@ -159,10 +170,11 @@ mod tests {
         ];
         for (line, overwrite, expected) in cases {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            let planned = parse(&words).and_then(|changes| plan(&node, &changes, overwrite));
-            let planned = planned
-                .ok()
-                .map(|(node, done)| (node["spec"]["taints"].as_array().unwrap().clone(), done));
+            let planned = parse_taint_changes(&words)
+                .and_then(|changes| plan_node_taints(&node, &changes, overwrite));
+            let planned = planned.ok().map(|(node, outcome)| {
+                (node["spec"]["taints"].as_array().unwrap().clone(), outcome)
+            });
             assert_eq!(planned, expected, "{line}");
         }
     }

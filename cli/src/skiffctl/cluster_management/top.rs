@@ -10,23 +10,23 @@ use skiff_api::untyped::items;
 
 use crate::skiffctl::additions::routes;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors::is_not_found;
 use crate::skiffctl::shared::select::{self, Selector};
 use crate::skiffctl::shared::{output, target};
 
 /// Root of the metrics API.
-const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
+const METRICS_API_PATH: &str = "/apis/metrics.k8s.io/v1beta1";
 
 /// `top`.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
     #[command(subcommand)]
-    resource: Resource,
+    resource: TopSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Resource {
+enum TopSubcommand {
     /// Show the CPU and memory use of nodes
     #[command(visible_aliases = ["nodes", "no"])]
     Node(TopFlags),
@@ -73,15 +73,15 @@ struct TopFlags {
 
 /// CPU and memory in use.
 #[derive(Clone, Copy)]
-struct Usage {
+struct ResourceUsage {
     cpu: Quantity,
     memory: Quantity,
 }
 
-impl Usage {
+impl ResourceUsage {
     const ZERO: Self = Self { cpu: Quantity::ZERO, memory: Quantity::ZERO };
 
-    fn of(usage: &Value) -> Self {
+    fn from_json(usage: &Value) -> Self {
         let quantity = |value: &Value| {
             value.as_str().and_then(|text| text.parse().ok()).unwrap_or(Quantity::ZERO)
         };
@@ -93,42 +93,42 @@ impl Usage {
     }
 
     /// Millicores and mebibytes, as `kubectl` prints them.
-    fn cells(self) -> [String; 2] {
+    fn to_table_cells(self) -> [String; 2] {
         [format!("{}m", self.cpu.millis()), format!("{}Mi", self.memory.bytes() / (1 << 20))]
     }
 }
 
 pub(crate) async fn run(session: &Session, args: TopArgs) -> anyhow::Result<()> {
     match args.resource {
-        Resource::Node(flags) => nodes(session, &flags).await,
-        Resource::Pod(flags) => pods(session, &flags).await,
-        Resource::Route(args) => routes::top(session, &args).await,
+        TopSubcommand::Node(flags) => print_node_usage(session, &flags).await,
+        TopSubcommand::Pod(flags) => print_pod_usage(session, &flags).await,
+        TopSubcommand::Route(args) => routes::print_top_routes(session, &args).await,
     }
 }
 
 /// Reads metrics of one object, or of all that are selected.
-async fn metrics(
+async fn read_metrics(
     session: &Session,
     collection: &str,
     flags: &TopFlags,
 ) -> anyhow::Result<Vec<Value>> {
-    let query = select::query(&flags.selector, &flags.field_selector);
+    let query = select::selector_query(&flags.selector, &flags.field_selector);
     let path = match &flags.name {
         Some(_) if !query.is_empty() => bail!("a name cannot go together with a selector"),
-        Some(name) => format!("{collection}/{}", encode(name)),
+        Some(name) => format!("{collection}/{}", percent_encode(name)),
         None => format!("{collection}{query}"),
     };
     match session.get(&path).await {
-        Ok(one) if flags.name.is_some() => Ok(vec![one]),
-        Ok(list) => Ok(target::items(list)),
-        Err(error) if is_not_found(&error) && session.get(METRICS).await.is_err() => {
+        Ok(metric) if flags.name.is_some() => Ok(vec![metric]),
+        Ok(list) => Ok(target::into_list_items(list)),
+        Err(error) if is_not_found(&error) && session.get(METRICS_API_PATH).await.is_err() => {
             bail!("Metrics API not available")
         }
         Err(error) => Err(error),
     }
 }
 
-fn sort<T>(rows: &mut [T], flags: &TopFlags, usage: impl Fn(&T) -> Usage) {
+fn sort_by_usage<T>(rows: &mut [T], flags: &TopFlags, usage: impl Fn(&T) -> ResourceUsage) {
     match flags.sort_by.as_deref() {
         Some("cpu") => rows.sort_by_key(|row| Reverse(usage(row).cpu)),
         Some(_) => rows.sort_by_key(|row| Reverse(usage(row).memory)),
@@ -136,16 +136,16 @@ fn sort<T>(rows: &mut [T], flags: &TopFlags, usage: impl Fn(&T) -> Usage) {
     }
 }
 
-async fn nodes(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
+async fn print_node_usage(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
     if flags.containers || flags.sum {
         bail!("--containers and --sum are for `top pod`");
     }
-    let mut metrics = metrics(session, &format!("{METRICS}/nodes"), flags).await?;
+    let mut metrics = read_metrics(session, &format!("{METRICS_API_PATH}/nodes"), flags).await?;
     if metrics.is_empty() {
         bail!("metrics not available yet");
     }
-    let nodes = target::items(session.get("/api/v1/nodes").await?);
-    sort(&mut metrics, flags, |metric| Usage::of(&metric["usage"]));
+    let nodes = target::into_list_items(session.get("/api/v1/nodes").await?);
+    sort_by_usage(&mut metrics, flags, |metric| ResourceUsage::from_json(&metric["usage"]));
     let mut rows = Vec::new();
     if !flags.no_headers {
         rows.push(
@@ -158,8 +158,9 @@ async fn nodes(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
         let name = &metric["metadata"]["name"];
         let node = nodes.iter().find(|node| node["metadata"]["name"] == *name);
         let field = if flags.show_capacity { "capacity" } else { "allocatable" };
-        let whole = Usage::of(node.map_or(&Value::Null, |node| &node["status"][field]));
-        let usage = Usage::of(&metric["usage"]);
+        let available =
+            ResourceUsage::from_json(node.map_or(&Value::Null, |node| &node["status"][field]));
+        let usage = ResourceUsage::from_json(&metric["usage"]);
         let percent = |part: Quantity, whole: Quantity| {
             if whole.is_zero() {
                 "<unknown>".into()
@@ -167,30 +168,30 @@ async fn nodes(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
                 format!("{}%", (part.as_f64() / whole.as_f64() * 100.0).trunc())
             }
         };
-        let [cpu, memory] = usage.cells();
+        let [cpu, memory] = usage.to_table_cells();
         let name = name.as_str().unwrap_or_default().to_owned();
         rows.push(vec![
             name,
             cpu,
-            percent(usage.cpu, whole.cpu),
+            percent(usage.cpu, available.cpu),
             memory,
-            percent(usage.memory, whole.memory),
+            percent(usage.memory, available.memory),
         ]);
     }
-    print!("{}", output::columns(&rows));
+    print!("{}", output::align_columns(&rows));
     Ok(())
 }
 
-async fn pods(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
+async fn print_pod_usage(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
     if flags.all_namespaces && flags.name.is_some() {
         bail!("a resource cannot be retrieved by name across all namespaces");
     }
     let collection = if flags.all_namespaces {
-        format!("{METRICS}/pods")
+        format!("{METRICS_API_PATH}/pods")
     } else {
-        format!("{METRICS}/namespaces/{}/pods", encode(&session.namespace))
+        format!("{METRICS_API_PATH}/namespaces/{}/pods", percent_encode(&session.namespace))
     };
-    let mut metrics = metrics(session, &collection, flags).await?;
+    let mut metrics = read_metrics(session, &collection, flags).await?;
     if metrics.is_empty() {
         eprintln!("No resources found in {} namespace.", session.namespace);
         return Ok(());
@@ -198,11 +199,11 @@ async fn pods(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
     let usage = |pod: &Value| {
         items(&pod["containers"])
             .iter()
-            .map(|container| Usage::of(&container["usage"]))
-            .fold(Usage::ZERO, Usage::plus)
+            .map(|container| ResourceUsage::from_json(&container["usage"]))
+            .fold(ResourceUsage::ZERO, ResourceUsage::plus)
     };
-    sort(&mut metrics, flags, usage);
-    let row = |pod: &Value, container: Option<&Value>, usage: Usage| {
+    sort_by_usage(&mut metrics, flags, usage);
+    let row = |pod: &Value, container: Option<&Value>, usage: ResourceUsage| {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut row = Vec::new();
         if flags.all_namespaces {
@@ -210,7 +211,7 @@ async fn pods(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
         }
         row.push(text(&pod["metadata"]["name"]));
         row.extend(container.map(|container| text(&container["name"])));
-        row.extend(usage.cells());
+        row.extend(usage.to_table_cells());
         row
     };
     let mut rows = Vec::new();
@@ -223,24 +224,23 @@ async fn pods(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
     for pod in &metrics {
         if flags.containers {
             for container in items(&pod["containers"]) {
-                rows.push(row(pod, Some(container), Usage::of(&container["usage"])));
+                rows.push(row(pod, Some(container), ResourceUsage::from_json(&container["usage"])));
             }
         } else {
             rows.push(row(pod, None, usage(pod)));
         }
     }
     if flags.sum {
-        let sum = metrics.iter().map(usage).fold(Usage::ZERO, Usage::plus);
-        let blank = usize::from(flags.all_namespaces) + usize::from(flags.containers) + 1;
-        let mut last = vec![String::new(); blank];
-        rows.push({
-            let mut rule = last.clone();
-            rule.extend(["________".to_owned(), "________".to_owned()]);
-            rule
-        });
-        last.extend(sum.cells());
-        rows.push(last);
+        let sum = metrics.iter().map(usage).fold(ResourceUsage::ZERO, ResourceUsage::plus);
+        // Leave the name columns empty, and print a separator line above the sum.
+        let name_columns = usize::from(flags.all_namespaces) + usize::from(flags.containers) + 1;
+        let mut sum_row = vec![String::new(); name_columns];
+        let mut separator_row = sum_row.clone();
+        separator_row.extend(["________".to_owned(), "________".to_owned()]);
+        rows.push(separator_row);
+        sum_row.extend(sum.to_table_cells());
+        rows.push(sum_row);
     }
-    print!("{}", output::columns(&rows));
+    print!("{}", output::align_columns(&rows));
     Ok(())
 }

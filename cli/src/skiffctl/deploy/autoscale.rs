@@ -9,7 +9,7 @@ use crate::skiffctl::args::WriteArgs;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
-use crate::skiffctl::shared::write::{Report, create};
+use crate::skiffctl::shared::write::{ResultPrinter, create};
 
 /// `autoscale`.
 #[derive(Debug, Args)]
@@ -42,22 +42,23 @@ pub(crate) struct AutoscaleArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: AutoscaleArgs) -> anyhow::Result<()> {
-    let report = Report::new(&args.write)?;
+    let report = ResultPrinter::new(&args.write)?;
     let kind = session.kinds().await?.find("horizontalpodautoscalers.v2.autoscaling")?;
-    for found in target::find(session, &args.targets, &args.select, false).await? {
-        if !found.kind.subresources.iter().any(|subresource| subresource == "scale") {
-            bail!("cannot autoscale a {}: it has no number of replicas", found.kind.kind);
+    for workload in target::find_objects(session, &args.targets, &args.select, false).await? {
+        if !workload.kind.subresources.iter().any(|subresource| subresource == "scale") {
+            bail!("cannot autoscale a {}: it has no number of replicas", workload.kind.kind);
         }
-        let reference = json!({"apiVersion": found.kind.api_version(), "kind": found.kind.kind, "name": found.name()});
-        let scaler = plan(&args, reference, found.name())?;
-        let made =
-            create(session, &args.write, "autoscale", kind, &found.namespace, scaler).await?;
-        report.show(kind, made, "autoscaled")?;
+        let reference = json!({"apiVersion": workload.kind.api_version(), "kind": workload.kind.kind, "name": workload.name()});
+        let autoscaler = plan_autoscaler(&args, reference, workload.name())?;
+        let created =
+            create(session, &args.write, "autoscale", kind, &workload.namespace, autoscaler)
+                .await?;
+        report.print_result(kind, created, "autoscaled")?;
     }
     Ok(())
 }
 
-fn plan(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow::Result<Value> {
+fn plan_autoscaler(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow::Result<Value> {
     if args.max < 1 {
         bail!("--max={} must be at least 1, max: {}", args.max, args.max);
     }
@@ -68,7 +69,7 @@ fn plan(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow::Result<Va
     let percent =
         args.cpu_percent.filter(|percent| *percent > 0).map(|percent| format!("{percent}%"));
     let cpu = args.cpu.clone().or(percent);
-    for (resource, unit, base, wanted) in
+    for (resource, default_unit, base_unit, wanted) in
         [("cpu", "m", "cores", cpu), ("memory", "Mi", "bytes", args.memory.clone())]
     {
         let Some(wanted) = wanted else { continue };
@@ -77,9 +78,9 @@ fn plan(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow::Result<Va
             Some(Err(_)) => bail!("{wanted:?} is not a percentage"),
             None if wanted.parse::<f64>().is_ok() => {
                 warn(&format!(
-                    "--{resource}={wanted} means {wanted}{unit}, as in kubectl, not {base}; add a unit or %"
+                    "--{resource}={wanted} means {wanted}{default_unit}, as in kubectl, not {base_unit}; add a unit or %"
                 ));
-                json!({"type": "AverageValue", "averageValue": format!("{wanted}{unit}")})
+                json!({"type": "AverageValue", "averageValue": format!("{wanted}{default_unit}")})
             }
             None => json!({"type": "AverageValue", "averageValue": wanted}),
         };

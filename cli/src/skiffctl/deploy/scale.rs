@@ -11,8 +11,10 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::duration;
 use crate::skiffctl::shared::errors::{Failures, is_conflict};
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{ATTEMPTS, MERGE, Report, query};
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{
+    MAX_WRITE_ATTEMPTS, MERGE_PATCH, ResultPrinter, field_manager_query,
+};
 
 /// `scale`.
 #[derive(Debug, Args)]
@@ -43,60 +45,72 @@ pub(crate) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<()
             "the --replicas=COUNT flag is required, and COUNT must be greater than or equal to 0"
         );
     }
-    let limit = duration::parse(&args.timeout)?;
-    let report = Report::new(&args.write)?;
+    let timeout = duration::parse(&args.timeout)?;
+    let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
-    let select = args.select.narrowing_all().by_file_labels();
-    let objects = target::find(session, &args.targets, &select, false).await?;
+    let select = args.select.allow_narrowing_all().by_file_labels();
+    let objects = target::find_objects(session, &args.targets, &select, false).await?;
     if objects.is_empty() {
         bail!("no objects passed to scale; check the selector and the namespace");
     }
-    let version = target::version_of_one(args.resource_version.as_deref(), &objects)?;
-    for mut found in objects {
-        if !found.kind.subresources.iter().any(|subresource| subresource == "scale") {
-            bail!("{} cannot be scaled", found.kind.plural);
+    let version = target::check_resource_version_flag(args.resource_version.as_deref(), &objects)?;
+    for mut workload in objects {
+        if !workload.kind.subresources.iter().any(|subresource| subresource == "scale") {
+            bail!("{} cannot be scaled", workload.kind.plural);
         }
-        if let Err(error) = scale(session, &args, &found, version).await {
+        if let Err(error) = set_replicas(session, &args, &workload, version).await {
             failures.add(error);
             continue;
         }
-        if !limit.is_zero() && args.write.dry_run == DryRun::None {
-            let done = |object: Option<&serde_json::Value>| {
+        if !timeout.is_zero() && args.write.dry_run == DryRun::None {
+            let check_scaled = |object: Option<&serde_json::Value>| {
                 let object = object?;
                 let observed = object["status"]["observedGeneration"].as_i64();
-                let is_new = observed
-                    .is_none_or(|seen| Some(seen) >= object["metadata"]["generation"].as_i64());
-                (is_new && object["status"]["replicas"].as_i64().unwrap_or(0) == args.replicas)
+                let is_status_current = observed.is_none_or(|generation| {
+                    Some(generation) >= object["metadata"]["generation"].as_i64()
+                });
+                (is_status_current
+                    && object["status"]["replicas"].as_i64().unwrap_or(0) == args.replicas)
                     .then_some(())
             };
-            let scaled =
-                wait::watch(session, &found.kind, &found.namespace, found.name(), false, done);
-            let late = || format!("timed out waiting for {:?} to be synced", found.name());
-            tokio::time::timeout(limit, scaled).await.with_context(late)??;
+            let scaled = wait::watch_object_until(
+                session,
+                &workload.kind,
+                &workload.namespace,
+                workload.name(),
+                false,
+                check_scaled,
+            );
+            let timeout_message =
+                || format!("timed out waiting for {:?} to be synced", workload.name());
+            tokio::time::timeout(timeout, scaled).await.with_context(timeout_message)??;
         }
-        if let Some(replicas) = found.object.pointer_mut("/spec/replicas") {
+        if let Some(replicas) = workload.object.pointer_mut("/spec/replicas") {
             *replicas = args.replicas.into();
         }
-        report.show(&found.kind, found.object, "scaled")?;
+        report.print_result(&workload.kind, workload.object, "scaled")?;
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// Sets the replicas of one object if the preconditions hold at the time of the write.
-async fn scale(
+async fn set_replicas(
     session: &Session,
     args: &ScaleArgs,
-    found: &Found,
+    found: &FoundObject,
     version: Option<&str>,
 ) -> anyhow::Result<()> {
-    let path = found.path_of(Some("scale"));
-    for _ in 0..ATTEMPTS {
+    let path = found.subresource_path(Some("scale"));
+    for _ in 0..MAX_WRITE_ATTEMPTS {
         let mut patch = json!({"spec": {"replicas": args.replicas}});
         if let Some(expected) = args.current_replicas.filter(|expected| *expected != -1) {
             let scale = session.get(&path).await?;
-            let now = scale["spec"]["replicas"].as_i64().unwrap_or(0);
-            if now != expected {
-                bail!("Expected replicas to be {expected}, was {now}: {}", found.shown());
+            let current = scale["spec"]["replicas"].as_i64().unwrap_or(0);
+            if current != expected {
+                bail!(
+                    "Expected replicas to be {expected}, was {current}: {}",
+                    found.type_and_name()
+                );
             }
             patch.put(
                 &["metadata", "resourceVersion"],
@@ -109,10 +123,17 @@ async fn scale(
         if args.write.dry_run == DryRun::Client {
             return Ok(());
         }
-        match session.patch(&(path.clone() + &query(&args.write, "scale")), MERGE, &patch).await {
+        match session
+            .patch(
+                &(path.clone() + &field_manager_query(&args.write, "scale")),
+                MERGE_PATCH,
+                &patch,
+            )
+            .await
+        {
             Err(error) if version.is_none() && is_conflict(&error) => {}
             patched => return patched.map(drop),
         }
     }
-    bail!("others keep changing {}; try again", found.shown())
+    bail!("others keep changing {}; try again", found.type_and_name())
 }

@@ -4,7 +4,7 @@ use clap::Args;
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
-use crate::skiffctl::shared::output::columns;
+use crate::skiffctl::shared::output::align_columns;
 
 /// `api-resources`.
 #[derive(Debug, Args)]
@@ -40,29 +40,30 @@ pub(crate) struct ApiResourcesArgs {
 pub(crate) struct ApiVersionsArgs {}
 
 pub(crate) async fn run(session: &Session, args: ApiResourcesArgs) -> anyhow::Result<()> {
-    let contains = |all: &[String], wanted: &[String]| wanted.iter().all(|one| all.contains(one));
+    let contains_all =
+        |all: &[String], wanted: &[String]| wanted.iter().all(|item| all.contains(item));
     let is_wanted = |kind: &&Kind| {
-        kind.listed
+        kind.is_listed
             && args.namespaced.is_none_or(|namespaced| kind.namespaced == namespaced)
             && args.api_group.as_ref().is_none_or(|group| kind.group == *group)
-            && contains(&kind.verbs, &args.verbs)
-            && contains(&kind.categories, &args.categories)
+            && contains_all(&kind.verbs, &args.verbs)
+            && contains_all(&kind.categories, &args.categories)
     };
     let kinds = session.kinds().await?;
-    let mut found: Vec<&Kind> = Vec::new();
+    let mut shown_kinds: Vec<&Kind> = Vec::new();
     for kind in kinds.0.iter().filter(is_wanted) {
         // Only the preferred version of a group is shown.
-        if !found.iter().any(|known| known.full_plural() == kind.full_plural()) {
-            found.push(kind);
+        if !shown_kinds.iter().any(|known| known.plural_with_group() == kind.plural_with_group()) {
+            shown_kinds.push(kind);
         }
     }
     match args.sort_by.as_deref() {
-        Some("kind") => found.sort_by_key(|kind| kind.kind.clone()),
-        Some(_) => found.sort_by_key(|kind| kind.plural.clone()),
-        None => found.sort_by_key(|kind| (kind.group.clone(), kind.plural.clone())),
+        Some("kind") => shown_kinds.sort_by_key(|kind| kind.kind.clone()),
+        Some(_) => shown_kinds.sort_by_key(|kind| kind.plural.clone()),
+        None => shown_kinds.sort_by_key(|kind| (kind.group.clone(), kind.plural.clone())),
     }
     if args.output.as_deref() == Some("name") {
-        found.iter().for_each(|kind| println!("{}", kind.full_plural()));
+        shown_kinds.iter().for_each(|kind| println!("{}", kind.plural_with_group()));
         return Ok(());
     }
     let wide = args.output.is_some();
@@ -72,7 +73,7 @@ pub(crate) async fn run(session: &Session, args: ApiResourcesArgs) -> anyhow::Re
             ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "VERBS", "CATEGORIES"];
         rows.push(names.map(str::to_owned)[..if wide { 7 } else { 5 }].to_vec());
     }
-    for kind in found {
+    for kind in shown_kinds {
         let mut row = vec![
             kind.plural.clone(),
             kind.short_names.join(","),
@@ -85,11 +86,14 @@ pub(crate) async fn run(session: &Session, args: ApiResourcesArgs) -> anyhow::Re
         }
         rows.push(row);
     }
-    print!("{}", columns(&rows));
+    print!("{}", align_columns(&rows));
     Ok(())
 }
 
-pub(crate) async fn versions(session: &Session, _: ApiVersionsArgs) -> anyhow::Result<()> {
+pub(crate) async fn print_api_versions(
+    session: &Session,
+    _: ApiVersionsArgs,
+) -> anyhow::Result<()> {
     let mut versions: Vec<String> =
         session.kinds().await?.0.iter().map(Kind::api_version).collect();
     versions.sort();

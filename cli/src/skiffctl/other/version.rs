@@ -19,12 +19,12 @@ pub(crate) struct VersionArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: VersionArgs) -> anyhow::Result<()> {
-    let own = concat!("v", env!("CARGO_PKG_VERSION"));
+    let client_version = concat!("v", env!("CARGO_PKG_VERSION"));
     if args.output.is_none() {
-        println!("Client Version: {own}");
+        println!("Client Version: {client_version}");
     }
     let server = if args.client { None } else { Some(session.get("/version").await?) };
-    let mut versions = json!({"clientVersion": {"gitVersion": own}});
+    let mut versions = json!({"clientVersion": {"gitVersion": client_version}});
     match (server, args.output.as_deref()) {
         (Some(server), None) => {
             println!("Server Version: {}", server["gitVersion"].as_str().unwrap_or("unknown"));

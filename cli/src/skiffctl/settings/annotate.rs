@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::label::{ChangeArgs, write};
+use super::label::{ChangeArgs, update_labels_or_annotations};
 use crate::skiffctl::shared::connect::Session;
 
 /// `annotate`.
@@ -13,5 +13,5 @@ pub(crate) struct AnnotateArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: AnnotateArgs) -> anyhow::Result<()> {
-    write(session, args.change, "annotate", "annotations").await
+    update_labels_or_annotations(session, args.change, "annotate", "annotations").await
 }

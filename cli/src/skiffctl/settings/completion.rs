@@ -14,7 +14,7 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 
 /// Time for the server's answer: a prompt must not hang.
-const LIMIT: Duration = Duration::from_secs(2);
+const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `completion`.
 #[derive(Debug, Args)]
@@ -40,11 +40,11 @@ pub(crate) struct CompleteArgs {
 }
 
 /// The script of a shell by its name.
-pub(crate) fn script(shell: &str) -> Option<&'static str> {
-    Shell::from_str(shell, true).ok().map(text)
+pub(crate) fn script_for_shell_name(shell: &str) -> Option<&'static str> {
+    Shell::from_str(shell, true).ok().map(completion_script)
 }
 
-fn text(shell: Shell) -> &'static str {
+fn completion_script(shell: Shell) -> &'static str {
     match shell {
         Shell::Bash => {
             r#"# bash completion of skiffctl
@@ -82,34 +82,35 @@ complete -c skiffctl -a '(set -l words (commandline -opc) (commandline -ct); ski
 }
 
 pub(crate) async fn run(_: &Session, args: CompletionArgs) -> anyhow::Result<()> {
-    Ok(std::io::stdout().write_all(text(args.shell).as_bytes())?)
+    Ok(std::io::stdout().write_all(completion_script(args.shell).as_bytes())?)
 }
 
 /// Prints candidates for the last word, with a description after a tab.
-pub(crate) async fn complete(session: &Session, args: CompleteArgs) -> anyhow::Result<()> {
+pub(crate) async fn print_completions(session: &Session, args: CompleteArgs) -> anyhow::Result<()> {
     let mut words = args.words;
     let current = words.pop().unwrap_or_default();
     let mut root = Cli::command();
     root.build();
-    let line = Line::read(&root, &words);
-    let candidates = match line.plan(&current) {
-        Wanted::Words(words) => words,
+    let line = PartialCommandLine::parse(&root, &words);
+    let candidates = match line.plan_completion(&current) {
+        CompletionSource::Words(words) => words,
         wanted => {
             // The flags of the line choose cluster and namespace.
-            let global = line.global(&words);
+            let global = line.connection_flags(&words);
             let opened;
             let session = if global.is_empty() {
                 session
             } else {
                 opened = Session::open(
-                    &crate::skiffctl::args::global_of(&global),
+                    &crate::skiffctl::args::parse_global_flags(&global),
                     crate::skiffctl::args::DryRun::Client,
                 )
                 .await;
                 &opened
             };
-            let asked = tokio::time::timeout(LIMIT, ask(session, &wanted)).await;
-            asked.ok().and_then(Result::ok).unwrap_or_default()
+            let fetched =
+                tokio::time::timeout(SERVER_TIMEOUT, fetch_candidates(session, &wanted)).await;
+            fetched.ok().and_then(Result::ok).unwrap_or_default()
         }
     };
     let mut stdout = std::io::stdout().lock();
@@ -128,7 +129,7 @@ type Candidate = (String, String);
 
 /// Candidates, or what to ask the server for.
 #[derive(Debug, PartialEq)]
-enum Wanted {
+enum CompletionSource {
     Words(Vec<Candidate>),
     Types,
     /// Names of a type; whether they begin with the type.
@@ -137,26 +138,32 @@ enum Wanted {
 }
 
 /// The words before the current one.
-struct Line<'a> {
+struct PartialCommandLine<'a> {
     command: &'a Command,
-    path: Vec<&'a str>,
+    subcommand_path: Vec<&'a str>,
     positional: Vec<String>,
     /// A flag whose value comes next.
-    open: Option<String>,
+    flag_awaiting_value: Option<String>,
 }
 
-impl<'a> Line<'a> {
-    fn read(root: &'a Command, words: &[String]) -> Self {
-        let mut line = Self { command: root, path: Vec::new(), positional: Vec::new(), open: None };
+impl<'a> PartialCommandLine<'a> {
+    fn parse(root: &'a Command, words: &[String]) -> Self {
+        let mut line = Self {
+            command: root,
+            subcommand_path: Vec::new(),
+            positional: Vec::new(),
+            flag_awaiting_value: None,
+        };
         for word in words {
-            if line.open.take().is_some() {
+            if line.flag_awaiting_value.take().is_some() {
                 continue;
             }
             if word.starts_with('-') {
-                line.open = line.flag(word).filter(|_| !word.contains('='));
-            } else if let Some(below) = line.command.find_subcommand(word) {
-                line.command = below;
-                line.path.push(below.get_name());
+                line.flag_awaiting_value =
+                    line.id_of_flag_with_value(word).filter(|_| !word.contains('='));
+            } else if let Some(subcommand) = line.command.find_subcommand(word) {
+                line.command = subcommand;
+                line.subcommand_path.push(subcommand.get_name());
             } else {
                 line.positional.push(word.clone());
             }
@@ -165,96 +172,103 @@ impl<'a> Line<'a> {
     }
 
     /// Name of a flag that takes a value.
-    fn flag(&self, word: &str) -> Option<String> {
+    fn id_of_flag_with_value(&self, word: &str) -> Option<String> {
         let arg = self.command.get_arguments().find(|arg| {
             let long = arg.get_long().is_some_and(|long| word == format!("--{long}"));
             long || arg.get_short().is_some_and(|short| word == format!("-{short}"))
         })?;
-        let takes = arg.get_action().takes_values();
-        takes.then(|| arg.get_id().to_string())
+        let takes_value = arg.get_action().takes_values();
+        takes_value.then(|| arg.get_id().to_string())
     }
 
     /// The global flags among the words.
-    fn global(&self, words: &[String]) -> Vec<String> {
+    fn connection_flags(&self, words: &[String]) -> Vec<String> {
         let names = ["kubeconfig", "context", "namespace", "cluster", "user", "server"];
-        let mut found = Vec::new();
-        for (place, word) in words.iter().enumerate() {
+        let mut flags = Vec::new();
+        for (index, word) in words.iter().enumerate() {
             let (flag, value) = match word.split_once('=') {
                 Some((flag, value)) => (flag, Some(value.to_owned())),
-                None => (word.as_str(), words.get(place + 1).cloned()),
+                None => (word.as_str(), words.get(index + 1).cloned()),
             };
-            if let Some((name, value)) = self.flag(flag).zip(value)
+            if let Some((name, value)) = self.id_of_flag_with_value(flag).zip(value)
                 && names.contains(&name.as_str())
             {
-                found.push(format!("--{name}={value}"));
+                flags.push(format!("--{name}={value}"));
             }
         }
-        found
+        flags
     }
 
-    fn plan(&self, current: &str) -> Wanted {
-        if let Some(flag) = &self.open {
+    fn plan_completion(&self, current: &str) -> CompletionSource {
+        if let Some(flag) = &self.flag_awaiting_value {
             return match flag.as_str() {
-                "namespace" => Wanted::Names("namespaces".into(), false),
-                "context" => Wanted::Contexts,
-                "node" => Wanted::Names("nodes".into(), false),
-                _ => Wanted::Words(self.values(flag)),
+                "namespace" => CompletionSource::Names("namespaces".into(), false),
+                "context" => CompletionSource::Contexts,
+                "node" => CompletionSource::Names("nodes".into(), false),
+                _ => CompletionSource::Words(self.possible_flag_values(flag)),
             };
         }
         if let Some((flag, _)) = current.split_once('=').filter(|_| current.starts_with("--")) {
-            let values = self.flag(flag).map(|name| self.values(&name)).unwrap_or_default();
+            let values = self
+                .id_of_flag_with_value(flag)
+                .map(|name| self.possible_flag_values(&name))
+                .unwrap_or_default();
             let with_flag = |(value, about)| (format!("{flag}={value}"), about);
-            return Wanted::Words(values.into_iter().map(with_flag).collect());
+            return CompletionSource::Words(values.into_iter().map(with_flag).collect());
         }
         if current.starts_with('-') {
             let flags = self.command.get_arguments().filter(|arg| !arg.is_hide_set());
-            let flags = flags
-                .filter_map(|arg| Some((format!("--{}", arg.get_long()?), help(arg.get_help()))));
-            return Wanted::Words(flags.collect());
+            let flags = flags.filter_map(|arg| {
+                Some((format!("--{}", arg.get_long()?), help_as_plain_text(arg.get_help())))
+            });
+            return CompletionSource::Words(flags.collect());
         }
-        let below: Vec<Candidate> = self
+        let subcommands: Vec<Candidate> = self
             .command
             .get_subcommands()
             .filter(|command| !command.is_hide_set())
-            .map(|command| (command.get_name().to_owned(), help(command.get_about())))
+            .map(|command| (command.get_name().to_owned(), help_as_plain_text(command.get_about())))
             .collect();
-        if !below.is_empty() && self.positional.is_empty() && self.path != ["service"] {
-            return Wanted::Words(below);
+        if !subcommands.is_empty()
+            && self.positional.is_empty()
+            && self.subcommand_path != ["service"]
+        {
+            return CompletionSource::Words(subcommands);
         }
         let first = self.positional.first();
-        match self.path.as_slice() {
+        match self.subcommand_path.as_slice() {
             ["logs" | "exec" | "attach" | "port-forward" | "cp" | "debug" | "trace"]
             | ["top", "pod"]
                 if first.is_none() =>
             {
                 match current.split_once('/') {
-                    Some((kind, _)) => Wanted::Names(kind.into(), true),
-                    None => Wanted::Names("pods".into(), false),
+                    Some((kind, _)) => CompletionSource::Names(kind.into(), true),
+                    None => CompletionSource::Names("pods".into(), false),
                 }
             }
             ["cordon" | "uncordon" | "drain"] | ["top", "node"] => {
-                Wanted::Names("nodes".into(), false)
+                CompletionSource::Names("nodes".into(), false)
             }
-            ["service"] => Wanted::Names("services".into(), false),
+            ["service"] => CompletionSource::Names("services".into(), false),
             ["config", "use-context" | "delete-context" | "rename-context" | "get-contexts"] => {
-                Wanted::Contexts
+                CompletionSource::Contexts
             }
             [
                 "explain" | "get" | "describe" | "delete" | "edit" | "patch" | "label" | "annotate"
                 | "taint" | "scale" | "autoscale" | "expose" | "wait" | "rollout" | "set",
                 ..,
             ] => match (current.split_once('/'), first) {
-                (Some((kind, _)), _) => Wanted::Names(kind.into(), true),
-                (None, None) => Wanted::Types,
-                (None, Some(kind)) if kind.contains('/') => Wanted::Types,
-                (None, Some(kind)) => Wanted::Names(kind.clone(), false),
+                (Some((kind, _)), _) => CompletionSource::Names(kind.into(), true),
+                (None, None) => CompletionSource::Types,
+                (None, Some(kind)) if kind.contains('/') => CompletionSource::Types,
+                (None, Some(kind)) => CompletionSource::Names(kind.clone(), false),
             },
-            _ => Wanted::Words(Vec::new()),
+            _ => CompletionSource::Words(Vec::new()),
         }
     }
 
     /// Possible values of a flag.
-    fn values(&self, flag: &str) -> Vec<Candidate> {
+    fn possible_flag_values(&self, flag: &str) -> Vec<Candidate> {
         if flag == "output" {
             let formats =
                 ["json", "yaml", "name", "wide", "jsonpath=", "go-template=", "custom-columns="];
@@ -266,29 +280,33 @@ impl<'a> Line<'a> {
     }
 }
 
-fn help(text: Option<&clap::builder::StyledStr>) -> String {
+fn help_as_plain_text(text: Option<&clap::builder::StyledStr>) -> String {
     text.map(ToString::to_string).unwrap_or_default()
 }
 
 /// Asks the cluster or the kubeconfig for candidates.
-async fn ask(session: &Session, wanted: &Wanted) -> anyhow::Result<Vec<Candidate>> {
+async fn fetch_candidates(
+    session: &Session,
+    wanted: &CompletionSource,
+) -> anyhow::Result<Vec<Candidate>> {
     let plain = |word: String| (word, String::new());
     Ok(match wanted {
-        Wanted::Words(words) => words.clone(),
-        Wanted::Types => {
-            let kinds = session.kinds().await?.0.iter().filter(|kind| kind.listed);
+        CompletionSource::Words(words) => words.clone(),
+        CompletionSource::Types => {
+            let kinds = session.kinds().await?.0.iter().filter(|kind| kind.is_listed);
             kinds.map(|kind| (kind.plural.clone(), kind.kind.clone())).collect()
         }
-        Wanted::Contexts => {
+        CompletionSource::Contexts => {
             let file = crate::skiffctl::shared::kubeconfig::load(&session.global)?;
             let contexts = file.map(|file| file.contexts).unwrap_or_default();
             contexts.into_iter().map(|context| plain(context.name)).collect()
         }
-        Wanted::Names(word, typed) => {
-            let kind = session.kinds().await?.find(word)?;
+        CompletionSource::Names(type_name, has_type_prefix) => {
+            let kind = session.kinds().await?.find(type_name)?;
             let found =
-                target::list(session, kind, &session.namespace, &SelectArgs::default()).await?;
-            let prefix = if *typed { format!("{word}/") } else { String::new() };
+                target::list_selected(session, kind, &session.namespace, &SelectArgs::default())
+                    .await?;
+            let prefix = if *has_type_prefix { format!("{type_name}/") } else { String::new() };
             found.iter().map(|found| plain(format!("{prefix}{}", found.name()))).collect()
         }
     })
@@ -298,32 +316,32 @@ async fn ask(session: &Session, wanted: &Wanted) -> anyhow::Result<Vec<Candidate
 mod tests {
     use super::*;
 
-    fn plan(line: &str) -> Wanted {
+    fn plan_completion_for(line: &str) -> CompletionSource {
         let mut root = Cli::command();
         root.build();
         let mut words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let current = words.pop().unwrap();
-        Line::read(&root, &words).plan(&current)
+        PartialCommandLine::parse(&root, &words).plan_completion(&current)
     }
 
     #[test]
     fn the_line_decides_what_is_wanted() {
-        let names = |kind: &str, typed| Wanted::Names(kind.into(), typed);
+        let names = |kind: &str, typed| CompletionSource::Names(kind.into(), typed);
         let cases = [
-            ("get ", Wanted::Types),
-            ("get po", Wanted::Types),
+            ("get ", CompletionSource::Types),
+            ("get po", CompletionSource::Types),
             ("get pods ", names("pods", false)),
             ("get pods a ", names("pods", false)),
             ("get pods/", names("pods", true)),
             ("-n web logs ", names("pods", false)),
             ("logs deploy/", names("deploy", true)),
             ("get pods -n ", names("namespaces", false)),
-            ("rollout status ", Wanted::Types),
+            ("rollout status ", CompletionSource::Types),
             ("drain ", names("nodes", false)),
-            ("config use-context ", Wanted::Contexts),
+            ("config use-context ", CompletionSource::Contexts),
         ];
         for (line, expected) in cases {
-            assert_eq!(plan(line), expected, "{line}");
+            assert_eq!(plan_completion_for(line), expected, "{line}");
         }
         for (line, expected) in [
             ("", "get"),
@@ -333,7 +351,9 @@ mod tests {
             ("get --output=", "--output=yaml"),
             ("create ", "deployment"),
         ] {
-            let Wanted::Words(words) = plan(line) else { panic!("{line}") };
+            let CompletionSource::Words(words) = plan_completion_for(line) else {
+                panic!("{line}")
+            };
             assert!(words.iter().any(|(word, _)| word == expected), "{line}: {words:?}");
         }
     }

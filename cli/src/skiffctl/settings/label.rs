@@ -10,7 +10,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
-use crate::skiffctl::shared::write::{Report, update};
+use crate::skiffctl::shared::write::{ResultPrinter, update};
 
 /// `label`.
 #[derive(Debug, Args)]
@@ -43,35 +43,35 @@ pub(crate) struct ChangeArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: LabelArgs) -> anyhow::Result<()> {
-    write(session, args.change, "label", "labels").await
+    update_labels_or_annotations(session, args.change, "label", "labels").await
 }
 
 /// Changes `field` of the objects' metadata, for the verb `verb`.
-pub(crate) async fn write(
+pub(crate) async fn update_labels_or_annotations(
     session: &Session,
     args: ChangeArgs,
     verb: &str,
     field: &str,
 ) -> anyhow::Result<()> {
-    let (targets, changes) = split(&args.words)?;
+    let (targets, changes) = split_targets_and_changes(&args.words)?;
     if changes.is_empty() && !args.list {
-        let one = field.trim_end_matches('s');
-        bail!("at least one {one} update is required, as KEY=VALUE or KEY-");
+        let singular = field.trim_end_matches('s');
+        bail!("at least one {singular} update is required, as KEY=VALUE or KEY-");
     }
     if args.list && args.write.output.is_some() {
         bail!("--list and --output cannot go together; leave one out");
     }
-    let report = Report::new(&args.write)?;
+    let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
-    let objects = target::find(session, &targets, &args.select, args.local).await?;
-    let version = target::version_of_one(args.resource_version.as_deref(), &objects)?;
-    let several = objects.len() > 1 || args.select.selects();
+    let objects = target::find_objects(session, &targets, &args.select, args.local).await?;
+    let version = target::check_resource_version_flag(args.resource_version.as_deref(), &objects)?;
+    let several = objects.len() > 1 || args.select.has_selector_or_all();
     for mut found in objects {
-        let changed = change(&found.object, field, &changes, args.overwrite);
+        let changed = object_with_changes(&found.object, field, &changes, args.overwrite);
         let (mut after, done) = match changed {
             Ok(changed) => changed,
             Err(error) => {
-                failures.add(error.context(found.shown()));
+                failures.add(error.context(found.type_and_name()));
                 continue;
             }
         };
@@ -101,18 +101,18 @@ pub(crate) async fn write(
             update(session, &args.write, verb, &found, &after).await
         };
         match sent {
-            Ok(object) => report.show(&found.kind, object, done)?,
+            Ok(object) => report.print_result(&found.kind, object, done)?,
             Err(error) => failures.add(error),
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// A value to set, or `None` to remove the key.
-type Change = (String, Option<String>);
+type KeyChange = (String, Option<String>);
 
 /// Separates the objects from `KEY=VALUE` and `KEY-`.
-fn split(words: &[String]) -> anyhow::Result<(Vec<String>, Vec<Change>)> {
+fn split_targets_and_changes(words: &[String]) -> anyhow::Result<(Vec<String>, Vec<KeyChange>)> {
     let is_change = |word: &String| word.contains('=') || word.ends_with('-');
     let start = words.iter().position(is_change).unwrap_or(words.len());
     let (targets, changes) = words.split_at(start);
@@ -127,12 +127,12 @@ fn split(words: &[String]) -> anyhow::Result<(Vec<String>, Vec<Change>)> {
                 Ok((key.to_owned(), None))
             }
         })
-        .collect::<anyhow::Result<Vec<Change>>>()?;
-    for (place, (key, value)) in changes.iter().enumerate() {
-        let twice = changes[..place]
+        .collect::<anyhow::Result<Vec<KeyChange>>>()?;
+    for (index, (key, value)) in changes.iter().enumerate() {
+        let is_set_and_removed = changes[..index]
             .iter()
             .any(|(other, before)| other == key && before.is_some() != value.is_some());
-        if twice {
+        if is_set_and_removed {
             bail!("can not both modify and remove {key:?} in the same command");
         }
     }
@@ -140,10 +140,10 @@ fn split(words: &[String]) -> anyhow::Result<(Vec<String>, Vec<Change>)> {
 }
 
 /// Changes the labels (or annotations) of an object. Returns what happened.
-fn change(
+fn object_with_changes(
     object: &Value,
     field: &str,
-    changes: &[Change],
+    changes: &[KeyChange],
     overwrite: bool,
 ) -> anyhow::Result<(Value, &'static str)> {
     let before = object["metadata"][field].as_object().cloned().unwrap_or_default();
@@ -164,11 +164,14 @@ fn change(
             (None, None) => {}
         }
     }
-    let done = match () {
-        () if field == "annotations" => "annotated",
-        () if after == before => "not labeled",
-        () if changes.iter().all(|(_, value)| value.is_none()) => "unlabeled",
-        () => "labeled",
+    let done = if field == "annotations" {
+        "annotated"
+    } else if after == before {
+        "not labeled"
+    } else if changes.iter().all(|(_, value)| value.is_none()) {
+        "unlabeled"
+    } else {
+        "labeled"
     };
     let mut changed = object.clone();
     // An empty map stays: its removal would take along the keys that others add meanwhile.
@@ -190,13 +193,13 @@ mod tests {
 
     #[test]
     fn changes_follow_the_objects() {
-        let (targets, changes) = split(&words("pod a b=c d- e=")).unwrap();
+        let (targets, changes) = split_targets_and_changes(&words("pod a b=c d- e=")).unwrap();
         assert_eq!(targets, ["pod", "a"]);
         let expected = [("b", Some("c")), ("d", None), ("e", Some(""))]
             .map(|(key, value)| (key.to_owned(), value.map(str::to_owned)));
         assert_eq!(changes, expected);
         for line in ["pod a b=c d", "pod a =c", "pod a b=c b-"] {
-            assert!(split(&words(line)).is_err(), "{line}");
+            assert!(split_targets_and_changes(&words(line)).is_err(), "{line}");
         }
     }
 
@@ -212,8 +215,8 @@ mod tests {
             ("p z-", false, Ok((json!({"x": "1"}), "not labeled"))),
         ];
         for (line, overwrite, expected) in cases {
-            let (_, changes) = split(&words(line)).unwrap();
-            let changed = change(&object, "labels", &changes, overwrite);
+            let (_, changes) = split_targets_and_changes(&words(line)).unwrap();
+            let changed = object_with_changes(&object, "labels", &changes, overwrite);
             let changed =
                 changed.map(|(object, done)| (object["metadata"]["labels"].clone(), done));
             assert_eq!(

@@ -20,9 +20,9 @@ use super::{duration, kubeconfig, origin, request};
 use crate::skiffctl::args::{DryRun, GlobalArgs};
 
 /// Number of repetitions of a request that the server asks for.
-const RETRIES: usize = 10;
+const MAX_RETRIES: usize = 10;
 /// Names this program in traces and audit logs. The client does not add it, since proxies use that.
-const PROGRAM: HeaderValue =
+const SKIFFCTL_USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("skiffctl/v", env!("CARGO_PKG_VERSION")));
 
 /// Client, namespace, and the server's resource types.
@@ -39,17 +39,21 @@ pub(crate) struct Session {
     client: OnceLock<Result<Client, String>>,
     kinds: tokio::sync::OnceCell<Kinds>,
     /// Types that the manifests so far define; the server may not have them yet.
-    defined: Mutex<Kinds>,
+    kinds_from_crds: Mutex<Kinds>,
     /// Warnings that were printed.
-    warned: Mutex<BTreeSet<String>>,
+    printed_warnings: Mutex<BTreeSet<String>>,
 }
 
 impl Session {
     /// Reads the kubeconfig. Without a usable one, the first request fails: some
     /// commands send none.
     pub(crate) async fn open(global: &GlobalArgs, dry_run: DryRun) -> Self {
-        let opened = kubeconfig::resolve(global).await;
-        Self::new(global, dry_run, opened.map_err(|it| origin::explain_kubeconfig(global, it)))
+        let opened = kubeconfig::resolve_client_config(global).await;
+        Self::new(
+            global,
+            dry_run,
+            opened.map_err(|error| origin::explain_kubeconfig_error(global, error)),
+        )
     }
 
     /// A session for `config`, which reads the files itself. A pipe can be read only once.
@@ -58,23 +62,28 @@ impl Session {
     }
 
     fn new(global: &GlobalArgs, dry_run: DryRun, opened: anyhow::Result<kube::Config>) -> Self {
-        let context = opened.as_ref().ok().map(|config| config.default_namespace.as_str());
-        let context = context.filter(|namespace| !namespace.is_empty());
+        let context_namespace =
+            opened.as_ref().ok().map(|config| config.default_namespace.as_str());
+        let context_namespace = context_namespace.filter(|namespace| !namespace.is_empty());
         Self {
             global: global.clone(),
-            namespace: global.given_namespace().or(context).unwrap_or("default").to_owned(),
+            namespace: global
+                .given_namespace()
+                .or(context_namespace)
+                .unwrap_or("default")
+                .to_owned(),
             dry_run,
             config: opened.map_err(|error| format!("{error:#}")),
             client: OnceLock::new(),
             kinds: tokio::sync::OnceCell::new(),
-            defined: Mutex::default(),
-            warned: Mutex::default(),
+            kinds_from_crds: Mutex::default(),
+            printed_warnings: Mutex::default(),
         }
     }
 
     /// A session for one more command on this connection; it reads the types anew.
     /// `namespace`, unless it is empty, is the default for objects that name none.
-    pub(crate) fn renewed(&self, namespace: &str, dry_run: DryRun) -> Self {
+    pub(crate) fn for_next_command(&self, namespace: &str, dry_run: DryRun) -> Self {
         let mut global = self.global.clone();
         global.namespace = None;
         let namespace = if namespace.is_empty() { self.namespace.as_str() } else { namespace };
@@ -84,7 +93,7 @@ impl Session {
 
     /// The server's warnings since the last call.
     pub(crate) fn take_warnings(&self) -> BTreeSet<String> {
-        std::mem::take(&mut *self.warned.lock())
+        std::mem::take(&mut *self.printed_warnings.lock())
     }
 
     /// The bare client, for streams and proxies. It knows no dry run, so none gets it.
@@ -92,22 +101,22 @@ impl Session {
         if self.dry_run != DryRun::None {
             bail!("this command needs a direct connection; run it without --dry-run");
         }
-        self.connection()
+        self.get_or_build_client()
     }
 
-    fn connection(&self) -> anyhow::Result<&Client> {
+    fn get_or_build_client(&self) -> anyhow::Result<&Client> {
         let config = self.config.as_ref().map_err(|why| anyhow!("{why}"))?;
-        let build = || kubeconfig::client(config).map_err(|error| format!("{error:#}"));
+        let build = || kubeconfig::build_client(config).map_err(|error| format!("{error:#}"));
         self.client.get_or_init(build).as_ref().map_err(|why| anyhow!("{why}"))
     }
 
-    pub(crate) fn server(&self) -> anyhow::Result<&http::Uri> {
+    pub(crate) fn server_url(&self) -> anyhow::Result<&http::Uri> {
         self.config.as_ref().map(|config| &config.cluster_url).map_err(|why| anyhow!("{why}"))
     }
 
     /// Whether warnings have to fail the command.
     pub(crate) fn must_fail_for_warnings(&self) -> bool {
-        self.global.warnings_as_errors && !self.warned.lock().is_empty()
+        self.global.warnings_as_errors && !self.printed_warnings.lock().is_empty()
     }
 
     /// The server's resource types, requested once.
@@ -120,9 +129,12 @@ impl Session {
     pub(crate) async fn kind_of(&self, object: &Value, local: bool) -> anyhow::Result<Kind> {
         if !local {
             let served = self.kinds().await?;
-            let mut defined = self.defined.lock();
-            defined.0.extend(Kind::defined_by(object));
-            return served.of(object).or_else(|_| defined.of(object)).cloned();
+            let mut from_crds = self.kinds_from_crds.lock();
+            from_crds.0.extend(Kind::defined_by_crd(object));
+            return served
+                .find_for_object(object)
+                .or_else(|_| from_crds.find_for_object(object))
+                .cloned();
         }
         let text = |key: &str| object[key].as_str().unwrap_or_default();
         let api_version = text("apiVersion");
@@ -135,28 +147,28 @@ impl Session {
     }
 
     /// Sends a request and returns its JSON response.
-    pub(crate) async fn call(
+    pub(crate) async fn request_json(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        let kind = if method == Method::PATCH {
+        let content_type = if method == Method::PATCH {
             "application/merge-patch+json"
         } else {
             "application/json"
         };
-        self.send(method, path, kind, "application/json", body).await
+        self.send_with_media_types(method, path, content_type, "application/json", body).await
     }
 
     /// Sends a GET request and returns its JSON response.
     pub(crate) async fn get(&self, path: &str) -> anyhow::Result<Value> {
-        self.call(Method::GET, path, None).await
+        self.request_json(Method::GET, path, None).await
     }
 
     /// Sends a GET request with an `Accept` header.
-    pub(crate) async fn get_as(&self, path: &str, accept: &str) -> anyhow::Result<Value> {
-        self.send(Method::GET, path, "application/json", accept, None).await
+    pub(crate) async fn get_with_accept(&self, path: &str, accept: &str) -> anyhow::Result<Value> {
+        self.send_with_media_types(Method::GET, path, "application/json", accept, None).await
     }
 
     /// Sends a patch of this content type.
@@ -166,11 +178,18 @@ impl Session {
         content_type: &str,
         body: &Value,
     ) -> anyhow::Result<Value> {
-        self.send(Method::PATCH, path, content_type, "application/json", Some(body)).await
+        self.send_with_media_types(
+            Method::PATCH,
+            path,
+            content_type,
+            "application/json",
+            Some(body),
+        )
+        .await
     }
 
     /// Sends a GET request with a streaming response.
-    pub(crate) async fn stream(
+    pub(crate) async fn get_stream(
         &self,
         path: &str,
         accept: &str,
@@ -178,10 +197,11 @@ impl Session {
         request::check_path(path)?;
         let request = Request::get(path)
             .header("Accept", accept)
-            .header(USER_AGENT, PROGRAM)
+            .header(USER_AGENT, SKIFFCTL_USER_AGENT)
             .body(Vec::new())?;
-        let opened = self.in_time(self.connection()?.request_stream(request)).await?;
-        opened.map_err(|error| self.explain(error))
+        let opened =
+            self.with_request_timeout(self.get_or_build_client()?.request_stream(request)).await?;
+        opened.map_err(|error| self.explain_request_error(error))
     }
 
     /// Watches a collection from a resource version on, until `--request-timeout`.
@@ -191,16 +211,19 @@ impl Session {
         version: &str,
         accept: &str,
     ) -> anyhow::Result<impl AsyncBufRead + use<>> {
-        let joint = if list_path.contains('?') { '&' } else { '?' };
-        let mut path = format!("{list_path}{joint}watch=true&resourceVersion={version}");
+        let separator = if list_path.contains('?') { '&' } else { '?' };
+        let mut path = format!("{list_path}{separator}watch=true&resourceVersion={version}");
         if let Some(limit) = self.request_timeout()? {
             path += &format!("&timeoutSeconds={}", limit.as_secs().max(1));
         }
-        self.stream(&path, accept).await
+        self.get_stream(&path, accept).await
     }
 
     /// Gives up on a request after `--request-timeout`.
-    pub(crate) async fn in_time<T>(&self, request: impl Future<Output = T>) -> anyhow::Result<T> {
+    pub(crate) async fn with_request_timeout<T>(
+        &self,
+        request: impl Future<Output = T>,
+    ) -> anyhow::Result<T> {
         let Some(limit) = self.request_timeout()? else { return Ok(request.await) };
         tokio::time::timeout(limit, request).await.with_context(|| {
             format!("the server did not answer within --request-timeout={limit:?}")
@@ -214,7 +237,7 @@ impl Session {
         Ok(limit.filter(|limit| !limit.is_zero()))
     }
 
-    async fn send(
+    async fn send_with_media_types(
         &self,
         method: Method,
         path: &str,
@@ -230,27 +253,33 @@ impl Session {
             .header("Accept", accept)
             .header("Content-Type", content_type)
             .body(body)?;
-        let answer = self.raw(request).await?;
-        serde_json::from_slice(&answer).context("the server's answer is not JSON")
+        let response = self.send_raw_request(request).await?;
+        serde_json::from_slice(&response).context("the server's answer is not JSON")
     }
 
     /// Sends a request and returns the body of its response.
-    pub(crate) async fn raw(&self, mut request: Request<Vec<u8>>) -> anyhow::Result<Vec<u8>> {
-        request::enforce(self.dry_run, &mut request)?;
-        request.headers_mut().entry(USER_AGENT).or_insert(PROGRAM);
-        let client = self.connection()?;
+    pub(crate) async fn send_raw_request(
+        &self,
+        mut request: Request<Vec<u8>>,
+    ) -> anyhow::Result<Vec<u8>> {
+        request::enforce_dry_run(self.dry_run, &mut request)?;
+        request.headers_mut().entry(USER_AGENT).or_insert(SKIFFCTL_USER_AGENT);
+        let client = self.get_or_build_client()?;
         let sent = async {
             let mut response = client.send(request.clone().map(Body::from)).await?;
-            for _ in 0..RETRIES {
+            for _ in 0..MAX_RETRIES {
                 let Some(pause) = retry_after(&response) else { break };
                 tokio::time::sleep(pause).await;
                 response = client.send(request.clone().map(Body::from)).await?;
             }
-            self.warn(response.headers());
+            self.print_server_warnings(response.headers());
             let status = response.status();
-            Ok((status, collect(response).await?))
+            Ok((status, read_response_body(response).await?))
         };
-        let (status, body) = self.in_time(sent).await?.map_err(|error| self.explain(error))?;
+        let (status, body) = self
+            .with_request_timeout(sent)
+            .await?
+            .map_err(|error| self.explain_request_error(error))?;
         if !status.is_client_error() && !status.is_server_error() {
             return Ok(body);
         }
@@ -258,29 +287,33 @@ impl Session {
             let text = String::from_utf8_lossy(&body);
             kube::core::Status::failure(text.trim(), "").with_code(status.as_u16())
         });
-        Err(self.explain(kube::Error::Api(Box::new(api_status))))
+        Err(self.explain_request_error(kube::Error::Api(Box::new(api_status))))
     }
 
     /// Prints the server's warnings, each one once.
-    fn warn(&self, headers: &HeaderMap) {
+    fn print_server_warnings(&self, headers: &HeaderMap) {
         for header in headers.get_all(http::header::WARNING) {
             let Some(text) = header.to_str().ok().and_then(warning_text) else { continue };
-            if self.warned.lock().insert(text.clone()) {
+            if self.printed_warnings.lock().insert(text.clone()) {
                 warn(&text);
             }
         }
     }
 
     /// Names the server in an error of the connection, and the expiry in a 401.
-    fn explain(&self, error: kube::Error) -> anyhow::Error {
+    fn explain_request_error(&self, error: kube::Error) -> anyhow::Error {
         if let kube::Error::Api(status) = &error {
             let config = self.config.as_ref().ok().filter(|_| status.code == 401);
-            let advice = config.and_then(kubeconfig::expiry).map(super::errors::Advice);
-            return advice.into_iter().fold(error.into(), anyhow::Error::context);
+            let advice = config.and_then(kubeconfig::expiry_advice).map(super::errors::Advice);
+            let error = anyhow::Error::from(error);
+            return match advice {
+                Some(advice) => error.context(advice),
+                None => error,
+            };
         }
-        let server = self.server().map(ToString::to_string).unwrap_or_default();
+        let server = self.server_url().map(ToString::to_string).unwrap_or_default();
         let cause = root_cause(&error);
-        let refused =
+        let is_connection_refused =
             cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
         let problem = match cause.to_string().contains("invalid peer certificate") {
             true => "is not trusted",
@@ -289,7 +322,7 @@ impl Session {
         anyhow!(
             "the server {} {problem} ({})",
             server.trim_end_matches('/'),
-            if refused { "connection refused".into() } else { cause.to_string() }
+            if is_connection_refused { "connection refused".into() } else { cause.to_string() }
         )
     }
 }
@@ -301,7 +334,7 @@ fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     matches!(response.status().as_u16(), 429 | 500..).then(|| Duration::from_secs(seconds))
 }
 
-async fn collect(response: Response<Body>) -> Result<Vec<u8>, kube::Error> {
+async fn read_response_body(response: Response<Body>) -> Result<Vec<u8>, kube::Error> {
     Ok(response.into_body().collect_bytes().await?.to_vec())
 }
 
@@ -337,39 +370,41 @@ fn warning_text(header: &str) -> Option<String> {
 /// Downloads a file, for `-f URL`.
 pub(crate) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
     /// Number of redirections that are followed.
-    const REDIRECTIONS: usize = 10;
+    const MAX_REDIRECTS: usize = 10;
     /// Limit for a whole download.
-    const LIMIT: Duration = Duration::from_secs(60);
+    const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
     let mut url: http::Uri = url.parse().with_context(|| format!("{url:?} is not a URL"))?;
     let fetched = async {
-        for _ in 0..REDIRECTIONS {
-            let client = Client::try_from(kube::Config::new(origin(&url)?))?;
+        for _ in 0..MAX_REDIRECTS {
+            let client = Client::try_from(kube::Config::new(url_origin(&url)?))?;
             let path = url.path_and_query().map_or("/", |path| path.as_str());
             let request = Request::get(path).body(Body::empty())?;
             let response =
                 client.send(request).await.map_err(|error| anyhow!("{}", root_cause(&error)))?;
             let status = response.status();
             let headers = response.headers();
-            let moved = headers.get(http::header::LOCATION).filter(|_| status.is_redirection());
-            if let Some(location) = moved {
+            let redirect = headers.get(http::header::LOCATION).filter(|_| status.is_redirection());
+            if let Some(location) = redirect {
                 let location = location.to_str()?;
                 url = match location.strip_prefix('/') {
-                    Some(path) => format!("{}{path}", origin(&url)?).parse()?,
+                    Some(path) => format!("{}{path}", url_origin(&url)?).parse()?,
                     None => location.parse()?,
                 };
             } else if status.is_success() {
-                return Ok(collect(response).await?);
+                return Ok(read_response_body(response).await?);
             } else {
                 bail!("unable to read URL {url}, server reported {status}");
             }
         }
         bail!("too many redirections");
     };
-    tokio::time::timeout(LIMIT, fetched).await.context("no complete answer within a minute")?
+    tokio::time::timeout(DOWNLOAD_TIMEOUT, fetched)
+        .await
+        .context("no complete answer within a minute")?
 }
 
 /// Scheme and host of a URL.
-fn origin(url: &http::Uri) -> anyhow::Result<http::Uri> {
+fn url_origin(url: &http::Uri) -> anyhow::Result<http::Uri> {
     let host = url.authority().context("the URL has no host")?;
     Ok(format!("{}://{host}/", url.scheme_str().unwrap_or("https")).parse()?)
 }

@@ -9,7 +9,7 @@ use skiff_api::untyped::items;
 use super::connect::Session;
 
 /// Accepts aggregated discovery in one document, with plain JSON as a fallback.
-const AGGREGATED: &str =
+const ACCEPT_AGGREGATED_DISCOVERY: &str =
     "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json";
 
 /// A resource type.
@@ -27,7 +27,7 @@ pub(crate) struct Kind {
     pub(crate) verbs: Vec<String>,
     /// Whether `api-resources` lists it. The server supports versions that
     /// Kubernetes has dropped for old manifests, but does not list them.
-    pub(crate) listed: bool,
+    pub(crate) is_listed: bool,
 }
 
 /// All resource types, in the server's order of preference.
@@ -45,12 +45,12 @@ impl Kind {
     }
 
     /// `pods` or `deployments.apps`, as commands print it.
-    pub(crate) fn full_plural(&self) -> String {
+    pub(crate) fn plural_with_group(&self) -> String {
         self.with_group(&self.plural)
     }
 
     /// `pod` or `deployment.apps`, as commands print it.
-    pub(crate) fn full_singular(&self) -> String {
+    pub(crate) fn singular_with_group(&self) -> String {
         self.with_group(&self.kind.to_lowercase())
     }
 
@@ -62,25 +62,25 @@ impl Kind {
     /// Kind from the built-in catalogue, for commands that ask no server.
     pub(crate) fn built_in(api_version: &str, kind: &str) -> Option<Self> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        let found = Outline::find_kind(group, version, kind)?;
+        let outline = Outline::find_kind(group, version, kind)?;
         let texts = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
         Some(Self {
             group: group.into(),
             version: version.into(),
             kind: kind.into(),
-            plural: found.plural.into(),
-            singular: found.singular.into(),
-            short_names: texts(found.short_names),
-            categories: texts(found.categories),
-            namespaced: found.namespaced,
-            subresources: found.subresources().map(str::to_owned).collect(),
-            verbs: texts(found.verbs),
-            listed: true,
+            plural: outline.plural.into(),
+            singular: outline.singular.into(),
+            short_names: texts(outline.short_names),
+            categories: texts(outline.categories),
+            namespaced: outline.namespaced,
+            subresources: outline.subresources().map(str::to_owned).collect(),
+            verbs: texts(outline.verbs),
+            is_listed: true,
         })
     }
 
     /// Kinds of a CustomResourceDefinition, one for each version; none for other objects.
-    pub(crate) fn defined_by(object: &Value) -> Vec<Self> {
+    pub(crate) fn defined_by_crd(object: &Value) -> Vec<Self> {
         if object["kind"] != "CustomResourceDefinition" {
             return Vec::new();
         }
@@ -90,17 +90,17 @@ impl Kind {
         let versions = items(&spec["versions"]).iter().map(|version| &version["name"]);
         let versions = versions.chain([&spec["version"]]).filter_map(Value::as_str);
         let kinds = versions.map(|version| Self {
-            group: text(&spec["group"]),
+            group: string_or_empty(&spec["group"]),
             version: version.into(),
-            kind: text(&names["kind"]),
-            plural: text(&names["plural"]),
-            singular: text(&names["kind"]).to_lowercase(),
+            kind: string_or_empty(&names["kind"]),
+            plural: string_or_empty(&names["plural"]),
+            singular: string_or_empty(&names["kind"]).to_lowercase(),
             short_names: Vec::new(),
             categories: Vec::new(),
             namespaced: spec["scope"] != "Cluster",
             subresources: Vec::new(),
             verbs: Vec::new(),
-            listed: false,
+            is_listed: false,
         });
         kinds.collect()
     }
@@ -114,32 +114,32 @@ impl Kind {
     }
 
     /// `deployment.apps/web`, as commands print it.
-    pub(crate) fn named(&self, name: &str) -> String {
-        format!("{}/{name}", self.full_singular())
+    pub(crate) fn type_and_name(&self, name: &str) -> String {
+        format!("{}/{name}", self.singular_with_group())
     }
 
     /// Path of the collection, in all namespaces if none is given.
     pub(crate) fn path(&self, namespace: Option<&str>) -> String {
         let root = if self.group.is_empty() { "/api" } else { "/apis" };
         let namespace = match namespace.filter(|_| self.namespaced) {
-            Some(namespace) => format!("/namespaces/{}", encode(namespace)),
+            Some(namespace) => format!("/namespaces/{}", percent_encode(namespace)),
             None => String::new(),
         };
         format!("{root}/{}{namespace}/{}", self.api_version(), self.plural)
     }
 
     pub(crate) fn object_path(&self, namespace: &str, name: &str) -> String {
-        format!("{}/{}", self.path(Some(namespace)), encode(name))
+        format!("{}/{}", self.path(Some(namespace)), percent_encode(name))
     }
 
     /// The path of the objects of a namespace that match a label selector.
     pub(crate) fn selector_path(&self, namespace: &str, selector: &str) -> String {
-        format!("{}?labelSelector={}", self.path(Some(namespace)), encode(selector))
+        format!("{}?labelSelector={}", self.path(Some(namespace)), percent_encode(selector))
     }
 }
 
 /// Encodes a value for a path or query.
-pub(crate) fn encode(text: &str) -> String {
+pub(crate) fn percent_encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -156,7 +156,9 @@ impl Kinds {
     pub(crate) async fn fetch(session: &Session) -> anyhow::Result<Self> {
         let mut kinds = Vec::new();
         for root in ["/api", "/apis"] {
-            kinds.extend(kinds_of(&session.get_as(root, AGGREGATED).await?));
+            kinds.extend(parse_discovery_document(
+                &session.get_with_accept(root, ACCEPT_AGGREGATED_DISCOVERY).await?,
+            ));
         }
         if kinds.is_empty() {
             bail!("the server does not say what it serves; it is too old for this client");
@@ -169,22 +171,24 @@ impl Kinds {
     /// `deployments.v1.apps`).
     pub(crate) fn find(&self, word: &str) -> anyhow::Result<&Kind> {
         let word = word.to_lowercase();
-        let (name, rest) =
-            word.trim_end_matches('.').split_once('.').unwrap_or((word.trim_end_matches('.'), ""));
-        let is_meant = |kind: &Kind| {
-            rest.is_empty() || rest == kind.group || rest == kind.with_group(&kind.version)
+        let trimmed = word.trim_end_matches('.');
+        let (name, qualifier) = trimmed.split_once('.').unwrap_or((trimmed, ""));
+        let matches_qualifier = |kind: &Kind| {
+            qualifier.is_empty()
+                || qualifier == kind.group
+                || qualifier == kind.with_group(&kind.version)
         };
         let named = || self.0.iter().filter(|kind| kind.is_named(name));
         let found = named()
-            .filter(|kind| is_meant(kind))
+            .filter(|kind| matches_qualifier(kind))
             // A full name wins over another type's short name.
             .min_by_key(|kind| kind.plural != name && kind.singular != name)
-            .or_else(|| named().find(|kind| kind.group.starts_with(rest)));
+            .or_else(|| named().find(|kind| kind.group.starts_with(qualifier)));
         found.with_context(|| format!("the server doesn't have a resource type {word:?}"))
     }
 
     /// Returns the types of a category such as `all`, or a single type.
-    pub(crate) fn expand(&self, word: &str) -> anyhow::Result<Vec<&Kind>> {
+    pub(crate) fn find_category_or_type(&self, word: &str) -> anyhow::Result<Vec<&Kind>> {
         let mut members: Vec<&Kind> = self
             .0
             .iter()
@@ -192,40 +196,46 @@ impl Kinds {
             .collect();
         // A type counts once, in its preferred version.
         let mut seen = std::collections::BTreeSet::new();
-        members.retain(|kind| seen.insert(kind.full_plural()));
+        members.retain(|kind| seen.insert(kind.plural_with_group()));
         if members.is_empty() { self.find(word).map(|kind| vec![kind]) } else { Ok(members) }
     }
 
     /// Finds the type of an object by its `apiVersion` and `kind`.
-    pub(crate) fn of(&self, object: &Value) -> anyhow::Result<&Kind> {
-        let api_version = text(&object["apiVersion"]);
-        let kind = text(&object["kind"]);
+    pub(crate) fn find_for_object(&self, object: &Value) -> anyhow::Result<&Kind> {
+        let api_version = string_or_empty(&object["apiVersion"]);
+        let kind = string_or_empty(&object["kind"]);
         let found =
             self.0.iter().find(|known| known.kind == kind && known.api_version() == api_version);
         found.with_context(|| format!("no matches for kind {kind:?} in version {api_version:?}"))
     }
 }
 
-fn kinds_of(document: &Value) -> Vec<Kind> {
+fn parse_discovery_document(document: &Value) -> Vec<Kind> {
     let mut kinds = Vec::new();
     for group in items(&document["items"]) {
         for version in items(&group["versions"]) {
             for resource in items(&version["resources"]) {
                 kinds.push(Kind {
-                    group: text(&group["metadata"]["name"]),
-                    version: text(&version["version"]),
-                    kind: text(&resource["responseKind"]["kind"]),
-                    plural: text(&resource["resource"]),
-                    singular: text(&resource["singularResource"]),
-                    short_names: items(&resource["shortNames"]).iter().map(text).collect(),
-                    categories: items(&resource["categories"]).iter().map(text).collect(),
+                    group: string_or_empty(&group["metadata"]["name"]),
+                    version: string_or_empty(&version["version"]),
+                    kind: string_or_empty(&resource["responseKind"]["kind"]),
+                    plural: string_or_empty(&resource["resource"]),
+                    singular: string_or_empty(&resource["singularResource"]),
+                    short_names: items(&resource["shortNames"])
+                        .iter()
+                        .map(string_or_empty)
+                        .collect(),
+                    categories: items(&resource["categories"])
+                        .iter()
+                        .map(string_or_empty)
+                        .collect(),
                     namespaced: resource["scope"] == "Namespaced",
                     subresources: items(&resource["subresources"])
                         .iter()
-                        .map(|sub| text(&sub["subresource"]))
+                        .map(|sub| string_or_empty(&sub["subresource"]))
                         .collect(),
-                    verbs: items(&resource["verbs"]).iter().map(text).collect(),
-                    listed: !items(&resource["verbs"]).is_empty(),
+                    verbs: items(&resource["verbs"]).iter().map(string_or_empty).collect(),
+                    is_listed: !items(&resource["verbs"]).is_empty(),
                 });
             }
         }
@@ -233,7 +243,7 @@ fn kinds_of(document: &Value) -> Vec<Kind> {
     kinds
 }
 
-fn text(value: &Value) -> String {
+fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
@@ -243,13 +253,13 @@ mod tests {
 
     use super::*;
 
-    fn kinds() -> Kinds {
+    fn sample_kinds() -> Kinds {
         let resource = |plural: &str, kind: &str, short: &str| {
             json!({"resource": plural, "singularResource": kind.to_lowercase(), "responseKind": {"kind": kind},
                    "shortNames": [short], "scope": "Namespaced", "verbs": ["get"], "categories": ["all"]})
         };
         let group = |name: &str, resources: Vec<Value>| json!({"metadata": {"name": name}, "versions": [{"version": "v1", "resources": resources}]});
-        Kinds(kinds_of(&json!({"items": [
+        Kinds(parse_discovery_document(&json!({"items": [
             group("", vec![resource("pods", "Pod", "po"), resource("events", "Event", "ev")]),
             group("apps", vec![resource("deployments", "Deployment", "deploy")]),
             group("events.k8s.io", vec![resource("events", "Event", "ev")]),
@@ -258,7 +268,7 @@ mod tests {
 
     #[test]
     fn kinds_are_found_by_any_name() {
-        let kinds = kinds();
+        let kinds = sample_kinds();
         for word in ["po", "pod", "pods", "Pod", "PODS", "pods.v1"] {
             assert_eq!(
                 kinds.find(word).unwrap().path(Some("ns")),
@@ -267,20 +277,20 @@ mod tests {
             );
         }
         for word in ["deploy", "deployments.apps", "deployment.v1.apps"] {
-            assert_eq!(kinds.find(word).unwrap().full_plural(), "deployments.apps", "{word}");
+            assert_eq!(kinds.find(word).unwrap().plural_with_group(), "deployments.apps", "{word}");
         }
         assert_eq!(kinds.find("events").unwrap().group, "", "the first group wins");
         assert_eq!(kinds.find("events.events.k8s.io").unwrap().group, "events.k8s.io");
         let unknown = kinds.find("ghosts").unwrap_err().to_string();
         assert_eq!(unknown, "the server doesn't have a resource type \"ghosts\"");
-        assert_eq!(kinds.expand("all").unwrap().len(), 4);
+        assert_eq!(kinds.find_category_or_type("all").unwrap().len(), 4);
     }
 
     #[test]
     fn a_full_name_wins_over_a_short_one() {
-        let mut kinds = kinds();
+        let mut kinds = sample_kinds();
         kinds.0[2].singular = "po".into();
-        assert_eq!(kinds.find("po").unwrap().named("a"), "deployment.apps/a");
+        assert_eq!(kinds.find("po").unwrap().type_and_name("a"), "deployment.apps/a");
     }
 
     #[test]
@@ -288,7 +298,7 @@ mod tests {
         let names = json!({"kind": "Note", "plural": "notes"});
         let paths = |spec: Value| -> Vec<String> {
             let kinds =
-                Kind::defined_by(&json!({"kind": "CustomResourceDefinition", "spec": spec}));
+                Kind::defined_by_crd(&json!({"kind": "CustomResourceDefinition", "spec": spec}));
             kinds.iter().map(|kind| kind.path(Some("ns"))).collect()
         };
         let versions = json!([{"name": "v1"}, {"name": "v2"}]);
@@ -302,13 +312,15 @@ mod tests {
             paths(json!({"group": "a.b", "names": names, "version": "v1"})),
             ["/apis/a.b/v1/namespaces/ns/notes"]
         );
-        assert!(Kind::defined_by(&json!({"kind": "Note", "spec": {"version": "v1"}})).is_empty());
+        assert!(
+            Kind::defined_by_crd(&json!({"kind": "Note", "spec": {"version": "v1"}})).is_empty()
+        );
     }
 
     #[test]
     fn names_are_escaped_in_paths() {
         assert_eq!(
-            kinds().find("po").unwrap().object_path("a/b", "../x?y"),
+            sample_kinds().find("po").unwrap().object_path("a/b", "../x?y"),
             "/api/v1/namespaces/a%2Fb/pods/..%2Fx%3Fy"
         );
     }

@@ -14,14 +14,14 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<Duration> {
 }
 
 /// The same, rounded up to whole seconds.
-pub(crate) fn seconds(text: &str) -> anyhow::Result<u64> {
+pub(crate) fn parse_seconds(text: &str) -> anyhow::Result<u64> {
     let duration = parse(text)?;
     Ok(duration.as_secs().saturating_add(u64::from(duration.subsec_nanos() > 0)))
 }
 
 /// The time-out of a command that waits: 0 looks once, a negative one waits for a
 /// week.
-pub(crate) fn timeout(text: &str) -> anyhow::Result<Duration> {
+pub(crate) fn parse_timeout(text: &str) -> anyhow::Result<Duration> {
     if text.starts_with('-') { Ok(FOREVER) } else { parse(text) }
 }
 
@@ -42,11 +42,11 @@ mod tests {
             ("7d", 604_800),
         ];
         for (text, expected) in cases {
-            assert_eq!(seconds(text).unwrap(), expected, "{text}");
+            assert_eq!(parse_seconds(text).unwrap(), expected, "{text}");
         }
         for text in ["", "5", "m", "-1s", "1w", "99999999999999999999999h"] {
-            assert!(seconds(text).is_err(), "{text}");
+            assert!(parse_seconds(text).is_err(), "{text}");
         }
-        assert_eq!(timeout("-1s").unwrap(), FOREVER);
+        assert_eq!(parse_timeout("-1s").unwrap(), FOREVER);
     }
 }

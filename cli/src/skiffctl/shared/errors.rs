@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 /// "web.yaml"`.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct During(pub(crate) String);
+pub(crate) struct FailedOperation(pub(crate) String);
 
 /// The mistake in a file that is behind an error of the server. It follows the server's message.
 #[derive(Debug, thiserror::Error)]
@@ -17,18 +17,18 @@ pub(crate) struct Advice(pub(crate) String);
 /// An error with an exit code other than 1. Without a message nothing is printed.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct WithCode {
+pub(crate) struct ErrorWithExitCode {
     pub(crate) code: u8,
     pub(crate) message: String,
 }
 
 /// Gives an error another exit code.
-pub(crate) fn with_code(code: u8, error: &anyhow::Error) -> anyhow::Error {
-    WithCode { code, message: message(error) }.into()
+pub(crate) fn with_exit_code(code: u8, error: &anyhow::Error) -> anyhow::Error {
+    ErrorWithExitCode { code, message: message_without_prefix(error) }.into()
 }
 
-pub(crate) fn code(error: &anyhow::Error) -> u8 {
-    error.downcast_ref::<WithCode>().map_or(crate::skiffctl::FAILED, |error| error.code)
+pub(crate) fn exit_code_of(error: &anyhow::Error) -> u8 {
+    error.downcast_ref::<ErrorWithExitCode>().map_or(crate::skiffctl::FAILED, |error| error.code)
 }
 
 /// Fixes by the words of rustls' errors, whose type the layers of the client hide.
@@ -37,43 +37,43 @@ const CERTIFICATE_FIXES: [(&str, &str); 3] = [
         "certificate not valid for name",
         "start the master with that name in --tls-san, or give --tls-server-name kubernetes",
     ),
-    ("certificate: BadSignature", OTHER_CLUSTER),
-    ("certificate: UnknownIssuer", OTHER_CLUSTER),
+    ("certificate: BadSignature", OTHER_CLUSTER_FIX),
+    ("certificate: UnknownIssuer", OTHER_CLUSTER_FIX),
 ];
-const OTHER_CLUSTER: &str = "if the kubeconfig is of another or a former cluster, root on a master makes a new one with `skiff kubeconfig`";
+const OTHER_CLUSTER_FIX: &str = "if the kubeconfig is of another or a former cluster, root on a master makes a new one with `skiff kubeconfig`";
 
 /// Formats an error on one line, and errors of the server like `kubectl`.
-pub(crate) fn explain(error: &anyhow::Error) -> String {
-    let is_own = status(error).is_none_or(|status| status.reason == "Unauthorized");
-    format!("{}{}", if is_own { "error: " } else { "" }, message(error))
+pub(crate) fn format_error(error: &anyhow::Error) -> String {
+    let needs_prefix = api_status_of(error).is_none_or(|status| status.reason == "Unauthorized");
+    format!("{}{}", if needs_prefix { "error: " } else { "" }, message_without_prefix(error))
 }
 
 /// The same without the prefix `error: `.
-pub(crate) fn message(error: &anyhow::Error) -> String {
-    let mut text = match status(error) {
-        Some(status) => shorten_values(&of_server(status, error.downcast_ref())),
+pub(crate) fn message_without_prefix(error: &anyhow::Error) -> String {
+    let mut text = match api_status_of(error) {
+        Some(status) => shorten_quoted_values(&format_server_error(status, error.downcast_ref())),
         None => format!("{error:#}"),
     };
     if let Some(advice) = error.downcast_ref::<Advice>() {
         text = format!("{text}; {advice}");
     }
-    let known = CERTIFICATE_FIXES.iter().find(|(words, _)| text.contains(*words));
-    if let (None, Some((_, fix))) = (status(error), known) {
+    let known_fix = CERTIFICATE_FIXES.iter().find(|(words, _)| text.contains(*words));
+    if let (None, Some((_, fix))) = (api_status_of(error), known_fix) {
         text = format!("{text}; {fix}");
     }
     super::output::escape_controls(&text.replace('\n', " ")).into_owned()
 }
 
 /// Shortens the long values that the server quotes. For a patch that is the whole object.
-fn shorten_values(message: &str) -> String {
-    const START: &str = "Invalid value: ";
+fn shorten_quoted_values(message: &str) -> String {
+    const VALUE_PREFIX: &str = "Invalid value: ";
     const MAX_BYTES: usize = 300;
     let mut short = String::new();
     let mut rest = message;
-    while let Some((before, after)) = rest.split_once(START) {
+    while let Some((before, after)) = rest.split_once(VALUE_PREFIX) {
         let mut values = serde_json::Deserializer::from_str(after).into_iter::<IgnoredAny>();
         let length = values.next().and_then(Result::ok).map_or(0, |_| values.byte_offset());
-        short.extend([before, START]);
+        short.extend([before, VALUE_PREFIX]);
         rest = after;
         if length > MAX_BYTES {
             short += &format!("{after:.40}…{}", &after[length - 1..length]);
@@ -83,7 +83,7 @@ fn shorten_values(message: &str) -> String {
     short + rest
 }
 
-fn of_server(status: &Status, during: Option<&During>) -> String {
+fn format_server_error(status: &Status, during: Option<&FailedOperation>) -> String {
     let during = during.map_or(String::new(), |during| format!("{during}: "));
     let causes = status.details.iter().flat_map(|details| &details.causes);
     let causes: Vec<String> = causes
@@ -113,7 +113,7 @@ fn of_server(status: &Status, during: Option<&During>) -> String {
 }
 
 /// The server's answer, if the error is one.
-pub(crate) fn status(error: &anyhow::Error) -> Option<&Status> {
+pub(crate) fn api_status_of(error: &anyhow::Error) -> Option<&Status> {
     match error.downcast_ref::<kube::Error>() {
         Some(kube::Error::Api(status)) => Some(status),
         _ => None,
@@ -122,23 +122,23 @@ pub(crate) fn status(error: &anyhow::Error) -> Option<&Status> {
 
 /// Whether the server reported that the object does not exist.
 pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
-    status(error).is_some_and(|status| status.code == 404)
+    api_status_of(error).is_some_and(|status| status.code == 404)
 }
 
 /// Whether the server lacks the path itself: its 404 names no object.
 pub(crate) fn is_unknown_path(error: &anyhow::Error) -> bool {
-    let details = status(error).and_then(|status| status.details.as_ref());
+    let details = api_status_of(error).and_then(|status| status.details.as_ref());
     is_not_found(error) && details.is_none_or(|details| details.name.is_empty())
 }
 
 /// Whether the user may not make the request, or the resource lacks its verb.
-pub(crate) fn is_refused(error: &anyhow::Error) -> bool {
-    status(error).is_some_and(|status| matches!(status.code, 403 | 405))
+pub(crate) fn is_forbidden_or_unsupported(error: &anyhow::Error) -> bool {
+    api_status_of(error).is_some_and(|status| matches!(status.code, 403 | 405))
 }
 
 /// Whether somebody else wrote first, or the object exists.
 pub(crate) fn is_conflict(error: &anyhow::Error) -> bool {
-    status(error).is_some_and(|status| status.code == 409)
+    api_status_of(error).is_some_and(|status| status.code == 409)
 }
 
 /// Failures of a command that goes on with the other objects. The last one is
@@ -149,11 +149,11 @@ pub(crate) struct Failures(Option<anyhow::Error>);
 impl Failures {
     pub(crate) fn add(&mut self, error: anyhow::Error) {
         if let Some(earlier) = self.0.replace(error) {
-            eprintln!("{}", explain(&earlier));
+            eprintln!("{}", format_error(&earlier));
         }
     }
 
-    pub(crate) fn result(self) -> anyhow::Result<()> {
+    pub(crate) fn into_result(self) -> anyhow::Result<()> {
         self.0.map_or(Ok(()), Err)
     }
 }
@@ -170,9 +170,9 @@ mod tests {
         let expected = "a.test".try_into().unwrap();
         let presented = Vec::new();
         let wrong = rustls::CertificateError::NotValidForNameContext { expected, presented };
-        assert!(explain(&rustls::Error::from(wrong).into()).contains("--tls-san"));
+        assert!(format_error(&rustls::Error::from(wrong).into()).contains("--tls-san"));
         let former = rustls::Error::from(rustls::CertificateError::BadSignature);
-        assert!(explain(&former.into()).contains("skiff kubeconfig"));
+        assert!(format_error(&former.into()).contains("skiff kubeconfig"));
     }
 
     #[test]
@@ -184,7 +184,7 @@ mod tests {
         let invalid = json!({"status": "Failure", "message": "long", "reason": "Invalid", "code": 422, "details": {
             "kind": "Pod", "name": "a", "causes": [{"field": "spec.x", "message": "bad"}, {"field": "spec.y", "message": "worse"}]}});
         let missing = json!({"status": "Failure", "message": "pods \"a\" not found", "reason": "NotFound", "code": 404});
-        let file = || During("error when creating \"a.yaml\"".into());
+        let file = || FailedOperation("error when creating \"a.yaml\"".into());
         let cases = [
             (error(invalid.clone()), "The Pod \"a\" is invalid: spec.x: bad; spec.y: worse"),
             (
@@ -195,18 +195,18 @@ mod tests {
             (anyhow::anyhow!("inner").context("outer"), "error: outer: inner"),
         ];
         for (error, expected) in cases {
-            assert_eq!(explain(&error), expected);
-            assert_eq!(code(&error), 1);
+            assert_eq!(format_error(&error), expected);
+            assert_eq!(exit_code_of(&error), 1);
         }
-        let coded = anyhow::Error::from(WithCode { code: 3, message: "three".into() });
-        assert_eq!(code(&coded.context("outer")), 3);
+        let coded = anyhow::Error::from(ErrorWithExitCode { code: 3, message: "three".into() });
+        assert_eq!(exit_code_of(&coded.context("outer")), 3);
     }
 
     #[test]
     fn only_long_quoted_values_are_shortened() {
         let long = serde_json::json!("é\": ".repeat(500));
         let tail = ": no number; b: Invalid value: \"x\": bad; c: Invalid value: core.Type{";
-        let short = shorten_values(&format!("patch: Invalid value: {long}{tail}"));
+        let short = shorten_quoted_values(&format!("patch: Invalid value: {long}{tail}"));
         assert!(short.len() < 200 && short.ends_with(&format!("…\"{tail}")), "{short}");
     }
 }

@@ -23,13 +23,13 @@ const SKIFF_KUBECONFIG: &str = "/var/lib/skiff/admin.kubeconfig";
 const ADMIN_FILE: &str = "admin.kubeconfig";
 
 /// Lets the commands in messages reach the same cluster and namespace as this one.
-pub(crate) fn declare_scope(global: &GlobalArgs) {
+pub(crate) fn declare_advice_scope(global: &GlobalArgs) {
     let flags = [
         global.kubeconfig.as_ref().map(|file| format!(" --kubeconfig {}", quote(file))),
-        given(&global.context).map(|name| format!(" --context {}", quote(name))),
-        given(&global.cluster).map(|name| format!(" --cluster {}", quote(name))),
-        given(&global.user).map(|name| format!(" --user {}", quote(name))),
-        given(&global.server).map(|url| format!(" --server {}", quote(url))),
+        non_empty(&global.context).map(|name| format!(" --context {}", quote(name))),
+        non_empty(&global.cluster).map(|name| format!(" --cluster {}", quote(name))),
+        non_empty(&global.user).map(|name| format!(" --user {}", quote(name))),
+        non_empty(&global.server).map(|url| format!(" --server {}", quote(url))),
         global.given_namespace().map(|name| format!(" -n {}", quote(name))),
     ];
     let flags = flags.into_iter().flatten().collect();
@@ -37,21 +37,24 @@ pub(crate) fn declare_scope(global: &GlobalArgs) {
 }
 
 /// Returns the server, the credentials and the context's namespace.
-pub(crate) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config> {
+pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result<kube::Config> {
     let options = KubeConfigOptions {
-        context: given(&global.context),
-        cluster: given(&global.cluster),
-        user: given(&global.user),
+        context: non_empty(&global.context),
+        cluster: non_empty(&global.cluster),
+        user: non_empty(&global.user),
     };
     let mut config = match load(global)? {
-        Some(file) => kube::Config::from_custom_kubeconfig(complete(file, global)?, &options)
-            .await
-            .context("the kubeconfig cannot be used")?,
+        Some(file) => kube::Config::from_custom_kubeconfig(
+            check_user_and_add_context(file, global)?,
+            &options,
+        )
+        .await
+        .context("the kubeconfig cannot be used")?,
         None if options.context.is_some()
             || options.cluster.is_some()
             || options.user.is_some() =>
         {
-            need_named_file(global)?;
+            diagnose_missing_kubeconfig(global)?;
             bail!(
                 "no kubeconfig found for --context, --cluster or --user; give one with --kubeconfig"
             )
@@ -61,11 +64,11 @@ pub(crate) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config>
             (_, Ok(config)) => config,
             (Some(server), _) => kube::Config::new(server.parse()?),
             _ => {
-                need_named_file(global)?;
-                need_permission(Path::new(SKIFF_KUBECONFIG), global)?;
+                diagnose_missing_kubeconfig(global)?;
+                check_read_permission(Path::new(SKIFF_KUBECONFIG), global)?;
                 let lab = LAB_DIR.default_path().join(ADMIN_FILE);
                 if lab.exists() {
-                    need_permission(&lab, global)?;
+                    check_read_permission(&lab, global)?;
                     bail!(
                         "no kubeconfig found; for the lab, run `export KUBECONFIG={}`",
                         lab.display()
@@ -73,20 +76,21 @@ pub(crate) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config>
                 }
                 bail!(
                     "no kubeconfig found; give one with --kubeconfig (on a master, root prints it with `skiff kubeconfig`), or start a cluster {}",
-                    advice::start(DATA_DIR.default_path())
+                    advice::how_to_start(DATA_DIR.default_path())
                 )
             }
         },
     };
     override_config(&mut config, global)?;
     if config.proxy_url.is_some() {
-        let variable = |name: &str| {
+        let read_variable = |name: &str| {
             let values = [name.to_owned(), name.to_lowercase()].map(std::env::var);
             values.into_iter().flatten().find(|text| !text.is_empty()).unwrap_or_default()
         };
         // The kubeconfig's own `proxy-url` has no exceptions.
-        let is_inherited = config.proxy_url == variable("HTTPS_PROXY").parse::<http::Uri>().ok();
-        if is_inherited && is_direct(&config.cluster_url, &variable("NO_PROXY")) {
+        let is_from_environment =
+            config.proxy_url == read_variable("HTTPS_PROXY").parse::<http::Uri>().ok();
+        if is_from_environment && bypasses_proxy(&config.cluster_url, &read_variable("NO_PROXY")) {
             config.proxy_url = None;
         }
     }
@@ -99,9 +103,9 @@ pub(crate) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config>
 }
 
 /// Builds the client. This runs the user's credential plug-in, which may ask for a login.
-pub(crate) fn client(config: &kube::Config) -> anyhow::Result<Client> {
+pub(crate) fn build_client(config: &kube::Config) -> anyhow::Result<Client> {
     skiff_client::connect_through(config.clone(), None).or_else(|error| {
-        match (&error, identity(config)) {
+        match (&error, read_client_identity(config)) {
             (kube::Error::RustlsTls(_), Some(identity)) => {
                 Ok(skiff_client::connect_through(config.clone(), Some(identity))?)
             }
@@ -117,24 +121,27 @@ pub(crate) fn client(config: &kube::Config) -> anyhow::Result<Client> {
 }
 
 /// Explains a 401, if the user's certificate or token has expired.
-pub(crate) fn expiry(config: &kube::Config) -> Option<String> {
-    let seconds = match identity(config) {
+pub(crate) fn expiry_advice(config: &kube::Config) -> Option<String> {
+    let seconds = match read_client_identity(config) {
         Some(key) => {
             skiff_http::x509::parse(key.cert.first()?).ok()?.validity().not_after.timestamp()
         }
         None => {
             let user = serde_json::to_value(&config.auth_info).ok()?;
-            let claims = BASE64_URL_SAFE_NO_PAD.decode(user["token"].as_str()?.split('.').nth(1)?);
-            skiff_json::read(&claims.ok()?).ok()?["exp"].as_i64()?
+            // The second of a JWT's three parts contains the claims.
+            let encoded_claims = user["token"].as_str()?.split('.').nth(1)?;
+            let claims = BASE64_URL_SAFE_NO_PAD.decode(encoded_claims).ok()?;
+            skiff_json::read(&claims).ok()?["exp"].as_i64()?
         }
     };
-    let end = jiff::Timestamp::from_second(seconds).ok().filter(|end| *end < skiff_clock::now())?;
+    let expired_at =
+        jiff::Timestamp::from_second(seconds).ok().filter(|expiry| *expiry < skiff_clock::now())?;
     let fix = "root on a master makes a new one with `skiff kubeconfig` or `skiff user add NAME`";
-    Some(format!("the kubeconfig expired on {}; {fix}", end.strftime("%F")))
+    Some(format!("the kubeconfig expired on {}; {fix}", expired_at.strftime("%F")))
 }
 
 /// Whether `HTTPS_PROXY` does not apply to a server. `kube` applies it to all.
-fn is_direct(server: &http::Uri, exceptions: &str) -> bool {
+fn bypasses_proxy(server: &http::Uri, exceptions: &str) -> bool {
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
     // The matcher lacks kubectl's forms `HOST:PORT` and `*.DOMAIN`.
     let port = format!(":{}", server.port_u16().unwrap_or(443));
@@ -150,19 +157,23 @@ fn is_direct(server: &http::Uri, exceptions: &str) -> bool {
 }
 
 /// An empty flag counts as not given.
-fn given(flag: &Option<String>) -> Option<String> {
+fn non_empty(flag: &Option<String>) -> Option<String> {
     flag.clone().filter(|text| !text.is_empty())
 }
 
 /// Checks `--user`, and lets `--server` or `--cluster` stand in for a current context.
-fn complete(mut file: Kubeconfig, global: &GlobalArgs) -> anyhow::Result<Kubeconfig> {
-    if let Some(user) = given(&global.user)
+fn check_user_and_add_context(
+    mut file: Kubeconfig,
+    global: &GlobalArgs,
+) -> anyhow::Result<Kubeconfig> {
+    if let Some(user) = non_empty(&global.user)
         && file.auth_infos.iter().all(|known| known.name != user)
     {
         bail!("the kubeconfig has no user {user:?}; `skiffctl config get-users` lists them");
     }
-    let server = given(&global.server);
-    if file.current_context.is_none() && (server.is_some() || given(&global.cluster).is_some()) {
+    let server = non_empty(&global.server);
+    if file.current_context.is_none() && (server.is_some() || non_empty(&global.cluster).is_some())
+    {
         let cluster = Some(Cluster { server, ..Default::default() });
         file.clusters.push(NamedCluster { cluster, ..Default::default() });
         file.contexts
@@ -173,7 +184,7 @@ fn complete(mut file: Kubeconfig, global: &GlobalArgs) -> anyhow::Result<Kubecon
 }
 
 /// Reads the user's certificate and key as kubectl does, which is more lenient than `kube`.
-fn identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
+fn read_client_identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
     let user = serde_json::to_value(&config.auth_info).ok()?;
     let read = |field: &str| match user[format!("{field}-data")].as_str() {
         Some(data) => skiff_json::base64(data),
@@ -184,7 +195,7 @@ fn identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
 
 /// Applies the flags that replace entries of the kubeconfig.
 fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Result<()> {
-    if let Some(server) = given(&global.server) {
+    if let Some(server) = non_empty(&global.server) {
         config.cluster_url =
             server.parse().with_context(|| format!("--server {server:?} is not a URL"))?;
         config.tls_server_name = None;
@@ -196,7 +207,7 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     }
     config.accept_invalid_certs =
         global.insecure_skip_tls_verify.unwrap_or(config.accept_invalid_certs);
-    config.tls_server_name = given(&global.tls_server_name).or(config.tls_server_name.take());
+    config.tls_server_name = non_empty(&global.tls_server_name).or(config.tls_server_name.take());
     let user = &mut config.auth_info;
     // `kube` would send the line break at the end of the file.
     if let Some(Ok(text)) = user.token_file.as_ref().map(std::fs::read_to_string)
@@ -210,37 +221,39 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     }
     let text = |path: &PathBuf| path.display().to_string();
     if let Some(path) = &global.client_certificate {
-        (user.client_certificate, user.client_certificate_data) = (Some(text(path)), None);
+        user.client_certificate = Some(text(path));
+        user.client_certificate_data = None;
     }
     if let Some(path) = &global.client_key {
-        (user.client_key, user.client_key_data) = (Some(text(path)), None);
+        user.client_key = Some(text(path));
+        user.client_key_data = None;
     }
-    if given(&user.client_certificate).or(given(&user.client_certificate_data)).is_some() {
+    if non_empty(&user.client_certificate).or(non_empty(&user.client_certificate_data)).is_some() {
         // `kube` would prefer the plug-in's certificate, and so act as another user.
         user.exec = None;
     }
-    let as_user = given(&global.as_user);
-    if as_user.is_none() && (!global.as_group.is_empty() || given(&global.as_uid).is_some()) {
+    let as_user = non_empty(&global.as_user);
+    if as_user.is_none() && (!global.as_group.is_empty() || non_empty(&global.as_uid).is_some()) {
         bail!("--as-group and --as-uid need --as");
     }
     user.impersonate = as_user.or(user.impersonate.take());
-    user.impersonate_uid = given(&global.as_uid).or(user.impersonate_uid.take());
+    user.impersonate_uid = non_empty(&global.as_uid).or(user.impersonate_uid.take());
     if !global.as_group.is_empty() {
         user.impersonate_groups = Some(global.as_group.clone());
     }
-    secure(config)
+    choose_scheme_and_protect_credentials(config)
 }
 
 /// Chooses TLS for an address without a scheme if there are settings for it. Without TLS
 /// no credentials are sent.
-fn secure(config: &mut kube::Config) -> anyhow::Result<()> {
+fn choose_scheme_and_protect_credentials(config: &mut kube::Config) -> anyhow::Result<()> {
     let user = &mut config.auth_info;
     if config.cluster_url.scheme().is_none() {
         let has_authority = config.root_cert.is_some() || config.root_cert_file.is_some();
         let has_identity =
             user.client_certificate.is_some() || user.client_certificate_data.is_some();
-        let tls = has_authority || has_identity || config.accept_invalid_certs;
-        let scheme = if tls { "https" } else { "http" };
+        let uses_tls = has_authority || has_identity || config.accept_invalid_certs;
+        let scheme = if uses_tls { "https" } else { "http" };
         config.cluster_url = format!("{scheme}://{}", config.cluster_url).parse()?;
     }
     if config.cluster_url.scheme_str() != Some("https") {
@@ -266,7 +279,7 @@ pub(crate) fn kubeconfig_paths(global: &GlobalArgs) -> Vec<PathBuf> {
     if let Some(path) = &global.kubeconfig {
         return vec![path.clone()];
     }
-    if let Some(paths) = variable() {
+    if let Some(paths) = kubeconfig_variable() {
         return std::env::split_paths(&paths).filter(|path| !path.as_os_str().is_empty()).collect();
     }
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".kube/config"));
@@ -280,10 +293,10 @@ pub(crate) fn kubeconfig_paths(global: &GlobalArgs) -> Vec<PathBuf> {
 /// Loads and merges the kubeconfig files.
 pub(crate) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
     let read = |path: &Path| {
-        need_permission(path, global)?;
+        check_read_permission(path, global)?;
         // An empty current context must not hide that of a later file.
         Kubeconfig::read_from(path)
-            .map(|file| Kubeconfig { current_context: given(&file.current_context), ..file })
+            .map(|file| Kubeconfig { current_context: non_empty(&file.current_context), ..file })
             .with_context(|| format!("cannot read the kubeconfig {}", path.display()))
     };
     if let Some(path) = &global.kubeconfig {
@@ -302,43 +315,47 @@ pub(crate) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
 }
 
 /// Explains a `KUBECONFIG` or a home directory that has led to no file.
-fn need_named_file(global: &GlobalArgs) -> anyhow::Result<()> {
+fn diagnose_missing_kubeconfig(global: &GlobalArgs) -> anyhow::Result<()> {
     // A closed directory hides its files.
-    kubeconfig_paths(global).iter().try_for_each(|path| need_permission(path, global))?;
-    match variable() {
-        Some(files) => bail!(advice::stale_kubeconfig(Path::new(&files))),
+    kubeconfig_paths(global).iter().try_for_each(|path| check_read_permission(path, global))?;
+    match kubeconfig_variable() {
+        Some(files) => bail!(advice::stale_kubeconfig_message(Path::new(&files))),
         None => Ok(()),
     }
 }
 
 /// The value of `KUBECONFIG`, unless it is empty.
-fn variable() -> Option<std::ffi::OsString> {
+fn kubeconfig_variable() -> Option<std::ffi::OsString> {
     std::env::var_os("KUBECONFIG").filter(|paths| !paths.is_empty())
 }
 
 /// Tells a user who may not read a kubeconfig how to get one. Opening it would disturb a pipe.
-fn need_permission(path: &Path, global: &GlobalArgs) -> anyhow::Result<()> {
+fn check_read_permission(path: &Path, global: &GlobalArgs) -> anyhow::Result<()> {
     if access(path, AccessFlags::R_OK) == Err(nix::errno::Errno::EACCES) {
         bail!(
             "cannot read the kubeconfig {}: permission denied; {}",
             path.display(),
-            way_to_access(path, global.kubeconfig.is_some(), variable().is_some())
+            unreadable_kubeconfig_advice(
+                path,
+                global.kubeconfig.is_some(),
+                kubeconfig_variable().is_some()
+            )
         );
     }
     Ok(())
 }
 
 /// Advice for an unreadable kubeconfig. The flag and the variable would hide a new one.
-fn way_to_access(path: &Path, has_flag: bool, has_variable: bool) -> String {
+fn unreadable_kubeconfig_advice(path: &Path, has_flag: bool, has_variable: bool) -> String {
     let path = std::path::absolute(path).unwrap_or_default();
     let Some(dir) = path.parent().filter(|_| path.ends_with(ADMIN_FILE)) else {
         return "correct its owner and mode, or name another one with --kubeconfig".to_owned();
     };
-    if let Some(shell) = advice::for_lesson(dir, "shell") {
+    if let Some(shell) = advice::lesson_command(dir, "shell") {
         return format!("`{shell}` opens a shell for the lesson");
     }
     let user = User::from_uid(Uid::effective()).ok().flatten();
-    let give = advice::give_access(dir, &user.map_or("USER".to_owned(), |user| user.name));
+    let give = advice::give_access_command(dir, &user.map_or("USER".to_owned(), |user| user.name));
     let unset = if has_variable { " && unset KUBECONFIG" } else { "" };
     let flag = if has_flag { "; then leave out --kubeconfig" } else { "" };
     format!("`{give}{unset}` writes your own to ~/.kube/config{flag}")
@@ -355,8 +372,8 @@ mod tests {
             ("/a lab/admin.kubeconfig", " --data-dir '/a lab' && unset KUBECONFIG`"),
             ("/home/ann/.kube/config", "correct its owner"),
         ] {
-            let said = way_to_access(Path::new(path), false, true);
-            assert!(said.contains(expected), "{said}");
+            let advice = unreadable_kubeconfig_advice(Path::new(path), false, true);
+            assert!(advice.contains(expected), "{advice}");
         }
     }
 
@@ -366,7 +383,10 @@ mod tests {
             let claims = BASE64_URL_SAFE_NO_PAD.encode(format!(r#"{{"exp":{seconds}}}"#));
             let mut config = kube::Config::new("https://a.test".parse().unwrap());
             config.auth_info.token = Some(format!("a.{claims}.c").into());
-            assert_eq!(expiry(&config).map(|said| said.contains("on 1970-01-02")), expected);
+            assert_eq!(
+                expiry_advice(&config).map(|advice| advice.contains("on 1970-01-02")),
+                expected
+            );
         }
     }
 
@@ -384,8 +404,8 @@ mod tests {
         ] {
             let server = format!("https://{host}:6443").parse().unwrap();
             let exceptions = "10.0.0.0/8,.lan,a.test:443, b.test:6443,*.c.test,[fd00::1]:6443";
-            assert_eq!(is_direct(&server, exceptions), expected, "{host}");
-            assert!(is_direct(&server, "a,*"), "{host}");
+            assert_eq!(bypasses_proxy(&server, exceptions), expected, "{host}");
+            assert!(bypasses_proxy(&server, "a,*"), "{host}");
         }
     }
 

@@ -12,12 +12,12 @@ use skiff_api::untyped::{Place as _, text};
 
 use super::connect::{Session, download, warn};
 use super::discover::Kind;
-use super::origin::{Origin, Source, explain_text};
+use super::origin::{Origin, Source, explain_with_text_mistake};
 use crate::skiffctl::advanced::kustomize;
 use crate::skiffctl::args::FileArgs;
 
 /// Extensions of files that are read from a directory.
-const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
+const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// An object and the file that it comes from.
 #[derive(Debug)]
@@ -32,23 +32,25 @@ impl Manifest {
     pub(crate) async fn kind(&self, session: &Session, local: bool) -> anyhow::Result<Kind> {
         let served = if local { None } else { Some(session.kinds().await?) };
         session.kind_of(&self.object, local).await.map_err(|error| match served {
-            Some(served) => self.origin.explain_kind(error, &self.object, &served.0),
-            None => self.origin.explain(error),
+            Some(served) => self.origin.explain_unknown_kind(error, &self.object, &served.0),
+            None => self.origin.add_mistake_to_error(error),
         })
     }
 
     /// File and line of a field; only the file if the line is unknown.
-    fn place(&self, path: &str) -> String {
-        self.origin.place(path).unwrap_or_else(|| self.source.clone())
+    fn field_location(&self, path: &str) -> String {
+        self.origin.field_location(path).unwrap_or_else(|| self.source.clone())
     }
 
     /// Whether the labels in the file match. One that is not text must not count as missing:
     /// `--prune` would delete its object.
-    pub(crate) fn matches(&self, selector: &LabelSelector) -> anyhow::Result<bool> {
+    pub(crate) fn matches_selector(&self, selector: &LabelSelector) -> anyhow::Result<bool> {
         let labels = &self.object["metadata"]["labels"];
         let is_misread = Cell::new(false);
         let matches = selector.matches(|key| {
-            if !(labels.is_null() || labels.is_object() && is_text_or_null(&labels[key])) {
+            let is_well_formed =
+                labels.is_null() || (labels.is_object() && is_string_or_null(&labels[key]));
+            if !is_well_formed {
                 is_misread.set(true);
             }
             labels[key].as_str()
@@ -56,8 +58,8 @@ impl Manifest {
         if is_misread.get() {
             bail!(
                 "{}: metadata.labels of {} is read as {labels}; write a mapping with values in quotes",
-                self.place("metadata.labels"),
-                shown(&self.object)
+                self.field_location("metadata.labels"),
+                kind_and_quoted_name(&self.object)
             );
         }
         Ok(matches)
@@ -67,16 +69,16 @@ impl Manifest {
 /// A file without objects, by its name.
 #[derive(Debug, thiserror::Error)]
 #[error("{0} holds no objects")]
-pub(crate) struct NoObjects(String);
+pub(crate) struct NoObjectsError(String);
 
 /// Loads all objects of all files in order, with the items of lists.
 pub(crate) async fn load(session: &Session, files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
-    let mut manifests = load_unchecked(files).await?;
+    let mut manifests = load_without_name_checks(files).await?;
     for manifest in &mut manifests {
-        let has_name = is_text_or_null(&manifest.object["metadata"]["name"]);
-        let field = if has_name { "metadata.namespace" } else { "metadata.name" };
-        let checked = check_identity(&mut manifest.object, &session.namespace);
-        checked.with_context(|| manifest.place(field))?;
+        let is_name_valid = is_string_or_null(&manifest.object["metadata"]["name"]);
+        let field = if is_name_valid { "metadata.namespace" } else { "metadata.name" };
+        let checked = check_name_and_namespace(&mut manifest.object, &session.namespace);
+        checked.with_context(|| manifest.field_location(field))?;
     }
     Ok(manifests)
 }
@@ -84,35 +86,35 @@ pub(crate) async fn load(session: &Session, files: &FileArgs) -> anyhow::Result<
 /// Refuses a name or namespace that is not text, which every verb would take for a missing one.
 /// The command's own `namespace` needs no quotes, since it tells the spelling: YAML reads
 /// `010` as 8 and `no` as false.
-pub(crate) fn check_identity(object: &mut Value, namespace: &str) -> anyhow::Result<()> {
-    if let Some(own) = object.pointer_mut("/metadata/namespace")
-        && !is_text_or_null(own)
-        && skiff_yaml::read(namespace).is_ok_and(|unquoted| unquoted == *own)
+pub(crate) fn check_name_and_namespace(object: &mut Value, namespace: &str) -> anyhow::Result<()> {
+    if let Some(object_namespace) = object.pointer_mut("/metadata/namespace")
+        && !is_string_or_null(object_namespace)
+        && skiff_yaml::read(namespace).is_ok_and(|unquoted| unquoted == *object_namespace)
     {
-        *own = namespace.into();
+        *object_namespace = namespace.into();
     }
     for field in ["name", "namespace"] {
         let value = &object["metadata"][field];
-        if !is_text_or_null(value) {
+        if !is_string_or_null(value) {
             bail!(
                 "metadata.{field} of {} is not a string, but is read as {value}; put it in quotes",
-                shown(object)
+                kind_and_quoted_name(object)
             );
         }
     }
     Ok(())
 }
 
-fn is_text_or_null(value: &Value) -> bool {
+fn is_string_or_null(value: &Value) -> bool {
     value.is_string() || value.is_null()
 }
 
 /// `ConfigMap "web"`.
-fn shown(object: &Value) -> String {
+fn kind_and_quoted_name(object: &Value) -> String {
     format!("{} {}", text(&object["kind"]), object["metadata"]["name"])
 }
 
-async fn load_unchecked(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
+async fn load_without_name_checks(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
     if files.is_empty() {
         bail!("must specify one of -f and -k; name the files");
     }
@@ -132,17 +134,17 @@ async fn load_unchecked(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
         if name.starts_with("http://") || name.starts_with("https://") {
             let text = download(name).await.and_then(|bytes| Ok(skiff_yaml::decode(&bytes)?));
             let text = text.with_context(|| format!("cannot read {name}"))?;
-            add(&mut manifests, files, name, &text)?;
+            parse_and_add_manifests(&mut manifests, files, name, &text)?;
             continue;
         }
-        for file in files_of(Path::new(name), files)? {
-            let shown = if file == Path::new("-") {
+        for file in manifest_files_at(Path::new(name), files)? {
+            let source_name = if file == Path::new("-") {
                 "standard input".into()
             } else {
                 file.display().to_string()
             };
-            let text = read(&file).with_context(|| format!("cannot read {shown}"))?;
-            add(&mut manifests, files, &shown, &text)?;
+            let text = read(&file).with_context(|| format!("cannot read {source_name}"))?;
+            parse_and_add_manifests(&mut manifests, files, &source_name, &text)?;
         }
     }
     if manifests.is_empty() {
@@ -151,31 +153,34 @@ async fn load_unchecked(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
             .iter()
             .map(|name| if name == "-" { "standard input" } else { name })
             .collect();
-        bail!(NoObjects(names.join(",")));
+        bail!(NoObjectsError(names.join(",")));
     }
     Ok(manifests)
 }
 
-fn add(
+fn parse_and_add_manifests(
     manifests: &mut Vec<Manifest>,
     files: &FileArgs,
     source: &str,
     text: &str,
 ) -> anyhow::Result<()> {
     let context = || format!("error parsing {source}");
-    let documents = documents(text).with_context(context)?;
+    let documents = parse_documents(text).with_context(context)?;
     // Patches, charts and their values can have one of these.
     let fields = ["apiVersion", "kind", "metadata", "spec"];
-    let is_meant = |it: &Value| fields.into_iter().filter_map(|name| it.get(name)).count() > 1;
-    if files.skips_other_documents && !documents.iter().all(is_meant) {
+    let looks_like_object =
+        |document: &Value| fields.into_iter().filter_map(|name| document.get(name)).count() > 1;
+    if files.skips_other_documents && !documents.iter().all(looks_like_object) {
         warn(&format!("{source}: skipping a document that is no Kubernetes object"));
     }
-    let is_read = |it: &Value| !files.skips_other_documents || is_meant(it);
-    let found = located(&Source::new(source, text), documents, &is_read).with_context(context)?;
-    if found.is_empty() && files.strict {
-        bail!(NoObjects(source.to_owned()));
+    let should_read =
+        |document: &Value| !files.skips_other_documents || looks_like_object(document);
+    let parsed = manifests_from_documents(&Source::new(source, text), documents, &should_read)
+        .with_context(context)?;
+    if parsed.is_empty() && files.strict {
+        bail!(NoObjectsError(source.to_owned()));
     }
-    manifests.extend(found);
+    manifests.extend(parsed);
     Ok(())
 }
 
@@ -194,14 +199,14 @@ pub(crate) fn read_bytes(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn files_of(path: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
+fn manifest_files_at(path: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
     if path == Path::new("-") || !path.is_dir() {
         if path != Path::new("-") && !path.exists() {
             bail!("the path {:?} does not exist", path.display().to_string());
         }
         return Ok(vec![path.to_owned()]);
     }
-    let files = files_below(path, args)?;
+    let files = manifest_files_in_directory(path, args)?;
     if files.is_empty() {
         bail!(
             "no files of objects in {}; expected one of .yaml, .yml, .json, or -R for subdirectories",
@@ -213,7 +218,7 @@ fn files_of(path: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
 
 /// Lists the manifests of a directory, in order. `--prune` would delete the objects of a
 /// subdirectory that is left out, so an unreadable one is an error, and a link can be.
-fn files_below(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
+fn manifest_files_in_directory(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory).and_then(Iterator::collect);
     let mut entries: Vec<fs::DirEntry> =
         entries.with_context(|| format!("cannot read {}", directory.display()))?;
@@ -223,7 +228,7 @@ fn files_below(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>
         let path = entry.path();
         if entry.file_type()?.is_dir() {
             if args.recursive {
-                files.extend(files_below(&path, args)?);
+                files.extend(manifest_files_in_directory(&path, args)?);
             }
         } else if args.recursive && path.is_dir() {
             let text = format!(
@@ -234,7 +239,10 @@ fn files_below(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>
                 bail!("{text}");
             }
             warn(&text);
-        } else if path.extension().is_some_and(|end| ENDINGS.iter().any(|known| end == *known)) {
+        } else if path
+            .extension()
+            .is_some_and(|extension| MANIFEST_EXTENSIONS.iter().any(|known| extension == *known))
+        {
             files.push(path);
         }
     }
@@ -243,28 +251,31 @@ fn files_below(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>
 
 /// Parses the objects in the text of an editor.
 pub(crate) fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
-    Ok(parse_located(text)?.into_iter().map(|manifest| manifest.object).collect())
+    Ok(parse_with_origins(text)?.into_iter().map(|manifest| manifest.object).collect())
 }
 
 /// The same with the place of each object.
-pub(crate) fn parse_located(text: &str) -> anyhow::Result<Vec<Manifest>> {
-    located(&Source::new("", text), documents(text)?, &|_| true)
+pub(crate) fn parse_with_origins(text: &str) -> anyhow::Result<Vec<Manifest>> {
+    manifests_from_documents(&Source::new("", text), parse_documents(text)?, &|_| true)
 }
 
 /// Parses YAML documents or JSON.
-pub(crate) fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    skiff_yaml::read_all(text).map_err(|error| explain_text(text, error.into()))
+pub(crate) fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
+    skiff_yaml::read_all(text).map_err(|error| explain_with_text_mistake(text, error.into()))
 }
 
 /// The objects in those `documents` of a source that are to be read.
-pub(crate) fn located(
+pub(crate) fn manifests_from_documents(
     source: &Source,
     documents: Vec<Value>,
-    is_read: &dyn Fn(&Value) -> bool,
+    should_read: &dyn Fn(&Value) -> bool,
 ) -> anyhow::Result<Vec<Manifest>> {
     let mut manifests = Vec::new();
-    for (index, document) in documents.into_iter().enumerate().filter(|(_, it)| is_read(it)) {
-        let objects = objects_of(vec![document]).map_err(|error| source.explain(index, error))?;
+    for (index, document) in
+        documents.into_iter().enumerate().filter(|(_, document)| should_read(document))
+    {
+        let objects = objects_in_documents(vec![document])
+            .map_err(|error| source.explain_invalid_document(index, error))?;
         for (item, object) in objects.into_iter().enumerate() {
             let origin = source.origin(index, item);
             manifests.push(Manifest { source: source.name.clone(), object, origin });
@@ -274,18 +285,18 @@ pub(crate) fn located(
 }
 
 /// The objects in documents, with the items of lists in their place.
-pub(crate) fn objects_of(documents: Vec<Value>) -> anyhow::Result<Vec<Value>> {
+pub(crate) fn objects_in_documents(documents: Vec<Value>) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
     for document in documents {
         match document {
-            object @ Value::Object(_) => flatten(object, &mut objects)?,
+            object @ Value::Object(_) => push_object_or_list_items(object, &mut objects)?,
             other => bail!("expected an object with apiVersion and kind, found {other}"),
         }
     }
     Ok(objects)
 }
 
-fn flatten(mut object: Value, objects: &mut Vec<Value>) -> anyhow::Result<()> {
+fn push_object_or_list_items(mut object: Value, objects: &mut Vec<Value>) -> anyhow::Result<()> {
     let kind = text(&object["kind"]).to_owned();
     if kind.is_empty() || text(&object["apiVersion"]).is_empty() {
         bail!("an object has no {}", if kind.is_empty() { "kind" } else { "apiVersion" });
@@ -298,7 +309,7 @@ fn flatten(mut object: Value, objects: &mut Vec<Value>) -> anyhow::Result<()> {
                 item.put(&["kind"], kind.strip_suffix("List").unwrap_or_default());
                 item.put(&["apiVersion"], object["apiVersion"].clone());
             }
-            flatten(item, objects)
+            push_object_or_list_items(item, objects)
         });
     }
     objects.push(object);
@@ -309,7 +320,7 @@ fn flatten(mut object: Value, objects: &mut Vec<Value>) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    fn kinds(text: &str) -> Result<Vec<String>, String> {
+    fn parsed_kinds(text: &str) -> Result<Vec<String>, String> {
         let objects = parse(text).map_err(|error| format!("{error:#}"))?;
         Ok(objects.iter().map(|object| object["kind"].as_str().unwrap().to_owned()).collect())
     }
@@ -317,9 +328,9 @@ mod tests {
     #[test]
     fn documents_and_lists() {
         let text = "# first\napiVersion: v1\nkind: A\n---\n---\napiVersion: v1\nkind: List\nitems:\n- {apiVersion: v1, kind: B}\n- {apiVersion: v1, kind: C}\n";
-        assert_eq!(kinds(text).unwrap(), ["A", "B", "C"]);
-        assert_eq!(kinds("{\"apiVersion\": \"v1\", \"kind\": \"A\"}").unwrap(), ["A"]);
-        assert_eq!(kinds("").unwrap(), Vec::<String>::new());
+        assert_eq!(parsed_kinds(text).unwrap(), ["A", "B", "C"]);
+        assert_eq!(parsed_kinds("{\"apiVersion\": \"v1\", \"kind\": \"A\"}").unwrap(), ["A"]);
+        assert_eq!(parsed_kinds("").unwrap(), Vec::<String>::new());
     }
 
     #[test]
@@ -328,9 +339,12 @@ mod tests {
             let mut object =
                 skiff_yaml::read(&format!("metadata: {{namespace: {written}}}")).unwrap();
             for other in ["default", "7"] {
-                assert!(check_identity(&mut object, other).is_err(), "{written} in {other}");
+                assert!(
+                    check_name_and_namespace(&mut object, other).is_err(),
+                    "{written} in {other}"
+                );
             }
-            check_identity(&mut object, written).unwrap();
+            check_name_and_namespace(&mut object, written).unwrap();
             assert_eq!(object["metadata"]["namespace"], written);
         }
     }
@@ -343,20 +357,20 @@ mod tests {
         {
             let object = skiff_yaml::read(&format!("metadata:\n  labels: {labels}")).unwrap();
             let manifest = Manifest { source: "f".into(), object, origin: Origin::default() };
-            assert_eq!(manifest.matches(&selector).ok(), expected, "{labels}");
+            assert_eq!(manifest.matches_selector(&selector).ok(), expected, "{labels}");
         }
     }
 
     #[test]
     fn other_documents_are_skipped_on_request() {
         let files = FileArgs { skips_other_documents: true, ..FileArgs::default() };
-        let mut found = Vec::new();
+        let mut manifests = Vec::new();
         let text = "Pulled: chart\n---\napiVersion: v1\nkind: A\n";
-        add(&mut found, &files, "f", text).unwrap();
-        assert_eq!(found.len(), 1);
-        assert!(add(&mut found, &files, "f", "spec: {}").is_ok());
-        assert!(add(&mut found, &files, "f", "kind: A\nspec: {}").is_err());
-        assert!(add(&mut found, &FileArgs::default(), "f", text).is_err());
+        parse_and_add_manifests(&mut manifests, &files, "f", text).unwrap();
+        assert_eq!(manifests.len(), 1);
+        assert!(parse_and_add_manifests(&mut manifests, &files, "f", "spec: {}").is_ok());
+        assert!(parse_and_add_manifests(&mut manifests, &files, "f", "kind: A\nspec: {}").is_err());
+        assert!(parse_and_add_manifests(&mut manifests, &FileArgs::default(), "f", text).is_err());
     }
 
     #[test]
@@ -369,7 +383,7 @@ mod tests {
             "a: [\n",
             "apiVersion: v1\nkind: List\nitems: [1]\n",
         ] {
-            assert!(kinds(text).is_err(), "{text}");
+            assert!(parsed_kinds(text).is_err(), "{text}");
         }
     }
 }

@@ -21,15 +21,15 @@ use super::kubeconfig::kubeconfig_paths;
 use crate::skiffctl::args::GlobalArgs;
 
 /// Mappings of labels and quantities. Errors in them name no field, or none that a file has.
-const PLAIN_MAPPINGS: [&str; 8] =
+const LABEL_AND_QUANTITY_MAPS: [&str; 8] =
     ["labels", "matchLabels", "selector", "nodeSelector", "limits", "requests", "hard", "capacity"];
 
 /// Fields that take a number or text, so that a quoted number passes the decoder.
-const NUMBER_OR_TEXT: [&str; 5] =
+const INT_OR_STRING_FIELDS: [&str; 5] =
     [".port", ".targetPort", ".maxSurge", ".maxUnavailable", ".minAvailable"];
 
 /// Reasons for a refusal that no character in the value explains.
-const NOT_BY_CONTENT: [&str; 4] =
+const REASONS_UNRELATED_TO_CHARACTERS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueTooLong", "FieldValueTooMany"];
 
 /// A text with manifests.
@@ -49,7 +49,7 @@ impl Source {
     }
 
     /// A resource or a patch of a kustomization.
-    pub(crate) fn of_kustomize(name: &str, text: &str) -> Self {
+    pub(crate) fn for_kustomization(name: &str, text: &str) -> Self {
         Self { is_kustomize: true, ..Self::new(name, text) }
     }
 
@@ -59,22 +59,29 @@ impl Source {
     }
 
     /// Replaces the error about a document that is no object by its cause.
-    pub(crate) fn explain(&self, document: usize, error: anyhow::Error) -> anyhow::Error {
+    pub(crate) fn explain_invalid_document(
+        &self,
+        document: usize,
+        error: anyhow::Error,
+    ) -> anyhow::Error {
         let in_document = || {
-            let written = self.written(document, 0)?;
+            let written = self.written_object(document, 0)?;
             written.misread().or_else(|| written.incomplete())
         };
-        mistakes::in_text(&self.text).or_else(in_document).map_or(error, Into::into)
+        match mistakes::in_text(&self.text).or_else(in_document) {
+            Some(mistake) => mistake.into(),
+            None => error,
+        }
     }
 
-    fn written(&self, document: usize, item: usize) -> Option<&Written> {
+    fn written_object(&self, document: usize, item: usize) -> Option<&Written> {
         let objects = self.objects.get_or_init(|| Written::all(&self.text, self.is_kustomize));
         objects.get(document)?.get(item)
     }
 
     /// `web.yaml: line 3…`.
-    fn before(&self, place: &str) -> String {
-        if self.name.is_empty() { place.into() } else { format!("{}: {place}", self.name) }
+    fn prefix_with_file_name(&self, text: &str) -> String {
+        if self.name.is_empty() { text.into() } else { format!("{}: {text}", self.name) }
     }
 }
 
@@ -88,63 +95,70 @@ impl Origin {
     }
 
     /// File and line of a field, such as `web.yaml: line 3`.
-    pub(crate) fn place(&self, path: &str) -> Option<String> {
-        let (source, written) = self.written().next()?;
-        Some(source.before(&format!("line {}", written.line(path))))
+    pub(crate) fn field_location(&self, path: &str) -> Option<String> {
+        let (source, written) = self.written_object_and_patches().next()?;
+        Some(source.prefix_with_file_name(&format!("line {}", written.line(path))))
     }
 
     /// Adds the mistake in the file that is behind an error about the object, if it has one.
-    pub(crate) fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+    pub(crate) fn add_mistake_to_error(&self, error: anyhow::Error) -> anyhow::Error {
         // Server-side apply refuses a value of the wrong type with 500.
-        let refusal = errors::status(&error).filter(|it| matches!(it.code, 400 | 422 | 500));
-        let object = self.written().next().map(|(_, it)| it.value()).unwrap_or_default();
-        let advice = self
-            .mistake(&Written::misread)
-            .or_else(|| self.mistake(&|written| refused(written, &object, refusal?)));
-        advise(error, advice)
+        let rejection =
+            errors::api_status_of(&error).filter(|status| matches!(status.code, 400 | 422 | 500));
+        let object = self
+            .written_object_and_patches()
+            .next()
+            .map(|(_, written)| written.value())
+            .unwrap_or_default();
+        let advice = self.find_mistake(&Written::misread).or_else(|| {
+            self.find_mistake(&|written| find_cause_of_rejection(written, &object, rejection?))
+        });
+        append_advice(error, advice)
     }
 
     /// Adds the likely meaning to the error about an `object` whose kind is not `served`.
-    pub(crate) fn explain_kind(
+    pub(crate) fn explain_unknown_kind(
         &self,
         error: anyhow::Error,
         object: &Value,
         served: &[Kind],
     ) -> anyhow::Error {
-        let advice = self.mistake(&Written::misread).or_else(|| {
-            let (field, why) = instead_of(object, served);
-            Some(match self.place(field) {
-                Some(place) => format!("{place}: {why}"),
-                None => why,
+        let advice = self.find_mistake(&Written::misread).or_else(|| {
+            let (field, suggestion) = suggest_known_kind(object, served);
+            Some(match self.field_location(field) {
+                Some(place) => format!("{place}: {suggestion}"),
+                None => suggestion,
             })
         });
-        advise(error, advice)
+        append_advice(error, advice)
     }
 
-    fn written(&self) -> impl DoubleEndedIterator<Item = (&Source, &Written)> {
+    fn written_object_and_patches(&self) -> impl DoubleEndedIterator<Item = (&Source, &Written)> {
         self.0.iter().filter_map(|(source, document, item)| {
-            Some((source, source.written(*document, *item)?))
+            Some((source, source.written_object(*document, *item)?))
         })
     }
 
     /// The last patch comes first, since its values win.
-    fn mistake(&self, find: &dyn Fn(&Written) -> Option<skiff_yaml::Error>) -> Option<String> {
-        let mut places = self.written().rev();
-        places.find_map(|(source, written)| Some(source.before(&find(written)?.to_string())))
+    fn find_mistake(&self, find: &dyn Fn(&Written) -> Option<skiff_yaml::Error>) -> Option<String> {
+        let mut places = self.written_object_and_patches().rev();
+        places.find_map(|(source, written)| {
+            Some(source.prefix_with_file_name(&find(written)?.to_string()))
+        })
     }
 }
 
 /// Replaces a parser's error by the common mistake that has caused it, if one has. If the text
 /// is valid YAML, the error may have another cause, so it stays.
-pub(crate) fn explain_text(text: &str, error: anyhow::Error) -> anyhow::Error {
+pub(crate) fn explain_with_text_mistake(text: &str, error: anyhow::Error) -> anyhow::Error {
     match mistakes::in_text(text) {
         Some(mistake) if skiff_yaml::read_all(text).is_err() => mistake.into(),
-        mistake => advise(error, mistake.as_ref().map(ToString::to_string)),
+        mistake => append_advice(error, mistake.as_ref().map(ToString::to_string)),
     }
 }
 
 /// Names the mistake in a kubeconfig that could not be used. A pipe cannot be read again.
-pub(crate) fn explain_kubeconfig(global: &GlobalArgs, error: anyhow::Error) -> anyhow::Error {
+pub(crate) fn explain_kubeconfig_error(global: &GlobalArgs, error: anyhow::Error) -> anyhow::Error {
     for path in kubeconfig_paths(global).iter().filter(|path| path.is_file()) {
         let Ok(text) = super::manifest::read(path) else { continue };
         let in_text = mistakes::in_text(&text);
@@ -157,50 +171,62 @@ pub(crate) fn explain_kubeconfig(global: &GlobalArgs, error: anyhow::Error) -> a
             written.in_field("current-context").or_else(in_entries)
         });
         if let Some(mistake) = found {
-            return advise(error, Some(format!("{}: {mistake}", path.display())));
+            return append_advice(error, Some(format!("{}: {mistake}", path.display())));
         }
     }
     error
 }
 
-fn advise(error: anyhow::Error, advice: Option<String>) -> anyhow::Error {
+fn append_advice(error: anyhow::Error, advice: Option<String>) -> anyhow::Error {
     match advice {
-        Some(advice) if errors::status(&error).is_some() => error.context(Advice(advice)),
+        Some(advice) if errors::api_status_of(&error).is_some() => error.context(Advice(advice)),
         Some(advice) => anyhow!("{error:#}; {advice}"),
         None => error,
     }
 }
 
 /// The mistake for which the server has refused `object`. `written` may be one of its patches.
-fn refused(written: &Written, object: &Value, status: &Status) -> Option<skiff_yaml::Error> {
+fn find_cause_of_rejection(
+    written: &Written,
+    object: &Value,
+    status: &Status,
+) -> Option<skiff_yaml::Error> {
     let version = text(&object["apiVersion"]);
     let (group, version) = version.split_once('/').unwrap_or(("", version));
     let fields = Outline::find_kind(group, version, text(&object["kind"])).and_then(Outline::shape);
 
     // Validation names fields. The decoder names none, or the whole patch.
     let causes = status.details.iter().flat_map(|details| &details.causes);
-    let causes = Vec::from_iter(causes.filter(|it| !matches!(it.field.as_str(), "" | "patch")));
+    let causes =
+        Vec::from_iter(causes.filter(|cause| !matches!(cause.field.as_str(), "" | "patch")));
     let in_field = causes.iter().find_map(|cause| {
-        if NOT_BY_CONTENT.contains(&cause.reason.as_str()) {
+        if REASONS_UNRELATED_TO_CHARACTERS.contains(&cause.reason.as_str()) {
             return None;
         }
         let wanted = match cause.message.split_once("must be of type ") {
             Some((_, wanted)) => wanted,
-            None if NUMBER_OR_TEXT.iter().any(|end| cause.field.ends_with(end)) => "intstr.",
+            None if INT_OR_STRING_FIELDS.iter().any(|end| cause.field.ends_with(end)) => "intstr.",
             None => "",
         };
         written.wrong_type(&cause.field, wanted).or_else(|| written.in_field(&cause.field))
     });
-    let in_decoding = || causes.is_empty().then(|| undecodable(written, fields, status)).flatten();
-    in_field.or_else(in_decoding).or_else(|| match fields {
+    if in_field.is_some() {
+        return in_field;
+    }
+    if causes.is_empty()
+        && let Some(mistake) = find_decoding_mistake(written, fields, status)
+    {
+        return Some(mistake);
+    }
+    match fields {
         None => None,
         Some(_) if object["kind"] == "Secret" => written.in_mappings(&["labels", "data"]),
-        Some(_) => written.in_mappings(&PLAIN_MAPPINGS),
-    })
+        Some(_) => written.in_mappings(&LABEL_AND_QUANTITY_MAPS),
+    }
 }
 
 /// A value of the wrong type, or an unknown field. Of a custom kind only the metadata is known.
-fn undecodable(
+fn find_decoding_mistake(
     written: &Written,
     fields: Option<&'static Struct>,
     status: &Status,
@@ -214,13 +240,16 @@ fn undecodable(
         return written.wrong_type(&wrong.path, &wrong.wanted);
     }
     // The server may allow more, by `--validate` or in an old version.
-    let is_named =
+    let is_mentioned =
         |path: &&String| path.rsplit('.').next().is_some_and(|key| status.message.contains(key));
-    shape::unknown_fields(&object, fields).iter().find(is_named).map(|it| written.unknown_field(it))
+    shape::unknown_fields(&object, fields)
+        .iter()
+        .find(is_mentioned)
+        .map(|path| written.unknown_field(path))
 }
 
 /// The field to correct in an object of an unknown kind, and the advice.
-fn instead_of(object: &Value, served: &[Kind]) -> (&'static str, String) {
+fn suggest_known_kind(object: &Value, served: &[Kind]) -> (&'static str, String) {
     let version = text(&object["apiVersion"]);
     let name = text(&object["kind"]);
     let group = version.split_once('/').map_or("", |(group, _)| group);
@@ -231,14 +260,15 @@ fn instead_of(object: &Value, served: &[Kind]) -> (&'static str, String) {
     let named = served.iter().find(|kind| kind.is_named(&name.to_lowercase()));
     let meant = named.map(|kind| kind.kind.as_str());
     let meant = meant.or_else(|| nearest(name, served.iter().map(|kind| kind.kind.as_str())));
-    let fitting = served.iter().filter(|kind| !is_custom && Some(kind.kind.as_str()) == meant);
-    let closeness = |it: &&Kind| (it.api_version() != version, !it.listed, it.group != group);
-    let Some(found) = fitting.min_by_key(closeness) else {
+    let candidates = served.iter().filter(|kind| !is_custom && Some(kind.kind.as_str()) == meant);
+    let distance =
+        |kind: &&Kind| (kind.api_version() != version, !kind.is_listed, kind.group != group);
+    let Some(closest) = candidates.min_by_key(distance) else {
         let why = "`skiffctl api-resources` lists the known kinds, and a custom kind needs its \
             CustomResourceDefinition first";
         return ("kind", why.into());
     };
-    match (found.kind.as_str(), found.api_version()) {
+    match (closest.kind.as_str(), closest.api_version()) {
         (kind, right) if right == version => ("kind", format!("did you mean `kind: {kind}`?")),
         (kind, right) if kind == name => {
             ("apiVersion", format!("did you mean `apiVersion: {right}`?"))
@@ -283,25 +313,31 @@ spec:
             let status = json!({"status": "Failure", "message": "no prot", "code": code,
                 "details": {"causes": [{"field": field}]}});
             let error = kube::Error::Api(Box::new(serde_json::from_value(status).unwrap()));
-            let told = errors::message(&Source::new("f", &text).origin(0, 0).explain(error.into()));
-            let advice = told.strip_prefix("Error from server: no prot").unwrap();
+            let message = errors::message_without_prefix(
+                &Source::new("f", &text).origin(0, 0).add_mistake_to_error(error.into()),
+            );
+            let advice = message.strip_prefix("Error from server: no prot").unwrap();
             let advice = advice.trim_start_matches("; f: ");
-            assert!(advice.starts_with(expected), "{told}");
-            assert_eq!(advice.is_empty(), expected.is_empty(), "{told}");
+            assert!(advice.starts_with(expected), "{message}");
+            assert_eq!(advice.is_empty(), expected.is_empty(), "{message}");
         }
     }
 
     #[test]
     fn a_guess_does_not_bury_another_cause() {
-        let told = explain_text("newName:\n  localhost:5000/a", anyhow!("a.yaml is missing"));
-        assert!(told.to_string().starts_with("a.yaml is missing"), "{told}");
+        let error =
+            explain_with_text_mistake("newName:\n  localhost:5000/a", anyhow!("a.yaml is missing"));
+        assert!(error.to_string().starts_with("a.yaml is missing"), "{error}");
 
         let field = "metadata.annotations[note]";
         for (reason, is_blamed) in [("FieldValueInvalid", true), ("FieldValueTooLong", false)] {
             let status = json!({"details": {"causes": [{"field": field, "reason": reason}]}});
             let status = serde_json::from_value(status).unwrap();
             let written = Written::first(SERVICE).unwrap();
-            assert_eq!(refused(&written, &written.value(), &status).is_some(), is_blamed);
+            assert_eq!(
+                find_cause_of_rejection(&written, &written.value(), &status).is_some(),
+                is_blamed
+            );
         }
     }
 
@@ -319,7 +355,8 @@ spec:
             ("v1", "Widget", "api-resources"),
         ];
         for (version, kind, expected) in cases {
-            let (_, advice) = instead_of(&json!({"apiVersion": version, "kind": kind}), &served);
+            let (_, advice) =
+                suggest_known_kind(&json!({"apiVersion": version, "kind": kind}), &served);
             assert!(advice.contains(expected), "{kind}: {advice}");
         }
     }

@@ -22,10 +22,10 @@ pub(crate) enum Format {
     },
     /// Complete objects; `whole` includes managed fields.
     Json {
-        whole: bool,
+        show_managed_fields: bool,
     },
     Yaml {
-        whole: bool,
+        show_managed_fields: bool,
     },
     Name,
     JsonPath(Template),
@@ -35,14 +35,14 @@ pub(crate) enum Format {
     Columns {
         /// Headers and paths.
         columns: Vec<(String, Template)>,
-        headed: bool,
+        show_headers: bool,
     },
 }
 
 impl Format {
     pub(crate) fn parse(output: &str) -> anyhow::Result<Self> {
         let (name, argument) = output.split_once('=').unwrap_or((output, ""));
-        let file = || {
+        let read_template_file = || {
             let text = super::manifest::read(Path::new(argument));
             text.with_context(|| format!("cannot read the template {argument:?}"))
         };
@@ -52,20 +52,23 @@ impl Format {
         Ok(match name.to_lowercase().as_str() {
             "" => Self::Table { wide: false },
             "wide" => Self::Table { wide: true },
-            "json" => Self::Json { whole: false },
-            "yaml" => Self::Yaml { whole: false },
+            "json" => Self::Json { show_managed_fields: false },
+            "yaml" => Self::Yaml { show_managed_fields: false },
             "name" => Self::Name,
             "jsonpath" => Self::JsonPath(Template::parse(argument)?),
-            "jsonpath-file" => Self::JsonPath(Template::parse(&file()?)?),
+            "jsonpath-file" => Self::JsonPath(Template::parse(&read_template_file()?)?),
             "jsonpath-as-json" => Self::JsonPathAsJson(Template::parse(argument)?),
             "go-template" | "template" => Self::Go(go_template::Template::parse(argument)?),
             "go-template-file" | "templatefile" => {
-                Self::Go(go_template::Template::parse(&file()?)?)
+                Self::Go(go_template::Template::parse(&read_template_file()?)?)
             }
-            "custom-columns" => Self::Columns { columns: custom_columns(argument)?, headed: true },
-            "custom-columns-file" => {
-                Self::Columns { columns: columns_file(&file()?)?, headed: true }
+            "custom-columns" => {
+                Self::Columns { columns: parse_custom_columns(argument)?, show_headers: true }
             }
+            "custom-columns-file" => Self::Columns {
+                columns: parse_custom_columns_file(&read_template_file()?)?,
+                show_headers: true,
+            },
             _ => bail!(
                 "--output {output:?} is none of: json, yaml, name, wide, jsonpath=…, jsonpath-as-json=…, jsonpath-file=…, go-template=…, go-template-file=…, custom-columns=…, custom-columns-file=…"
             ),
@@ -75,8 +78,8 @@ impl Format {
     /// Includes managed fields if `shown`.
     pub(crate) fn with_managed_fields(self, shown: bool) -> Self {
         match self {
-            Self::Json { .. } => Self::Json { whole: shown },
-            Self::Yaml { .. } => Self::Yaml { whole: shown },
+            Self::Json { .. } => Self::Json { show_managed_fields: shown },
+            Self::Yaml { .. } => Self::Yaml { show_managed_fields: shown },
             other => other,
         }
     }
@@ -84,48 +87,62 @@ impl Format {
     /// Leaves out the header of custom columns.
     pub(crate) fn without_headers(self) -> Self {
         match self {
-            Self::Columns { columns, .. } => Self::Columns { columns, headed: false },
+            Self::Columns { columns, .. } => Self::Columns { columns, show_headers: false },
             other => other,
         }
     }
 
-    /// Prints objects: a single one (`alone`) as itself, otherwise a list.
-    pub(crate) fn print(&self, mut objects: Vec<(Kind, Value)>, alone: bool) -> anyhow::Result<()> {
+    /// Prints objects: a single one (`unwrap_single`) as itself, otherwise a list.
+    pub(crate) fn print(
+        &self,
+        mut objects: Vec<(Kind, Value)>,
+        unwrap_single: bool,
+    ) -> anyhow::Result<()> {
         // A command prints one header, and separates its documents.
-        static PRINTED: AtomicBool = AtomicBool::new(false);
-        let is_first = !PRINTED.swap(true, Ordering::Relaxed);
-        if matches!(self, Self::Json { whole: false } | Self::Yaml { whole: false }) {
+        static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
+        let is_first = !HAS_PRINTED.swap(true, Ordering::Relaxed);
+        if matches!(
+            self,
+            Self::Json { show_managed_fields: false } | Self::Yaml { show_managed_fields: false }
+        ) {
             objects.iter_mut().for_each(|(_, object)| hide_managed_fields(object));
         }
         match self {
             Self::Table { .. } => bail!("tables come from the server"),
             Self::Name => {
                 for (kind, object) in &objects {
-                    println!("{}", kind.named(meta::name(object)));
+                    println!("{}", kind.type_and_name(meta::name(object)));
                 }
             }
-            Self::Columns { columns: paths, headed } => {
+            Self::Columns { columns: paths, show_headers: headed } => {
                 let header = paths.iter().map(|(header, _)| header.clone()).collect::<Vec<_>>();
                 let mut rows = if *headed && is_first { vec![header] } else { Vec::new() };
                 let row = |object: &Value| {
                     paths.iter().map(|(_, path)| path.render_or_none(object)).collect()
                 };
                 rows.extend(objects.iter().map(|(_, object)| row(object)));
-                print!("{}", columns(&rows));
+                print!("{}", align_columns(&rows));
             }
-            Self::Json { .. } => print!("{}", json_text(document(objects, alone))?),
+            Self::Json { .. } => {
+                print!("{}", json_text(single_object_or_list(objects, unwrap_single))?)
+            }
             Self::Yaml { .. } => {
-                let text = skiff_yaml::write(&document(objects, alone))?;
+                let text = skiff_yaml::write(&single_object_or_list(objects, unwrap_single))?;
                 let separator = if is_first { "" } else { "---\n" };
                 print!("{separator}{text}");
             }
             Self::JsonPath(template) => {
-                print!("{}", template.try_render(&document(objects, alone))?)
+                print!("{}", template.try_render(&single_object_or_list(objects, unwrap_single))?)
             }
             Self::JsonPathAsJson(template) => {
-                print!("{}", json_text(json!(template.all(&document(objects, alone))))?);
+                print!(
+                    "{}",
+                    json_text(json!(template.all(&single_object_or_list(objects, unwrap_single))))?
+                );
             }
-            Self::Go(template) => print!("{}", template.render(&document(objects, alone))?),
+            Self::Go(template) => {
+                print!("{}", template.render(&single_object_or_list(objects, unwrap_single))?)
+            }
         }
         Ok(())
     }
@@ -158,15 +175,15 @@ pub(crate) fn to_base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-fn document(mut objects: Vec<(Kind, Value)>, alone: bool) -> Value {
-    if alone && objects.len() == 1 {
+fn single_object_or_list(mut objects: Vec<(Kind, Value)>, unwrap_single: bool) -> Value {
+    if unwrap_single && objects.len() == 1 {
         return objects.remove(0).1;
     }
     let items: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
     json!({"apiVersion": "v1", "kind": "List", "items": items, "metadata": {"resourceVersion": ""}})
 }
 
-fn custom_columns(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
+fn parse_custom_columns(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
     text.split(',')
         .map(|column| {
             let (header, path) =
@@ -177,9 +194,11 @@ fn custom_columns(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
 }
 
 /// Reads columns from a file: a line of headers, and one of paths.
-fn columns_file(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
+fn parse_custom_columns_file(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
     let mut lines = text.lines().map(str::split_whitespace);
-    let (Some(headers), Some(paths)) = (lines.next(), lines.next()) else {
+    let header_line = lines.next();
+    let path_line = lines.next();
+    let Some((headers, paths)) = header_line.zip(path_line) else {
         bail!("a file of columns has a line of headers and a line of paths");
     };
     let headers: Vec<_> = headers.collect();
@@ -196,27 +215,27 @@ fn columns_file(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
 /// because they would control the terminal. Events and other objects may
 /// contain them.
 pub(crate) fn escape_controls(text: &str) -> Cow<'_, str> {
-    let steers = |c: char| c.is_control() && c != '\n' && c != '\t';
-    if !text.contains(steers) {
+    let needs_escaping = |c: char| c.is_control() && c != '\n' && c != '\t';
+    if !text.contains(needs_escaping) {
         return text.into();
     }
     let show = |c: char| match u8::try_from(c) {
-        Ok(code @ (0..0x20 | 0x7f)) if steers(c) => format!("^{}", char::from(code ^ 0x40)),
-        _ if steers(c) => c.escape_unicode().to_string(),
+        Ok(code @ (0..0x20 | 0x7f)) if needs_escaping(c) => format!("^{}", char::from(code ^ 0x40)),
+        _ if needs_escaping(c) => c.escape_unicode().to_string(),
         _ => c.to_string(),
     };
     text.chars().map(show).collect()
 }
 
 /// Formats rows as aligned columns, separated by three spaces.
-pub(crate) fn columns(rows: &[Vec<String>]) -> String {
+pub(crate) fn align_columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<Cow<'_, str>>> =
         rows.iter().map(|row| row.iter().map(|cell| escape_controls(cell)).collect()).collect();
     let mut widths: Vec<usize> = Vec::new();
     for row in &rows {
-        for (place, cell) in row.iter().enumerate() {
+        for (index, cell) in row.iter().enumerate() {
             let width = cell.chars().count();
-            match widths.get_mut(place) {
+            match widths.get_mut(index) {
                 Some(widest) => *widest = (*widest).max(width),
                 None => widths.push(width),
             }
@@ -225,10 +244,10 @@ pub(crate) fn columns(rows: &[Vec<String>]) -> String {
     let mut text = String::new();
     for row in &rows {
         let mut line = String::new();
-        for (place, cell) in row.iter().enumerate() {
+        for (index, cell) in row.iter().enumerate() {
             line.push_str(cell);
-            if place + 1 < row.len() {
-                let gap = widths[place] + 3 - cell.chars().count();
+            if index + 1 < row.len() {
+                let gap = widths[index] + 3 - cell.chars().count();
                 line.extend(std::iter::repeat_n(' ', gap));
             }
         }
@@ -240,7 +259,7 @@ pub(crate) fn columns(rows: &[Vec<String>]) -> String {
 
 /// Formats a cell of the server's table as one line without control characters.
 pub(crate) fn table_cell(value: &Value) -> String {
-    let text = if value.is_null() { String::new() } else { cell(value) };
+    let text = if value.is_null() { String::new() } else { cell_text(value) };
     match text.split_once(['\n', '\r', '\u{c}']) {
         Some((first, _)) => format!("{}...", escape_controls(first)),
         None => escape_controls(&text).into_owned(),
@@ -248,7 +267,7 @@ pub(crate) fn table_cell(value: &Value) -> String {
 }
 
 /// Formats a simple value.
-pub(crate) fn cell(value: &Value) -> String {
+pub(crate) fn cell_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => "<none>".into(),
@@ -267,14 +286,14 @@ mod tests {
             vec!["a-long-name".into(), "5m".into()],
             vec!["b".into(), String::new()],
         ];
-        assert_eq!(columns(&rows), "NAME          AGE\na-long-name   5m\nb\n");
+        assert_eq!(align_columns(&rows), "NAME          AGE\na-long-name   5m\nb\n");
     }
 
     #[test]
     fn control_characters_are_escaped() {
         assert_eq!(escape_controls("a\tb ü\n"), "a\tb ü\n");
         assert_eq!(escape_controls("\u{1b}[31m\r\u{7f}\u{9b}"), "^[[31m^M^?\\u{9b}");
-        assert_eq!(columns(&[vec!["\u{1b}]0;x\u{7}".into(), "b".into()]]), "^[]0;x^G   b\n");
+        assert_eq!(align_columns(&[vec!["\u{1b}]0;x\u{7}".into(), "b".into()]]), "^[]0;x^G   b\n");
         assert_eq!(table_cell(&json!("one\ntwo")), "one...");
         assert_eq!(table_cell(&Value::Null), "");
     }
@@ -285,7 +304,7 @@ mod tests {
         hide_managed_fields(&mut object);
         assert_eq!(object, json!({"metadata": {"name": "a"}}));
         let shown = Format::parse("yaml").unwrap().with_managed_fields(true);
-        assert!(matches!(shown, Format::Yaml { whole: true }));
+        assert!(matches!(shown, Format::Yaml { show_managed_fields: true }));
     }
 
     #[test]

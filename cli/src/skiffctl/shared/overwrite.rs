@@ -3,28 +3,31 @@
 use serde_json::Value;
 
 /// Returns the path of a field to which two patches give different values.
-pub(crate) fn conflict(ours: &Value, theirs: &Value) -> Option<String> {
-    let (Some(our_fields), Some(their_fields)) = (ours.as_object(), theirs.as_object()) else {
-        return (ours != theirs).then(String::new);
+pub(crate) fn find_conflicting_field(our_patch: &Value, their_patch: &Value) -> Option<String> {
+    let Some((our_fields, their_fields)) = our_patch.as_object().zip(their_patch.as_object())
+    else {
+        return (our_patch != their_patch).then(String::new);
     };
     // One side deletes a list item that the other changes.
-    if ours["$patch"] != theirs["$patch"] {
+    if our_patch["$patch"] != their_patch["$patch"] {
         return Some(String::new());
     }
-    our_fields.iter().filter(|(key, _)| !key.starts_with('$')).find_map(|(key, our)| {
-        let their = their_fields.get(key)?;
+    our_fields.iter().filter(|(key, _)| !key.starts_with('$')).find_map(|(key, our_value)| {
+        let their_value = their_fields.get(key)?;
         // Only merged lists have an order, and its entries consist of the merge key.
-        let order = ours[format!("$setElementOrder/{key}")].get(0);
-        let below = match (our.as_array(), their.as_array(), order) {
-            (Some(our), Some(their), Some(entry)) => {
+        let order = our_patch[format!("$setElementOrder/{key}")].get(0);
+        let nested_path = match (our_value.as_array(), their_value.as_array(), order) {
+            (Some(our_items), Some(their_items), Some(entry)) => {
                 let merge_key = entry.as_object()?.keys().next()?;
-                our.iter().find_map(|item| {
-                    conflict(item, their.iter().find(|other| other[merge_key] == item[merge_key])?)
+                our_items.iter().find_map(|our_item| {
+                    let their_item =
+                        their_items.iter().find(|item| item[merge_key] == our_item[merge_key])?;
+                    find_conflicting_field(our_item, their_item)
                 })
             }
-            _ => conflict(our, their),
+            _ => find_conflicting_field(our_value, their_value),
         };
-        Some(format!(".{key}{}", below?))
+        Some(format!(".{key}{}", nested_path?))
     })
 }
 
@@ -48,7 +51,11 @@ mod tests {
             (ours, list(json!({"name": "a", "$patch": "delete"})), Some(".l")),
         ];
         for (ours, theirs, expected) in cases {
-            assert_eq!(conflict(&ours, &theirs).as_deref(), expected, "{ours} {theirs}");
+            assert_eq!(
+                find_conflicting_field(&ours, &theirs).as_deref(),
+                expected,
+                "{ours} {theirs}"
+            );
         }
     }
 }

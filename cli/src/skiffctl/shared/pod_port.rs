@@ -15,22 +15,22 @@ use tokio::{sync::Notify, time::timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 
-use super::discover::encode;
+use super::discover::percent_encode;
 
-const DATA: u8 = 0;
-const ERROR: u8 = 1;
-const CLOSE: u8 = 255;
+const DATA_CHANNEL: u8 = 0;
+const ERROR_CHANNEL: u8 = 1;
+const CLOSE_SIGNAL: u8 = 255;
 
 /// Size of a message to the pod, in bytes.
 const CHUNK_SIZE: usize = 32 * 1024;
 /// Time for which a client may go on sending after the pod has closed.
 const LINGER: Duration = Duration::from_secs(5);
 /// Time without data after the end of a request, after which the client counts as gone.
-const SILENCE: Duration = Duration::from_secs(600);
+const HALF_CLOSED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) async fn open(pods: &kube::Api<Pod>, pod: &str, port: u16) -> kube::Result<Connection> {
     let url = pods.resource_url();
-    let pod = encode(pod);
+    let pod = percent_encode(pod);
     let request = http::Request::get(format!("{url}/{pod}/portforward?ports={port}"))
         .header("x-stream-protocol-version", "half-close");
     let request = request.body(Vec::new()).map_err(kube::Error::HttpError)?;
@@ -45,58 +45,62 @@ pub(crate) async fn forward(
     client: tokio::net::TcpStream,
 ) -> anyhow::Result<()> {
     client.set_nodelay(true)?;
-    copy(open(pods, pod, port).await?.into_stream(), client).await
+    copy_in_both_directions(open(pods, pod, port).await?.into_stream(), client).await
 }
 
-async fn copy(
+async fn copy_in_both_directions(
     socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
     client: impl AsyncRead + AsyncWrite,
 ) -> anyhow::Result<()> {
     let (mut to_pod, mut from_pod) = socket.split();
     let (mut from_client, mut to_client) = tokio::io::split(client);
     // The server may offer the close signal, and then repeats the port on both channels.
-    let mut end = Message::Close(None);
+    let mut end_of_request = Message::Close(None);
     loop {
         match from_pod.next().await.context("the server opened no stream")??.into_data()[..] {
-            [CLOSE] => end = Message::binary(vec![CLOSE, DATA]),
-            [ERROR, ..] => break,
+            [CLOSE_SIGNAL] => end_of_request = Message::binary(vec![CLOSE_SIGNAL, DATA_CHANNEL]),
+            [ERROR_CHANNEL, ..] => break,
             _ => {}
         }
     }
-    let there = async {
-        let mut piece = vec![DATA; CHUNK_SIZE];
+    let sending = async {
+        let mut buffer = vec![DATA_CHANNEL; CHUNK_SIZE];
         // Reads on after the pod has closed: unread data would reset the client's connection.
-        while let Ok(length @ 1..) = from_client.read(&mut piece[1..]).await {
-            let _ = to_pod.send(Message::binary(piece[..=length].to_vec())).await;
+        while let Ok(length @ 1..) = from_client.read(&mut buffer[1..]).await {
+            let _ = to_pod.send(Message::binary(buffer[..=length].to_vec())).await;
         }
-        let _ = to_pod.send(end).await;
+        let _ = to_pod.send(end_of_request).await;
     };
-    let mut there = pin!(maybe_done(there));
-    let heard = Notify::new();
-    let back = async {
+    let mut sending = pin!(maybe_done(sending));
+    let message_received = Notify::new();
+    let receiving = async {
         while let Some(message) = from_pod.next().await {
-            heard.notify_one();
+            message_received.notify_one();
             let bytes = match message? {
                 Message::Binary(bytes) => bytes,
                 Message::Close(_) => break,
                 _ => continue,
             };
             match &bytes[..] {
-                [DATA, data @ ..] if to_client.write_all(data).await.is_err() => break,
-                [ERROR, why @ ..] if !why.is_empty() => bail!("{}", String::from_utf8_lossy(why)),
+                [DATA_CHANNEL, data @ ..] if to_client.write_all(data).await.is_err() => break,
+                [ERROR_CHANNEL, reason @ ..] if !reason.is_empty() => {
+                    bail!("{}", String::from_utf8_lossy(reason))
+                }
                 _ => {}
             }
         }
         Ok(())
     };
-    let silence = async { while timeout(SILENCE, heard.notified()).await.is_ok() {} };
+    let idle_timeout = async {
+        while timeout(HALF_CLOSED_IDLE_TIMEOUT, message_received.notified()).await.is_ok() {}
+    };
     let result = tokio::select! {
-        result = back => result,
-        () = there.as_mut().then(|()| silence) => Ok(()),
+        result = receiving => result,
+        () = sending.as_mut().then(|()| idle_timeout) => Ok(()),
     };
     // Fails if the client has gone.
     let _ = to_client.shutdown().await;
-    let _ = timeout(LINGER, there).await;
+    let _ = timeout(LINGER, sending).await;
     result
 }
 
@@ -109,11 +113,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_end_of_a_request_is_a_signal_if_the_server_offers_it() {
         for is_offered in [true, false] {
-            let (ours, theirs) = tokio::io::duplex(999);
+            let (client_end, agent_end) = tokio::io::duplex(999);
             let (mut client, far) = tokio::io::duplex(999);
-            let mut agent = WebSocketStream::from_raw_socket(theirs, Role::Server, None).await;
-            let socket = WebSocketStream::from_raw_socket(ours, Role::Client, None).await;
-            tokio::spawn(copy(socket, far));
+            let mut agent = WebSocketStream::from_raw_socket(agent_end, Role::Server, None).await;
+            let socket = WebSocketStream::from_raw_socket(client_end, Role::Client, None).await;
+            tokio::spawn(copy_in_both_directions(socket, far));
             for opening in &[&b"\xff"[..], b"\0P\0", b"\x01P\0"][usize::from(!is_offered)..] {
                 agent.send(Message::binary(*opening)).await.unwrap();
             }
@@ -123,9 +127,9 @@ mod tests {
             agent.send(Message::binary("\0pong")).await.unwrap();
             assert_eq!(agent.next().await.unwrap().unwrap().is_close(), !is_offered);
             drop(agent);
-            let mut answer = String::new();
-            client.read_to_string(&mut answer).await.unwrap();
-            assert_eq!(answer, "pong");
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert_eq!(response, "pong");
         }
     }
 }

@@ -17,9 +17,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 
-use super::backlog::Backlog;
+use super::backlog::OutputBacklog;
 use super::connect::Session;
-use super::discover::encode;
+use super::discover::percent_encode;
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -32,19 +32,19 @@ const CLOSE: u8 = 255;
 const CHUNK_SIZE: usize = 32 * 1024;
 
 /// Idle time before a ping, which keeps load balancers from closing the connection.
-const PING: Duration = Duration::from_secs(30);
+const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 #[error("the connection broke before the command ended")]
-pub(crate) struct Broken;
+pub(crate) struct ConnectionBroken;
 
-pub(crate) struct Process<S = TokioIo<Upgraded>> {
+pub(crate) struct ContainerProcess<S = TokioIo<Upgraded>> {
     socket: WebSocketStream<S>,
     /// The message that ends standard input; `None` without an open one.
     end_of_input: Option<Message>,
 }
 
-impl Process {
+impl ContainerProcess {
     /// Starts a command, or attaches to the main process without one.
     pub(crate) async fn open(
         session: &Session,
@@ -53,15 +53,17 @@ impl Process {
         command: &[&str],
         params: &AttachParams,
     ) -> anyhow::Result<Self> {
-        let pods =
-            kube::core::Request::new(format!("/api/v1/namespaces/{}/pods", encode(namespace)));
+        let pods = kube::core::Request::new(format!(
+            "/api/v1/namespaces/{}/pods",
+            percent_encode(namespace)
+        ));
         let request = match command {
             [] => pods.attach(pod, params)?,
             words => pods.exec(pod, words.iter().copied(), params)?,
         };
-        let connection = session.in_time(session.client()?.connect(request)).await??;
+        let connection = session.with_request_timeout(session.client()?.connect(request)).await??;
         let end = if connection.supports_stream_close() {
-            frame(CLOSE, &[STDIN])
+            channel_message(CLOSE, &[STDIN])
         } else {
             Message::Close(None)
         };
@@ -69,7 +71,7 @@ impl Process {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Process<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> ContainerProcess<S> {
     /// Forwards the streams until the process ends. Returns its status.
     pub(crate) async fn run(
         self,
@@ -78,13 +80,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Process<S> {
         stdout: impl AsyncWrite + Unpin,
         stderr: impl AsyncWrite + Unpin,
     ) -> anyhow::Result<Value> {
-        self.run_after(None, stdin, sizes, stdout, stderr).await
+        self.run_with_backlog(None, stdin, sizes, stdout, stderr).await
     }
 
     /// The same, with the `backlog` before the first bytes of each stream.
-    pub(crate) async fn run_after(
+    pub(crate) async fn run_with_backlog(
         self,
-        mut backlog: Option<&mut Backlog<'_>>,
+        mut backlog: Option<&mut OutputBacklog<'_>>,
         mut stdin: impl AsyncRead + Unpin,
         sizes: impl Stream<Item = TerminalSize>,
         mut stdout: impl AsyncWrite + Unpin,
@@ -94,17 +96,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Process<S> {
         let (mut sink, mut messages) = socket.split();
         let sending = async {
             let mut sizes = pin!(sizes.fuse());
-            let mut piece = vec![0; CHUNK_SIZE];
+            let mut buffer = vec![0; CHUNK_SIZE];
             loop {
                 let message = tokio::select! {
                     biased;
-                    Some(size) = sizes.next() => frame(RESIZE, &serde_json::to_vec(&size)?),
-                    length = stdin.read(&mut piece), if end_of_input.is_some() => {
+                    Some(size) = sizes.next() => channel_message(RESIZE, &serde_json::to_vec(&size)?),
+                    length = stdin.read(&mut buffer), if end_of_input.is_some() => {
                         let length = length.context("cannot read the input")?;
                         let end = end_of_input.take_if(|_| length == 0);
-                        end.unwrap_or_else(|| frame(STDIN, &piece[..length]))
+                        end.unwrap_or_else(|| channel_message(STDIN, &buffer[..length]))
                     }
-                    () = tokio::time::sleep(PING) => Message::Ping(Default::default()),
+                    () = tokio::time::sleep(PING_INTERVAL) => Message::Ping(Default::default()),
                 };
                 // The process may have ended without reading everything; its status decides.
                 if sink.send(message).await.is_err() {
@@ -119,17 +121,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Process<S> {
                     (&mut backlog, &bytes[..])
                 {
                     // A user who may not read logs can still attach.
-                    let _ = backlog.print(*channel == STDERR, Some(&bytes[1..])).await;
+                    let _ =
+                        backlog.print_missed_output(*channel == STDERR, Some(&bytes[1..])).await;
                 }
                 match bytes.split_first() {
                     Some((_, [])) => {}
-                    Some((&STDOUT, data)) => show(&mut stdout, data).await?,
-                    Some((&STDERR, data)) => show(&mut stderr, data).await?,
+                    Some((&STDOUT, data)) => write_and_flush(&mut stdout, data).await?,
+                    Some((&STDERR, data)) => write_and_flush(&mut stderr, data).await?,
                     Some((&STATUS, data)) => return anyhow::Ok(serde_json::from_slice(data)?),
                     _ => {}
                 }
             }
-            Err(Broken.into())
+            Err(ConnectionBroken.into())
         };
         tokio::select! {
             status = receiving => status,
@@ -138,14 +141,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Process<S> {
     }
 }
 
-fn frame(channel: u8, data: &[u8]) -> Message {
+fn channel_message(channel: u8, data: &[u8]) -> Message {
     Message::binary([&[channel][..], data].concat())
 }
 
 /// Writes at once: a prompt has no line break.
-pub(super) async fn show(to: &mut (impl AsyncWrite + Unpin), data: &[u8]) -> std::io::Result<()> {
-    to.write_all(data).await?;
-    to.flush().await
+pub(super) async fn write_and_flush(
+    output: &mut (impl AsyncWrite + Unpin),
+    data: &[u8],
+) -> std::io::Result<()> {
+    output.write_all(data).await?;
+    output.flush().await
 }
 
 #[cfg(test)]
@@ -160,25 +166,26 @@ mod tests {
             let (near, far) = tokio::io::duplex(1024);
             let cat = async move {
                 let mut socket = WebSocketStream::from_raw_socket(far, Role::Server, None).await;
-                socket.send(frame(STATUS, b"")).await.unwrap();
+                socket.send(channel_message(STATUS, b"")).await.unwrap();
                 while let [STDIN, data @ ..] =
                     &socket.next().await.unwrap().unwrap().into_data()[..]
                 {
-                    socket.send(frame(STDOUT, data)).await.unwrap();
+                    socket.send(channel_message(STDOUT, data)).await.unwrap();
                 }
                 if has_status {
-                    socket.send(frame(STATUS, b"{}")).await.unwrap();
+                    socket.send(channel_message(STATUS, b"{}")).await.unwrap();
                 }
             };
             let socket = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
-            let process = Process { socket, end_of_input: Some(frame(CLOSE, &[STDIN])) };
+            let process =
+                ContainerProcess { socket, end_of_input: Some(channel_message(CLOSE, &[STDIN])) };
             let input = vec![7_u8; 4 * CHUNK_SIZE];
             let mut output = Vec::<u8>::new();
             let run =
                 process.run(&input[..], futures::stream::empty(), &mut output, tokio::io::sink());
             let (status, ()) = tokio::join!(run, cat);
             assert_eq!(
-                status.err().map(|error| error.is::<Broken>()),
+                status.err().map(|error| error.is::<ConnectionBroken>()),
                 (!has_status).then_some(true)
             );
             assert!(output == input);

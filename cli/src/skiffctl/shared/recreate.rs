@@ -13,8 +13,8 @@ use skiff_api::untyped::Place as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::connect::{Session, warn};
-use super::errors::{explain, is_not_found, status};
-use super::target::Found;
+use super::errors::{api_status_of, format_error, is_not_found};
+use super::target::FoundObject;
 use super::write;
 use crate::skiffctl::advanced::wait;
 
@@ -23,55 +23,60 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An object to create, and the one that has its name now.
 pub(crate) struct Replacement {
-    pub(crate) old: Option<Found>,
-    pub(crate) new: Found,
+    pub(crate) old: Option<FoundObject>,
+    pub(crate) new: FoundObject,
 }
 
 /// Replaces `old` by `new`. `query` has the options of the creation.
-pub(crate) async fn one(
+pub(crate) async fn replace_one(
     session: &Session,
-    old: Found,
+    old: FoundObject,
     new: Value,
     query: &str,
 ) -> anyhow::Result<Value> {
-    let new = Found { object: new, ..old.clone() };
+    let new = FoundObject { object: new, ..old.clone() };
     let replacement = Replacement { old: Some(old), new };
-    check(session, &replacement, &[], query).await?;
-    all(session, &[replacement], query, None).await.remove(0)
+    check_with_dry_run(session, &replacement, &[], query).await?;
+    replace_all(session, &[replacement], query, None).await.remove(0)
 }
 
 /// Tries the creation and the deletion in a dry run. `earlier` will be created first.
-pub(crate) async fn check(
+pub(crate) async fn check_with_dry_run(
     session: &Session,
     replacement: &Replacement,
     earlier: &[Replacement],
     query: &str,
 ) -> anyhow::Result<()> {
     let Replacement { old, new } = replacement;
-    let is_excused = |refusal: &kube::core::Status| {
-        let lacks =
-            |other: &Replacement| other.old.is_none() && misses(&refusal.message, other.new.name());
-        let defines = |other: &Replacement| {
-            // The stored schema says nothing about an object of the new one.
-            matches!(refusal.code, 400 | 404 | 422)
-                && other.new.kind.kind == "CustomResourceDefinition"
-                && other.new.name() == new.kind.full_plural()
+    let is_expected = |rejection: &kube::core::Status| {
+        let creates_missing_object = |other: &Replacement| {
+            other.old.is_none() && reports_missing_object(&rejection.message, other.new.name())
         };
-        let outgrown = old
-            .as_ref()
-            .is_some_and(|old| outgrows_quota(&refusal.message, &old.object, &new.object));
-        (may_be_caused_by_old(refusal) && !outgrown)
-            || earlier.iter().any(|other| lacks(other) || defines(other))
+        let replaces_crd = |other: &Replacement| {
+            // The dry run used the stored CRD, if any. Its result says nothing about
+            // whether the new CRD accepts the object.
+            matches!(rejection.code, 400 | 404 | 422)
+                && other.new.kind.kind == "CustomResourceDefinition"
+                && other.new.name() == new.kind.plural_with_group()
+        };
+        let exceeds_quota = old.as_ref().is_some_and(|old| {
+            new_claim_exceeds_quota(&rejection.message, &old.object, &new.object)
+        });
+        if may_be_caused_by_old_object(rejection) && !exceeds_quota {
+            return true;
+        }
+        earlier.iter().any(|other| creates_missing_object(other) || replaces_crd(other))
     };
-    if let Err(error) = create(session, new, &format!("{query}&dryRun=All")).await
-        && !status(&error).is_some_and(is_excused)
+    if let Err(error) =
+        create_without_version_and_uid(session, new, &format!("{query}&dryRun=All")).await
+        && !api_status_of(&error).is_some_and(is_expected)
     {
         return Err(error);
     }
     let Some(old) = old else { return Ok(()) };
     let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "dryRun": ["All"]});
     let path = old.path() + "?dryRun=All";
-    match session.call(Method::DELETE, &path, Some(&options)).await {
+    match session.request_json(Method::DELETE, &path, Some(&options)).await {
         Err(error) if !is_not_found(&error) => Err(error),
         _ => Ok(()),
     }
@@ -79,7 +84,7 @@ pub(crate) async fn check(
 
 /// Carries out checked replacements, and returns a result for each. All deletions come
 /// before the first wait, because one object can hold another, as a pod does its claim.
-pub(crate) async fn all(
+pub(crate) async fn replace_all(
     session: &Session,
     replacements: &[Replacement],
     query: &str,
@@ -99,9 +104,13 @@ pub(crate) async fn all(
             let gone = wait::until_gone(session, &old.kind, &old.namespace, old.name(), uid);
             // The creation shows whether the name is free.
             if let Err(error) =
-                timeout_at(deadline, gone).await.unwrap_or_else(|late| Err(late.into()))
+                timeout_at(deadline, gone).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
             {
-                warn(&format!("cannot wait until {} is gone: {}", old.shown(), explain(&error)));
+                warn(&format!(
+                    "cannot wait until {} is gone: {}",
+                    old.type_and_name(),
+                    format_error(&error)
+                ));
             }
         }
     }
@@ -120,45 +129,51 @@ async fn create_or_restore(
     replacement: &Replacement,
     query: &str,
 ) -> anyhow::Result<Value> {
-    let created = create(session, &replacement.new, query).await;
-    let (Err(error), Some(old)) = (&created, &replacement.old) else { return created };
-    let cause = explain(error);
-    match create(session, old, query).await {
-        Ok(_) => bail!("{cause}; {} was deleted, and created again as it was", old.shown()),
+    let created = create_without_version_and_uid(session, &replacement.new, query).await;
+    let Err(error) = &created else { return created };
+    let Some(old) = &replacement.old else { return created };
+    let cause = format_error(error);
+    match create_without_version_and_uid(session, old, query).await {
+        Ok(_) => bail!("{cause}; {} was deleted, and created again as it was", old.type_and_name()),
         Err(error) => bail!(
             "{cause}; {} was deleted and could not be restored ({}); create it again",
-            old.shown(),
-            explain(&error)
+            old.type_and_name(),
+            format_error(&error)
         ),
     }
 }
 
 /// Creates an object that may have been read from a server.
-async fn create(session: &Session, found: &Found, query: &str) -> anyhow::Result<Value> {
+async fn create_without_version_and_uid(
+    session: &Session,
+    found: &FoundObject,
+    query: &str,
+) -> anyhow::Result<Value> {
     let path = found.kind.path(Some(&found.namespace)) + query;
     let mut object = found.object.clone();
     if let Some(metadata) = object.place(&["metadata"]).as_object_mut() {
         metadata.remove("resourceVersion");
         metadata.remove("uid");
     }
-    session.call(Method::POST, &path, Some(&object)).await
+    session.request_json(Method::POST, &path, Some(&object)).await
 }
 
 /// Whether a refusal is about something that the old object may hold: its name, its
 /// share of a quota, an address, a node port, or the rank of the default class.
-fn may_be_caused_by_old(refusal: &kube::core::Status) -> bool {
-    const HELD: [&str; 3] = ["exceeded quota", "already allocated", "already marked as default"];
-    refusal.reason == "AlreadyExists" || HELD.iter().any(|text| refusal.message.contains(text))
+fn may_be_caused_by_old_object(rejection: &kube::core::Status) -> bool {
+    const PHRASES: [&str; 3] = ["exceeded quota", "already allocated", "already marked as default"];
+    rejection.reason == "AlreadyExists"
+        || PHRASES.iter().any(|text| rejection.message.contains(text))
 }
 
 /// Whether a refusal says that the object `name` does not exist.
-fn misses(message: &str, name: &str) -> bool {
+fn reports_missing_object(message: &str, name: &str) -> bool {
     message.contains(&format!("{name:?} not found"))
         || message.contains(&format!("with name {name} was found"))
 }
 
 /// Whether a quota refuses a claim that needs more of it than the old claim frees.
-fn outgrows_quota(message: &str, old: &Value, new: &Value) -> bool {
+fn new_claim_exceeds_quota(message: &str, old: &Value, new: &Value) -> bool {
     if new["kind"] != "PersistentVolumeClaim" || !message.contains("exceeded quota") {
         return false;
     }
@@ -199,7 +214,7 @@ mod tests {
         ] {
             let old = claim("1Gi", Some(old_class));
             let new = claim(size, class);
-            assert_eq!(outgrows_quota(message, &old, &new), expected, "{old} to {new}");
+            assert_eq!(new_claim_exceeds_quota(message, &old, &new), expected, "{old} to {new}");
         }
     }
 }

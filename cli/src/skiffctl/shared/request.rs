@@ -31,7 +31,10 @@ pub(crate) fn check_path(path: &str) -> anyhow::Result<()> {
 }
 
 /// Marks a write as a server dry run, or refuses it in a client dry run.
-pub(crate) fn enforce(dry_run: DryRun, request: &mut Request<Vec<u8>>) -> anyhow::Result<()> {
+pub(crate) fn enforce_dry_run(
+    dry_run: DryRun,
+    request: &mut Request<Vec<u8>>,
+) -> anyhow::Result<()> {
     if dry_run == DryRun::None || request.method().is_safe() {
         return Ok(());
     }
@@ -39,8 +42,8 @@ pub(crate) fn enforce(dry_run: DryRun, request: &mut Request<Vec<u8>>) -> anyhow
     if dry_run == DryRun::Client {
         bail!("a client dry run cannot write to {}; use --dry-run=server", uri.path());
     }
-    let joint = if uri.query().is_some() { '&' } else { '?' };
-    *request.uri_mut() = format!("{uri}{joint}dryRun=All").parse()?;
+    let separator = if uri.query().is_some() { '&' } else { '?' };
+    *request.uri_mut() = format!("{uri}{separator}dryRun=All").parse()?;
     // Kubernetes ignores the query of a deletion that has a body.
     if request.method() == Method::DELETE && !request.body().is_empty() {
         let mut options: Value = serde_json::from_slice(request.body())?;
@@ -81,7 +84,7 @@ mod tests {
         ];
         for (dry_run, method, uri, expected) in cases {
             let mut request = Request::builder().method(method).uri(uri).body("{}".into()).unwrap();
-            let sent = enforce(dry_run, &mut request)
+            let sent = enforce_dry_run(dry_run, &mut request)
                 .map(|()| format!("{} {}", request.uri(), String::from_utf8_lossy(request.body())));
             assert_eq!(sent.ok().as_deref(), expected, "{dry_run:?} {method}");
         }

@@ -10,7 +10,7 @@ use clap::Args;
 use skiff_api::selector::LabelSelector;
 
 use super::connect::Session;
-use super::discover::{Kind, encode};
+use super::discover::{Kind, percent_encode};
 use super::manifest::{self, Manifest};
 use super::origin::Origin;
 use super::request::check_name;
@@ -44,16 +44,16 @@ impl Selector {
     }
 
     /// Parses it as a label selector.
-    pub(crate) fn labels(&self) -> anyhow::Result<LabelSelector> {
+    pub(crate) fn to_label_selector(&self) -> anyhow::Result<LabelSelector> {
         Ok(LabelSelector::parse(self.text().unwrap_or_default())?)
     }
 }
 
 /// Query of a list; empty without selectors.
-pub(crate) fn query(labels: &Selector, fields: &Selector) -> String {
+pub(crate) fn selector_query(labels: &Selector, fields: &Selector) -> String {
     let terms: Vec<String> = [("labelSelector", labels), ("fieldSelector", fields)]
         .iter()
-        .filter_map(|(key, selector)| Some(format!("{key}={}", encode(selector.text()?))))
+        .filter_map(|(key, selector)| Some(format!("{key}={}", percent_encode(selector.text()?))))
         .collect();
     if terms.is_empty() { String::new() } else { format!("?{}", terms.join("&")) }
 }
@@ -89,11 +89,11 @@ pub(crate) struct SelectArgs {
 }
 
 impl SelectArgs {
-    pub(crate) fn of_files(files: &FileArgs) -> Self {
+    pub(crate) fn from_files(files: &FileArgs) -> Self {
         Self { files: files.clone(), ..Self::default() }
     }
 
-    pub(crate) fn of_labels(selector: &Selector) -> Self {
+    pub(crate) fn from_label_selector(selector: &Selector) -> Self {
         Self { selector: selector.clone(), ..Self::default() }
     }
 
@@ -103,7 +103,7 @@ impl SelectArgs {
     }
 
     /// Lets names and selectors narrow `--all` instead of contradicting it.
-    pub(crate) fn narrowing_all(&self) -> Self {
+    pub(crate) fn allow_narrowing_all(&self) -> Self {
         if self.all { self.all_by_default() } else { self.clone() }
     }
 
@@ -122,14 +122,14 @@ impl SelectArgs {
     }
 
     /// Whether a selector or `--all` chooses the objects.
-    pub(crate) fn selects(&self) -> bool {
+    pub(crate) fn has_selector_or_all(&self) -> bool {
         self.all || self.has_selector()
     }
 
     /// Path of the selected objects of a type.
     pub(crate) fn list_path(&self, kind: &Kind, namespace: &str) -> String {
         kind.path((!self.all_namespaces).then_some(namespace))
-            + &query(&self.selector, &self.field_selector)
+            + &selector_query(&self.selector, &self.field_selector)
     }
 
     /// Resolves the flags and `TYPE NAME…`. A target without a name stands for the
@@ -153,16 +153,19 @@ impl SelectArgs {
             bail!("cannot set --all and a selector at the same time");
         }
         if self.has_files() {
-            let manifests = self.manifests(session, words, false).await?;
-            return Ok(manifests.into_iter().map(|(target, it)| (target, it.origin)).collect());
+            let manifests = self.load_selected_manifests(session, words, false).await?;
+            return Ok(manifests
+                .into_iter()
+                .map(|(target, manifest)| (target, manifest.origin))
+                .collect());
         }
-        let targets = target::parse(session, words).await?;
-        targets.iter().try_for_each(|target| self.check(target))?;
+        let targets = target::parse_targets(session, words).await?;
+        targets.iter().try_for_each(|target| self.check_target_against_flags(target))?;
         Ok(targets.into_iter().map(|target| (target, Origin::default())).collect())
     }
 
     /// Loads the selected objects of the files. With `local` no server is asked.
-    pub(crate) async fn manifests(
+    pub(crate) async fn load_selected_manifests(
         &self,
         session: &Session,
         words: &[String],
@@ -174,26 +177,29 @@ impl SelectArgs {
         if self.field_selector.is_given() {
             bail!("--field-selector cannot filter files; use -l, or a type instead of the files");
         }
-        let labels = self.selector.labels()?;
+        let labels = self.selector.to_label_selector()?;
         let mut selected = Vec::new();
         for manifest in manifest::load(session, &self.files).await? {
             let Manifest { source, object, origin } = &manifest;
             let kind = manifest.kind(session, local).await?;
-            let namespace =
-                target::namespace_of(session, &kind, object).map_err(|it| origin.explain(it))?;
+            let namespace = target::namespace_of(session, &kind, object)
+                .map_err(|error| origin.add_mistake_to_error(error))?;
             let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             if !local {
-                let checked = check_name(&name).map_err(|error| origin.explain(error));
+                let checked = check_name(&name).map_err(|error| origin.add_mistake_to_error(error));
                 checked.with_context(|| format!("metadata.name in {source}"))?;
             }
             if self.all_namespaces
                 && kind.namespaced
                 && object["metadata"]["namespace"] != namespace
             {
-                bail!("{} in {source} has no namespace; use -n instead of -A", kind.named(&name));
+                bail!(
+                    "{} in {source} has no namespace; use -n instead of -A",
+                    kind.type_and_name(&name)
+                );
             }
             let matches = if local || self.by_file_labels || labels.is_empty() {
-                manifest.matches(&labels)?
+                manifest.matches_selector(&labels)?
             } else {
                 labels.matches_object(&session.get(&kind.object_path(&namespace, &name)).await?)
             };
@@ -208,15 +214,15 @@ impl SelectArgs {
         self.selector.is_given() || self.field_selector.is_given()
     }
 
-    fn check(&self, target: &Target) -> anyhow::Result<()> {
+    fn check_target_against_flags(&self, target: &Target) -> anyhow::Result<()> {
         match target.name {
-            Some(_) if self.selects() => {
+            Some(_) if self.has_selector_or_all() => {
                 bail!("a name cannot go together with a selector or --all")
             }
             Some(_) if self.all_namespaces && target.kind.namespaced => {
                 bail!("a resource cannot be retrieved by name across all namespaces")
             }
-            None if !self.selects() && !self.type_means_all => bail!(
+            None if !self.has_selector_or_all() && !self.type_means_all => bail!(
                 "resource(s) were provided, but no name was specified; name the {}, or select them with -l or --all",
                 target.kind.plural
             ),

@@ -14,52 +14,57 @@ use skiff_api::untyped::items;
 use tokio::io::{stderr, stdin, stdout};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::backlog::Backlog;
+use super::backlog::OutputBacklog;
 use super::connect::Session;
-use super::process::Process;
+use super::process::ContainerProcess;
 
 /// Annotation that names the container for commands that name none.
-const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
+const DEFAULT_CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
-pub(crate) fn pods(session: &Session, namespace: &str) -> anyhow::Result<Api<Pod>> {
+pub(crate) fn pod_api(session: &Session, namespace: &str) -> anyhow::Result<Api<Pod>> {
     Ok(Api::namespaced(session.client()?.clone(), namespace))
 }
 
 /// Chooses the container: the wanted one, the annotated one, or the first. Says so
 /// if there are others.
-pub(crate) fn container(pod: &Value, wanted: Option<&str>, quiet: bool) -> anyhow::Result<String> {
+pub(crate) fn choose_container(
+    pod: &Value,
+    wanted: Option<&str>,
+    quiet: bool,
+) -> anyhow::Result<String> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let lists =
         [("containers", ""), ("initContainers", " (init)"), ("ephemeralContainers", " (ephem)")];
     let all: Vec<(&str, &str)> = lists
         .iter()
-        .flat_map(|(list, mark)| {
+        .flat_map(|(list, suffix)| {
             let containers = items(&pod["spec"][*list]).iter();
-            containers.filter_map(move |container| Some((container["name"].as_str()?, *mark)))
+            containers.filter_map(move |container| Some((container["name"].as_str()?, *suffix)))
         })
         .collect();
     let exists = |wanted: &str| all.iter().any(|(known, _)| *known == wanted);
-    let shown =
-        || all.iter().map(|(name, mark)| format!("{name}{mark}")).collect::<Vec<_>>().join(", ");
+    let container_list = || {
+        all.iter().map(|(name, suffix)| format!("{name}{suffix}")).collect::<Vec<_>>().join(", ")
+    };
     if let Some(wanted) = wanted.filter(|name| !name.is_empty()) {
         if !exists(wanted) {
-            bail!("container {wanted} not found in pod {name}; it has {}", shown());
+            bail!("container {wanted} not found in pod {name}; it has {}", container_list());
         }
         return Ok(wanted.to_owned());
     }
-    let annotated = pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str();
+    let annotated = pod["metadata"]["annotations"][DEFAULT_CONTAINER_ANNOTATION].as_str();
     if let Some(annotated) = annotated.filter(|annotated| exists(annotated)) {
         return Ok(annotated.to_owned());
     }
     let (first, _) = all.first().with_context(|| format!("pod {name} has no containers"))?;
     if all.len() > 1 && !quiet {
-        eprintln!("Defaulted container {first:?} out of: {}", shown());
+        eprintln!("Defaulted container {first:?} out of: {}", container_list());
     }
     Ok((*first).to_owned())
 }
 
 /// Whether to use a terminal: if it is wanted and standard input is one.
-pub(crate) fn terminal(wanted: bool) -> bool {
+pub(crate) fn should_use_tty(wanted: bool) -> bool {
     let tty = wanted && termios::tcgetattr(std::io::stdin()).is_ok();
     if wanted && !tty {
         eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
@@ -68,26 +73,28 @@ pub(crate) fn terminal(wanted: bool) -> bool {
 }
 
 /// Parameters of a connection to a container.
-pub(crate) fn params(container: &str, stdin: bool, tty: bool) -> AttachParams {
+pub(crate) fn attach_params(container: &str, stdin: bool, tty: bool) -> AttachParams {
     // A terminal has one output.
     AttachParams::default().container(container).stdin(stdin).stdout(true).stderr(!tty).tty(tty)
 }
 
 /// Forwards the streams until the process ends. Returns its exit code.
-pub(crate) async fn connect(
-    process: Process,
+pub(crate) async fn forward_standard_streams(
+    process: ContainerProcess,
     tty: bool,
-    backlog: Option<&mut Backlog<'_>>,
+    backlog: Option<&mut OutputBacklog<'_>>,
 ) -> anyhow::Result<ExitCode> {
     let _raw = if tty { Some(RawTerminal::enter()?) } else { None };
     let mut resized = signal(SignalKind::window_change())?;
     let changes = stream::iter([()]).chain(stream::poll_fn(|context| resized.poll_recv(context)));
     let sizes = changes.filter_map(|()| future::ready(terminal_size().filter(|_| tty)));
-    exit_code(&process.run_after(backlog, stdin(), sizes, stdout(), stderr()).await?)
+    exit_code_from_status(
+        &process.run_with_backlog(backlog, stdin(), sizes, stdout(), stderr()).await?,
+    )
 }
 
 /// Exit code of a command from the status that ends its connection.
-pub(crate) fn exit_code(status: &Value) -> anyhow::Result<ExitCode> {
+pub(crate) fn exit_code_from_status(status: &Value) -> anyhow::Result<ExitCode> {
     if status["status"] == "Success" {
         return Ok(ExitCode::SUCCESS);
     }
@@ -144,11 +151,11 @@ mod tests {
     fn containers_are_chosen_like_kubectl() {
         let mut pod = json!({"metadata": {"name": "p"}, "spec": {
             "containers": [{"name": "a"}, {"name": "b"}], "initContainers": [{"name": "i"}]}});
-        let choose = |pod: &Value, wanted| container(pod, wanted, true).ok();
+        let choose = |pod: &Value, wanted| choose_container(pod, wanted, true).ok();
         assert_eq!(choose(&pod, None).as_deref(), Some("a"));
         assert_eq!(choose(&pod, Some("i")).as_deref(), Some("i"));
         assert_eq!(choose(&pod, Some("ghost")), None);
-        pod["metadata"]["annotations"] = json!({DEFAULT_CONTAINER: "b"});
+        pod["metadata"]["annotations"] = json!({DEFAULT_CONTAINER_ANNOTATION: "b"});
         assert_eq!(choose(&pod, None).as_deref(), Some("b"));
     }
 }

@@ -9,34 +9,34 @@ const PADDING: usize = 2;
 pub(crate) fn align(text: &str) -> String {
     let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
     let mut aligned = String::with_capacity(text.len() * 2);
-    block(&lines, &mut Vec::new(), &mut aligned);
+    align_block(&lines, &mut Vec::new(), &mut aligned);
     aligned
 }
 
 /// Formats lines whose first columns have these widths.
-fn block(lines: &[Vec<&str>], widths: &mut Vec<usize>, text: &mut String) {
+fn align_block(lines: &[Vec<&str>], widths: &mut Vec<usize>, text: &mut String) {
     let column = widths.len();
     let has_column = |line: &Vec<&str>| column + 1 < line.len();
-    let mut rest = lines;
-    while let Some(start) = rest.iter().position(has_column) {
-        write(&rest[..start], widths, text);
-        rest = &rest[start..];
-        let end = rest.iter().position(|line| !has_column(line)).unwrap_or(rest.len());
-        let widest = rest[..end].iter().map(|line| line[column].chars().count()).max();
+    let mut remaining = lines;
+    while let Some(start) = remaining.iter().position(has_column) {
+        write_padded_lines(&remaining[..start], widths, text);
+        remaining = &remaining[start..];
+        let end = remaining.iter().position(|line| !has_column(line)).unwrap_or(remaining.len());
+        let widest = remaining[..end].iter().map(|line| line[column].chars().count()).max();
         widths.push(widest.unwrap_or(0) + PADDING);
-        block(&rest[..end], widths, text);
+        align_block(&remaining[..end], widths, text);
         widths.pop();
-        rest = &rest[end..];
+        remaining = &remaining[end..];
     }
-    write(rest, widths, text);
+    write_padded_lines(remaining, widths, text);
 }
 
-fn write(lines: &[Vec<&str>], widths: &[usize], text: &mut String) {
+fn write_padded_lines(lines: &[Vec<&str>], widths: &[usize], text: &mut String) {
     for line in lines {
-        for (place, cell) in line.iter().enumerate() {
+        for (index, cell) in line.iter().enumerate() {
             text.push_str(cell);
-            if place + 1 < line.len() {
-                let width = widths.get(place).copied().unwrap_or(0);
+            if index + 1 < line.len() {
+                let width = widths.get(index).copied().unwrap_or(0);
                 let gap = width.saturating_sub(cell.chars().count());
                 text.extend(std::iter::repeat_n(' ', gap));
             }

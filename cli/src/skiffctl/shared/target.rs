@@ -8,7 +8,7 @@ use skiff_api::conditions;
 use skiff_api::untyped::{Place as _, text};
 
 use super::connect::Session;
-use super::discover::{Kind, encode};
+use super::discover::{Kind, percent_encode};
 use super::request::check_name;
 use super::select::SelectArgs;
 
@@ -22,13 +22,13 @@ pub(crate) struct Target {
 
 /// An object that a command works on.
 #[derive(Debug, Clone)]
-pub(crate) struct Found {
+pub(crate) struct FoundObject {
     pub(crate) kind: Kind,
     pub(crate) namespace: String,
     pub(crate) object: Value,
 }
 
-impl Found {
+impl FoundObject {
     pub(crate) fn name(&self) -> &str {
         text(&self.object["metadata"]["name"])
     }
@@ -38,33 +38,33 @@ impl Found {
     }
 
     /// Path of a subresource, or of the object itself.
-    pub(crate) fn path_of(&self, subresource: Option<&str>) -> String {
+    pub(crate) fn subresource_path(&self, subresource: Option<&str>) -> String {
         match subresource.filter(|name| !name.is_empty()) {
-            Some(name) => format!("{}/{}", self.path(), encode(name)),
+            Some(name) => format!("{}/{}", self.path(), percent_encode(name)),
             None => self.path(),
         }
     }
 
     /// `deployment.apps/web`.
-    pub(crate) fn shown(&self) -> String {
-        self.kind.named(self.name())
+    pub(crate) fn type_and_name(&self) -> String {
+        self.kind.type_and_name(self.name())
     }
 }
 
 /// Finds the objects that words, files or selectors name, and reads them from the
 /// server. With `local` the files are all there is.
-pub(crate) async fn find(
+pub(crate) async fn find_objects(
     session: &Session,
     words: &[String],
     select: &SelectArgs,
     local: bool,
-) -> anyhow::Result<Vec<Found>> {
+) -> anyhow::Result<Vec<FoundObject>> {
     let mut found = Vec::new();
     if local {
         for (Target { kind, namespace, .. }, manifest) in
-            select.manifests(session, words, true).await?
+            select.load_selected_manifests(session, words, true).await?
         {
-            found.push(Found { kind, namespace, object: manifest.object });
+            found.push(FoundObject { kind, namespace, object: manifest.object });
         }
         return Ok(found);
     }
@@ -72,9 +72,9 @@ pub(crate) async fn find(
         match name {
             Some(name) => {
                 let object = session.get(&kind.object_path(&namespace, &name)).await?;
-                found.push(Found { kind, namespace, object });
+                found.push(FoundObject { kind, namespace, object });
             }
-            None => found.extend(list(session, &kind, &namespace, select).await?),
+            None => found.extend(list_selected(session, &kind, &namespace, select).await?),
         }
     }
     Ok(found)
@@ -82,9 +82,9 @@ pub(crate) async fn find(
 
 /// Checks `--resource-version`, which is that of one object. An empty one counts as
 /// not given.
-pub(crate) fn version_of_one<'a>(
+pub(crate) fn check_resource_version_flag<'a>(
     version: Option<&'a str>,
-    found: &[Found],
+    found: &[FoundObject],
 ) -> anyhow::Result<Option<&'a str>> {
     let version = version.filter(|version| !version.is_empty());
     if version.is_some() && found.len() > 1 {
@@ -94,21 +94,21 @@ pub(crate) fn version_of_one<'a>(
 }
 
 /// Lists the selected objects of a type.
-pub(crate) async fn list(
+pub(crate) async fn list_selected(
     session: &Session,
     kind: &Kind,
     namespace: &str,
     select: &SelectArgs,
-) -> anyhow::Result<Vec<Found>> {
+) -> anyhow::Result<Vec<FoundObject>> {
     let path = select.list_path(kind, namespace);
     let typed = |mut object: Value| {
         // Items of a typed list have no `apiVersion` and `kind`.
         object.put(&["apiVersion"], kind.api_version());
         object.put(&["kind"], kind.kind.clone());
         let namespace = text(&object["metadata"]["namespace"]).to_owned();
-        Found { kind: kind.clone(), namespace, object }
+        FoundObject { kind: kind.clone(), namespace, object }
     };
-    Ok(items(session.get(&path).await?).into_iter().map(typed).collect())
+    Ok(into_list_items(session.get(&path).await?).into_iter().map(typed).collect())
 }
 
 /// Namespace of an object from a file. It must not contradict `--namespace`.
@@ -117,17 +117,20 @@ pub(crate) fn namespace_of(
     kind: &Kind,
     object: &Value,
 ) -> anyhow::Result<String> {
-    let own = object["metadata"]["namespace"].as_str().filter(|name| !name.is_empty());
-    match (own, session.global.given_namespace()) {
-        (Some(own), Some(given)) if kind.namespaced && own != given => bail!(
-            "the namespace from the provided object {own:?} does not match the namespace {given:?}. You must pass '--namespace={own}' to perform this operation."
+    let in_file = object["metadata"]["namespace"].as_str().filter(|name| !name.is_empty());
+    match (in_file, session.global.given_namespace()) {
+        (Some(in_file), Some(given)) if kind.namespaced && in_file != given => bail!(
+            "the namespace from the provided object {in_file:?} does not match the namespace {given:?}. You must pass '--namespace={in_file}' to perform this operation."
         ),
-        (Some(own), _) => Ok(own.to_owned()),
+        (Some(in_file), _) => Ok(in_file.to_owned()),
         (None, _) => Ok(session.namespace.clone()),
     }
 }
 
-pub(crate) async fn parse(session: &Session, words: &[String]) -> anyhow::Result<Vec<Target>> {
+pub(crate) async fn parse_targets(
+    session: &Session,
+    words: &[String],
+) -> anyhow::Result<Vec<Target>> {
     let kinds = session.kinds().await?;
     let target = |kind: &Kind, name: Option<&str>| {
         name.map(check_name).transpose()?;
@@ -154,7 +157,11 @@ pub(crate) async fn parse(session: &Session, words: &[String]) -> anyhow::Result
     let mut targets = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
     for word in types.split(',').filter(|word| !word.is_empty()) {
-        for kind in kinds.expand(word)?.into_iter().filter(|kind| seen.insert(kind.path(None))) {
+        for kind in kinds
+            .find_category_or_type(word)?
+            .into_iter()
+            .filter(|kind| seen.insert(kind.path(None)))
+        {
             if names.is_empty() {
                 targets.push(target(kind, None)?);
             }
@@ -168,7 +175,7 @@ pub(crate) async fn parse(session: &Session, words: &[String]) -> anyhow::Result
 
 /// Use of a pod, which decides between the pods of a workload.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Purpose {
+pub(crate) enum PodPurpose {
     /// The pod that has restarted most often is the most interesting one.
     Logs,
     /// The pod that has run longest is the most likely to stay.
@@ -176,12 +183,16 @@ pub(crate) enum Purpose {
 }
 
 /// Finds a pod by its name, or by TYPE/NAME of its owner.
-pub(crate) async fn pod(session: &Session, word: &str, purpose: Purpose) -> anyhow::Result<Value> {
-    let mut found = pods(session, word).await?;
-    found.sort_by_key(|pod| rank(pod, purpose));
+pub(crate) async fn find_best_pod(
+    session: &Session,
+    word: &str,
+    purpose: PodPurpose,
+) -> anyhow::Result<Value> {
+    let mut found = find_pods(session, word).await?;
+    found.sort_by_key(|pod| pod_sort_key(pod, purpose));
     let count = found.len();
     let pod = found.into_iter().next().with_context(|| format!("no pods of {word} found"))?;
-    if count > 1 && purpose == Purpose::Logs {
+    if count > 1 && purpose == PodPurpose::Logs {
         let name = text(&pod["metadata"]["name"]);
         eprintln!("Found {count} pods, using pod/{name}");
     }
@@ -189,7 +200,7 @@ pub(crate) async fn pod(session: &Session, word: &str, purpose: Purpose) -> anyh
 }
 
 /// Finds all pods that a name, or TYPE/NAME of an owner, means.
-pub(crate) async fn pods(session: &Session, word: &str) -> anyhow::Result<Vec<Value>> {
+pub(crate) async fn find_pods(session: &Session, word: &str) -> anyhow::Result<Vec<Value>> {
     let kinds = session.kinds().await?;
     let pods = kinds.find("pods")?;
     let Some((kind, name)) = word.split_once('/') else {
@@ -201,11 +212,11 @@ pub(crate) async fn pods(session: &Session, word: &str) -> anyhow::Result<Vec<Va
         return Ok(vec![object]);
     }
     let selector = selector_of(&object).with_context(|| format!("{word} selects no pods"))?;
-    Ok(items(session.get(&pods.selector_path(&session.namespace, &selector)).await?))
+    Ok(into_list_items(session.get(&pods.selector_path(&session.namespace, &selector)).await?))
 }
 
 /// Sort key of pods: the most useful ones first, in the order of `kubectl`.
-fn rank(pod: &Value, purpose: Purpose) -> impl Ord + use<> {
+fn pod_sort_key(pod: &Value, purpose: PodPurpose) -> impl Ord + use<> {
     let phase = match pod["status"]["phase"].as_str() {
         Some("Running") => 0,
         Some("Pending") => 2,
@@ -224,12 +235,12 @@ fn rank(pod: &Value, purpose: Purpose) -> impl Ord + use<> {
         ready.is_none(),
         !pod["metadata"]["deletionTimestamp"].is_null(),
         ready_since.unwrap_or(Timestamp::MAX),
-        if purpose == Purpose::Logs { -restarts } else { restarts },
+        if purpose == PodPurpose::Logs { -restarts } else { restarts },
         created.unwrap_or(Timestamp::MAX),
     )
 }
 
-pub(crate) fn items(list: Value) -> Vec<Value> {
+pub(crate) fn into_list_items(list: Value) -> Vec<Value> {
     match list {
         Value::Object(mut list) => match list.remove("items") {
             Some(Value::Array(items)) => items,
@@ -306,11 +317,11 @@ mod tests {
         let starting = pod("Running", None, 0);
         let pending = pod("Pending", None, 0);
         for (purpose, expected) in [
-            (Purpose::Stream, [&old, &new, &starting, &failing, &pending]),
-            (Purpose::Logs, [&old, &new, &failing, &starting, &pending]),
+            (PodPurpose::Stream, [&old, &new, &starting, &failing, &pending]),
+            (PodPurpose::Logs, [&old, &new, &failing, &starting, &pending]),
         ] {
             let mut pods = vec![&pending, &failing, &starting, &new, &old];
-            pods.sort_by_key(|pod| rank(pod, purpose));
+            pods.sort_by_key(|pod| pod_sort_key(pod, purpose));
             assert_eq!(pods, expected, "{purpose:?}");
         }
     }

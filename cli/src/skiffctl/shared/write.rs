@@ -9,29 +9,29 @@ use skiff_api::shape::{Full, Shape, Struct, canonicalize};
 use skiff_api::untyped::Place as _;
 
 use super::connect::Session;
-use super::discover::{Kind, encode};
+use super::discover::{Kind, percent_encode};
 use super::errors::{is_conflict, is_not_found};
 use super::output::Format;
-use super::overwrite::conflict;
-use super::target::Found;
+use super::overwrite::find_conflicting_field;
+use super::target::FoundObject;
 use crate::skiffctl::args::{DryRun, WriteArgs};
 
 /// Content types of patches.
-pub(crate) const MERGE: &str = "application/merge-patch+json";
-pub(crate) const STRATEGIC: &str = "application/strategic-merge-patch+json";
+pub(crate) const MERGE_PATCH: &str = "application/merge-patch+json";
+pub(crate) const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
 pub(crate) const JSON_PATCH: &str = "application/json-patch+json";
 
 /// Number of attempts after conflicts with other writers.
-pub(crate) const ATTEMPTS: u32 = 5;
+pub(crate) const MAX_WRITE_ATTEMPTS: u32 = 5;
 
 /// Prints the results of a command that writes: a line for each object, or the
 /// objects themselves.
-pub(crate) struct Report {
+pub(crate) struct ResultPrinter {
     format: Option<Format>,
     dry_run: DryRun,
 }
 
-impl Report {
+impl ResultPrinter {
     pub(crate) fn new(write: &WriteArgs) -> anyhow::Result<Self> {
         let format = match write.output.as_deref().filter(|output| !output.is_empty()) {
             None => None,
@@ -49,18 +49,26 @@ impl Report {
     }
 
     /// Prints the objects of a whole command as one document, if objects are printed.
-    pub(crate) fn show_list(&self, all: &[Found]) -> anyhow::Result<()> {
+    pub(crate) fn print_list(&self, all: &[FoundObject]) -> anyhow::Result<()> {
         let Some(format) = self.format.as_ref().filter(|_| !all.is_empty()) else { return Ok(()) };
-        format.print(all.iter().map(|one| (one.kind.clone(), one.object.clone())).collect(), true)
+        format.print(
+            all.iter().map(|found| (found.kind.clone(), found.object.clone())).collect(),
+            true,
+        )
     }
 
     /// Reports that `object` was `done`, such as `created`.
-    pub(crate) fn show(&self, kind: &Kind, object: Value, done: &str) -> anyhow::Result<()> {
+    pub(crate) fn print_result(
+        &self,
+        kind: &Kind,
+        object: Value,
+        done: &str,
+    ) -> anyhow::Result<()> {
         match &self.format {
             Some(format) => format.print(vec![(kind.clone(), object)], true),
             None => {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
-                println!("{} {done}{}", kind.named(name), suffix(self.dry_run));
+                println!("{} {done}{}", kind.type_and_name(name), dry_run_suffix(self.dry_run));
                 Ok(())
             }
         }
@@ -68,7 +76,7 @@ impl Report {
 }
 
 /// Marks the lines of a command that changes nothing.
-pub(crate) fn suffix(dry_run: DryRun) -> &'static str {
+pub(crate) fn dry_run_suffix(dry_run: DryRun) -> &'static str {
     match dry_run {
         DryRun::None => "",
         DryRun::Client => " (dry run)",
@@ -77,20 +85,20 @@ pub(crate) fn suffix(dry_run: DryRun) -> &'static str {
 }
 
 /// Query of a write. `verb` is part of the default field manager.
-pub(crate) fn query(write: &WriteArgs, verb: &str) -> String {
+pub(crate) fn field_manager_query(write: &WriteArgs, verb: &str) -> String {
     let manager = write.field_manager.clone().unwrap_or_else(|| format!("skiffctl-{verb}"));
-    format!("?fieldManager={}", encode(&manager))
+    format!("?fieldManager={}", percent_encode(&manager))
 }
 
 /// Removes the version from an exported object, with which it could not be created.
-pub(crate) fn forget_version(object: &mut Value) {
+pub(crate) fn remove_resource_version(object: &mut Value) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("resourceVersion");
     }
 }
 
 /// Removes a field. A value that is no mapping stays as it is.
-pub(crate) fn unset(mapping: &mut Value, field: &str) {
+pub(crate) fn remove_field(mapping: &mut Value, field: &str) {
     if let Value::Object(fields) = mapping {
         fields.remove(field);
     }
@@ -114,8 +122,8 @@ pub(crate) async fn create(
             None => Ok(object),
         };
     }
-    let path = kind.path(Some(namespace)) + &query(write, verb);
-    session.call(Method::POST, &path, Some(&object)).await
+    let path = kind.path(Some(namespace)) + &field_manager_query(write, verb);
+    session.request_json(Method::POST, &path, Some(&object)).await
 }
 
 /// Changes an object to `after` with a patch of the differences. Fields that
@@ -124,21 +132,28 @@ pub(crate) async fn update(
     session: &Session,
     write: &WriteArgs,
     verb: &str,
-    found: &Found,
+    found: &FoundObject,
     after: &Value,
 ) -> anyhow::Result<Value> {
-    let (patch, content_type) = difference(&found.kind, &found.object, after);
+    let (patch, content_type) = patch_between(&found.kind, &found.object, after);
     if write.dry_run == DryRun::Client || patch == json!({}) {
         return Ok(after.clone());
     }
-    send(session, found, &(found.path() + &query(write, verb)), content_type, patch).await
+    send_patch(
+        session,
+        found,
+        &(found.path() + &field_manager_query(write, verb)),
+        content_type,
+        patch,
+    )
+    .await
 }
 
 /// Sends a [`difference`] from `found`. A list with a repeated key is replaced as a whole,
 /// so such a patch is sent only if it undoes no change since the read.
-pub(crate) async fn send(
+pub(crate) async fn send_patch(
     session: &Session,
-    found: &Found,
+    found: &FoundObject,
     path: &str,
     content_type: &str,
     mut patch: Value,
@@ -146,21 +161,25 @@ pub(crate) async fn send(
     if !replaces_list(&patch) {
         return session.patch(path, content_type, &patch).await;
     }
-    forget_version(&mut patch);
-    for _ in 0..ATTEMPTS {
+    remove_resource_version(&mut patch);
+    for _ in 0..MAX_WRITE_ATTEMPTS {
         let live = session.get(&found.path()).await?;
-        let (of_others, _) = difference(&found.kind, &found.object, &live);
-        if let Some(field) = conflict(&patch, &of_others) {
-            bail!("somebody else changed {field} of {}; run the command again", found.shown());
+        let (changes_by_others, _) = patch_between(&found.kind, &found.object, &live);
+        if let Some(field) = find_conflicting_field(&patch, &changes_by_others) {
+            bail!(
+                "somebody else changed {field} of {}; run the command again",
+                found.type_and_name()
+            );
         }
-        let mut guarded = patch.clone();
-        guarded.put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
-        match session.patch(path, content_type, &guarded).await {
+        let mut versioned_patch = patch.clone();
+        versioned_patch
+            .put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
+        match session.patch(path, content_type, &versioned_patch).await {
             Err(error) if is_conflict(&error) => {}
             patched => return patched,
         }
     }
-    bail!("others keep changing {}; try again", found.shown())
+    bail!("others keep changing {}; try again", found.type_and_name())
 }
 
 fn replaces_list(patch: &Value) -> bool {
@@ -175,7 +194,7 @@ fn replaces_list(patch: &Value) -> bool {
 /// gone already.
 pub(crate) async fn delete(
     session: &Session,
-    found: &Found,
+    found: &FoundObject,
     grace_seconds: Option<i64>,
 ) -> anyhow::Result<()> {
     let mut options = json!({"kind": "DeleteOptions", "apiVersion": "v1",
@@ -183,7 +202,7 @@ pub(crate) async fn delete(
     if let Some(seconds) = grace_seconds {
         options.put(&["gracePeriodSeconds"], seconds);
     }
-    match session.call(Method::DELETE, &found.path(), Some(&options)).await {
+    match session.request_json(Method::DELETE, &found.path(), Some(&options)).await {
         Err(error) if !is_not_found(&error) => Err(error),
         _ => Ok(()),
     }
@@ -191,19 +210,19 @@ pub(crate) async fn delete(
 
 /// Computes the patch from one state of an object to another, and its content
 /// type: a strategic merge for known types, otherwise a merge patch.
-pub(crate) fn difference(kind: &Kind, before: &Value, after: &Value) -> (Value, &'static str) {
-    merge(kind, before, after, before)
+pub(crate) fn patch_between(kind: &Kind, before: &Value, after: &Value) -> (Value, &'static str) {
+    three_way_patch(kind, before, after, before)
 }
 
 /// The same for a live object that differs from `before`: changes of others stay.
-pub(crate) fn merge(
+pub(crate) fn three_way_patch(
     kind: &Kind,
     before: &Value,
     after: &Value,
     live: &Value,
 ) -> (Value, &'static str) {
     let shape = shape_of(kind);
-    let content_type = if shape.is_some() { STRATEGIC } else { MERGE };
+    let content_type = if shape.is_some() { STRATEGIC_MERGE_PATCH } else { MERGE_PATCH };
     (three_way(before, after, live, shape), content_type)
 }
 

@@ -7,10 +7,10 @@ use clap::Args;
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
 
-use crate::skiffctl::shared::backlog::Backlog;
+use crate::skiffctl::shared::backlog::OutputBacklog;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::process::Process;
-use crate::skiffctl::shared::target::{self, Purpose};
+use crate::skiffctl::shared::process::ContainerProcess;
+use crate::skiffctl::shared::target::{self, PodPurpose};
 use crate::skiffctl::shared::{errors, streams};
 
 /// `attach`.
@@ -33,10 +33,10 @@ pub(crate) struct AttachArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: AttachArgs) -> anyhow::Result<ExitCode> {
-    let pod = target::pod(session, &args.target, Purpose::Stream).await?;
+    let pod = target::find_best_pod(session, &args.target, PodPurpose::Stream).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
-    let container = streams::container(&pod, args.container.as_deref(), args.quiet)?;
-    let has_tty = super::describe::container_of(&pod, &container)["tty"] == true;
+    let container = streams::choose_container(&pod, args.container.as_deref(), args.quiet)?;
+    let has_tty = super::describe::find_container_spec(&pod, &container)["tty"] == true;
     if args.tty && !has_tty {
         eprintln!("Unable to use a TTY - container {container} did not allocate one");
     }
@@ -46,7 +46,7 @@ pub(crate) async fn run(session: &Session, args: AttachArgs) -> anyhow::Result<E
 /// Attaches to a running container.
 async fn attach(
     session: &Session,
-    backlog: Option<&mut Backlog<'_>>,
+    backlog: Option<&mut OutputBacklog<'_>>,
     pod: &str,
     container: &str,
     stdin: bool,
@@ -54,27 +54,27 @@ async fn attach(
     quiet: bool,
 ) -> anyhow::Result<ExitCode> {
     // Without input, a raw terminal would swallow Ctrl-C.
-    let tty = streams::terminal(tty && stdin);
-    let params = streams::params(container, stdin, tty);
-    let process = Process::open(session, &session.namespace, pod, &[], &params).await?;
+    let tty = streams::should_use_tty(tty && stdin);
+    let params = streams::attach_params(container, stdin, tty);
+    let process = ContainerProcess::open(session, &session.namespace, pod, &[], &params).await?;
     if stdin && !quiet {
         eprintln!("If you don't see a command prompt, try pressing enter.");
     }
-    streams::connect(process, tty, backlog).await
+    streams::forward_standard_streams(process, tty, backlog).await
 }
 
 /// Attaches to a container that was just started for this command, and shows its output from
 /// the beginning. It may have ended already; then its log is complete.
-pub(crate) async fn attach_or_log(
+pub(crate) async fn attach_or_print_log(
     session: &Session,
-    backlog: &mut Backlog<'_>,
+    backlog: &mut OutputBacklog<'_>,
     pod: &Value,
     container: &str,
     stdin: bool,
     tty: bool,
     quiet: bool,
 ) -> anyhow::Result<ExitCode> {
-    if state_of(pod, container)["terminated"].is_object() {
+    if container_state_of(pod, container)["terminated"].is_object() {
         return backlog.print_all().await.map(|()| ExitCode::SUCCESS);
     }
     // A user who may not read logs can still attach.
@@ -83,13 +83,13 @@ pub(crate) async fn attach_or_log(
     let attached = attach(session, Some(backlog), name, container, stdin, tty, quiet).await;
     let logged = backlog.catch_up().await;
     match attached {
-        Err(error) if errors::status(&error).is_some() => logged.map(|()| ExitCode::SUCCESS),
+        Err(error) if errors::api_status_of(&error).is_some() => logged.map(|()| ExitCode::SUCCESS),
         attached => attached,
     }
 }
 
 /// The state of an ordinary or ephemeral container; null before it has one.
-pub(crate) fn state_of<'a>(pod: &'a Value, container: &str) -> &'a Value {
+pub(crate) fn container_state_of<'a>(pod: &'a Value, container: &str) -> &'a Value {
     let lists = ["containerStatuses", "ephemeralContainerStatuses"];
     let mut all = lists.iter().flat_map(|list| items(&pod["status"][*list]));
     all.find(|status| status["name"] == container).map_or(&Value::Null, |status| &status["state"])

@@ -8,19 +8,19 @@ use http::Method;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::describe::rules;
+use super::describe::policy_rule_rows;
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::output::{Format, cell, columns};
+use crate::skiffctl::shared::output::{Format, align_columns, cell_text};
 
 /// `auth`.
 #[derive(Debug, Args)]
 pub(crate) struct AuthArgs {
     #[command(subcommand)]
-    action: Action,
+    action: AuthCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum AuthCommand {
     /// Check whether an action is allowed
     CanI {
         /// VERB TYPE, VERB TYPE/NAME or VERB /PATH
@@ -51,22 +51,22 @@ enum Action {
 
 pub(crate) async fn run(session: &Session, args: AuthArgs) -> anyhow::Result<ExitCode> {
     match args.action {
-        Action::Whoami { output } => whoami(session, output).await.map(|()| ExitCode::SUCCESS),
-        Action::CanI { list: true, no_headers, words, subresource, all_namespaces, quiet } => {
+        AuthCommand::Whoami { output } => whoami(session, output).await.map(|()| ExitCode::SUCCESS),
+        AuthCommand::CanI { list: true, no_headers, words, subresource, all_namespaces, quiet } => {
             if !words.is_empty() || subresource.is_some() || all_namespaces || quiet {
                 bail!(
                     "--list shows one whole namespace; it takes no action, --subresource, -A or -q"
                 );
             }
-            permissions(session, no_headers).await.map(|()| ExitCode::SUCCESS)
+            print_permissions(session, no_headers).await.map(|()| ExitCode::SUCCESS)
         }
-        Action::CanI { words, subresource, all_namespaces, quiet, .. } => {
+        AuthCommand::CanI { words, subresource, all_namespaces, quiet, .. } => {
             let namespace = if all_namespaces { "" } else { session.namespace.as_str() };
-            let attributes = attributes(session, &words, subresource, namespace).await?;
+            let attributes = access_review_spec(session, &words, subresource, namespace).await?;
             let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": attributes});
             let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-            let answer = session.call(Method::POST, path, Some(&review)).await?;
-            let status = &answer["status"];
+            let response = session.request_json(Method::POST, path, Some(&review)).await?;
+            let status = &response["status"];
             let allowed = status["allowed"] == true;
             if !quiet {
                 let reason =
@@ -80,24 +80,24 @@ pub(crate) async fn run(session: &Session, args: AuthArgs) -> anyhow::Result<Exi
 }
 
 /// The action of a review.
-async fn attributes(
+async fn access_review_spec(
     session: &Session,
     words: &[String],
     subresource: Option<String>,
     namespace: &str,
 ) -> anyhow::Result<Value> {
-    let (verb, what, name) = match words {
-        [verb, what] => (verb, what, ""),
-        [verb, what, name] => (verb, what, name.as_str()),
+    let (verb, target, name) = match words {
+        [verb, target] => (verb, target, ""),
+        [verb, target, name] => (verb, target, name.as_str()),
         _ => bail!("you must specify two arguments: verb resource or verb resource/resourceName"),
     };
-    if what.starts_with('/') {
+    if target.starts_with('/') {
         if subresource.is_some() {
-            bail!("the path {what} has no --subresource");
+            bail!("the path {target} has no --subresource");
         }
-        return Ok(json!({"nonResourceAttributes": {"path": what, "verb": verb}}));
+        return Ok(json!({"nonResourceAttributes": {"path": target, "verb": verb}}));
     }
-    let (resource, below) = what.split_once('/').unwrap_or((what, ""));
+    let (resource, after_slash) = target.split_once('/').unwrap_or((target, ""));
     if resource == "*" {
         return Ok(json!({"resourceAttributes": {"verb": verb, "group": "*", "resource": "*",
                 "subresource": subresource.unwrap_or_default(), "namespace": namespace}}));
@@ -116,17 +116,17 @@ async fn attributes(
                 }
             }
             // `pods/log` is a subresource, `pods/web-0` a name.
-            if kind.subresources.iter().any(|known| known == below) {
-                subresource = below.to_owned();
-            } else if !below.is_empty() {
-                name = below.to_owned();
+            if kind.subresources.iter().any(|known| known == after_slash) {
+                subresource = after_slash.to_owned();
+            } else if !after_slash.is_empty() {
+                name = after_slash.to_owned();
             }
         }
         Err(_) => {
             if !["users", "groups"].contains(&resource) {
                 warn(&format!("the server doesn't have a resource type '{resource}'"));
             }
-            name.push_str(below);
+            name.push_str(after_slash);
         }
     }
     // Roles in a namespace also apply to the namespace itself.
@@ -138,17 +138,18 @@ async fn attributes(
     Ok(json!({"resourceAttributes": attributes}))
 }
 
-async fn permissions(session: &Session, no_headers: bool) -> anyhow::Result<()> {
+async fn print_permissions(session: &Session, no_headers: bool) -> anyhow::Result<()> {
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": {"namespace": session.namespace}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
-    let status = session.call(Method::POST, path, Some(&review)).await?.place(&["status"]).take();
+    let status =
+        session.request_json(Method::POST, path, Some(&review)).await?.place(&["status"]).take();
     if status["incomplete"] == true {
         warn("the list may be incomplete");
     }
     let lists = [&status["resourceRules"], &status["nonResourceRules"]];
     let all: Vec<Value> =
         lists.into_iter().filter_map(Value::as_array).flatten().cloned().collect();
-    let mut rows = rules(&all);
+    let mut rows = policy_rule_rows(&all);
     if !no_headers {
         rows.insert(
             0,
@@ -157,33 +158,33 @@ async fn permissions(session: &Session, no_headers: bool) -> anyhow::Result<()> 
                 .to_vec(),
         );
     }
-    print!("{}", columns(&rows));
+    print!("{}", align_columns(&rows));
     Ok(())
 }
 
 async fn whoami(session: &Session, output: Option<String>) -> anyhow::Result<()> {
     let kind = session.kinds().await?.find("selfsubjectreviews")?;
     let review = json!({"apiVersion": kind.api_version(), "kind": "SelfSubjectReview"});
-    let answer = session.call(Method::POST, &kind.path(None), Some(&review)).await?;
+    let response = session.request_json(Method::POST, &kind.path(None), Some(&review)).await?;
     if let Some(output) = output {
-        return Format::parse(&output)?.print(vec![(kind.clone(), answer)], true);
+        return Format::parse(&output)?.print(vec![(kind.clone(), response)], true);
     }
-    let user = answer["status"]["userInfo"].as_object().context("the server names no user")?;
+    let user = response["status"]["userInfo"].as_object().context("the server names no user")?;
     let mut rows = vec![["ATTRIBUTE", "VALUE"].map(str::to_owned).to_vec()];
     let list = |value: &Value| {
-        let values = value.as_array().into_iter().flatten().map(cell).collect::<Vec<_>>();
+        let values = value.as_array().into_iter().flatten().map(cell_text).collect::<Vec<_>>();
         format!("[{}]", values.join(" "))
     };
     for (title, field) in [("Username", "username"), ("UID", "uid"), ("Groups", "groups")] {
         match user.get(field) {
             Some(value @ Value::Array(_)) => rows.push(vec![title.into(), list(value)]),
-            Some(value) => rows.push(vec![title.into(), cell(value)]),
+            Some(value) => rows.push(vec![title.into(), cell_text(value)]),
             None => {}
         }
     }
     for (key, value) in user.get("extra").and_then(Value::as_object).into_iter().flatten() {
         rows.push(vec![format!("Extra: {key}"), list(value)]);
     }
-    print!("{}", columns(&rows));
+    print!("{}", align_columns(&rows));
     Ok(())
 }

@@ -12,7 +12,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncWrite, empty, sink};
 
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::process::{Broken, Process};
+use crate::skiffctl::shared::process::{ConnectionBroken, ContainerProcess};
 use crate::skiffctl::shared::streams;
 
 /// `cp`.
@@ -35,25 +35,27 @@ pub(crate) struct CpArgs {
 
 #[derive(Debug, thiserror::Error)]
 #[error("tar in the container failed: {0}")]
-struct Failed(String);
+struct TarFailed(String);
 
 /// A path in a pod.
 #[derive(Debug, PartialEq)]
-struct Remote {
+struct RemotePath {
     namespace: Option<String>,
     pod: String,
     path: String,
 }
 
 pub(crate) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
-    let source = remote(&args.source)?;
-    let destination = remote(&args.destination)?;
+    let source = parse_remote_path(&args.source)?;
+    let destination = parse_remote_path(&args.destination)?;
     match (source, destination) {
         (Some(from), None) => {
-            let mut left = args.retries;
+            let mut retries_left = args.retries;
             loop {
                 match download(session, &args, &from, Path::new(&args.destination)).await {
-                    Err(error) if left != 0 && error.is::<Broken>() => left -= 1,
+                    Err(error) if retries_left != 0 && error.is::<ConnectionBroken>() => {
+                        retries_left -= 1
+                    }
                     done => return done,
                 }
             }
@@ -64,7 +66,7 @@ pub(crate) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
 }
 
 /// Parses `[NAMESPACE/]POD:PATH`; `None` for a local path.
-fn remote(text: &str) -> anyhow::Result<Option<Remote>> {
+fn parse_remote_path(text: &str) -> anyhow::Result<Option<RemotePath>> {
     if text.is_empty() {
         bail!("a path may not be empty; the working directory is `.`");
     }
@@ -80,14 +82,14 @@ fn remote(text: &str) -> anyhow::Result<Option<Remote>> {
     if pod.is_empty() || path.is_empty() || pod.contains('/') {
         bail!("{text:?} is not [NAMESPACE/]POD:PATH");
     }
-    Ok(Some(Remote { namespace, pod: pod.to_owned(), path: path.to_owned() }))
+    Ok(Some(RemotePath { namespace, pod: pod.to_owned(), path: path.to_owned() }))
 }
 
 /// Runs a command in the container.
-async fn command(
+async fn run_in_container(
     session: &Session,
     args: &CpArgs,
-    remote: &Remote,
+    remote: &RemotePath,
     words: &[&str],
     stdin: Option<File>,
     stdout: impl AsyncWrite + Unpin,
@@ -95,9 +97,9 @@ async fn command(
     let namespace = remote.namespace.as_deref().unwrap_or(&session.namespace);
     let pods = session.kinds().await?.find("pods")?;
     let pod = session.get(&pods.object_path(namespace, &remote.pod)).await?;
-    let container = streams::container(&pod, args.container.as_deref(), false)?;
-    let params = streams::params(&container, stdin.is_some(), false);
-    let process = Process::open(session, namespace, &remote.pod, words, &params).await?;
+    let container = streams::choose_container(&pod, args.container.as_deref(), false)?;
+    let params = streams::attach_params(&container, stdin.is_some(), false);
+    let process = ContainerProcess::open(session, namespace, &remote.pod, words, &params).await?;
     let sizes = futures::stream::empty();
     let mut stderr = Vec::new();
     let status = match stdin {
@@ -111,17 +113,17 @@ async fn command(
     let stderr = stderr.trim();
     let stderr =
         if stderr.is_empty() { status["message"].as_str().unwrap_or_default() } else { stderr };
-    bail!(Failed(stderr.to_owned()))
+    bail!(TarFailed(stderr.to_owned()))
 }
 
-fn pipe_end(end: impl Into<OwnedFd>) -> File {
+fn pipe_end_as_async_file(end: impl Into<OwnedFd>) -> File {
     File::from_std(std::fs::File::from(end.into()))
 }
 
 async fn download(
     session: &Session,
     args: &CpArgs,
-    from: &Remote,
+    from: &RemotePath,
     to: &Path,
 ) -> anyhow::Result<()> {
     let path = from.path.trim_end_matches('/');
@@ -129,11 +131,12 @@ async fn download(
     let (reader, writer) = std::io::pipe()?;
     // `tar` stores only what follows the last `..`.
     let stored = path.rsplit("/../").next().unwrap_or(path);
-    let prefix = clean(stored);
+    let prefix = normalize_archive_path(stored);
     let to = to.to_owned();
-    let unpacking = tokio::task::spawn_blocking(move || unpack(reader, &prefix, &to));
+    let unpacking = tokio::task::spawn_blocking(move || unpack_archive(reader, &prefix, &to));
     let words = ["tar", "cf", "-", "--", path];
-    let sent = command(session, args, from, &words, None, pipe_end(writer)).await;
+    let sent =
+        run_in_container(session, args, from, &words, None, pipe_end_as_async_file(writer)).await;
     match (sent, unpacking.await?) {
         // A failed write means that unpacking ended; it knows why.
         (Err(error), Err(cause)) if error.is::<std::io::Error>() => Err(cause),
@@ -144,7 +147,7 @@ async fn download(
 }
 
 /// A path as `tar` stores it: relative, without `.` and `..`.
-fn clean(path: &str) -> PathBuf {
+fn normalize_archive_path(path: &str) -> PathBuf {
     let parts = Path::new(path).components();
     parts.filter(|part| matches!(part, Component::Normal(_))).collect()
 }
@@ -153,23 +156,23 @@ fn clean(path: &str) -> PathBuf {
 ///
 /// A container may send any names and links. So only directories and regular
 /// files are made, below the destination alone.
-fn unpack(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
+fn unpack_archive(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
     let mut archive = tar::Archive::new(reader);
-    let mut found = false;
+    let mut has_entries = false;
     for entry in archive.entries()? {
         let mut entry = entry.context("the container's tar sent no archive")?;
-        let path = clean(&entry.path()?.to_string_lossy());
-        let Ok(below) = path.strip_prefix(prefix) else { bail!("tar contents corrupted") };
+        let path = normalize_archive_path(&entry.path()?.to_string_lossy());
+        let Ok(relative_path) = path.strip_prefix(prefix) else { bail!("tar contents corrupted") };
         let mut target = to.to_owned();
-        if below.as_os_str().is_empty() {
+        if relative_path.as_os_str().is_empty() {
             // A file into an existing directory keeps its name.
             if entry.header().entry_type().is_file() && to.is_dir() {
                 target.extend(prefix.file_name().map(Path::new));
             }
         } else {
-            target.push(below);
+            target.push(relative_path);
         }
-        found = true;
+        has_entries = true;
         let kind = entry.header().entry_type();
         if kind.is_dir() {
             std::fs::create_dir_all(&target)
@@ -182,7 +185,8 @@ fn unpack(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
                 .with_context(|| format!("cannot create {}", target.display()))?;
             std::io::copy(&mut entry, &mut file)?;
         } else if kind.is_hard_link() {
-            let first = clean(&entry.link_name()?.unwrap_or_default().to_string_lossy());
+            let first =
+                normalize_archive_path(&entry.link_name()?.unwrap_or_default().to_string_lossy());
             let first = to.join(first.strip_prefix(prefix).context("tar contents corrupted")?);
             std::fs::copy(first, &target)
                 .with_context(|| format!("cannot create {}", target.display()))?;
@@ -192,17 +196,22 @@ fn unpack(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
     }
     // Padding follows the last entry.
     std::io::copy(&mut archive.into_inner(), &mut std::io::sink())?;
-    Ok(found)
+    Ok(has_entries)
 }
 
-async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> anyhow::Result<()> {
+async fn upload(
+    session: &Session,
+    args: &CpArgs,
+    from: &Path,
+    to: &RemotePath,
+) -> anyhow::Result<()> {
     if !from.exists() {
         bail!("{} doesn't exist in local filesystem", from.display());
     }
     let mut path = to.path.trim_end_matches('/').to_owned();
     let is_directory = path.is_empty()
-        || match command(session, args, to, &["test", "-d", &path], None, sink()).await {
-            Err(error) if !error.is::<Failed>() => return Err(error),
+        || match run_in_container(session, args, to, &["test", "-d", &path], None, sink()).await {
+            Err(error) if !error.is::<TarFailed>() => return Err(error),
             tested => tested.is_ok(),
         };
     if is_directory {
@@ -225,25 +234,30 @@ async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> a
     let (reader, writer) = std::io::pipe()?;
     let from = from.to_owned();
     let name = name.to_owned();
-    let packing = tokio::task::spawn_blocking(move || pack(writer, &from, &name));
-    command(session, args, to, &words, Some(pipe_end(reader)), sink()).await?;
+    let packing = tokio::task::spawn_blocking(move || pack_archive(writer, &from, &name));
+    run_in_container(session, args, to, &words, Some(pipe_end_as_async_file(reader)), sink())
+        .await?;
     packing.await?
 }
 
 /// Writes an archive of a file or directory, named `name`.
-fn pack(writer: impl Write, from: &Path, name: &str) -> anyhow::Result<()> {
+fn pack_archive(writer: impl Write, from: &Path, name: &str) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(writer);
     archive.follow_symlinks(false);
     // The `tar` of BusyBox knows no sparse files.
     archive.sparse(false);
-    let packed = append(&mut archive, &from.canonicalize()?, Path::new(name));
+    let packed = append_tree(&mut archive, &from.canonicalize()?, Path::new(name));
     packed.with_context(|| format!("cannot read {}", from.display()))?;
     Ok(archive.into_inner()?.flush()?)
 }
 
 /// Adds a tree. Only an empty directory gets an entry, because `tar` would give an existing
 /// one the local owner and mode.
-fn append(archive: &mut tar::Builder<impl Write>, from: &Path, name: &Path) -> std::io::Result<()> {
+fn append_tree(
+    archive: &mut tar::Builder<impl Write>,
+    from: &Path,
+    name: &Path,
+) -> std::io::Result<()> {
     let mut entries = Vec::new();
     if from.symlink_metadata()?.is_dir() {
         entries = from.read_dir()?.collect::<Result<Vec<_>, _>>()?;
@@ -253,7 +267,7 @@ fn append(archive: &mut tar::Builder<impl Write>, from: &Path, name: &Path) -> s
     }
     entries
         .iter()
-        .try_for_each(|entry| append(archive, &entry.path(), &name.join(entry.file_name())))
+        .try_for_each(|entry| append_tree(archive, &entry.path(), &name.join(entry.file_name())))
 }
 
 #[cfg(test)]
@@ -263,7 +277,7 @@ mod tests {
     #[test]
     fn remote_paths_are_recognized() {
         let some = |namespace: Option<&str>, pod: &str, path: &str| {
-            Some(Remote {
+            Some(RemotePath {
                 namespace: namespace.map(str::to_owned),
                 pod: pod.into(),
                 path: path.into(),
@@ -277,12 +291,12 @@ mod tests {
             ("prod/web:/tmp/a:b", some(Some("prod"), "web", "/tmp/a:b")),
         ];
         for (text, expected) in cases {
-            assert_eq!(remote(text).unwrap(), expected, "{text}");
+            assert_eq!(parse_remote_path(text).unwrap(), expected, "{text}");
         }
-        assert!(remote("web:").is_err() && remote("a/b/c:/x").is_err());
+        assert!(parse_remote_path("web:").is_err() && parse_remote_path("a/b/c:/x").is_err());
     }
 
-    fn archive(entries: &[(&str, tar::EntryType)]) -> Vec<u8> {
+    fn build_archive(entries: &[(&str, tar::EntryType)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (path, kind) in entries {
             let mut header = tar::Header::new_gnu();
@@ -307,19 +321,22 @@ mod tests {
         use tar::EntryType::{Directory, Regular, Symlink};
         let root = tempfile::tempdir().unwrap();
         let to = root.path().join("to");
-        let sent = archive(&[
+        let sent = build_archive(&[
             ("srv/log/", Directory),
             ("srv/log/a", Regular),
             ("srv/log/hard", tar::EntryType::Link),
             ("srv/log/../../../b", Regular),
             ("srv/log/link", Symlink),
         ]);
-        assert!(unpack(sent.as_slice(), &clean("/srv/log"), &to).unwrap());
+        assert!(unpack_archive(sent.as_slice(), &normalize_archive_path("/srv/log"), &to).unwrap());
         assert!(to.join("a").exists() && to.join("hard").exists() && !to.join("link").exists());
         assert!(to.join("b").exists() && !root.path().join("b").exists());
-        assert!(!unpack(archive(&[]).as_slice(), &clean("/x"), &to).unwrap());
-        let file = archive(&[("tmp/one", Regular)]);
-        assert!(unpack(file.as_slice(), &clean("/tmp/one"), &to).unwrap());
+        assert!(
+            !unpack_archive(build_archive(&[]).as_slice(), &normalize_archive_path("/x"), &to)
+                .unwrap()
+        );
+        let file = build_archive(&[("tmp/one", Regular)]);
+        assert!(unpack_archive(file.as_slice(), &normalize_archive_path("/tmp/one"), &to).unwrap());
         assert!(to.join("one").exists(), "a file into a directory keeps its name");
     }
 
@@ -330,11 +347,11 @@ mod tests {
         std::fs::create_dir_all(from.join("sub")).unwrap();
         std::fs::write(from.join("sub/a"), "text").unwrap();
         let mut packed = Vec::new();
-        pack(&mut packed, &from, "site").unwrap();
+        pack_archive(&mut packed, &from, "site").unwrap();
         let entries = tar::Archive::new(packed.as_slice()).entries().unwrap().count();
         assert_eq!(entries, 1, "directories keep their owner and mode");
         let to = root.path().join("to");
-        assert!(unpack(packed.as_slice(), Path::new("site"), &to).unwrap());
+        assert!(unpack_archive(packed.as_slice(), Path::new("site"), &to).unwrap());
         assert_eq!(std::fs::read_to_string(to.join("sub/a")).unwrap(), "text");
     }
 }

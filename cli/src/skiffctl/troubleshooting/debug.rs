@@ -13,14 +13,14 @@ use skiff_api::untyped::{Place as _, text};
 use super::attach;
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::basic::run;
-use crate::skiffctl::shared::backlog::Backlog;
+use crate::skiffctl::shared::backlog::OutputBacklog;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
-use crate::skiffctl::shared::target::Found;
+use crate::skiffctl::shared::target::FoundObject;
 use crate::skiffctl::shared::write;
 
 /// Time for the container to start.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `debug`.
 #[derive(Debug, Args)]
@@ -84,22 +84,26 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
     let object = session.get(&kind.object_path(&session.namespace, name)).await?;
     let (pod, container) = match (kind.kind.as_str(), &args.copy_to) {
         ("Node", _) => {
-            let pod = plan_node(&args, name, &suffix())?;
+            let pod = plan_node_debug_pod(&args, name, &random_name_suffix())?;
             let container = args.container.as_deref().unwrap_or("debugger").to_owned();
-            (create(session, &args, pods, pod).await?, container)
+            (create_debug_pod(session, &args, pods, pod).await?, container)
         }
         ("Pod", Some(copy)) => {
-            let (pod, container) = plan_copy(&args, &object, copy, &suffix())?;
-            let copied = create(session, &args, pods, pod).await?;
+            let (pod, container) = plan_pod_copy(&args, &object, copy, &random_name_suffix())?;
+            let copied = create_debug_pod(session, &args, pods, pod).await?;
             if args.replace {
                 let namespace = session.namespace.clone();
-                write::delete(session, &Found { kind: kind.clone(), namespace, object }, None)
-                    .await?;
+                write::delete(
+                    session,
+                    &FoundObject { kind: kind.clone(), namespace, object },
+                    None,
+                )
+                .await?;
             }
             (copied, container)
         }
         ("Pod", None) => {
-            let container = plan_container(&args, &suffix())?;
+            let container = plan_container(&args, &random_name_suffix())?;
             let container_name = text(&container["name"]).to_owned();
             if !args.quiet && args.container.is_none() {
                 eprintln!("Defaulting debug container name to {container_name}.");
@@ -107,7 +111,7 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
             let patch = json!({"spec": {"ephemeralContainers": [container]}});
             let path =
                 format!("{}/ephemeralcontainers", pods.object_path(&session.namespace, name));
-            session.patch(&path, write::STRATEGIC, &patch).await?;
+            session.patch(&path, write::STRATEGIC_MERGE_PATCH, &patch).await?;
             (name.to_owned(), container_name)
         }
         (other, _) => bail!("cannot debug a {other}; name a pod or a node"),
@@ -116,32 +120,33 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
         return Ok(ExitCode::SUCCESS);
     }
     let started = |pod: Option<&Value>| {
-        let state = attach::state_of(pod?, &container);
+        let state = attach::container_state_of(pod?, &container);
         pod.filter(|_| state["running"].is_object() || state["terminated"].is_object()).cloned()
     };
     // An ephemeral container also runs in a pod that is stuck in its init containers.
     if pod != name {
-        run::started(session, pods, &pod, START).await?;
+        run::wait_for_pod_start(session, pods, &pod, START_TIMEOUT).await?;
     }
-    let waited = wait::watch(session, pods, &session.namespace, &pod, false, started);
-    let waited = tokio::time::timeout(START, waited).await;
+    let waited = wait::watch_object_until(session, pods, &session.namespace, &pod, false, started);
+    let waited = tokio::time::timeout(START_TIMEOUT, waited).await;
     let object = waited.with_context(|| format!("timed out waiting for the container {container}; `skiffctl describe pod {pod}` tells why"))??;
     let stdin = args.stdin;
     let tty = args.tty;
     let quiet = args.quiet;
     let object = object.with_context(|| format!("pod {pod} was deleted"))?;
-    let backlog = &mut Backlog::new(session, &pod, &container);
-    attach::attach_or_log(session, backlog, &object, &container, stdin, tty, quiet).await
+    let backlog = &mut OutputBacklog::new(session, &pod, &container);
+    attach::attach_or_print_log(session, backlog, &object, &container, stdin, tty, quiet).await
 }
 
-async fn create(
+async fn create_debug_pod(
     session: &Session,
     args: &DebugArgs,
     pods: &Kind,
     pod: Value,
 ) -> anyhow::Result<String> {
-    let created =
-        session.call(Method::POST, &pods.path(Some(&session.namespace)), Some(&pod)).await?;
+    let created = session
+        .request_json(Method::POST, &pods.path(Some(&session.namespace)), Some(&pod))
+        .await?;
     let name = created["metadata"]["name"].as_str().context("the pod has no name")?.to_owned();
     if !args.quiet {
         eprintln!(
@@ -154,7 +159,7 @@ async fn create(
 }
 
 /// End of a new name, which hardly ever exists yet.
-fn suffix() -> String {
+fn random_name_suffix() -> String {
     const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut seed = jiff::Timestamp::now().as_nanosecond() as usize ^ (std::process::id() as usize);
     let mut letter = || {
@@ -180,17 +185,17 @@ fn security_context(profile: &str, on_node: bool) -> Value {
 }
 
 /// Adds the rights of a profile to a container's own. The two strict profiles replace them.
-fn grant(profile: &str, container: &mut Value) {
+fn add_profile_to_container(profile: &str, container: &mut Value) {
     if let ("baseline" | "restricted", Some(fields)) = (profile, container.as_object_mut()) {
         fields.remove("securityContext");
     }
-    let mut rights = security_context(profile, false);
-    if let Some(Value::Array(added)) = rights.pointer_mut("/capabilities/add") {
-        let own = container["securityContext"]["capabilities"]["add"].as_array();
-        added.splice(..0, own.into_iter().flatten().cloned());
+    let mut profile_context = security_context(profile, false);
+    if let Some(Value::Array(added)) = profile_context.pointer_mut("/capabilities/add") {
+        let existing = container["securityContext"]["capabilities"]["add"].as_array();
+        added.splice(..0, existing.into_iter().flatten().cloned());
     }
-    if !rights.is_null() {
-        apply_merge(container.place(&["securityContext"]), &rights);
+    if !profile_context.is_null() {
+        apply_merge(container.place(&["securityContext"]), &profile_context);
     }
 }
 
@@ -200,12 +205,12 @@ fn plan_container(args: &DebugArgs, suffix: &str) -> anyhow::Result<Value> {
         args.image.as_deref().context("you must specify --image when not using --copy-to")?;
     let name = args.container.clone().unwrap_or_else(|| format!("debugger-{suffix}"));
     let mut container = json!({"name": name, "image": image, "terminationMessagePolicy": "File"});
-    configure(args, &mut container)?;
+    configure_container(args, &mut container)?;
     Ok(container)
 }
 
 /// Applies the flags to a new container, or to that of a copy.
-fn configure(args: &DebugArgs, container: &mut Value) -> anyhow::Result<()> {
+fn configure_container(args: &DebugArgs, container: &mut Value) -> anyhow::Result<()> {
     let fields = [
         ("stdin", args.stdin.then(|| true.into())),
         ("tty", args.tty.then(|| true.into())),
@@ -218,33 +223,33 @@ fn configure(args: &DebugArgs, container: &mut Value) -> anyhow::Result<()> {
             container.put(&[field], value);
         }
     }
-    grant(&args.profile, container);
+    add_profile_to_container(&args.profile, container);
     run::set_env(container, &args.env)
 }
 
 /// A pod with the node's namespaces and files, as far as the profile allows.
-fn plan_node(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value> {
+fn plan_node_debug_pod(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value> {
     if args.copy_to.is_some() || args.of.is_some() {
         bail!("--copy-to and --target are for pods, and {node} is a node");
     }
     let mut container = plan_container(args, suffix)?;
     container.put(&["name"], args.container.as_deref().unwrap_or("debugger"));
-    write::unset(&mut container, "securityContext");
-    let rights = security_context(&args.profile, true);
-    if !rights.is_null() {
-        container.put(&["securityContext"], rights);
+    write::remove_field(&mut container, "securityContext");
+    let profile_context = security_context(&args.profile, true);
+    if !profile_context.is_null() {
+        container.put(&["securityContext"], profile_context);
     }
-    let shares = args.profile != "restricted" && args.profile != "baseline";
+    let shares_host_namespaces = args.profile != "restricted" && args.profile != "baseline";
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": format!("node-debugger-{node}-{suffix}"), "labels": {"app.kubernetes.io/managed-by": "kubectl-debug"}},
         "spec": {
             "nodeName": node, "restartPolicy": "Never", "containers": [container],
-            "hostNetwork": shares, "hostPID": shares, "hostIPC": shares,
+            "hostNetwork": shares_host_namespaces, "hostPID": shares_host_namespaces, "hostIPC": shares_host_namespaces,
             "tolerations": [{"operator": "Exists"}]
         }
     });
-    if shares && args.profile != "netadmin" {
+    if shares_host_namespaces && args.profile != "netadmin" {
         let spec = pod.place(&["spec"]);
         spec.put(&["volumes"], json!([{"name": "host-root", "hostPath": {"path": "/"}}]));
         if let Some(container) = spec.pointer_mut("/containers/0") {
@@ -255,7 +260,7 @@ fn plan_node(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value
 }
 
 /// A copy of a pod, in which a container is changed or added. Returns its name.
-fn plan_copy(
+fn plan_pod_copy(
     args: &DebugArgs,
     pod: &Value,
     copy: &str,
@@ -274,12 +279,12 @@ fn plan_copy(
     for container in containers.iter_mut() {
         // Probes would restart a container that is debugged.
         for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
-            write::unset(container, probe);
+            write::remove_field(container, probe);
         }
         // A container's name wins over `*`.
-        let (all, named): (Vec<_>, Vec<_>) =
+        let (wildcards, named): (Vec<_>, Vec<_>) =
             args.set_image.iter().partition(|change| change.starts_with('*'));
-        for change in all.into_iter().chain(named) {
+        for change in wildcards.into_iter().chain(named) {
             let (name, image) = change
                 .split_once('=')
                 .with_context(|| format!("{change:?} is not CONTAINER=IMAGE"))?;
@@ -300,7 +305,7 @@ fn plan_copy(
             if !args.command.is_empty() {
                 container.put(&["args"], json!([]));
             }
-            configure(args, container)?;
+            configure_container(args, container)?;
 
             text(&container["name"]).to_owned()
         }
@@ -335,7 +340,7 @@ mod tests {
     use crate::skiffctl::args::Cli;
     use crate::skiffctl::verbs::Command;
 
-    fn args(line: &str) -> DebugArgs {
+    fn parse_debug_args(line: &str) -> DebugArgs {
         let line = format!("skiffctl debug {line}");
         match Cli::parse_from(line.split_whitespace()).command {
             Command::Debug(args) => args,
@@ -348,14 +353,16 @@ mod tests {
         let pod = json!({"metadata": {"name": "web", "labels": {"app": "web"}},
             "spec": {"nodeName": "n", "containers": [{"name": "a", "image": "x", "livenessProbe": {}}]}});
         let (copy, name) =
-            plan_copy(&args("web --copy-to=c --container=a -- sh"), &pod, "c", "x").unwrap();
+            plan_pod_copy(&parse_debug_args("web --copy-to=c --container=a -- sh"), &pod, "c", "x")
+                .unwrap();
         assert_eq!(name, "a");
         assert_eq!(copy["metadata"], json!({"name": "c"}));
         let expected = json!({"name": "a", "image": "x", "command": ["sh"], "args": [],
             "securityContext": {"capabilities": {"add": ["SYS_PTRACE"]}}});
         assert_eq!(copy["spec"]["containers"], json!([expected]));
         assert!(copy["spec"]["nodeName"].is_null());
-        let (copy, name) = plan_copy(&args("web --copy-to=c --image=y"), &pod, "c", "x").unwrap();
+        let (copy, name) =
+            plan_pod_copy(&parse_debug_args("web --copy-to=c --image=y"), &pod, "c", "x").unwrap();
         assert_eq!(
             (name.as_str(), copy["spec"]["containers"].as_array().unwrap().len()),
             ("debugger-x", 2)
@@ -364,9 +371,10 @@ mod tests {
 
     #[test]
     fn containers_see_the_processes_of_their_target() {
-        let container = plan_container(&args("-it web --image=y --target=a"), "x").unwrap();
+        let container =
+            plan_container(&parse_debug_args("-it web --image=y --target=a"), "x").unwrap();
         assert_eq!(container["targetContainerName"], "a");
         assert_eq!((&container["stdin"], &container["tty"]), (&json!(true), &json!(true)));
-        assert!(plan_container(&args("web"), "x").is_err());
+        assert!(plan_container(&parse_debug_args("web"), "x").is_err());
     }
 }

@@ -9,8 +9,8 @@ use skiff_api::table::human_duration;
 use skiff_api::untyped::{Place as _, text};
 
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::encode;
-use crate::skiffctl::shared::output::{self, Format, cell};
+use crate::skiffctl::shared::discover::percent_encode;
+use crate::skiffctl::shared::output::{self, Format, cell_text};
 use crate::skiffctl::shared::target;
 
 /// `events`.
@@ -46,7 +46,7 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
         let about_kind = session.kinds().await?.find(about_kind)?;
         let selector =
             format!("involvedObject.kind={},involvedObject.name={name}", about_kind.kind);
-        path = format!("{path}?fieldSelector={}", encode(&selector));
+        path = format!("{path}?fieldSelector={}", percent_encode(&selector));
     }
     for wanted in &args.types {
         if !["normal", "warning"].contains(&wanted.to_lowercase().as_str()) {
@@ -59,7 +59,7 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
     };
     let list = session.get(&path).await?;
     let version = text(&list["metadata"]["resourceVersion"]).to_owned();
-    let mut events = target::items(list);
+    let mut events = target::into_list_items(list);
     events.retain(&is_wanted);
     events.sort_by_key(last_seen);
     let format = args.output.as_deref().map(Format::parse).transpose()?;
@@ -86,10 +86,12 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
         let change: Value = serde_json::from_str(&line)?;
         let event = &change["object"];
         match change["type"].as_str() {
-            Some("ERROR") => bail!("the watch failed: {}", cell(&change["object"]["message"])),
+            Some("ERROR") => bail!("the watch failed: {}", cell_text(&change["object"]["message"])),
             Some("ADDED" | "MODIFIED") if is_wanted(event) => match &format {
                 Some(format) => format.print(vec![(kind.clone(), event.clone())], true)?,
-                None => print!("{}", output::columns(&[row(event, args.all_namespaces)])),
+                None => {
+                    print!("{}", output::align_columns(&[event_row(event, args.all_namespaces)]))
+                }
             },
             _ => {}
         }
@@ -103,23 +105,29 @@ fn print_table(args: &EventsArgs, events: &[Value]) {
         let names = ["NAMESPACE", "LAST SEEN", "TYPE", "REASON", "OBJECT", "MESSAGE"];
         rows.push(names.map(str::to_owned)[usize::from(!args.all_namespaces)..].to_vec());
     }
-    rows.extend(events.iter().map(|event| row(event, args.all_namespaces)));
-    print!("{}", output::columns(&rows));
+    rows.extend(events.iter().map(|event| event_row(event, args.all_namespaces)));
+    print!("{}", output::align_columns(&rows));
 }
 
-fn row(event: &Value, with_namespace: bool) -> Vec<String> {
+fn event_row(event: &Value, with_namespace: bool) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let about = &event["involvedObject"];
     let object = format!("{}/{}", text(&about["kind"]), text(&about["name"]));
     let mut row =
         if with_namespace { vec![text(&event["metadata"]["namespace"])] } else { Vec::new() };
     let message = text(&event["message"]).trim().replace('\n', " ");
-    row.extend([age(event), text(&event["type"]), text(&event["reason"]), object, message]);
+    row.extend([
+        format_event_age(event),
+        text(&event["type"]),
+        text(&event["reason"]),
+        object,
+        message,
+    ]);
     row
 }
 
 /// Time since the last occurrence, with the number of occurrences.
-fn age(event: &Value) -> String {
+fn format_event_age(event: &Value) -> String {
     let since = |time: Option<Timestamp>| {
         time.map_or("<unknown>".into(), |time| {
             human_duration(Timestamp::now().duration_since(time).as_secs())

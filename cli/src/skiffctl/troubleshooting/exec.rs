@@ -7,9 +7,9 @@ use clap::Args;
 use skiff_api::pod::is_terminal_phase;
 
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::process::Process;
+use crate::skiffctl::shared::process::ContainerProcess;
 use crate::skiffctl::shared::streams;
-use crate::skiffctl::shared::target::{self, Purpose};
+use crate::skiffctl::shared::target::{self, PodPurpose};
 
 /// `exec`.
 #[derive(Debug, Args)]
@@ -34,15 +34,16 @@ pub(crate) struct ExecArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<ExitCode> {
-    let pod = target::pod(session, &args.target, Purpose::Stream).await?;
+    let pod = target::find_best_pod(session, &args.target, PodPurpose::Stream).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
     if let Some(phase) = pod["status"]["phase"].as_str().filter(|phase| is_terminal_phase(phase)) {
         bail!("cannot exec into a container in a completed pod; current phase is {phase}");
     }
-    let container = streams::container(&pod, args.container.as_deref(), args.quiet)?;
-    let tty = streams::terminal(args.tty && args.stdin);
-    let params = streams::params(&container, args.stdin, tty);
+    let container = streams::choose_container(&pod, args.container.as_deref(), args.quiet)?;
+    let tty = streams::should_use_tty(args.tty && args.stdin);
+    let params = streams::attach_params(&container, args.stdin, tty);
     let command: Vec<&str> = args.command.iter().map(String::as_str).collect();
-    let process = Process::open(session, &session.namespace, name, &command, &params).await?;
-    streams::connect(process, tty, None).await
+    let process =
+        ContainerProcess::open(session, &session.namespace, name, &command, &params).await?;
+    streams::forward_standard_streams(process, tty, None).await
 }

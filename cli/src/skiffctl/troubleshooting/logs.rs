@@ -7,10 +7,10 @@ use serde_json::Value;
 
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::{Kind, encode};
+use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::errors::{self, Failures};
 use crate::skiffctl::shared::select::Selector;
-use crate::skiffctl::shared::target::{self, Purpose};
+use crate::skiffctl::shared::target::{self, PodPurpose};
 use crate::skiffctl::shared::{duration, streams};
 
 /// `logs`.
@@ -77,11 +77,11 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
         wait::until_any_pod(session, word, duration::parse(&args.pod_running_timeout)?).await?;
     }
     let pods = match (&args.target, args.selector.text()) {
-        (Some(word), None) if args.all_pods => target::pods(session, word).await?,
-        (Some(word), None) => vec![target::pod(session, word, Purpose::Logs).await?],
+        (Some(word), None) if args.all_pods => target::find_pods(session, word).await?,
+        (Some(word), None) => vec![target::find_best_pod(session, word, PodPurpose::Logs).await?],
         (None, Some(selector)) => {
             let path = kind.selector_path(&session.namespace, selector);
-            let found = target::items(session.get(&path).await?);
+            let found = target::into_list_items(session.get(&path).await?);
             if found.is_empty() {
                 eprintln!("No resources found in {} namespace.", session.namespace);
                 return Ok(());
@@ -92,19 +92,19 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
     };
     let mut sources = Vec::new();
     for pod in &pods {
-        for container in containers(&args, pod)? {
-            sources.push((name(pod)?, container));
+        for container in selected_containers(&args, pod)? {
+            sources.push((pod_name(pod)?, container));
         }
     }
-    let show = async |(pod, container): &(String, String)| match session
-        .in_time(print(session, kind, &args, pod, container))
-        .await?
-    {
-        Err(error) if args.ignore_errors => {
-            eprintln!("{}", errors::explain(&error));
-            Ok(())
+    let show = async |(pod, container): &(String, String)| {
+        let printing = print_container_log(session, kind, &args, pod, container);
+        match session.with_request_timeout(printing).await? {
+            Err(error) if args.ignore_errors => {
+                eprintln!("{}", errors::format_error(&error));
+                Ok(())
+            }
+            printed => printed,
         }
-        printed => printed,
     };
     if args.follow && sources.len() > 1 {
         if sources.len() > args.max_log_requests {
@@ -123,15 +123,15 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
             failures.add(error);
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
-fn name(pod: &Value) -> anyhow::Result<String> {
+fn pod_name(pod: &Value) -> anyhow::Result<String> {
     Ok(pod["metadata"]["name"].as_str().context("the pod has no name")?.to_owned())
 }
 
 /// Returns the containers to print.
-fn containers(args: &LogsArgs, pod: &Value) -> anyhow::Result<Vec<String>> {
+fn selected_containers(args: &LogsArgs, pod: &Value) -> anyhow::Result<Vec<String>> {
     if args.all_containers {
         let lists = ["initContainers", "containers", "ephemeralContainers"];
         let named = lists.into_iter().filter_map(|list| pod["spec"][list].as_array()).flatten();
@@ -140,31 +140,34 @@ fn containers(args: &LogsArgs, pod: &Value) -> anyhow::Result<Vec<String>> {
             .collect());
     }
     let wanted = args.container.as_deref().or(args.container_word.as_deref());
-    Ok(vec![streams::container(pod, wanted, false)?])
+    Ok(vec![streams::choose_container(pod, wanted, false)?])
 }
 
-async fn print(
+async fn print_container_log(
     session: &Session,
     kind: &Kind,
     args: &LogsArgs,
     pod: &str,
     container: &str,
 ) -> anyhow::Result<()> {
-    let path =
-        format!("{}/log?{}", kind.object_path(&session.namespace, pod), query(args, container)?);
-    let mut stream = session.stream(&path, "*/*").await?;
-    let is_named = args.prefix || args.all_pods;
+    let path = format!(
+        "{}/log?{}",
+        kind.object_path(&session.namespace, pod),
+        log_query(args, container)?
+    );
+    let mut stream = session.get_stream(&path, "*/*").await?;
+    let has_prefix = args.prefix || args.all_pods;
     // Logs that are followed together must not cut into each other's lines.
-    if is_named || (args.follow && (args.all_containers || args.selector.is_given())) {
+    if has_prefix || (args.follow && (args.all_containers || args.selector.is_given())) {
         let mut line =
-            if is_named { format!("[pod/{pod}/{container}] ").into_bytes() } else { Vec::new() };
-        let prefix = line.len();
+            if has_prefix { format!("[pod/{pod}/{container}] ").into_bytes() } else { Vec::new() };
+        let prefix_length = line.len();
         while stream.read_until(b'\n', &mut line).await? > 0 {
             if !line.ends_with(b"\n") {
                 line.push(b'\n');
             }
             crate::console::write(&line);
-            line.truncate(prefix);
+            line.truncate(prefix_length);
         }
         return Ok(());
     }
@@ -178,22 +181,22 @@ async fn print(
     }
 }
 
-fn query(args: &LogsArgs, container: &str) -> anyhow::Result<String> {
+fn log_query(args: &LogsArgs, container: &str) -> anyhow::Result<String> {
     // As `kubectl`: the last lines for a selector, the whole log for a named
     // pod.
     let tail = args.tail.or(args.selector.is_given().then_some(10)).filter(|lines| *lines >= 0);
-    let since = args.since.as_deref().map(duration::seconds).transpose()?;
+    let since = args.since.as_deref().map(duration::parse_seconds).transpose()?;
     let pairs = [
-        ("container", Some(encode(container))),
+        ("container", Some(percent_encode(container))),
         ("follow", args.follow.then(|| "true".into())),
         ("previous", args.previous.then(|| "true".into())),
         ("timestamps", args.timestamps.then(|| "true".into())),
         ("tailLines", tail.map(|lines| lines.to_string())),
         ("sinceSeconds", since.filter(|seconds| *seconds != 0).map(|seconds| seconds.to_string())),
-        ("sinceTime", args.since_time.as_deref().map(encode)),
+        ("sinceTime", args.since_time.as_deref().map(percent_encode)),
         ("limitBytes", args.limit_bytes.filter(|bytes| *bytes != 0).map(|bytes| bytes.to_string())),
     ];
-    let set: Vec<String> =
+    let parameters: Vec<String> =
         pairs.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", value?))).collect();
-    Ok(set.join("&"))
+    Ok(parameters.join("&"))
 }

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::target::{self, Purpose};
+use crate::skiffctl::shared::target::{self, PodPurpose};
 use crate::skiffctl::shared::{duration, pod_port, streams};
 
 /// `port-forward`.
@@ -29,14 +29,14 @@ pub(crate) struct PortForwardArgs {
 
 /// A local port, and the pod's port.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Forward {
+pub(crate) struct PortMapping {
     local: u16,
     pub(crate) remote: u16,
 }
 
 pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Result<()> {
     wait::until_any_pod(session, &args.target, duration::parse(&args.pod_running_timeout)?).await?;
-    let pod = target::pod(session, &args.target, Purpose::Stream).await?;
+    let pod = target::find_best_pod(session, &args.target, PodPurpose::Stream).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
     if pod["status"]["phase"] != "Running" {
         bail!(
@@ -47,7 +47,7 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
     let service = match args.target.split_once('/') {
         Some((word, service)) => {
             let kind = session.kinds().await?.find(word)?;
-            let is_service = kind.full_plural() == "services";
+            let is_service = kind.plural_with_group() == "services";
             let path = kind.object_path(&session.namespace, service);
             if is_service { Some(session.get(&path).await?) } else { None }
         }
@@ -56,9 +56,9 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
     let mut listeners = Vec::new();
     for port in &args.ports {
         let forward = plan_forward(port, service.as_ref(), &pod)?;
-        listeners.extend(listen(&args.address, &forward).await?);
+        listeners.extend(listen_on_addresses(&args.address, &forward).await?);
     }
-    let api = streams::pods(session, &session.namespace)?;
+    let api = streams::pod_api(session, &session.namespace)?;
     let accepting = listeners.into_iter().map(|(listener, remote)| {
         let api = api.clone();
         async move {
@@ -87,18 +87,18 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
 }
 
 /// Binds a port on every address. For `localhost` one of both families is enough.
-async fn listen(
+async fn listen_on_addresses(
     addresses: &[String],
-    forward: &Forward,
+    forward: &PortMapping,
 ) -> anyhow::Result<Vec<(TcpListener, u16)>> {
     let mut listeners = Vec::new();
     let mut local = forward.local;
-    crate::published::warn_if_hidden(local);
+    crate::published::warn_if_unpublished(local);
     for address in addresses {
-        let both = ["127.0.0.1", "::1"];
-        let hosts = if address == "localhost" { &both[..] } else { &[address.as_str()][..] };
+        let loopback = ["127.0.0.1", "::1"];
+        let hosts = if address == "localhost" { &loopback[..] } else { &[address.as_str()][..] };
         let mut failed = None;
-        let before = listeners.len();
+        let count_before = listeners.len();
         for host in hosts {
             match crate::published::listen(host, local).and_then(TcpListener::from_std) {
                 Ok(listener) => {
@@ -111,7 +111,7 @@ async fn listen(
                 Err(error) => failed = Some(error),
             }
         }
-        if let Some(error) = failed.filter(|_| listeners.len() == before) {
+        if let Some(error) = failed.filter(|_| listeners.len() == count_before) {
             return Err(error)
                 .with_context(|| format!("unable to listen on port {local} of {address}"));
         }
@@ -125,31 +125,32 @@ pub(crate) fn plan_forward(
     text: &str,
     service: Option<&Value>,
     pod: &Value,
-) -> anyhow::Result<Forward> {
+) -> anyhow::Result<PortMapping> {
     let (local, remote) = match text.split_once(':') {
         Some((local, remote)) => (Some(local), remote),
         None => (None, text),
     };
-    let mut wanted = Value::from(remote);
+    let mut target_port = Value::from(remote);
     let mut number = remote.parse::<u16>().ok();
     if let Some(service) = service {
         let ports = service["spec"]["ports"].as_array().map_or(&[][..], Vec::as_slice);
-        let found = ports
+        let service_port = ports
             .iter()
             .find(|port| port["name"] == remote || port["port"].as_u64() == number.map(u64::from));
         let name = &service["metadata"]["name"];
-        let found = found
+        let service_port = service_port
             .with_context(|| format!("Service {name} does not have a service port {remote}"))?;
-        number = number.or(found["port"].as_u64().and_then(|port| port.try_into().ok()));
-        wanted = match &found["targetPort"] {
-            Value::Null => found["port"].clone(),
+        number = number.or(service_port["port"].as_u64().and_then(|port| port.try_into().ok()));
+        target_port = match &service_port["targetPort"] {
+            Value::Null => service_port["port"].clone(),
             target => target.clone(),
         };
     }
-    let remote = match wanted.as_u64().or(wanted.as_str().and_then(|text| text.parse().ok())) {
-        Some(port) => u16::try_from(port).ok(),
-        None => named_port(pod, wanted.as_str().unwrap_or_default()),
-    };
+    let remote =
+        match target_port.as_u64().or(target_port.as_str().and_then(|text| text.parse().ok())) {
+            Some(port) => u16::try_from(port).ok(),
+            None => find_named_container_port(pod, target_port.as_str().unwrap_or_default()),
+        };
     let remote = remote.filter(|port| *port > 0);
     let remote = remote
         .with_context(|| format!("{text:?} is not PORT, LOCAL:REMOTE or :REMOTE of the pod"))?;
@@ -158,10 +159,10 @@ pub(crate) fn plan_forward(
         Some(port) => port.parse().with_context(|| format!("{port:?} is not a local port"))?,
         None => number.unwrap_or(remote),
     };
-    Ok(Forward { local, remote })
+    Ok(PortMapping { local, remote })
 }
 
-fn named_port(pod: &Value, name: &str) -> Option<u16> {
+fn find_named_container_port(pod: &Value, name: &str) -> Option<u16> {
     let lists = ["containers", "initContainers"];
     let containers = lists.iter().filter_map(|list| pod["spec"][*list].as_array()).flatten();
     let mut ports = containers.filter_map(|container| container["ports"].as_array()).flatten();

@@ -36,7 +36,7 @@ pub(crate) struct ProxyArgs {
     disable_filter: bool,
 }
 
-type Answer = Response<
+type ProxyResponse = Response<
     Either<
         Full<Bytes>,
         StreamBody<futures::stream::BoxStream<'static, Result<Frame<Bytes>, kube::Error>>>,
@@ -48,15 +48,15 @@ pub(crate) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()
     let listener = crate::published::listen(&args.address, args.port)
         .and_then(TcpListener::from_std)
         .with_context(|| format!("cannot listen on {}:{}", args.address, args.port))?;
-    crate::published::warn_if_hidden(args.port);
+    crate::published::warn_if_unpublished(args.port);
     println!("Starting to serve on {}", listener.local_addr()?);
     loop {
         let (stream, _) = listener.accept().await?;
         let client = client.clone();
-        let filters = !args.disable_filter;
+        let is_filter_enabled = !args.disable_filter;
         let service = hyper::service::service_fn(move |request| {
             let client = client.clone();
-            async move { Ok::<_, Infallible>(answer(&client, filters, request).await) }
+            async move { Ok::<_, Infallible>(handle_request(&client, is_filter_enabled, request).await) }
         });
         let serving = async move {
             // An error here means that the client went away.
@@ -69,24 +69,30 @@ pub(crate) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()
     }
 }
 
-async fn answer(client: &Client, filters: bool, request: Request<Incoming>) -> Answer {
-    if filters && let Err(why) = allow(request.uri().path(), request.headers()) {
-        return refuse(StatusCode::FORBIDDEN, &why.to_string());
+async fn handle_request(
+    client: &Client,
+    is_filter_enabled: bool,
+    request: Request<Incoming>,
+) -> ProxyResponse {
+    if is_filter_enabled
+        && let Err(reason) = check_host_and_path(request.uri().path(), request.headers())
+    {
+        return error_response(StatusCode::FORBIDDEN, &reason.to_string());
     }
-    match forward(client, !filters, request).await {
+    match forward_to_api_server(client, !is_filter_enabled, request).await {
         Ok(response) => response,
-        Err(error) => refuse(StatusCode::BAD_GATEWAY, &format!("{error:#}")),
+        Err(error) => error_response(StatusCode::BAD_GATEWAY, &format!("{error:#}")),
     }
 }
 
-fn refuse(status: StatusCode, why: &str) -> Answer {
-    let mut response = Response::new(Either::Left(Full::from(format!("{why}\n"))));
+fn error_response(status: StatusCode, message: &str) -> ProxyResponse {
+    let mut response = Response::new(Either::Left(Full::from(format!("{message}\n"))));
     *response.status_mut() = status;
     response
 }
 
 /// Refuses foreign hosts, and paths that run commands.
-fn allow(path: &str, headers: &HeaderMap) -> anyhow::Result<()> {
+fn check_host_and_path(path: &str, headers: &HeaderMap) -> anyhow::Result<()> {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -107,9 +113,9 @@ fn allow(path: &str, headers: &HeaderMap) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes the headers of one connection, except those of an upgrade if it `upgrades`.
-fn strip(headers: &mut HeaderMap, upgrades: bool) {
-    let protocol = headers.remove(header::UPGRADE).filter(|_| upgrades);
+/// Removes the headers of one connection, except those of an upgrade if it `allow_upgrades`.
+fn remove_hop_by_hop_headers(headers: &mut HeaderMap, allow_upgrades: bool) {
+    let protocol = headers.remove(header::UPGRADE).filter(|_| allow_upgrades);
     HOP_BY_HOP.iter().for_each(|name| drop(headers.remove(name)));
     if let Some(protocol) = protocol {
         headers.insert(header::UPGRADE, protocol);
@@ -117,32 +123,32 @@ fn strip(headers: &mut HeaderMap, upgrades: bool) {
     }
 }
 
-/// The filter allows no `upgrades`, since any web page may open a WebSocket to localhost.
-async fn forward(
+/// The filter allows no `allow_upgrades`, since any web page may open a WebSocket to localhost.
+async fn forward_to_api_server(
     client: &Client,
-    upgrades: bool,
+    allow_upgrades: bool,
     mut request: Request<Incoming>,
-) -> anyhow::Result<Answer> {
-    let near = hyper::upgrade::on(&mut request);
+) -> anyhow::Result<ProxyResponse> {
+    let client_upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
     // The client adds the server's address.
     parts.uri = parts.uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
-    strip(&mut parts.headers, upgrades);
+    remove_hop_by_hop_headers(&mut parts.headers, allow_upgrades);
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.remove(header::ACCEPT_ENCODING);
     parts.version = http::Version::default();
     let body = body.collect().await?.to_bytes().to_vec();
     let mut response = client.send(Request::from_parts(parts, body.into())).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let mut far = TokioIo::new(hyper::upgrade::on(&mut response).await?);
+        let mut server_side = TokioIo::new(hyper::upgrade::on(&mut response).await?);
         // A failure closes both connections, which tells their owners.
         tokio::spawn(async move {
-            let mut near = TokioIo::new(near.await.ok()?);
-            tokio::io::copy_bidirectional(&mut near, &mut far).await.ok()
+            let mut client_side = TokioIo::new(client_upgrade.await.ok()?);
+            tokio::io::copy_bidirectional(&mut client_side, &mut server_side).await.ok()
         });
     }
     let (mut parts, body) = response.into_parts();
-    strip(&mut parts.headers, upgrades);
+    remove_hop_by_hop_headers(&mut parts.headers, allow_upgrades);
     parts.version = http::Version::default();
     let frames = body.into_data_stream().map_ok(Frame::data);
     let frames: futures::stream::BoxStream<'static, _> = Box::pin(frames);
@@ -167,7 +173,7 @@ mod tests {
         ];
         for (host, path, expected) in cases {
             let headers = HeaderMap::from_iter([(header::HOST, host.parse().unwrap())]);
-            assert_eq!(allow(path, &headers).is_ok(), expected, "{host}{path}");
+            assert_eq!(check_host_and_path(path, &headers).is_ok(), expected, "{host}{path}");
         }
     }
 }

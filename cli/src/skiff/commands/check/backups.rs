@@ -11,51 +11,56 @@ use skiff_apiserver::scheduled_backups::FAILED;
 use skiff_client::Api;
 use tokio::time::timeout;
 
-use super::TIMEOUT;
+use super::REQUEST_TIMEOUT;
 use super::finding::Finding;
 use crate::skiff::access;
-use crate::skiff::certificates::span;
+use crate::skiff::certificates::format_time_between;
 use crate::skiff::commands::install;
 
 const SUBJECT: &str = "backups";
 
 /// Asks the masters, through that of `dir`.
 pub(super) async fn findings(dir: &Path) -> Vec<Finding> {
-    let asked = async {
-        let client = access::client(dir)?;
+    let fetch_reports = async {
+        let client = access::admin_client(dir)?;
         let request = http::Request::get(master_reports::PATH).body(Vec::new())?;
         let reports: Vec<Report> =
-            serde_json::from_str(&timeout(TIMEOUT, client.request_text(request)).await??)?;
+            serde_json::from_str(&timeout(REQUEST_TIMEOUT, client.request_text(request)).await??)?;
         let failed =
             ListParams::default().fields(&format!("reason={FAILED},involvedObject.kind=Node"));
         // Unlike the reports, these need a quorum.
         let events =
-            timeout(TIMEOUT, Api::<Event>::namespaced(client, "default").list(&failed)).await;
+            timeout(REQUEST_TIMEOUT, Api::<Event>::namespaced(client, "default").list(&failed))
+                .await;
         anyhow::Ok((reports, events.ok().and_then(Result::ok).unwrap_or_default()))
     };
-    let Ok((reports, events)) = asked.await else { return Vec::from_iter(of_stopped_master(dir)) };
+    let Ok((reports, events)) = fetch_reports.await else {
+        return Vec::from_iter(stopped_master_finding(dir));
+    };
     let key = RecoveryKey::of_master(dir).ok().flatten().map(|key| key.id());
-    judge(&reports, &events, key.as_deref(), Timestamp::now())
+    findings_from_reports(&reports, &events, key.as_deref(), Timestamp::now())
 }
 
 /// The first report is that of this machine, whose recovery key has the fingerprint `key`.
-fn judge(
+fn findings_from_reports(
     reports: &[Report],
     failures: &[Event],
     key: Option<&str>,
     now: Timestamp,
 ) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let mut keyless = Vec::new();
-    for (place, Report { name, backups, volume_backups, .. }) in reports.iter().enumerate() {
+    let mut findings = Vec::new();
+    let mut masters_without_key = Vec::new();
+    for (index, Report { name, backups, volume_backups, .. }) in reports.iter().enumerate() {
         for (kind, backups) in [("objects", backups), ("volumes", volume_backups)] {
             let Some(backups) = backups else { continue };
             let last = match backups.time {
-                Some(time) => format!("{name} saved the {kind} {} ago", span(time, now)),
+                Some(time) => {
+                    format!("{name} saved the {kind} {} ago", format_time_between(time, now))
+                }
                 None => format!("{name} has no complete backup of the {kind}"),
             };
             let fix = "remove that cause; the master tries again at the next scheduled time";
-            found.push(match &backups.error {
+            findings.push(match &backups.error {
                 Some(error) => {
                     Finding::error(SUBJECT, format!("{last}, and has failed: {error}"), fix)
                 }
@@ -67,52 +72,54 @@ fn judge(
                 None => Finding::ok(SUBJECT, last),
             });
         }
-        let lacks_key = |it: &master_reports::Backups| match place {
+        let lacks_key = |backups: &master_reports::Backups| match index {
             0 => key.is_none(),
-            _ => it.time.is_some() && it.recovery_key.is_none(),
+            _ => backups.time.is_some() && backups.recovery_key.is_none(),
         };
-        keyless.extend(backups.as_ref().is_some_and(lacks_key).then_some(name.as_str()));
+        masters_without_key
+            .extend(backups.as_ref().is_some_and(lacks_key).then_some(name.as_str()));
     }
-    let own = reports.first().and_then(|own| own.backups.as_ref()).filter(|it| it.time.is_some());
-    if key.is_some() && own.is_some_and(|own| own.recovery_key.as_deref() != key) {
+    let local_backups = reports.first().and_then(|report| report.backups.as_ref());
+    let last_local_backup = local_backups.filter(|backups| backups.time.is_some());
+    if key.is_some() && last_local_backup.is_some_and(|last| last.recovery_key.as_deref() != key) {
         let fix = "keep the former key or a copy of the pki until the next one";
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             SUBJECT,
             "the last scheduled one predates the recovery key",
             fix,
         ));
     }
-    found.extend(differing_keys(reports, key));
-    if found.is_empty() {
+    findings.extend(check_recovery_keys_match(reports, key));
+    if findings.is_empty() {
         let fix = "give a master --backup-dir DIR, and --backup-volumes N for the files of volumes";
-        found.push(Finding::warning(SUBJECT, "no running master has a schedule for them", fix));
-        keyless.extend(key.is_none().then_some("this master"));
+        findings.push(Finding::warning(SUBJECT, "no running master has a schedule for them", fix));
+        masters_without_key.extend(key.is_none().then_some("this master"));
     }
-    for name in keyless {
+    for name in masters_without_key {
         let problem =
             format!("those of {name} have no recovery key, so they need a copy of its pki");
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             SUBJECT,
             problem,
             format!("`skiff key recovery KEY` on {name}"),
         ));
     }
-    let is_silent = |name: &&str| reports.iter().all(|report| report.name != *name);
-    let of_silent = |event: &Event| {
-        let name = event.involved_object.name.as_deref().filter(is_silent)?;
+    let has_no_report = |name: &&str| reports.iter().all(|report| report.name != *name);
+    let describe_unreported_failure = |event: &Event| {
+        let name = event.involved_object.name.as_deref().filter(has_no_report)?;
         Some(format!("{name} does not answer, and had failed: {}", event.message.as_ref()?))
     };
-    let last = failures.iter().rev().find_map(of_silent);
-    found.extend(last.map(|problem| Finding::error(SUBJECT, problem, "`skiff check` there")));
-    found
+    let last = failures.iter().rev().find_map(describe_unreported_failure);
+    findings.extend(last.map(|problem| Finding::error(SUBJECT, problem, "`skiff check` there")));
+    findings
 }
 
 /// Warns if the masters' backups need different recovery keys. The user may have saved only one.
-fn differing_keys(reports: &[Report], own_key: Option<&str>) -> Option<Finding> {
+fn check_recovery_keys_match(reports: &[Report], local_key: Option<&str>) -> Option<Finding> {
     let mut keys = Vec::new();
-    for (place, report) in reports.iter().enumerate() {
+    for (index, report) in reports.iter().enumerate() {
         let of_last_backup = report.backups.as_ref().and_then(|last| last.recovery_key.as_deref());
-        let key = if place == 0 { own_key } else { of_last_backup };
+        let key = if index == 0 { local_key } else { of_last_backup };
         keys.extend(key.map(|key| (&report.name, key)));
     }
     let (_, first_key) = keys.first()?;
@@ -127,7 +134,7 @@ fn differing_keys(reports: &[Report], own_key: Option<&str>) -> Option<Finding> 
 }
 
 /// Only the files tell about an installed master that does not run.
-fn of_stopped_master(dir: &Path) -> Option<Finding> {
+fn stopped_master_finding(dir: &Path) -> Option<Finding> {
     install::master_dir().filter(|installed| installed == dir)?;
     let backups = install::master_setting("backup-dir")?;
     let files = std::fs::read_dir(&backups).into_iter().flatten().flatten().map(|file| file.path());
@@ -136,7 +143,11 @@ fn of_stopped_master(dir: &Path) -> Option<Finding> {
         .filter_map(|file| Some((file.metadata().ok()?.modified().ok()?.try_into().ok()?, file)))
         .max();
     let newest = newest.map_or(format!("{backups} has none"), |(time, file)| {
-        format!("the newest is {} old, {}", span(time, Timestamp::now()), file.display())
+        format!(
+            "the newest is {} old, {}",
+            format_time_between(time, Timestamp::now()),
+            file.display()
+        )
     });
     Some(Finding::error(SUBJECT, format!("none are made; {newest}"), "start this master"))
 }
@@ -153,9 +164,10 @@ mod tests {
         let made = json!({"time": "2020-01-01T00:00:00Z", "recoveryKey": "1"});
         let reports = [json!({"name": "a"}), json!({"name": "b", "backups": made})];
         let reports = reports.map(|report| from_value(report).unwrap());
-        assert!(differing_keys(&reports, Some("1")).is_none());
-        assert!(differing_keys(&reports, None).is_none());
-        let found = format!("{:?}", judge(&reports, &[], Some("2"), Timestamp::now()));
+        assert!(check_recovery_keys_match(&reports, Some("1")).is_none());
+        assert!(check_recovery_keys_match(&reports, None).is_none());
+        let found =
+            format!("{:?}", findings_from_reports(&reports, &[], Some("2"), Timestamp::now()));
         assert!(found.contains("a uses 2, b uses 1"), "{found}");
     }
 
@@ -174,8 +186,12 @@ mod tests {
         ] {
             let reports = [from_value(report).unwrap()];
             let events = [from_value(failure.clone()).unwrap()];
-            let found = judge(&reports, &events, key, Timestamp::now());
-            assert_eq!(Vec::from_iter(found.iter().map(|it| it.level)), expected, "{found:?}");
+            let found = findings_from_reports(&reports, &events, key, Timestamp::now());
+            assert_eq!(
+                Vec::from_iter(found.iter().map(|finding| finding.level)),
+                expected,
+                "{found:?}"
+            );
         }
     }
 }

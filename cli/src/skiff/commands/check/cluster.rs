@@ -13,32 +13,32 @@ use skiff_apiserver::members::Group;
 use skiff_pod_network::internal_ips;
 
 use super::finding::{Finding, Level};
-use crate::skiff::certificates::{Certificate, span};
+use crate::skiff::certificates::{Certificate, format_time_between};
 
 /// Seconds by which the clock of a node may be off. Its lease is a quarter of 40
 /// seconds old when it is renewed.
-const CLOCK_SECONDS: i64 = 20;
+const MAX_CLOCK_SKEW_SECONDS: i64 = 20;
 
 /// Age of a pod from which it counts as stuck.
-const STUCK_SECONDS: i64 = 30;
+const STUCK_AFTER_SECONDS: i64 = 30;
 
 /// Time in seconds before its end at which a certificate should have been renewed.
-const RENEWAL_SECONDS: i64 = 30 * 86400;
+const RENEWAL_MARGIN_SECONDS: i64 = 30 * 86400;
 
 /// Time of a durable write above which a disk slows the cluster down.
 const SLOW_SYNC_MICROS: u64 = 30_000;
 
 /// Findings of one kind that are listed.
-const LISTED: usize = 8;
+const MAX_LISTED_PROBLEMS: usize = 8;
 
-pub(super) struct Cluster {
+pub(super) struct ClusterState {
     pub(super) now: Timestamp,
     pub(super) group: Option<Group>,
     pub(super) certificates: Vec<Certificate>,
     pub(super) nodes: Vec<Node>,
     pub(super) leases: Vec<Lease>,
     /// Nodes whose agent a master cannot reach, with its error.
-    pub(super) silent_agents: BTreeMap<String, String>,
+    pub(super) unreachable_agents: BTreeMap<String, String>,
     pub(super) pods: Vec<Pod>,
     pub(super) services: Vec<Service>,
     pub(super) slices: Vec<EndpointSlice>,
@@ -46,20 +46,35 @@ pub(super) struct Cluster {
 }
 
 /// Judges a cluster.
-pub(super) fn findings(cluster: &Cluster) -> Vec<Finding> {
-    let mut found = Vec::new();
-    found.extend(cluster.group.iter().flat_map(masters));
-    found.push(certificates(&cluster.certificates, cluster.now));
-    found.extend(summary("nodes", "Ready", cluster.nodes.len(), nodes(cluster)));
-    found.extend(summary("pods", "run as they should", cluster.pods.len(), pods(cluster)));
-    let services = services(&cluster.services, &cluster.slices);
-    found.extend(summary("services", "have endpoints", cluster.services.len(), services));
-    found.extend(lost_claims(&cluster.claims));
-    found
+pub(super) fn findings(cluster: &ClusterState) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    findings.extend(cluster.group.iter().flat_map(check_masters));
+    findings.push(check_certificate_expiry(&cluster.certificates, cluster.now));
+    findings.extend(summarize_problems(
+        "nodes",
+        "Ready",
+        cluster.nodes.len(),
+        node_problems(cluster),
+    ));
+    findings.extend(summarize_problems(
+        "pods",
+        "run as they should",
+        cluster.pods.len(),
+        stuck_pod_problems(cluster),
+    ));
+    let services = services_without_endpoints(&cluster.services, &cluster.slices);
+    findings.extend(summarize_problems(
+        "services",
+        "have endpoints",
+        cluster.services.len(),
+        services,
+    ));
+    findings.extend(lost_claim_findings(&cluster.claims));
+    findings
 }
 
 /// The finding for masters without a leader. With the state in etcd there are no members.
-pub(super) fn lost_quorum(group: &Group) -> Option<Finding> {
+pub(super) fn lost_quorum_finding(group: &Group) -> Option<Finding> {
     let voters = group.members.iter().filter(|member| member.voter).count();
     let is_lost = group.member != 0 && !group.members.iter().any(|member| member.leader);
     is_lost.then(|| {
@@ -72,79 +87,86 @@ pub(super) fn lost_quorum(group: &Group) -> Option<Finding> {
 }
 
 /// The subject of a finding about an object in a namespace.
-fn subject(kind: &str, meta: &ObjectMeta) -> String {
+fn object_subject(kind: &str, meta: &ObjectMeta) -> String {
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     format!("{kind} {namespace}/{}", meta.name.as_deref().unwrap_or_default())
 }
 
 /// The problems of one kind of object, or one line if there are none.
-fn summary(kind: &str, state: &str, count: usize, mut problems: Vec<Finding>) -> Vec<Finding> {
+fn summarize_problems(
+    kind: &str,
+    state: &str,
+    count: usize,
+    mut problems: Vec<Finding>,
+) -> Vec<Finding> {
     if problems.is_empty() {
         return vec![Finding::ok(kind, format!("all {count} {state}"))];
     }
-    let more = problems.len().saturating_sub(LISTED);
+    let more = problems.len().saturating_sub(MAX_LISTED_PROBLEMS);
     if more > 0 {
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
-        problems.truncate(LISTED);
+        problems.truncate(MAX_LISTED_PROBLEMS);
         let fix = format!("skiffctl get {kind} --all-namespaces");
         problems.push(Finding::warning(kind, format!("{more} more have problems"), fix));
     }
     problems
 }
 
-fn masters(group: &Group) -> Vec<Finding> {
-    let mut found = Vec::new();
+fn check_masters(group: &Group) -> Vec<Finding> {
+    let mut findings = Vec::new();
     // With the state in etcd there are no members.
     if group.member == 0 {
-        return found;
+        return findings;
     }
     let voters = group.members.iter().filter(|member| member.voter).count();
     for member in group.members.iter().filter(|member| member.active == Some(false)) {
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             format!("master {}", member.name),
             format!("does not answer at {}", member.address),
             format!("start it, or replace it after `skiff member remove {}`; if it has a new address, run `skiff status` there", member.id),
         ));
     }
     if voters > 0 && voters.is_multiple_of(2) {
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             "masters",
             format!("{voters} masters tolerate no more failures than {}", voters - 1),
             "add one: `skiff token create --master` prints how",
         ));
     }
     if group.sync_micros > SLOW_SYNC_MICROS {
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             "store",
             format!("a durable write takes {} ms", group.sync_micros / 1000),
             "move the data directory to a faster disk",
         ));
     }
-    if found.is_empty() {
-        found.push(Finding::ok("masters", format!("{voters} with a vote, all answer")));
+    if findings.is_empty() {
+        findings.push(Finding::ok("masters", format!("{voters} with a vote, all answer")));
     }
-    found
+    findings
 }
 
-fn certificates(certificates: &[Certificate], now: Timestamp) -> Finding {
-    let Some(first) = certificates.iter().min_by_key(|certificate| certificate.expires) else {
+fn check_certificate_expiry(certificates: &[Certificate], now: Timestamp) -> Finding {
+    let Some(first_to_expire) = certificates.iter().min_by_key(|certificate| certificate.expires)
+    else {
         return Finding::ok("certificates", "none on this machine");
     };
-    let name = first.name;
+    let name = first_to_expire.name;
     let fix =
         "restart Skiff, which renews it; a node without a valid one needs `skiff token create`";
-    if !first.is_valid(now) {
+    if !first_to_expire.is_valid(now) {
         return Finding::error("certificates", format!("{name} has expired"), fix);
     }
-    let message = format!("{name} expires in {}", span(now, first.expires));
-    match first.expires.duration_since(now).as_secs() {
-        ..RENEWAL_SECONDS => Finding::warning("certificates", message, fix),
+    let message =
+        format!("{name} expires in {}", format_time_between(now, first_to_expire.expires));
+    match first_to_expire.expires.duration_since(now).as_secs() {
+        ..RENEWAL_MARGIN_SECONDS => Finding::warning("certificates", message, fix),
         _ => Finding::ok("certificates", message),
     }
 }
 
-fn nodes(cluster: &Cluster) -> Vec<Finding> {
-    let mut found = shared_addresses(&cluster.nodes);
+fn node_problems(cluster: &ClusterState) -> Vec<Finding> {
+    let mut findings = duplicate_address_findings(&cluster.nodes);
     for node in &cluster.nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let subject = format!("node {name}");
@@ -153,16 +175,16 @@ fn nodes(cluster: &Cluster) -> Vec<Finding> {
         if !is_ready(node) {
             let ready = conditions::find(conditions, "Ready");
             let why = ready.and_then(|ready| ready.message.as_deref()).unwrap_or("is not Ready");
-            let silent = ready.is_none_or(|ready| ready.status == "Unknown");
-            let fix = match silent {
+            let is_unreachable = ready.is_none_or(|ready| ready.status == "Unknown");
+            let fix = match is_unreachable {
                 true => "start that machine; then `journalctl -u skiff-agent` there",
                 false => "`systemctl status docker` on that machine",
             };
-            found.push(Finding::error(subject, why, fix));
+            findings.push(Finding::error(subject, why, fix));
             continue;
         }
-        if let Some(why) = cluster.silent_agents.get(name) {
-            found.push(Finding::error(
+        if let Some(why) = cluster.unreachable_agents.get(name) {
+            findings.push(Finding::error(
                 &subject,
                 format!("logs and exec fail: {why}"),
                 "open 10250/tcp there (`skiff check` on that machine tells how), or correct its --node-ip",
@@ -172,41 +194,45 @@ fn nodes(cluster: &Cluster) -> Vec<Finding> {
             if condition.type_.ends_with("Pressure") && condition.status == "True" {
                 let fix = "free some there, or give the machine more";
                 let why = condition.message.as_deref().unwrap_or(&condition.type_);
-                found.push(Finding::warning(&subject, format!("{}: {why}", condition.type_), fix));
+                findings.push(Finding::warning(
+                    &subject,
+                    format!("{}: {why}", condition.type_),
+                    fix,
+                ));
             }
         }
         let lease = cluster.leases.iter().find(|lease| lease.metadata.name == node.metadata.name);
         let renewed = lease.and_then(|lease| Some(lease.spec.as_ref()?.renew_time.as_ref()?.0));
         let ahead = renewed.map(|renewed| renewed.duration_since(cluster.now).as_secs());
-        if let Some(ahead) = ahead.filter(|ahead| ahead.abs() > CLOCK_SECONDS) {
+        if let Some(ahead) = ahead.filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW_SECONDS) {
             let by = ahead.abs();
             let direction = if ahead > 0 { "ahead" } else { "behind" };
-            found.push(Finding::warning(
+            findings.push(Finding::warning(
                 &subject,
                 format!("its clock is about {by}s {direction}"),
                 "timedatectl set-ntp true, on both machines",
             ));
         }
     }
-    found
+    findings
 }
 
 /// Running nodes with the address of another one.
-fn shared_addresses(nodes: &[Node]) -> Vec<Finding> {
+fn duplicate_address_findings(nodes: &[Node]) -> Vec<Finding> {
     let mut owners = HashMap::new();
     let running = nodes.iter().filter(|node| is_ready(node) && !is_hollow(node));
-    let found = running.filter_map(|node| {
+    let findings = running.filter_map(|node| {
         let name = node.metadata.name.as_ref()?;
         let address = internal_ips(node)?.primary();
         let message = format!("has the address {address}, like {}", owners.insert(address, name)?);
         let fix = "give each the address that other machines reach with --node-ip";
         Some(Finding::error(format!("node {name}"), message, fix))
     });
-    found.collect()
+    findings.collect()
 }
 
 /// Fixes for the reasons for which containers wait.
-const WAITING: [(&str, Level, &str); 9] = [
+const WAITING_REASON_FIXES: [(&str, Level, &str); 9] = [
     ("ErrImagePull", Level::Error, "check the name, or load the image: `skiffctl image load FILE`"),
     (
         "ImagePullBackOff",
@@ -222,18 +248,18 @@ const WAITING: [(&str, Level, &str); 9] = [
     ("ContainerCreating", Level::Warning, "skiffctl describe pod"),
 ];
 
-fn pods(cluster: &Cluster) -> Vec<Finding> {
+fn stuck_pod_problems(cluster: &ClusterState) -> Vec<Finding> {
     let age = |pod: &Pod| {
         let created = pod.metadata.creation_timestamp.as_ref();
         created.map_or(0, |created| cluster.now.duration_since(created.0).as_secs())
     };
-    let stuck = cluster.pods.iter().filter(|pod| age(pod) > STUCK_SECONDS);
-    stuck.filter_map(|one| pod(one, cluster.now)).collect()
+    let old_enough = cluster.pods.iter().filter(|pod| age(pod) > STUCK_AFTER_SECONDS);
+    old_enough.filter_map(|old_pod| pod_problem(old_pod, cluster.now)).collect()
 }
 
-fn pod(pod: &Pod, now: Timestamp) -> Option<Finding> {
+fn pod_problem(pod: &Pod, now: Timestamp) -> Option<Finding> {
     let meta = &pod.metadata;
-    let subject = subject("pod", meta);
+    let subject = object_subject("pod", meta);
     let status = pod.status.as_ref()?;
     let init = status.init_container_statuses.iter().flatten();
     let mut containers = init.chain(status.container_statuses.iter().flatten());
@@ -241,84 +267,94 @@ fn pod(pod: &Pod, now: Timestamp) -> Option<Finding> {
         containers.clone().filter_map(|container| container.state.as_ref()?.waiting.as_ref());
     for waiting in waiting {
         let reason = waiting.reason.as_deref().unwrap_or_default();
-        if let Some((_, level, fix)) = WAITING.iter().find(|(known, _, _)| *known == reason) {
+        if let Some((_, level, fix)) =
+            WAITING_REASON_FIXES.iter().find(|(known, _, _)| *known == reason)
+        {
             let message = waiting.message.as_deref().unwrap_or("has not started yet");
             let finding = Finding::warning(subject, format!("{reason}: {message}"), *fix);
             return Some(Finding { level: *level, ..finding });
         }
     }
-    let ends = meta.deletion_timestamp.is_some()
+    let is_finished_or_terminating = meta.deletion_timestamp.is_some()
         || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    if !ends && let Some(crash) = containers.find_map(|one| recent_crash(one, now)) {
+    if !is_finished_or_terminating
+        && let Some(crash) = containers.find_map(|container| describe_crash_loop(container, now))
+    {
         return Some(Finding::warning(subject, crash, "skiffctl logs --previous"));
     }
     let scheduled = conditions::find(status.conditions.iter().flatten(), "PodScheduled");
-    let refused = scheduled.filter(|one| one.status == "False")?;
+    let unscheduled = scheduled.filter(|condition| condition.status == "False")?;
     Some(Finding::error(
         subject,
-        refused.message.as_deref().unwrap_or("no node takes it"),
+        unscheduled.message.as_deref().unwrap_or("no node takes it"),
         "lower its requests, correct its selectors, or add a node",
     ))
 }
 
 /// Describes a container between two back-offs: its last run failed early, and this one has
 /// failed too or has not outlasted it yet.
-fn recent_crash(container: &ContainerStatus, now: Timestamp) -> Option<String> {
+fn describe_crash_loop(container: &ContainerStatus, now: Timestamp) -> Option<String> {
     /// Seconds that an exit may take to reach the pod's status.
-    const DELAY: i64 = 5;
+    const STATUS_DELAY_SECONDS: i64 = 5;
     let ContainerStatus { name, restart_count, state, last_state, .. } = container;
     let state = state.as_ref()?;
     let last = last_state.as_ref()?.terminated.as_ref()?;
-    let ran = last.finished_at.as_ref()?.0.duration_since(last.started_at.as_ref()?.0).as_secs();
+    let run_seconds =
+        last.finished_at.as_ref()?.0.duration_since(last.started_at.as_ref()?.0).as_secs();
     let may_repeat = match &state.running {
-        Some(run) => now.duration_since(run.started_at.as_ref()?.0).as_secs() <= ran + DELAY,
+        Some(run) => {
+            now.duration_since(run.started_at.as_ref()?.0).as_secs()
+                <= run_seconds + STATUS_DELAY_SECONDS
+        }
         None => state.terminated.as_ref()?.exit_code != 0,
     };
-    (*restart_count > 1 && last.exit_code != 0 && ran <= STUCK_SECONDS && may_repeat)
-        .then(|| format!("{name} failed after {ran}s, and was restarted {restart_count} times"))
+    (*restart_count > 1 && last.exit_code != 0 && run_seconds <= STUCK_AFTER_SECONDS && may_repeat)
+        .then(|| {
+            format!("{name} failed after {run_seconds}s, and was restarted {restart_count} times")
+        })
 }
 
-fn services(services: &[Service], slices: &[EndpointSlice]) -> Vec<Finding> {
-    const SERVICE: &str = "kubernetes.io/service-name";
-    let of = |slice: &&EndpointSlice, service: &Service| {
-        let name = slice.metadata.labels.as_ref().and_then(|labels| labels.get(SERVICE));
+fn services_without_endpoints(services: &[Service], slices: &[EndpointSlice]) -> Vec<Finding> {
+    const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+    let belongs_to = |slice: &&EndpointSlice, service: &Service| {
+        let name = slice.metadata.labels.as_ref().and_then(|labels| labels.get(SERVICE_NAME_LABEL));
         slice.metadata.namespace == service.metadata.namespace
             && name == service.metadata.name.as_ref()
     };
-    let ready = |slice: &EndpointSlice| {
+    let has_ready_endpoint = |slice: &EndpointSlice| {
         let mut endpoints = slice.endpoints.iter();
-        endpoints.any(|one| {
-            one.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false)
+        endpoints.any(|endpoint| {
+            endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false)
         })
     };
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for service in services {
         let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         let Some(selector) = selector.filter(|selector| !selector.is_empty()) else { continue };
-        if slices.iter().filter(|slice| of(slice, service)).any(ready) {
+        if slices.iter().filter(|slice| belongs_to(slice, service)).any(has_ready_endpoint) {
             continue;
         }
         let labels: Vec<_> = selector.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-        found.push(Finding::warning(
-            subject("service", &service.metadata),
+        findings.push(Finding::warning(
+            object_subject("service", &service.metadata),
             "no ready pod matches its selector",
             format!("skiffctl get pods -n {namespace} -l {}", labels.join(",")),
         ));
     }
-    found
+    findings
 }
 
 /// Claims without their volume. A pending one may wait for its first pod, whose
 /// own finding names it.
-fn lost_claims(claims: &[PersistentVolumeClaim]) -> Vec<Finding> {
+fn lost_claim_findings(claims: &[PersistentVolumeClaim]) -> Vec<Finding> {
     let is_lost = |claim: &&PersistentVolumeClaim| {
         let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
         phase == Some("Lost")
     };
     let lost = claims.iter().filter(is_lost).map(|claim| {
         Finding::error(
-            subject("claim", &claim.metadata),
+            object_subject("claim", &claim.metadata),
             "its volume was deleted",
             "delete the claim, and create it again",
         )
@@ -333,7 +369,7 @@ mod tests {
 
     use super::*;
 
-    fn of<K: serde::de::DeserializeOwned>(value: Value) -> Vec<K> {
+    fn list_with_one<K: serde::de::DeserializeOwned>(value: Value) -> Vec<K> {
         vec![serde_json::from_value(value).unwrap()]
     }
 
@@ -341,16 +377,18 @@ mod tests {
         "2026-06-01T12:00:00Z".parse().unwrap()
     }
 
-    fn cluster() -> Cluster {
+    fn healthy_cluster() -> ClusterState {
         let ready = json!([{"type": "Ready", "status": "True"}]);
-        Cluster {
+        ClusterState {
             now: now(),
             group: None,
             certificates: Vec::new(),
-            nodes: of(json!({"metadata": {"name": "n1"}, "status": {"conditions": ready}})),
-            leases: of(json!({"metadata": {"name": "n1"},
+            nodes: list_with_one(
+                json!({"metadata": {"name": "n1"}, "status": {"conditions": ready}}),
+            ),
+            leases: list_with_one(json!({"metadata": {"name": "n1"},
                 "spec": {"renewTime": "2026-06-01T11:59:55.000000Z"}})),
-            silent_agents: BTreeMap::new(),
+            unreachable_agents: BTreeMap::new(),
             pods: Vec::new(),
             services: Vec::new(),
             slices: Vec::new(),
@@ -358,9 +396,9 @@ mod tests {
         }
     }
 
-    fn waiting(reason: &str) -> Vec<Pod> {
+    fn pods_waiting_for(reason: &str) -> Vec<Pod> {
         let state = json!({"waiting": {"reason": reason, "message": "why"}});
-        of(json!({
+        list_with_one(json!({
             "metadata": {"name": "p", "namespace": "d", "creationTimestamp": "2026-06-01T11:00:00Z"},
             "status": {"containerStatuses": [{"name": "c", "state": state, "ready": false,
                 "restartCount": 0, "image": "i", "imageID": ""}]}
@@ -369,12 +407,13 @@ mod tests {
 
     #[test]
     fn each_problem_is_found_with_its_cure() {
-        type Change = fn(&mut Cluster);
+        type Change = fn(&mut ClusterState);
         let cases: [(Change, &str, &str); 10] = [
-            (|c| c.pods = waiting("ContainerCreating"), "pod d/p", "describe pod"),
+            (|c| c.pods = pods_waiting_for("ContainerCreating"), "pod d/p", "describe pod"),
             (
                 |c| {
-                    let address = of(json!({"type": "InternalIP", "address": "10.0.2.15"}));
+                    let address =
+                        list_with_one(json!({"type": "InternalIP", "address": "10.0.2.15"}));
                     c.nodes[0].status.as_mut().unwrap().addresses = Some(address);
                     c.nodes.push(c.nodes[0].clone());
                 },
@@ -385,15 +424,16 @@ mod tests {
                 |c| {
                     let silent =
                         json!([{"type": "Ready", "status": "Unknown", "message": "silent"}]);
-                    c.nodes =
-                        of(json!({"metadata": {"name": "n1"}, "status": {"conditions": silent}}));
+                    c.nodes = list_with_one(
+                        json!({"metadata": {"name": "n1"}, "status": {"conditions": silent}}),
+                    );
                 },
                 "node n1",
                 "start that machine",
             ),
             (
                 |c| {
-                    c.silent_agents.insert("n1".into(), "refused".into());
+                    c.unreachable_agents.insert("n1".into(), "refused".into());
                 },
                 "node n1",
                 "10250/tcp",
@@ -403,13 +443,13 @@ mod tests {
                 "node n1",
                 "timedatectl set-ntp true",
             ),
-            (|c| c.pods = waiting("CrashLoopBackOff"), "pod d/p", "logs --previous"),
-            (|c| c.pods = waiting("ImagePullBackOff"), "pod d/p", "image load"),
+            (|c| c.pods = pods_waiting_for("CrashLoopBackOff"), "pod d/p", "logs --previous"),
+            (|c| c.pods = pods_waiting_for("ImagePullBackOff"), "pod d/p", "image load"),
             (
                 |c| {
                     let refused =
                         json!([{"type": "PodScheduled", "status": "False", "message": "0/1"}]);
-                    c.pods = of(json!({
+                    c.pods = list_with_one(json!({
                         "metadata": {"name": "p", "namespace": "d",
                             "creationTimestamp": "2026-06-01T11:00:00Z"},
                         "status": {"conditions": refused}
@@ -420,7 +460,7 @@ mod tests {
             ),
             (
                 |c| {
-                    c.services = of(json!({"metadata": {"name": "s", "namespace": "d"},
+                    c.services = list_with_one(json!({"metadata": {"name": "s", "namespace": "d"},
                         "spec": {"selector": {"app": "web"}}}));
                 },
                 "service d/s",
@@ -438,13 +478,14 @@ mod tests {
                 "restart Skiff",
             ),
         ];
-        let healthy = findings(&cluster());
-        assert!(healthy.iter().all(|one| one.level == Level::Ok), "{healthy:?}");
+        let healthy = findings(&healthy_cluster());
+        assert!(healthy.iter().all(|finding| finding.level == Level::Ok), "{healthy:?}");
         for (change, subject, cure) in cases {
-            let mut broken = cluster();
+            let mut broken = healthy_cluster();
             change(&mut broken);
             let found = findings(&broken);
-            let problems: Vec<_> = found.iter().filter(|one| one.level != Level::Ok).collect();
+            let problems: Vec<_> =
+                found.iter().filter(|finding| finding.level != Level::Ok).collect();
             let [problem] = problems.as_slice() else { panic!("{subject}: {found:?}") };
             assert_eq!(problem.subject, subject);
             assert!(problem.cure.as_ref().unwrap().contains(cure), "{problem:?}");
@@ -453,13 +494,13 @@ mod tests {
 
     #[test]
     fn new_pods_and_services_without_a_selector_are_no_problem() {
-        let mut young = cluster();
+        let mut young = healthy_cluster();
         young.now = "2026-06-01T11:59:59Z".parse().unwrap();
-        young.pods = waiting("ImagePullBackOff");
+        young.pods = pods_waiting_for("ImagePullBackOff");
         young.pods[0].metadata.creation_timestamp =
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(young.now));
-        young.services = of(json!({"metadata": {"name": "s"}, "spec": {}}));
-        assert!(findings(&young).iter().all(|one| one.level == Level::Ok));
+        young.services = list_with_one(json!({"metadata": {"name": "s"}, "spec": {}}));
+        assert!(findings(&young).iter().all(|finding| finding.level == Level::Ok));
     }
 
     #[test]
@@ -480,17 +521,20 @@ mod tests {
             let container = json!({"name": "c", "state": state, "lastState": {"terminated": last},
                 "ready": true, "restartCount": 2, "image": "i", "imageID": ""});
             let status = json!({"phase": phase, "containerStatuses": [container]});
-            let pods: Vec<Pod> = of(json!({"metadata": {}, "status": status}));
-            assert_eq!(pod(&pods[0], now()).is_some(), expected, "{name}");
+            let pods: Vec<Pod> = list_with_one(json!({"metadata": {}, "status": status}));
+            assert_eq!(pod_problem(&pods[0], now()).is_some(), expected, "{name}");
         }
     }
 
     #[test]
     fn long_lists_are_cut() {
-        let mut broken = cluster();
-        broken.pods = (0..20).flat_map(|_| waiting("CrashLoopBackOff")).collect();
+        let mut broken = healthy_cluster();
+        broken.pods = (0..20).flat_map(|_| pods_waiting_for("CrashLoopBackOff")).collect();
         let found = findings(&broken);
-        assert!(found.iter().any(|one| one.message == "12 more have problems"), "{found:?}");
+        assert!(
+            found.iter().any(|finding| finding.message == "12 more have problems"),
+            "{found:?}"
+        );
     }
 
     #[test]
@@ -516,13 +560,13 @@ mod tests {
             members,
         };
         let lost = [member(1, false, None), member(2, false, None), member(3, false, None)];
-        assert_eq!(lost_quorum(&group(lost.into())).unwrap().level, Level::Error);
-        assert_eq!(lost_quorum(&group(vec![member(1, true, None)])), None);
-        assert_eq!(lost_quorum(&Group { member: 0, ..group(Vec::new()) }), None);
+        assert_eq!(lost_quorum_finding(&group(lost.into())).unwrap().level, Level::Error);
+        assert_eq!(lost_quorum_finding(&group(vec![member(1, true, None)])), None);
+        assert_eq!(lost_quorum_finding(&Group { member: 0, ..group(Vec::new()) }), None);
         let two = [member(1, true, None), member(2, false, Some(false))];
-        let found = masters(&group(two.into()));
+        let found = check_masters(&group(two.into()));
         assert!(found[0].cure.as_ref().unwrap().contains("member remove 2"), "{found:?}");
         assert!(found[1].message.contains("tolerate no more"), "{found:?}");
-        assert_eq!(masters(&group(vec![member(1, true, None)]))[0].level, Level::Ok);
+        assert_eq!(check_masters(&group(vec![member(1, true, None)]))[0].level, Level::Ok);
     }
 }

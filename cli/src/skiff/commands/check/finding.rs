@@ -52,7 +52,7 @@ impl Finding {
 }
 
 /// Findings as lines of text, each cure below its problem.
-pub(super) fn table(findings: &[Finding]) -> String {
+pub(super) fn format_table(findings: &[Finding]) -> String {
     let width = findings.iter().map(|finding| finding.subject.chars().count()).max().unwrap_or(0);
     let mut text = String::new();
     for Finding { subject, level, message, cure } in findings {

@@ -15,23 +15,23 @@ use skiff_hostnet::local;
 use skiff_ip::{Cidrs, Ips};
 use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT, features};
 
-use super::machine::Machine;
-use super::running::Flags;
+use super::machine::MachineFacts;
+use super::running::ProcessFlags;
 use crate::skiff::args::CheckArgs;
 use crate::skiff::node::name;
 use crate::skiff::preflight;
 
 /// Commands that install a package, each beginning with its program.
-const INSTALLERS: [&str; 5] =
+const INSTALL_COMMANDS: [&str; 5] =
     ["apt-get install", "dnf install", "zypper install", "pacman -S", "apk add"];
 
 /// Reads the state of this machine, which may join the master at `server`.
-pub(super) fn machine(
+pub(super) fn machine_facts(
     args: &CheckArgs,
-    flags: &Flags,
+    flags: &ProcessFlags,
     server: Option<SocketAddr>,
     cluster: Cidrs,
-) -> Machine {
+) -> MachineFacts {
     let data_dir = args.master.data_dir.as_path();
     let address = match flags.get::<Ips>("node-ip") {
         Some(given) => Ok(given.primary()),
@@ -40,18 +40,19 @@ pub(super) fn machine(
     let docker = engine::examine(&args.docker_socket, data_dir);
     let images = docker.as_ref().ok().and_then(|engine| engine.info["DockerRootDir"].as_str());
     let disks = [data_dir].into_iter().chain(images.map(Path::new));
-    let disk_percent = disks.map(disk_percent).min().flatten();
-    let written = [existing(data_dir), Path::new("/proc/sys/net/ipv4/ip_forward")];
+    let disk_percent = disks.map(free_disk_percent).min().flatten();
+    let written_paths =
+        [nearest_existing_dir(data_dir), Path::new("/proc/sys/net/ipv4/ip_forward")];
     let is_read_only = |path: &&Path| access(*path, AccessFlags::W_OK) == Err(Errno::EROFS);
-    let host_name = || preflight::host_name().and_then(name::checked);
-    Machine {
+    let host_name = || preflight::host_name().and_then(name::validate_host_name);
+    MachineFacts {
         is_root: nix::unistd::Uid::effective().is_root(),
-        is_in_use: preflight::holder(data_dir).is_some(),
+        is_skiff_running: preflight::find_lock_holder(data_dir).is_some(),
         is_node: cluster_settings::remembered(data_dir).is_some()
-            && !crate::skiff::access::is_master(data_dir),
-        installer: installer(),
-        kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-        has_nft: preflight::need_nft().is_ok(),
+            && !crate::skiff::access::is_master_dir(data_dir),
+        installer: install_command(),
+        kernel: read_or_empty("/proc/sys/kernel/osrelease").trim().to_owned(),
+        has_nft: preflight::require_nft().is_ok(),
         has_nfs_client: is_in_sbin("mount.nfs"),
         has_nfs_server: is_in_sbin("exportfs"),
         missing_modules: features::missing_modules(cluster),
@@ -60,35 +61,35 @@ pub(super) fn machine(
         lacks_apparmor_parser: lacks_apparmor_parser(),
         selinux: matches!(selinux::mode(), selinux::Mode::Enforcing)
             .then(|| selinux::can_label(data_dir)),
-        read_only: written.into_iter().find(is_read_only).map(Path::to_owned),
+        read_only_path: written_paths.into_iter().find(is_read_only).map(Path::to_owned),
         taken_ports: taken_ports(),
         is_tunnel_port_taken: is_tunnel_port_taken(),
-        is_synchronized: is_synchronized(),
-        name_servers: name_servers(&read("/etc/resolv.conf")),
+        is_synchronized: is_clock_synchronized(),
+        name_servers: count_name_servers(&read_or_empty("/etc/resolv.conf")),
         host_name: flags.get("node-name").map_or_else(host_name, Ok),
-        is_address_shared: address.as_ref().is_ok_and(|own| address::is_shared(*own)),
+        is_address_shared: address.as_ref().is_ok_and(|ip| address::is_shared(*ip)),
         address,
-        memory_mib: memory_mib(&read("/proc/meminfo")),
-        disk_percent,
+        memory_mib: total_memory_mib(&read_or_empty("/proc/meminfo")),
+        free_disk_percent: disk_percent,
     }
 }
 
 /// A file's text; empty if it cannot be read.
-pub(super) fn read(path: &str) -> String {
+pub(super) fn read_or_empty(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
 /// The command that installs packages on this distribution.
-pub(super) fn installer() -> &'static str {
+pub(super) fn install_command() -> &'static str {
     let exists = |command: &&str| {
         let program = command.split(' ').next().unwrap_or_default();
         ["/usr/bin", "/sbin"].iter().any(|dir| Path::new(dir).join(program).exists())
     };
-    INSTALLERS.into_iter().find(exists).unwrap_or(INSTALLERS[0])
+    INSTALL_COMMANDS.into_iter().find(exists).unwrap_or(INSTALL_COMMANDS[0])
 }
 
 /// Whether a program listens on a TCP port.
-pub(super) fn is_taken(port: u16) -> bool {
+pub(super) fn is_tcp_port_taken(port: u16) -> bool {
     TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
         .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
@@ -96,7 +97,7 @@ pub(super) fn is_taken(port: u16) -> bool {
 fn lacks_apparmor_parser() -> bool {
     // Without the first directory, as in a container, Docker does not use AppArmor.
     Path::new("/sys/kernel/security/apparmor").exists()
-        && read("/sys/module/apparmor/parameters/enabled").starts_with('Y')
+        && read_or_empty("/sys/module/apparmor/parameters/enabled").starts_with('Y')
         && !is_in_sbin("apparmor_parser")
 }
 
@@ -107,7 +108,7 @@ fn is_in_sbin(program: &str) -> bool {
 fn taken_ports() -> Vec<(String, &'static str)> {
     let mut taken = Vec::new();
     for (port, purpose) in [(6443, "the API server"), (10250, "logs and exec")] {
-        if is_taken(port) {
+        if is_tcp_port_taken(port) {
             taken.push((format!("{port}/tcp"), purpose));
         }
     }
@@ -119,14 +120,15 @@ fn taken_ports() -> Vec<(String, &'static str)> {
 
 fn is_tunnel_port_taken() -> bool {
     // Skiff's tunnel outlasts its agent, and gets its address only after it has the port.
-    let is_ours = local::addresses().unwrap_or_default().iter().any(|one| one.0 == "skiffvx0");
+    let addresses = local::addresses().unwrap_or_default();
+    let is_ours = addresses.iter().any(|(interface, _)| interface == "skiffvx0");
     !is_ours
         && UdpSocket::bind((Ipv4Addr::UNSPECIFIED, TUNNEL_PORT))
             .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 /// Whether a time service keeps the kernel's clock right.
-fn is_synchronized() -> Option<bool> {
+fn is_clock_synchronized() -> Option<bool> {
     // SAFETY: all-zero bytes are a valid `timex`, and mode 0 only reads (adjtimex(2)).
     let mut time: libc::timex = unsafe { std::mem::zeroed() };
     // SAFETY: the pointer is valid for the call.
@@ -134,25 +136,25 @@ fn is_synchronized() -> Option<bool> {
     (state >= 0).then_some(time.status & libc::STA_UNSYNC == 0)
 }
 
-fn name_servers(resolv_conf: &str) -> usize {
+fn count_name_servers(resolv_conf: &str) -> usize {
     let is_server = |line: &&str| line.split_whitespace().next() == Some("nameserver");
     resolv_conf.lines().filter(is_server).count()
 }
 
-fn memory_mib(meminfo: &str) -> u64 {
+fn total_memory_mib(meminfo: &str) -> u64 {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kib = total.and_then(|text| text.split_whitespace().next()?.parse::<u64>().ok());
     kib.unwrap_or(0) >> 10
 }
 
 /// The directory, or the one in which it will be made.
-fn existing(dir: &Path) -> &Path {
+fn nearest_existing_dir(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."))
 }
 
 /// Free part of the disk that holds `dir`, or will: of its space or its inodes, whichever is less.
-fn disk_percent(dir: &Path) -> Option<u64> {
-    let disk = nix::sys::statvfs::statvfs(existing(dir)).ok()?;
+fn free_disk_percent(dir: &Path) -> Option<u64> {
+    let disk = nix::sys::statvfs::statvfs(nearest_existing_dir(dir)).ok()?;
     let parts = [(disk.blocks_available(), disk.blocks()), (disk.files_available(), disk.files())];
     parts.into_iter().filter_map(|(free, all)| free.saturating_mul(100).checked_div(all)).min()
 }
@@ -163,8 +165,8 @@ mod tests {
 
     #[test]
     fn files_of_the_system_are_read() {
-        assert_eq!(name_servers("# nameserver x\nnameserver 1.1.1.1\nsearch a\n"), 1);
-        assert_eq!(memory_mib("MemTotal:        2048000 kB\nMemFree: 1 kB\n"), 2000);
-        assert_eq!(memory_mib(""), 0);
+        assert_eq!(count_name_servers("# nameserver x\nnameserver 1.1.1.1\nsearch a\n"), 1);
+        assert_eq!(total_memory_mib("MemTotal:        2048000 kB\nMemFree: 1 kB\n"), 2000);
+        assert_eq!(total_memory_mib(""), 0);
     }
 }

@@ -17,16 +17,16 @@ use super::finding::{Finding, Level};
 const OLDEST_LINUX: [u32; 2] = [5, 6];
 
 /// Memory in MiB below which pods find no room beside Docker and Skiff.
-const MEMORY_MIB: u64 = 400;
+const MIN_MEMORY_MIB: u64 = 400;
 
 /// Part of the disk, in percent, at which nodes evict pods.
-const DISK_PERCENT: u64 = 10;
+const MIN_FREE_DISK_PERCENT: u64 = 10;
 
 #[derive(Debug)]
-pub(super) struct Machine {
+pub(super) struct MachineFacts {
     pub(super) is_root: bool,
     /// Whether a Skiff runs here, which then uses the ports.
-    pub(super) is_in_use: bool,
+    pub(super) is_skiff_running: bool,
     /// Whether it has joined a cluster, and is no master.
     pub(super) is_node: bool,
     /// The command that installs a package.
@@ -42,7 +42,7 @@ pub(super) struct Machine {
     /// Whether the pods' files can be labelled; `None` unless SELinux is enforcing.
     pub(super) selinux: Option<io::Result<()>>,
     /// A place that Skiff writes to, on a read-only file system.
-    pub(super) read_only: Option<PathBuf>,
+    pub(super) read_only_path: Option<PathBuf>,
     /// Whether the kernel has AppArmor on, and the program that Docker needs for it is missing.
     pub(super) lacks_apparmor_parser: bool,
     /// Ports with their purpose that other programs use.
@@ -60,29 +60,29 @@ pub(super) struct Machine {
     pub(super) is_address_shared: bool,
     pub(super) memory_mib: u64,
     /// Free part of the fuller disk of the data directory's and Docker's, in percent.
-    pub(super) disk_percent: Option<u64>,
+    pub(super) free_disk_percent: Option<u64>,
 }
 
 /// Judges a machine.
-pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
-    let mut found = vec![kernel(machine), docker(machine)];
-    found.extend(cgroups(machine));
-    found.extend(security_modules(machine));
-    found.push(nfs(machine));
+pub(super) fn findings(machine: &MachineFacts) -> Vec<Finding> {
+    let mut findings = vec![check_kernel(machine), check_docker(machine)];
+    findings.extend(check_cgroups(machine));
+    findings.extend(check_security_modules(machine));
+    findings.push(check_nfs_tools(machine));
     if !machine.is_root {
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             "user",
             "not root: the firewall is not checked",
             skiff_advice::repeat_with_sudo(&[]),
         ));
     }
-    if machine.is_node && !machine.is_in_use {
+    if machine.is_node && !machine.is_skiff_running {
         let message = "this machine has joined a cluster, but its agent does not run";
-        found.push(Finding::warning("agent", message, "systemctl start skiff-agent"));
+        findings.push(Finding::warning("agent", message, "systemctl start skiff-agent"));
     }
-    found.extend(ports(machine));
-    found.extend(tunnel(machine));
-    found.push(match machine.is_synchronized {
+    findings.extend(check_ports(machine));
+    findings.extend(check_tunnel_port(machine));
+    findings.push(match machine.is_synchronized {
         Some(false) => Finding::warning(
             "clock",
             "not synchronized; certificates and tokens need the right time",
@@ -95,7 +95,7 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
             "compare `date` on all machines",
         ),
     });
-    found.push(match machine.name_servers {
+    findings.push(match machine.name_servers {
         0 => Finding::warning(
             "dns",
             "/etc/resolv.conf names no server: pods resolve only names of the cluster",
@@ -103,19 +103,20 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
         ),
         count => Finding::ok("dns", format!("{count} name servers")),
     });
-    found.push(match &machine.host_name {
+    findings.push(match &machine.host_name {
         Ok(name) => Finding::ok("name", format!("the node will be called {name}")),
         Err(why) => Finding::error("name", why.to_string(), "choose one with --node-name"),
     });
-    found.push(address(machine));
-    found.extend(room(machine));
-    found
+    findings.push(check_address(machine));
+    findings.extend(check_memory_and_disk(machine));
+    findings
 }
 
-fn kernel(machine: &Machine) -> Finding {
+fn check_kernel(machine: &MachineFacts) -> Finding {
     let version = &machine.kernel;
-    let numbers =
-        version.split(|one: char| !one.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
+    let numbers = version
+        .split(|character: char| !character.is_ascii_digit())
+        .map_while(|part| part.parse::<u32>().ok());
     match &machine.missing_modules {
         _ if !machine.is_root => {
             let message = format!("Linux {version}; only root can try its features");
@@ -139,12 +140,12 @@ fn kernel(machine: &Machine) -> Finding {
         Ok(missing) if missing.is_empty() => {
             Finding::ok("kernel", format!("Linux {version} with nftables, veth and VXLAN"))
         }
-        Ok(missing) => lacking(version, machine.installer, missing),
+        Ok(missing) => missing_modules_finding(version, machine.installer, missing),
     }
 }
 
 /// Explains the `missing` modules of the kernel with this `version`.
-pub(super) fn lacking(version: &str, installer: &str, missing: &[&str]) -> Finding {
+pub(super) fn missing_modules_finding(version: &str, installer: &str, missing: &[&str]) -> Finding {
     let fix = if missing == ["nft_socket"] {
         "the mesh works without it; give servers a readiness probe, and wait for their Service"
             .to_owned()
@@ -158,16 +159,19 @@ pub(super) fn lacking(version: &str, installer: &str, missing: &[&str]) -> Findi
         "reboot if the kernel was upgraded, or else boot the distribution's standard kernel"
             .to_owned()
     };
-    let feature = |module: &&str| Some(OPTIONAL_MODULES.iter().find(|one| one.0 == *module)?.1);
-    let (level, lost) = match missing.iter().map(feature).collect::<Option<Vec<_>>>() {
+    let feature = |module: &&str| {
+        let (_, feature) = OPTIONAL_MODULES.iter().find(|(optional, _)| optional == module)?;
+        Some(*feature)
+    };
+    let (level, affected) = match missing.iter().map(feature).collect::<Option<Vec<_>>>() {
         Some(features) => (Level::Warning, features.join(" and ")),
         None => (Level::Error, "pods and Services".to_owned()),
     };
-    let message = format!("Linux {version} lacks {}, which {lost} need", missing.join(", "));
+    let message = format!("Linux {version} lacks {}, which {affected} need", missing.join(", "));
     Finding { level, ..Finding::warning("kernel", message, fix) }
 }
 
-fn docker(machine: &Machine) -> Finding {
+fn check_docker(machine: &MachineFacts) -> Finding {
     match &machine.docker {
         Ok((version, None)) => Finding::ok("docker", format!("version {version}")),
         Ok((_, Some(unfit))) => Finding::warning("docker", &unfit.message, &unfit.cure),
@@ -175,14 +179,15 @@ fn docker(machine: &Machine) -> Finding {
     }
 }
 
-fn cgroups(machine: &Machine) -> Vec<Finding> {
+fn check_cgroups(machine: &MachineFacts) -> Vec<Finding> {
     match &machine.missing_controllers {
         Ok(missing) if missing.is_empty() => {
             vec![Finding::ok("cgroups", "limit CPU, memory and processes")]
         }
-        Ok(missing) => {
-            missing.iter().map(|one| Finding::error("cgroups", one.problem(), one.cure())).collect()
-        }
+        Ok(missing) => missing
+            .iter()
+            .map(|controller| Finding::error("cgroups", controller.problem(), controller.cure()))
+            .collect(),
         Err(why) => {
             let fix =
                 "mount -t cgroup2 none /sys/fs/cgroup, unless `findmnt /sys/fs/cgroup` shows one";
@@ -191,7 +196,7 @@ fn cgroups(machine: &Machine) -> Vec<Finding> {
     }
 }
 
-fn security_modules(machine: &Machine) -> impl Iterator<Item = Finding> {
+fn check_security_modules(machine: &MachineFacts) -> impl Iterator<Item = Finding> {
     let apparmor = machine.lacks_apparmor_parser.then(|| {
         let package =
             if machine.installer.starts_with("zypper") { "apparmor-parser" } else { "apparmor" };
@@ -211,7 +216,7 @@ fn security_modules(machine: &Machine) -> impl Iterator<Item = Finding> {
 }
 
 /// Only a warning: other volumes work without it.
-fn nfs(machine: &Machine) -> Finding {
+fn check_nfs_tools(machine: &MachineFacts) -> Finding {
     let message = match (machine.has_nfs_client, machine.has_nfs_server) {
         (true, true) => return Finding::ok("nfs", "client and server are installed"),
         (true, false) => "exportfs is missing: other nodes cannot use shared volumes of this one",
@@ -225,8 +230,8 @@ fn nfs(machine: &Machine) -> Finding {
     Finding::warning("nfs", message, format!("{} {packages}", machine.installer))
 }
 
-fn ports(machine: &Machine) -> Vec<Finding> {
-    if machine.is_in_use {
+fn check_ports(machine: &MachineFacts) -> Vec<Finding> {
+    if machine.is_skiff_running {
         return vec![Finding::ok("ports", "in use by the Skiff that runs here")];
     }
     if machine.taken_ports.is_empty() {
@@ -244,14 +249,14 @@ fn ports(machine: &Machine) -> Vec<Finding> {
 }
 
 /// Only a warning: direct routes need no tunnel, and VXLAN interfaces can share a port.
-fn tunnel(machine: &Machine) -> Option<Finding> {
+fn check_tunnel_port(machine: &MachineFacts) -> Option<Finding> {
     let message = format!("{TUNNEL_PORT}/udp is in use: pods in other networks may be unreachable");
     let fix =
         format!("`ss -lnup 'sport = :{TUNNEL_PORT}'` or `ip link show type vxlan` shows its user");
     machine.is_tunnel_port_taken.then(|| Finding::warning("tunnel", message, fix))
 }
 
-fn address(machine: &Machine) -> Finding {
+fn check_address(machine: &MachineFacts) -> Finding {
     match &machine.address {
         Ok(address) if machine.is_address_shared => Finding::warning(
             "address",
@@ -272,25 +277,25 @@ fn address(machine: &Machine) -> Finding {
     }
 }
 
-fn room(machine: &Machine) -> [Finding; 2] {
+fn check_memory_and_disk(machine: &MachineFacts) -> [Finding; 2] {
     let memory = match machine.memory_mib {
-        mib if mib < MEMORY_MIB => Finding::warning(
+        mib if mib < MIN_MEMORY_MIB => Finding::warning(
             "memory",
             format!("{mib} MiB leave no room for pods"),
             "give the machine 512 MB or more",
         ),
         mib => Finding::ok("memory", format!("{mib} MiB")),
     };
-    let disk = match (&machine.read_only, machine.disk_percent) {
+    let disk = match (&machine.read_only_path, machine.free_disk_percent) {
         (Some(path), _) => Finding::error(
             "disk",
             format!("{} is on a read-only file system", path.display()),
             "`findmnt -T PATH` names it, and `mount -o remount,rw` makes it writable",
         ),
         (None, None) => Finding::warning("disk", "its free space is unknown", "df -h"),
-        (None, Some(free @ ..=DISK_PERCENT)) => Finding::warning(
+        (None, Some(free @ ..=MIN_FREE_DISK_PERCENT)) => Finding::warning(
             "disk",
-            format!("{free}% free; below {DISK_PERCENT}% pods are evicted"),
+            format!("{free}% free; below {MIN_FREE_DISK_PERCENT}% pods are evicted"),
             "free some space, such as with `docker system prune`",
         ),
         (None, Some(free)) => Finding::ok("disk", format!("{free}% free")),
@@ -302,10 +307,10 @@ fn room(machine: &Machine) -> [Finding; 2] {
 mod tests {
     use super::*;
 
-    fn machine() -> Machine {
-        Machine {
+    fn healthy_machine() -> MachineFacts {
+        MachineFacts {
             is_root: true,
-            is_in_use: false,
+            is_skiff_running: false,
             kernel: "5.15.0-91-generic".into(),
             is_node: false,
             installer: "dnf install",
@@ -316,7 +321,7 @@ mod tests {
             missing_controllers: Ok(Vec::new()),
             docker: Ok(("20.10.24".into(), None)),
             selinux: Some(Ok(())),
-            read_only: None,
+            read_only_path: None,
             lacks_apparmor_parser: false,
             taken_ports: Vec::new(),
             is_tunnel_port_taken: false,
@@ -326,13 +331,13 @@ mod tests {
             address: Ok([192, 0, 2, 7].into()),
             memory_mib: 480,
             is_address_shared: false,
-            disk_percent: Some(40),
+            free_disk_percent: Some(40),
         }
     }
 
     #[test]
     fn each_problem_is_found_with_its_cure() {
-        type Change = fn(&mut Machine);
+        type Change = fn(&mut MachineFacts);
         fn busy() -> Unfit {
             Unfit { message: "busy".into(), cure: "try again".into() }
         }
@@ -369,7 +374,7 @@ mod tests {
                 "setenforce",
             ),
             (|m| m.is_node = true, "agent", Level::Warning, "start skiff-agent"),
-            (|m| m.read_only = Some("/var".into()), "disk", Level::Error, "remount"),
+            (|m| m.read_only_path = Some("/var".into()), "disk", Level::Error, "remount"),
             (|m| m.lacks_apparmor_parser = true, "apparmor", Level::Error, "install apparmor"),
             (
                 |m| m.taken_ports = vec![("6443/tcp".into(), "the API server")],
@@ -384,14 +389,15 @@ mod tests {
             (|m| m.is_address_shared = true, "address", Level::Warning, "--node-ip"),
             (|m| m.address = Ok([127, 0, 0, 1].into()), "address", Level::Warning, "--node-ip"),
             (|m| m.memory_mib = 256, "memory", Level::Warning, "512 MB"),
-            (|m| m.disk_percent = Some(3), "disk", Level::Warning, "docker system prune"),
+            (|m| m.free_disk_percent = Some(3), "disk", Level::Warning, "docker system prune"),
         ];
-        assert!(findings(&machine()).iter().all(|finding| finding.level == Level::Ok));
+        assert!(findings(&healthy_machine()).iter().all(|finding| finding.level == Level::Ok));
         for &(change, subject, level, cure) in cases {
-            let mut broken = machine();
+            let mut broken = healthy_machine();
             change(&mut broken);
             let found = findings(&broken);
-            let problems: Vec<_> = found.iter().filter(|one| one.level != Level::Ok).collect();
+            let problems: Vec<_> =
+                found.iter().filter(|finding| finding.level != Level::Ok).collect();
             let [problem] = problems.as_slice() else { panic!("{subject}: {problems:?}") };
             assert_eq!((problem.subject.as_str(), problem.level), (subject, level));
             assert!(problem.cure.as_ref().unwrap().contains(cure), "{problem:?}");
@@ -400,8 +406,8 @@ mod tests {
 
     #[test]
     fn a_running_skiff_uses_its_ports() {
-        let mut used = machine();
-        used.is_in_use = true;
+        let mut used = healthy_machine();
+        used.is_skiff_running = true;
         used.taken_ports = vec![("6443/tcp".into(), "the API server")];
         assert!(findings(&used).iter().all(|finding| finding.level == Level::Ok));
     }

@@ -38,69 +38,74 @@ use super::{agent, member};
 use crate::skiff::args::CheckArgs;
 use crate::skiff::preflight::{overlaps, reachability};
 use crate::skiff::{access, certificates};
-use cluster::Cluster;
+use cluster::ClusterState;
 use finding::{Finding, Level};
-use firewall::Site;
-use running::Flags;
+use firewall::MachineNetwork;
+use running::ProcessFlags;
 
 /// Time-out for a node's answer through a master.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time-out for reading the whole cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Subjects that matter only where pods run.
-const OF_NODES: [&str; 7] = ["docker", "cgroups", "apparmor", "selinux", "nfs", "tunnel", "name"];
+const NODE_ONLY_SUBJECTS: [&str; 7] =
+    ["docker", "cgroups", "apparmor", "selinux", "nfs", "tunnel", "name"];
 
 /// The fix for a token that does not work.
-const NEW_TOKEN: &str = "copy the line that `skiff token create` prints on that master";
+const NEW_TOKEN_FIX: &str = "copy the line that `skiff token create` prints on that master";
 
 /// Seconds by which a clock may differ from a master's.
-const CLOCK_SECONDS: i64 = 10;
+const MAX_CLOCK_SKEW_SECONDS: i64 = 10;
 
 /// Requires the kernel modules without which a node has no pods or Services.
-pub(crate) async fn need_modules() -> anyhow::Result<()> {
+pub(crate) async fn need_kernel_modules() -> anyhow::Result<()> {
     if features::accepts_basic_rules().await {
         return Ok(());
     }
     let ipv4 = Cidrs::from(ipnet::IpNet::default());
-    let tried = tokio::task::spawn_blocking(move || features::missing_modules(ipv4)).await?;
+    let probe_result = tokio::task::spawn_blocking(move || features::missing_modules(ipv4)).await?;
     // Without a result, the first rule that fails tells more.
-    let mut missing = tried.unwrap_or_default();
-    missing.retain(|module| features::OPTIONAL_MODULES.iter().all(|one| one.0 != *module));
+    let mut missing = probe_result.unwrap_or_default();
+    missing
+        .retain(|module| features::OPTIONAL_MODULES.iter().all(|(optional, _)| optional != module));
     if missing.is_empty() {
         return Ok(());
     }
-    let version = gather::read("/proc/sys/kernel/osrelease");
-    let found = machine::lacking(version.trim(), gather::installer(), &missing);
-    anyhow::bail!("{}; {}", found.message, found.cure.unwrap_or_default())
+    let version = gather::read_or_empty("/proc/sys/kernel/osrelease");
+    let finding =
+        machine::missing_modules_finding(version.trim(), gather::install_command(), &missing);
+    anyhow::bail!("{}; {}", finding.message, finding.cure.unwrap_or_default())
 }
 
 /// Checks this machine, the way to a master if one is given, and the cluster of a
 /// master that runs here. The exit code is 1 if something does not work.
 pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     let given = args.server.as_deref().map(agent::server_addresses).transpose()?;
-    let is_master = access::is_master(&args.master.data_dir);
-    let joined =
+    let is_master = access::is_master_dir(&args.master.data_dir);
+    let remembered =
         || (!is_master).then(|| cluster_settings::remembered_masters(&args.master.data_dir));
-    let masters = given.or_else(joined).unwrap_or_default();
+    let masters = given.or_else(remembered).unwrap_or_default();
     let family = masters.first().map_or(Family::V4, |master| Family::of(master.ip()));
-    let (pods, overlaps) = ranges(&args, family).await?;
-    let flags = Flags::of(&args.master.data_dir);
-    let machine = gather::machine(&args, &flags, masters.first().copied(), pods);
-    let (cluster, of_cluster) =
-        if is_master { own_cluster(&args).await } else { (None, Vec::new()) };
+    let (pods, overlaps) = check_ip_ranges(&args, family).await?;
+    let flags = ProcessFlags::for_data_dir(&args.master.data_dir);
+    let machine = gather::machine_facts(&args, &flags, masters.first().copied(), pods);
+    let (cluster, cluster_findings) =
+        if is_master { check_local_cluster(&args).await } else { (None, Vec::new()) };
     let mut findings = machine::findings(&machine);
     let nodes = match cluster {
         Some(cluster) => cluster.nodes,
-        None => known_nodes(&args.master.data_dir, &masters).await.unwrap_or_default(),
+        None => list_nodes_as_agent(&args.master.data_dir, &masters).await.unwrap_or_default(),
     };
     let address = Ips::first_of(machine.address.as_ref().ok().copied());
-    let mut site = site(address, &flags, pods, &masters, &nodes);
+    let mut site = firewall_site(address, &flags, pods, &masters, &nodes);
     site.may_be_master |= is_master;
-    findings.retain(|one| site.may_be_node || !OF_NODES.contains(&one.subject.as_str()));
+    findings.retain(|finding| {
+        site.may_be_node || !NODE_ONLY_SUBJECTS.contains(&finding.subject.as_str())
+    });
     if machine.is_root && machine.has_nft {
-        findings.push(firewall::finding(&site).await);
+        findings.push(firewall::check_firewalls(&site).await);
     }
     findings.extend(overlaps);
     findings.extend(
@@ -108,18 +113,21 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     );
     if let (Some(urls), Some(token)) = (&args.server, &args.token) {
         for url in urls.split(',') {
-            findings.extend(trust(&agent::with_port(url.trim()), token).await);
+            findings
+                .extend(check_token_and_clock(&agent::with_default_port(url.trim()), token).await);
         }
     }
-    findings.extend(of_cluster);
+    findings.extend(cluster_findings);
     if is_master {
         findings.extend(backups::findings(&args.master.data_dir).await);
     }
     match args.output {
         Some(_) => println!("{:#}", serde_json::json!({"findings": findings})),
         None => {
-            print!("{}", skiff_advice::complete(&finding::table(&findings)));
-            if skiff_advice::sudo_user().is_some() && findings.iter().any(|it| it.cure.is_some()) {
+            print!("{}", skiff_advice::complete(&finding::format_table(&findings)));
+            if skiff_advice::sudo_user().is_some()
+                && findings.iter().any(|finding| finding.cure.is_some())
+            {
                 eprintln!(
                     "skiff: commands that change this machine need root; `sudo -i` opens a shell for them"
                 );
@@ -132,39 +140,50 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
 
 /// Warns whenever rules that a running agent leaves alone begin to stop packets.
 pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyhow::Result<()> {
-    let mut told = None;
+    let mut last_fix = None;
     loop {
         skiff_pod_network::firewall::left_alone().await;
         let masters = cluster_settings::remembered_masters(&dir);
-        let found = firewall::finding(&site(Some(ips), &Flags::own(), pods, &masters, &[])).await;
-        if let Some(fix) = found.cure.as_ref().filter(|_| found.cure != told) {
-            tracing::warn!("firewall: {}. `skiff check` tests more. The fix: {fix}", found.message);
+        let finding = firewall::check_firewalls(&firewall_site(
+            Some(ips),
+            &ProcessFlags::for_current_process(),
+            pods,
+            &masters,
+            &[],
+        ))
+        .await;
+        if let Some(fix) = finding.cure.as_ref().filter(|_| finding.cure != last_fix) {
+            tracing::warn!(
+                "firewall: {}. `skiff check` tests more. The fix: {fix}",
+                finding.message
+            );
         }
-        told = found.cure;
+        last_fix = finding.cure;
         // Docker changes its rules for every published port.
-        tokio::time::sleep(TIMEOUT).await;
+        tokio::time::sleep(REQUEST_TIMEOUT).await;
     }
 }
 
 /// The cluster's nodes, as the agent of a machine that has joined may read them.
-async fn known_nodes(dir: &Path, masters: &[SocketAddr]) -> Option<Vec<Node>> {
+async fn list_nodes_as_agent(dir: &Path, masters: &[SocketAddr]) -> Option<Vec<Node>> {
     let name = &skiff_agent::name::read(dir).ok()??;
     let lists = masters.iter().map(|master| async move {
         let node = skiff_agent::join(&format!("https://{master}"), None, dir, name, drop).await;
-        timeout(TIMEOUT, list(&node.ok()?.client)).await.ok()?.ok()
+        timeout(REQUEST_TIMEOUT, list_all_objects(&node.ok()?.client)).await.ok()?.ok()
     });
     join_all(lists).await.into_iter().flatten().next()
 }
 
-/// Tries the masters' ports. A running agent may have `joined` them at other URLs.
-async fn probe_masters(masters: &[SocketAddr], joined: Option<String>) -> Vec<Finding> {
-    let joined = joined.and_then(|urls| agent::server_addresses(&urls).ok());
-    let detour = reachability::problem_of_pods(&joined.unwrap_or_default(), masters).await;
-    if let Some(problem) = detour {
-        return vec![Finding::error("master", problem, reachability::FIX_FOR_PODS)];
+/// Tries the masters' ports. A running agent may have `joined_urls` them at other URLs.
+async fn probe_masters(masters: &[SocketAddr], joined_urls: Option<String>) -> Vec<Finding> {
+    let joined_addresses = joined_urls.and_then(|urls| agent::server_addresses(&urls).ok());
+    let pod_problem =
+        reachability::pod_api_access_problem(&joined_addresses.unwrap_or_default(), masters).await;
+    if let Some(problem) = pod_problem {
+        return vec![Finding::error("master", problem, reachability::FIX_FOR_POD_API_ACCESS)];
     }
     let probes = masters.iter().map(|&master| async move {
-        match reachability::port(master).await.problem(master) {
+        match reachability::probe_port(master).await.problem_and_fix(master) {
             None => Finding::ok("master", format!("{master} answers")),
             Some((problem, fix)) => Finding::error("master", problem, fix),
         }
@@ -173,45 +192,48 @@ async fn probe_masters(masters: &[SocketAddr], joined: Option<String>) -> Vec<Fi
 }
 
 /// The cluster of the master on this machine, and its findings.
-async fn own_cluster(args: &CheckArgs) -> (Option<Cluster>, Vec<Finding>) {
-    let judged = async {
-        let group = group(args).await?;
+async fn check_local_cluster(args: &CheckArgs) -> (Option<ClusterState>, Vec<Finding>) {
+    let check = async {
+        let group = read_raft_group(args).await?;
         // Without a quorum no list is answered.
-        if let Some(lost) = cluster::lost_quorum(&group) {
+        if let Some(lost) = cluster::lost_quorum_finding(&group) {
             return Ok((None, vec![lost]));
         }
-        let state = state(args, group).await?;
-        let found = cluster::findings(&state);
-        anyhow::Ok((Some(state), found))
+        let state = read_cluster_state(args, group).await?;
+        let findings = cluster::findings(&state);
+        anyhow::Ok((Some(state), findings))
     };
-    let why = match timeout(CLUSTER_TIMEOUT, judged).await {
-        Ok(Ok(judged)) => return judged,
+    let why = match timeout(CLUSTER_TIMEOUT, check).await {
+        Ok(Ok(checked)) => return checked,
         Ok(Err(error)) => format!("{error:#}"),
         Err(_) => "its master does not answer in time".to_owned(),
     };
     let dir = &args.master.data_dir;
     let fix = match super::install::master_dir().is_some_and(|installed| installed == *dir) {
         true => "start its master with `systemctl start skiff` (or skiff-server)".to_owned(),
-        false => format!("start its master {}", crate::advice::start(dir)),
+        false => format!("start its master {}", crate::advice::how_to_start(dir)),
     };
     (None, vec![Finding::error("cluster", why, fix)])
 }
 
 /// This machine's addresses, ports and peers.
-fn site(
+fn firewall_site(
     address: Option<Ips>,
-    flags: &Flags,
+    flags: &ProcessFlags,
     pods: Cidrs,
     masters: &[SocketAddr],
     nodes: &[Node],
-) -> Site {
+) -> MachineNetwork {
     let local = local::addresses().unwrap_or_default();
-    let interface = |ip| local.iter().find(|one| one.1 == ip).map(|one| one.0.as_str());
+    let interface = |ip| {
+        let (name, _) = local.iter().find(|(_, local_ip)| *local_ip == ip)?;
+        Some(name.as_str())
+    };
     let bound = flags.get::<Ips>("bind-address").filter(|ips| !ips.primary().is_unspecified());
     let known = flags.get::<Ips>("node-ip").or(bound).or(address);
-    let own = known.and_then(|known| address::of_node(known, pods).ok());
+    let node_ips = known.and_then(|known| address::of_node(known, pods).ok());
     let addresses = pods.families().map(|family| {
-        let ip = own.and_then(|own| own.get(family)).unwrap_or(family.unspecified());
+        let ip = node_ips.and_then(|ips| ips.get(family)).unwrap_or(family.unspecified());
         // An address may have a label such as eth0:1.
         let name = interface(ip).and_then(|label| label.split(':').next());
         (name.unwrap_or("?").to_owned(), ip)
@@ -221,7 +243,7 @@ fn site(
     let nodes: Vec<_> = nodes.flat_map(Ips::iter).collect();
     let is_node = nodes.iter().any(|ip| interface(*ip).is_some());
     let peers = masters.iter().map(SocketAddr::ip).chain(nodes);
-    Site {
+    MachineNetwork {
         cluster: pods,
         addresses: addresses.collect(),
         peers: peers.filter(|ip| interface(*ip).is_none()).collect(),
@@ -229,22 +251,25 @@ fn site(
         agent_port: flags.get("agent-port").unwrap_or(10250),
         may_be_master: masters.is_empty(),
         may_be_node: is_node || !flags.is_server(),
-        has_gateway: gather::is_taken(skiff_api::gateway::ADMIN_PORT),
-        has_mesh: gather::is_taken(skiff_api::mesh::ADMIN_PORT),
-        exports_volumes: !gather::read(skiff_api::shared_volume::EXPORTS_FILE).is_empty(),
+        has_gateway: gather::is_tcp_port_taken(skiff_api::gateway::ADMIN_PORT),
+        has_mesh: gather::is_tcp_port_taken(skiff_api::mesh::ADMIN_PORT),
+        exports_volumes: !gather::read_or_empty(skiff_api::shared_volume::EXPORTS_FILE).is_empty(),
     }
 }
 
 /// Compares the machine's networks with the ranges of its cluster, or of a new one. Returns the
 /// pods' range, too.
-async fn ranges(args: &CheckArgs, family: Family) -> anyhow::Result<(Cidrs, Vec<Finding>)> {
-    let used = overlaps::used().await?;
+async fn check_ip_ranges(
+    args: &CheckArgs,
+    family: Family,
+) -> anyhow::Result<(Cidrs, Vec<Finding>)> {
+    let used = overlaps::ranges_used_by_machine().await?;
     let dir = &args.master.data_dir;
-    let published = async { cluster_settings::read(&access::client(dir).ok()?).await.ok() };
-    let published = timeout(TIMEOUT, published).await.ok().flatten();
-    let (whose, ranges) = match published.or_else(|| cluster_settings::remembered(dir)) {
+    let published = async { cluster_settings::read(&access::admin_client(dir).ok()?).await.ok() };
+    let published = timeout(REQUEST_TIMEOUT, published).await.ok().flatten();
+    let (origin, ranges) = match published.or_else(|| cluster_settings::remembered(dir)) {
         Some(info) => ("in this cluster", Ranges::of(&info)),
-        None if args.server.is_some() || access::is_master(dir) => {
+        None if args.server.is_some() || access::is_master_dir(dir) => {
             ("if the cluster has the defaults", Ranges::of_new_cluster(family, &[]))
         }
         None => {
@@ -252,43 +277,45 @@ async fn ranges(args: &CheckArgs, family: Family) -> anyhow::Result<(Cidrs, Vec<
             ("for a new cluster", Ranges::of_new_cluster(Family::V4, &taken))
         }
     };
-    let found = overlaps::with_networks(ranges, &used);
-    if found.is_empty() {
+    let conflicts = overlaps::overlaps_with_networks(ranges, &used);
+    if conflicts.is_empty() {
         let Ranges { cluster, service } = ranges;
         return Ok((
             cluster,
-            vec![Finding::ok("ranges", format!("{cluster} and {service} {whose}"))],
+            vec![Finding::ok("ranges", format!("{cluster} and {service} {origin}"))],
         ));
     }
-    let warnings = found.iter().map(|one| {
-        let fix = format!("renumber that network, or create the cluster with another {}", one.flag);
-        Finding::warning("ranges", format!("{one} {whose}"), fix)
+    let warnings = conflicts.iter().map(|overlap| {
+        let fix =
+            format!("renumber that network, or create the cluster with another {}", overlap.flag);
+        Finding::warning("ranges", format!("{overlap} {origin}"), fix)
     });
     Ok((ranges.cluster, warnings.collect()))
 }
 
 /// Checks the master's certificate by the token, the token's secret, and the master's clock.
-async fn trust(url: &str, token: &str) -> Vec<Finding> {
+async fn check_token_and_clock(url: &str, token: &str) -> Vec<Finding> {
     let client = match skiff_agent::token_client(url, token).await {
         Ok(client) => client,
         Err(error) => {
             let fix = match error.is_wrong_name() {
                 true => "use a name of its certificate, or give the master this one with --tls-san",
-                false => NEW_TOKEN,
+                false => NEW_TOKEN_FIX,
             };
             return vec![Finding::error("token", error.to_string(), fix)];
         }
     };
-    let mut findings = vec![match timeout(TIMEOUT, client.list_core_api_versions()).await {
-        Ok(Ok(_)) => Finding::ok("token", "is for this master's cluster"),
-        Ok(Err(kube::Error::Api(status))) if status.code == 401 => {
-            Finding::error("token", "has expired, was deleted or is mistyped", NEW_TOKEN)
-        }
-        _ => Finding::warning("token", "the master does not confirm it", "`skiff check` there"),
-    }];
-    if let Some(ahead) = reachability::clock_ahead(&client).await {
+    let mut findings =
+        vec![match timeout(REQUEST_TIMEOUT, client.list_core_api_versions()).await {
+            Ok(Ok(_)) => Finding::ok("token", "is for this master's cluster"),
+            Ok(Err(kube::Error::Api(status))) if status.code == 401 => {
+                Finding::error("token", "has expired, was deleted or is mistyped", NEW_TOKEN_FIX)
+            }
+            _ => Finding::warning("token", "the master does not confirm it", "`skiff check` there"),
+        }];
+    if let Some(ahead) = reachability::seconds_ahead_of_server(&client).await {
         findings.push(match ahead.abs() {
-            ..=CLOCK_SECONDS => Finding::ok("time", "agrees with the master's"),
+            ..=MAX_CLOCK_SKEW_SECONDS => Finding::ok("time", "agrees with the master's"),
             seconds => Finding::warning(
                 "time",
                 format!(
@@ -303,43 +330,44 @@ async fn trust(url: &str, token: &str) -> Vec<Finding> {
 }
 
 /// The masters. Only the leader knows whether the others answer, so a follower tries their ports.
-async fn group(args: &CheckArgs) -> anyhow::Result<Group> {
-    let mut group = member::group(&args.master.data_dir).await?;
+async fn read_raft_group(args: &CheckArgs) -> anyhow::Result<Group> {
+    let mut group = member::fetch_raft_group(&args.master.data_dir).await?;
     for other in group.members.iter_mut().filter(|member| member.id != group.member) {
         if let (None, Ok(address)) = (other.active, other.address.parse()) {
-            other.active = Some(reachability::port(address).await == reachability::Port::Open);
+            other.active =
+                Some(reachability::probe_port(address).await == reachability::PortState::Open);
         }
     }
     Ok(group)
 }
 
 /// Reads the state of the cluster from the master of this machine.
-async fn state(args: &CheckArgs, group: Group) -> anyhow::Result<Cluster> {
-    let client = access::client(&args.master.data_dir)?;
-    let nodes = list(&client).await?;
+async fn read_cluster_state(args: &CheckArgs, group: Group) -> anyhow::Result<ClusterState> {
+    let client = access::admin_client(&args.master.data_dir)?;
+    let nodes = list_all_objects(&client).await?;
     let agents = nodes.iter().filter_map(|node: &Node| {
         let name = node.metadata.name.clone()?;
-        let asked = client.clone();
-        Some(async move { (agent_error(&asked, &name).await, name) })
+        let client = client.clone();
+        Some(async move { (agent_health_error(&client, &name).await, name) })
     });
     let silent_agents: BTreeMap<_, _> = (join_all(agents).await.into_iter())
         .filter_map(|(error, name)| Some((name, error?)))
         .collect();
-    Ok(Cluster {
+    Ok(ClusterState {
         now: Timestamp::now(),
         group: Some(group),
-        certificates: certificates::of(&args.master.data_dir),
+        certificates: certificates::read_certificates(&args.master.data_dir),
         nodes,
-        silent_agents,
-        leases: list(&client).await?,
-        pods: list(&client).await?,
-        services: list(&client).await?,
-        slices: list(&client).await?,
-        claims: list(&client).await?,
+        unreachable_agents: silent_agents,
+        leases: list_all_objects(&client).await?,
+        pods: list_all_objects(&client).await?,
+        services: list_all_objects(&client).await?,
+        slices: list_all_objects(&client).await?,
+        claims: list_all_objects(&client).await?,
     })
 }
 
-async fn list<K>(client: &Client) -> anyhow::Result<Vec<K>>
+async fn list_all_objects<K>(client: &Client) -> anyhow::Result<Vec<K>>
 where
     K: kube::Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
 {
@@ -347,10 +375,10 @@ where
 }
 
 /// The error of a master that asks a node's agent.
-async fn agent_error(client: &Client, node: &str) -> Option<String> {
+async fn agent_health_error(client: &Client, node: &str) -> Option<String> {
     let path = format!("/api/v1/nodes/{node}/proxy/healthz");
     let request = http::Request::get(path).body(Vec::new()).ok()?;
-    match timeout(TIMEOUT, client.request_text(request)).await {
+    match timeout(REQUEST_TIMEOUT, client.request_text(request)).await {
         Ok(Ok(_)) => None,
         Ok(Err(kube::Error::Api(status))) => Some(status.message.clone()),
         Ok(Err(error)) => Some(error.to_string()),

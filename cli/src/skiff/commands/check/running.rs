@@ -4,42 +4,43 @@ use std::path::Path;
 use std::str::FromStr;
 
 use crate::skiff::args::config_file;
-use crate::skiff::preflight::{self, Holder};
+use crate::skiff::preflight::{self, LockHolder};
 
 /// Command line and environment of the process that uses a data directory; empty without one.
 #[derive(Default)]
-pub(super) struct Flags {
-    process: String,
+pub(super) struct ProcessFlags {
+    proc_dir: String,
     arguments: String,
     variables: String,
 }
 
-impl Flags {
-    pub(super) fn of(data_dir: &Path) -> Self {
-        let Some(Holder::Process(pid)) = preflight::holder(data_dir) else {
+impl ProcessFlags {
+    pub(super) fn for_data_dir(data_dir: &Path) -> Self {
+        let Some(LockHolder::Process(pid)) = preflight::find_lock_holder(data_dir) else {
             return Self::default();
         };
-        Self::read(format!("/proc/{pid}"))
+        Self::from_proc_dir(format!("/proc/{pid}"))
     }
 
     /// The flags of this process. It must not ask for the holder of its own directory: closing
     /// the lock file would release its lock.
-    pub(super) fn own() -> Self {
-        Self::read("/proc/self".to_owned())
+    pub(super) fn for_current_process() -> Self {
+        Self::from_proc_dir("/proc/self".to_owned())
     }
 
-    fn read(process: String) -> Self {
-        let read = |file| std::fs::read_to_string(format!("{process}/{file}")).unwrap_or_default();
-        Self { arguments: read("cmdline"), variables: read("environ"), process }
+    fn from_proc_dir(proc_dir: String) -> Self {
+        let read = |file| std::fs::read_to_string(format!("{proc_dir}/{file}")).unwrap_or_default();
+        Self { arguments: read("cmdline"), variables: read("environ"), proc_dir }
     }
 
     /// The value of a flag, from the command line, its variable or the config file.
     pub(super) fn get<T: FromStr>(&self, flag: &str) -> Option<T> {
         let in_file = || {
-            let file = Path::new(&self.process).join("cwd").join(self.given("config")?);
-            config_file::value_of(&file, flag).ok()?
+            let file =
+                Path::new(&self.proc_dir).join("cwd").join(self.argument_or_variable("config")?);
+            config_file::read_flag_value(&file, flag).ok()?
         };
-        self.given(flag).map(str::to_owned).or_else(in_file)?.parse().ok()
+        self.argument_or_variable(flag).map(str::to_owned).or_else(in_file)?.parse().ok()
     }
 
     /// Whether the process is `skiff server`, which runs no pods.
@@ -47,10 +48,10 @@ impl Flags {
         self.arguments.split('\0').nth(1) == Some("server")
     }
 
-    fn given(&self, flag: &str) -> Option<&str> {
-        let argument = |between| self.arguments.rsplit_once(&format!("\0--{flag}{between}"));
-        if let Some((_, rest)) = argument('\0').or(argument('=')) {
-            return rest.split('\0').next();
+    fn argument_or_variable(&self, flag: &str) -> Option<&str> {
+        let argument = |separator| self.arguments.rsplit_once(&format!("\0--{flag}{separator}"));
+        if let Some((_, from_value)) = argument('\0').or(argument('=')) {
+            return from_value.split('\0').next();
         }
         let variable = format!("SKIFF_{}=", flag.to_uppercase().replace('-', "_"));
         self.variables.split('\0').find_map(|entry| entry.strip_prefix(&variable))
@@ -64,8 +65,11 @@ mod tests {
     #[test]
     fn arguments_precede_variables() {
         let arguments = "skiff up --a 1 --b=2 ".replace(' ', "\0");
-        let flags =
-            Flags { arguments, variables: "SKIFF_A=9\0SKIFF_C_D=3\0".into(), ..Flags::default() };
+        let flags = ProcessFlags {
+            arguments,
+            variables: "SKIFF_A=9\0SKIFF_C_D=3\0".into(),
+            ..ProcessFlags::default()
+        };
         assert_eq!(
             ["a", "b", "c-d", "e"].map(|flag| flags.get::<u8>(flag)),
             [Some(1), Some(2), Some(3), None]

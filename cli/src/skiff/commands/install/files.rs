@@ -19,14 +19,14 @@ use flate2::write::GzEncoder;
 use skiff_files::Access;
 
 use super::service::Service;
-use crate::skiff::files::if_exists;
+use crate::skiff::files::none_if_not_found;
 use crate::{manual, skiff, skiffctl};
 
 /// The list of installed paths, below the prefix.
-const RECORD: &str = "share/skiff/installed";
+const RECORD_FILE: &str = "share/skiff/installed";
 
 /// Shells with completions, and the place of a program's completions.
-const SHELLS: [(Shell, &str, &str, &str); 3] = [
+const SHELL_COMPLETIONS: [(Shell, &str, &str, &str); 3] = [
     (Shell::Bash, "share/bash-completion/completions/", "", ""),
     (Shell::Zsh, "share/zsh/site-functions/", "_", ""),
     (Shell::Fish, "share/fish/vendor_completions.d/", "", ".fish"),
@@ -36,10 +36,10 @@ const SHELLS: [(Shell, &str, &str, &str); 3] = [
 pub(super) struct InstalledFile {
     /// Its path below the prefix.
     pub(super) path: PathBuf,
-    content: Content,
+    content: FileContent,
 }
 
-enum Content {
+enum FileContent {
     /// A copy of a program.
     Program(PathBuf),
     /// A symbolic link.
@@ -51,32 +51,36 @@ enum Content {
 pub(super) fn plan_files(prefix: &Path, program: &Path) -> anyhow::Result<Vec<InstalledFile>> {
     let mut files = Vec::new();
     let mut add = |path: String, content| files.push(InstalledFile { path: path.into(), content });
-    add("bin/skiff".to_owned(), Content::Program(program.to_owned()));
+    add("bin/skiff".to_owned(), FileContent::Program(program.to_owned()));
     // Under this name `skiff` is `skiffctl`, which saves a second program.
-    add("bin/skiffctl".to_owned(), Content::Link("skiff"));
+    add("bin/skiffctl".to_owned(), FileContent::Link("skiff"));
     for service in Service::ALL {
         let text = service.unit_text(&prefix.join("bin/skiff"));
-        add(format!("lib/systemd/system/{}", service.unit()), Content::Data(text.into_bytes()));
+        add(
+            format!("lib/systemd/system/{}", service.unit_name()),
+            FileContent::Data(text.into_bytes()),
+        );
     }
     for program in [skiff::args::Cli::command(), skiffctl::args::Cli::command()] {
         let name = program.get_name().to_owned();
-        for (shell, dir, before, after) in SHELLS {
+        for (shell, dir, before, after) in SHELL_COMPLETIONS {
             // Those of skiffctl ask the program itself, which knows the cluster.
-            let text = match skiffctl::settings::completion::script(&shell.to_string()) {
-                Some(script) if name == "skiffctl" => script.as_bytes().to_vec(),
-                _ => manual::completions(program.clone(), shell),
-            };
-            add(format!("{dir}{before}{name}{after}"), Content::Data(text));
+            let text =
+                match skiffctl::settings::completion::script_for_shell_name(&shell.to_string()) {
+                    Some(script) if name == "skiffctl" => script.as_bytes().to_vec(),
+                    _ => manual::completion_script(program.clone(), shell),
+                };
+            add(format!("{dir}{before}{name}{after}"), FileContent::Data(text));
         }
         for (page, text) in manual::man_pages(program)? {
-            add(format!("share/man/man1/{page}.gz"), Content::Data(compress(&text)?));
+            add(format!("share/man/man1/{page}.gz"), FileContent::Data(gzip_reproducibly(&text)?));
         }
     }
     Ok(files)
 }
 
 /// Compresses without a time stamp, so that equal pages are equal files.
-fn compress(text: &[u8]) -> std::io::Result<Vec<u8>> {
+fn gzip_reproducibly(text: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(text)?;
     encoder.finish()
@@ -84,17 +88,19 @@ fn compress(text: &[u8]) -> std::io::Result<Vec<u8>> {
 
 impl InstalledFile {
     /// Whether `path` has this content.
-    fn is_at(&self, path: &Path) -> bool {
+    fn is_up_to_date_at(&self, path: &Path) -> bool {
         match &self.content {
-            Content::Data(data) => fs::read(path).is_ok_and(|present| present == *data),
-            Content::Link(to) => fs::read_link(path).is_ok_and(|present| present == Path::new(to)),
+            FileContent::Data(data) => fs::read(path).is_ok_and(|present| present == *data),
+            FileContent::Link(to) => {
+                fs::read_link(path).is_ok_and(|present| present == Path::new(to))
+            }
             // The copy has the time of the original.
-            Content::Program(program) => {
-                let state = |path: &Path| {
+            FileContent::Program(program) => {
+                let size_and_time = |path: &Path| {
                     let file = fs::metadata(path).ok()?;
                     Some((file.len(), file.modified().ok()?))
                 };
-                state(path).is_some_and(|present| Some(present) == state(program))
+                size_and_time(path).is_some_and(|present| Some(present) == size_and_time(program))
             }
         }
     }
@@ -104,23 +110,23 @@ impl InstalledFile {
         // Two installations at once would share the temporary file.
         let dir = fs::File::open(path.parent().unwrap_or(path))?;
         dir.lock()?;
-        let beside = path.with_extension("new");
+        let temporary = path.with_extension("new");
         let program = match &self.content {
-            Content::Data(data) => return skiff_files::replace(path, data, Access::Public),
-            Content::Link(to) => {
+            FileContent::Data(data) => return skiff_files::replace(path, data, Access::Public),
+            FileContent::Link(to) => {
                 // From an interrupted installation.
-                let _ = fs::remove_file(&beside);
-                std::os::unix::fs::symlink(to, &beside)?;
-                return skiff_files::rename(&beside, path);
+                let _ = fs::remove_file(&temporary);
+                std::os::unix::fs::symlink(to, &temporary)?;
+                return skiff_files::rename(&temporary, path);
             }
-            Content::Program(program) => program,
+            FileContent::Program(program) => program,
         };
-        fs::copy(program, &beside)?;
-        fs::set_permissions(&beside, Permissions::from_mode(0o755))?;
-        let copy = fs::File::options().write(true).open(&beside)?;
+        fs::copy(program, &temporary)?;
+        fs::set_permissions(&temporary, Permissions::from_mode(0o755))?;
+        let copy = fs::File::options().write(true).open(&temporary)?;
         copy.set_modified(fs::metadata(program)?.modified()?)?;
         copy.sync_all()?;
-        skiff_files::rename(&beside, path)
+        skiff_files::rename(&temporary, path)
     }
 }
 
@@ -131,7 +137,8 @@ pub(super) fn ensure_files(
     dir: &Path,
     record: bool,
 ) -> anyhow::Result<Vec<PathBuf>> {
-    let changed: Vec<_> = files.iter().filter(|file| !file.is_at(&dir.join(&file.path))).collect();
+    let changed: Vec<_> =
+        files.iter().filter(|file| !file.is_up_to_date_at(&dir.join(&file.path))).collect();
     if changed.is_empty() {
         return Ok(Vec::new());
     }
@@ -166,13 +173,13 @@ impl FormerFiles {
             let path = prefix.join(&file.path);
             let failed = || format!("cannot read {}", path.display());
             let content = match file.content {
-                Content::Link(to) => Content::Link(to),
-                Content::Data(_) => Content::Data(fs::read(&path).with_context(failed)?),
-                Content::Program(_) => {
+                FileContent::Link(to) => FileContent::Link(to),
+                FileContent::Data(_) => FileContent::Data(fs::read(&path).with_context(failed)?),
+                FileContent::Program(_) => {
                     let program = fs::File::open(&path).with_context(failed)?;
-                    let held = format!("/proc/self/fd/{}", program.as_raw_fd());
+                    let fd_path = format!("/proc/self/fd/{}", program.as_raw_fd());
                     former.programs.push(program);
-                    Content::Program(held.into())
+                    FileContent::Program(fd_path.into())
                 }
             };
             former.files.push(InstalledFile { path: file.path.clone(), content });
@@ -191,8 +198,8 @@ impl FormerFiles {
 
 /// Adds the files, and the directories that do not exist, to the list.
 fn write_record(files: &[InstalledFile], dir: &Path) -> anyhow::Result<()> {
-    let record = dir.join(RECORD);
-    let mut paths = recorded(dir)?;
+    let record = dir.join(RECORD_FILE);
+    let mut paths = read_recorded_paths(dir)?;
     paths.insert(record.clone());
     paths.extend(files.iter().map(|file| dir.join(&file.path)));
     let missing: Vec<PathBuf> = (paths.iter())
@@ -208,23 +215,23 @@ fn write_record(files: &[InstalledFile], dir: &Path) -> anyhow::Result<()> {
     write().with_context(|| format!("cannot write {}", record.display()))
 }
 
-fn recorded(prefix: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
-    let record = prefix.join(RECORD);
-    let text = if_exists(&record, fs::read_to_string(&record))?.unwrap_or_default();
+fn read_recorded_paths(prefix: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
+    let record = prefix.join(RECORD_FILE);
+    let text = none_if_not_found(&record, fs::read_to_string(&record))?.unwrap_or_default();
     Ok(text.lines().map(PathBuf::from).collect())
 }
 
 /// Whether [`ensure_files`] has listed files below `prefix`.
 pub(super) fn has_record(prefix: &Path) -> bool {
-    prefix.join(RECORD).exists()
+    prefix.join(RECORD_FILE).exists()
 }
 
 /// Removes the files that [`ensure_files`] wrote below `prefix`, and then the
 /// directories that it created, if they are empty. Returns the number of files.
 pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
-    let paths = recorded(prefix)?;
+    let paths = read_recorded_paths(prefix)?;
     // The list and this program go last: until then the removal can be repeated.
-    let last = [prefix.join(RECORD), prefix.join("bin/skiff")];
+    let last = [prefix.join(RECORD_FILE), prefix.join("bin/skiff")];
     let (dirs, files): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.is_dir());
     let files = files.iter().filter(|path| !last.contains(path)).chain(&last);
     let mut removed = 0;
@@ -245,7 +252,11 @@ pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
 }
 
 /// Writes a file of a service, or removes it and then its directory if that is empty.
-pub(super) fn put(path: &Path, text: Option<&str>, access: Access) -> anyhow::Result<()> {
+pub(super) fn write_or_remove(
+    path: &Path,
+    text: Option<&str>,
+    access: Access,
+) -> anyhow::Result<()> {
     let dir = path.parent().unwrap_or(Path::new("/"));
     let changed = match text {
         Some(text) => fs::create_dir_all(dir)
@@ -260,7 +271,7 @@ pub(super) fn put(path: &Path, text: Option<&str>, access: Access) -> anyhow::Re
 mod tests {
     use super::*;
 
-    fn tree(dir: &Path) -> Vec<PathBuf> {
+    fn list_tree(dir: &Path) -> Vec<PathBuf> {
         let mut found = Vec::new();
         let mut dirs = vec![dir.to_owned()];
         while let Some(dir) = dirs.pop() {
@@ -287,7 +298,7 @@ mod tests {
         fs::create_dir_all(prefix.join("share/man")).unwrap();
         fs::create_dir_all(prefix.join("bin")).unwrap();
         fs::write(prefix.join("bin/other"), "").unwrap();
-        let before = tree(prefix);
+        let before = list_tree(prefix);
 
         let files = plan_files(prefix, &program).unwrap();
         let install = || ensure_files(&files, prefix, true).unwrap();
@@ -299,7 +310,7 @@ mod tests {
         assert_eq!(install().len(), 1);
 
         assert_eq!(remove_files(prefix).unwrap(), files.len() + 1);
-        assert_eq!(tree(prefix), before);
+        assert_eq!(list_tree(prefix), before);
         assert_eq!(remove_files(prefix).unwrap(), 0, "a repetition");
     }
 
@@ -328,6 +339,6 @@ mod tests {
         write_record(&files, prefix.path()).unwrap();
         ensure_files(&files[..3], prefix.path(), false).unwrap();
         remove_files(prefix.path()).unwrap();
-        assert_eq!(tree(prefix.path()), Vec::<PathBuf>::new());
+        assert_eq!(list_tree(prefix.path()), Vec::<PathBuf>::new());
     }
 }

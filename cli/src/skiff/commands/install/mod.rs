@@ -26,49 +26,50 @@ use skiff_lifecycle::{disk, join};
 
 use crate::skiff::args::{Cli, DATA_DIR, InstallArgs, ServiceCommand};
 use crate::skiff::preflight::{self, overlaps};
-pub(crate) use installed::Installed;
+pub(crate) use installed::InstalledService;
 use service::Service;
 pub(crate) use systemd::START_TIMEOUT;
 pub(crate) use uninstall::run as uninstall;
 
 /// Prefix of a program that a package manager installed.
-const PACKAGED: &str = "/usr";
+const PACKAGE_PREFIX: &str = "/usr";
 /// Prefix of other programs.
-const LOCAL: &str = "/usr/local";
+const LOCAL_PREFIX: &str = "/usr/local";
 /// Variable of the join token.
-const TOKEN: &str = "SKIFF_TOKEN";
+const TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
 
 /// Installs the program, and starts a service if one is given.
 pub(crate) async fn install(args: InstallArgs) -> anyhow::Result<()> {
-    let program = own_program()?;
+    let program = current_binary()?;
     if let Some(root) = &args.root {
         // For a package, whose manager keeps the list of files.
-        let prefix = args.prefix.as_deref().unwrap_or(Path::new(PACKAGED));
+        let prefix = args.prefix.as_deref().unwrap_or(Path::new(PACKAGE_PREFIX));
         let staged = root.join(prefix.strip_prefix("/").unwrap_or(prefix));
         let files = files::plan_files(prefix, &program)?;
-        print_written(&files::ensure_files(&files, &staged, false)?);
+        print_written_files(&files::ensure_files(&files, &staged, false)?);
         return Ok(());
     }
     let wanted = args.service.as_ref().map(Service::from);
     if let Some(command) = &args.service {
-        check(command).await?;
+        check_service_requirements(command).await?;
     }
-    let prefix = prefix(args.prefix, &program);
+    let prefix = choose_prefix(args.prefix, &program);
     let mut replaced = None;
     if let Some(prefix) = &prefix {
         let files = files::plan_files(prefix, &program)?;
         let former = files::FormerFiles::read(&files, prefix)?;
         let changed = files::ensure_files(&files, prefix, true)?;
-        print_written(&changed);
+        print_written_files(&changed);
         replaced = (!changed.is_empty()).then_some(former);
     }
-    let own = prefix.as_deref().unwrap_or(Path::new(PACKAGED));
-    let acted = systemd::is_running() && ensure_services(wanted, own, replaced.as_ref()).await?;
-    if replaced.is_none() && !acted {
+    let active_prefix = prefix.as_deref().unwrap_or(Path::new(PACKAGE_PREFIX));
+    let services_changed =
+        systemd::is_running() && ensure_services(wanted, active_prefix, replaced.as_ref()).await?;
+    if replaced.is_none() && !services_changed {
         println!("skiff: nothing to change");
     }
     if wanted.is_none() {
-        let skiff = skiff_advice::as_root(&own.join("bin/skiff"));
+        let skiff = skiff_advice::as_root(&active_prefix.join("bin/skiff"));
         let at_boot = format!(", or at every boot with `{skiff} install up`");
         let at_boot = if systemd::is_running() { at_boot.as_str() } else { "" };
         println!("skiff: start a cluster with `{skiff} up`{at_boot}");
@@ -78,39 +79,39 @@ pub(crate) async fn install(args: InstallArgs) -> anyhow::Result<()> {
 
 /// Data directory of the installed master.
 pub(crate) fn master_dir() -> Option<PathBuf> {
-    data_dir(Service::Up).or_else(|| data_dir(Service::Server))
+    installed_data_dir(Service::Up).or_else(|| installed_data_dir(Service::Server))
 }
 
 /// The installed master's value of a flag, from its settings or their config file.
 pub(crate) fn master_setting(flag: &str) -> Option<String> {
-    [Service::Up, Service::Server].into_iter().find_map(|service| Installed(service).flag(flag))
+    [Service::Up, Service::Server]
+        .into_iter()
+        .find_map(|service| InstalledService(service).flag_value(flag))
 }
 
 /// Data directory of the installed node.
 pub(crate) fn node_dir() -> Option<PathBuf> {
-    data_dir(Service::Agent).or_else(|| data_dir(Service::Up))
+    installed_data_dir(Service::Agent).or_else(|| installed_data_dir(Service::Up))
 }
 
 /// Checks what the service of a restored master needs, before the restore changes anything.
-pub(crate) fn check_restored(command: &str, data_dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn check_service_for_restore(command: &str, data_dir: &Path) -> anyhow::Result<()> {
     let wanted = if command == "up" { Service::Up } else { Service::Server };
-    check_machine(wanted, true)?;
-    if let Some(other) =
-        master_dir().filter(|own| own != data_dir && !skiff_files::is_same_place(own, data_dir))
-    {
+    check_machine_allows_service(wanted, true)?;
+    if let Some(other) = master_dir().filter(|installed_dir| {
+        installed_dir != data_dir && !skiff_files::is_same_place(installed_dir, data_dir)
+    }) {
         bail!("this machine's service uses {}; leave --data-dir or --install out", other.display());
     }
-    if wanted == Service::Up { preflight::need_nft() } else { Ok(()) }
+    if wanted == Service::Up { preflight::require_nft() } else { Ok(()) }
 }
 
 /// Flags by name as arguments of a command, without those that it does not have.
-pub(crate) fn arguments(command: &str, flags: &[(String, String)]) -> Vec<String> {
+pub(crate) fn flags_to_arguments(command: &str, flags: &[(String, String)]) -> Vec<String> {
     let skiff = Cli::command();
     let argument = |(name, value): &(String, String)| {
-        let flag = skiff
-            .find_subcommand(command)?
-            .get_arguments()
-            .find(|it| it.get_long() == Some(name))?;
+        let subcommand = skiff.find_subcommand(command)?;
+        let flag = subcommand.get_arguments().find(|flag| flag.get_long() == Some(name))?;
         match flag.get_action().takes_values() {
             true => Some(format!("--{name}={value}")),
             false => (value != "false").then(|| format!("--{name}")),
@@ -120,22 +121,22 @@ pub(crate) fn arguments(command: &str, flags: &[(String, String)]) -> Vec<String
 }
 
 /// Data directory of a service that is installed; the default if its settings are unreadable.
-fn data_dir(service: Service) -> Option<PathBuf> {
+fn installed_data_dir(service: Service) -> Option<PathBuf> {
     let text = read_settings(service).transpose()?.unwrap_or_default();
     Some(settings::data_dir(&text, DATA_DIR).unwrap_or_else(|_| DATA_DIR.to_owned()).into())
 }
 
 fn read_settings(service: Service) -> anyhow::Result<Option<String>> {
-    let path = service.settings();
+    let path = service.settings_path();
     let text = path.exists().then(|| std::fs::read_to_string(&path));
     text.transpose().with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Checks that this machine can have a service; see [`Service::conflict`].
-fn check_machine(wanted: Service, has_cluster: bool) -> anyhow::Result<()> {
-    preflight::need_root("skiff install")?;
+fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::Result<()> {
+    preflight::require_root("skiff install")?;
     if !systemd::is_running() {
-        if let Some(name) = crate::published::container() {
+        if let Some(name) = crate::published::container_name() {
             bail!(
                 "Skiff's container needs no service; on its host, `docker update --restart always {name}` starts it at every boot"
             );
@@ -145,76 +146,88 @@ fn check_machine(wanted: Service, has_cluster: bool) -> anyhow::Result<()> {
             wanted.command()
         );
     }
-    let installed = Vec::from_iter(Service::ALL.into_iter().filter(|it| it.settings().exists()));
+    let installed =
+        Vec::from_iter(Service::ALL.into_iter().filter(|service| service.settings_path().exists()));
     if let Some(conflict) = wanted.conflict(&installed, has_cluster) {
         bail!(conflict);
     }
-    let by_hand = Path::new("/etc/systemd/system").join(wanted.unit());
-    if by_hand.exists() {
-        bail!("{} is not Skiff's and would be used instead; remove it first", by_hand.display());
+    let custom_unit = Path::new("/etc/systemd/system").join(wanted.unit_name());
+    if custom_unit.exists() {
+        bail!(
+            "{} is not Skiff's and would be used instead; remove it first",
+            custom_unit.display()
+        );
     }
     Ok(())
 }
 
 /// Checks what a service needs, before the first change.
-async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
+async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<()> {
     let wanted = Service::from(command);
-    check_machine(wanted, joins() || node_dir().is_some_and(|dir| disk::has_store(&dir)))?;
+    check_machine_allows_service(
+        wanted,
+        is_install_up_with_join() || node_dir().is_some_and(|dir| disk::has_store(&dir)),
+    )?;
     let node = match command {
         ServiceCommand::Up(args) => Some((&args.node, &args.common.data_dir)),
         ServiceCommand::Agent(args) => Some((&args.node, &args.common.data_dir)),
         ServiceCommand::Server(_) => None,
     };
     if let Some((node, given)) = node {
-        preflight::need_nft()?;
+        preflight::require_nft()?;
         // Without the flag, the service keeps its earlier directory.
-        let text = std::fs::read_to_string(wanted.settings()).unwrap_or_default();
-        let kept =
+        let text = std::fs::read_to_string(wanted.settings_path()).unwrap_or_default();
+        let earlier_dir =
             settings::data_dir(&text, DATA_DIR).ok().filter(|_| given == Path::new(DATA_DIR));
-        preflight::need_docker(
+        preflight::require_docker(
             &node.docker_socket,
-            kept.as_ref().map_or(given.as_path(), Path::new),
+            earlier_dir.as_ref().map_or(given.as_path(), Path::new),
         )?;
     }
     let (common, cluster) = match command {
-        ServiceCommand::Up(args) if !joins() => (&args.common, &args.cluster),
+        ServiceCommand::Up(args) if !is_install_up_with_join() => (&args.common, &args.cluster),
         ServiceCommand::Server(args) if args.join.is_none() => (&args.common, &args.cluster),
         // The service learns the ranges when it joins.
         _ => return Ok(()),
     };
     // Earlier settings may name another data directory; the service checks for itself.
-    if wanted.settings().exists() {
+    if wanted.settings_path().exists() {
         return Ok(());
     }
-    overlaps::check_founder(&common.data_dir, cluster).await
+    overlaps::check_new_cluster_ranges(&common.data_dir, cluster).await
 }
 
 /// Whether the command line is `skiff install up --join`.
-fn joins() -> bool {
+fn is_install_up_with_join() -> bool {
     let matches = Cli::command().get_matches_from(std::env::args_os());
     let up = matches.subcommand().and_then(|(_, install)| install.subcommand_matches("up"));
     up.is_some_and(|up| up.contains_id("join"))
 }
 
 /// The flags of the command line, and the variables that it unsets.
-fn given_settings(service: Service) -> anyhow::Result<(Vec<settings::Variable>, Vec<String>)> {
+fn settings_from_command_line(
+    service: Service,
+) -> anyhow::Result<(Vec<settings::Variable>, Vec<String>)> {
     let mut skiff = Cli::command();
-    let arguments =
-        crate::skiff::args::config_file::join_lists(std::env::args_os().collect(), &skiff);
+    let arguments = crate::skiff::args::config_file::merge_repeated_lists(
+        std::env::args_os().collect(),
+        &skiff,
+    );
     let matches = skiff.clone().get_matches_from(arguments);
     skiff.build();
     let command = skiff
         .find_subcommand("install")
         .and_then(|install| install.find_subcommand(service.command()));
     let given = matches.subcommand().and_then(|(_, install)| install.subcommand());
-    let (Some(command), Some((_, given))) = (command, given) else { return Ok(Default::default()) };
-    let variables = settings::given(command, given)?;
+    let Some(command) = command else { return Ok(Default::default()) };
+    let Some((_, given)) = given else { return Ok(Default::default()) };
+    let variables = settings::given_variables(command, given)?;
     // The server's own warning goes to the journal, which nobody reads at this moment.
     if variables.iter().any(|(name, path)| name == "SKIFF_AUDIT_LOG_PATH" && path != "-") {
         eprintln!("warning: the audit log only grows; use logrotate with copytruncate");
     }
-    let text = settings::merge(read_settings(service)?.as_deref(), &variables);
-    Ok((variables, settings::unset(command, given, &text)?))
+    let text = settings::merge_variables(read_settings(service)?.as_deref(), &variables);
+    Ok((variables, settings::variables_to_unset(command, given, &text)?))
 }
 
 /// Writes flags to the service's file. Returns whether the service has to restart for them.
@@ -223,30 +236,31 @@ fn ensure_settings(
     given: &[settings::Variable],
     unset: &[String],
 ) -> anyhow::Result<bool> {
-    let path = service.settings();
+    let path = service.settings_path();
     let present = read_settings(service)?;
-    let merged = settings::merge(present.as_deref(), given);
-    let mut text = unset.iter().fold(merged, |text, name| settings::without(&text, name));
-    if has_spent_token(service, &text) {
-        text = settings::without(&text, TOKEN);
+    let merged = settings::merge_variables(present.as_deref(), given);
+    let mut text = unset.iter().fold(merged, |text, name| settings::without_variable(&text, name));
+    if has_unneeded_token(service, &text) {
+        text = settings::without_variable(&text, TOKEN_VARIABLE);
     }
     if present.as_ref() == Some(&text) {
         return Ok(false);
     }
     // A token may be among the flags.
-    files::put(&path, Some(&text), Access::Private)?;
+    files::write_or_remove(&path, Some(&text), Access::Private)?;
     println!("skiff: wrote {}", path.display());
     // A master does not restart only to forget its token, since that can cost the quorum.
-    let forgets_token = present.is_some_and(|old| settings::without(&old, TOKEN) == text);
+    let forgets_token =
+        present.is_some_and(|old| settings::without_variable(&old, TOKEN_VARIABLE) == text);
     Ok(service == Service::Agent || !forgets_token)
 }
 
 /// Whether a service's settings have a join token that it no longer needs. A thief could join
 /// with it as any other node, and read that node's Secrets, or fetch the keys as a master.
-fn has_spent_token(service: Service, text: &str) -> bool {
+fn has_unneeded_token(service: Service, text: &str) -> bool {
     let has_joined: fn(&Path, &str) -> bool =
         if service == Service::Agent { skiff_agent::has_joined } else { join::is_spent };
-    match (settings::value_in(text, TOKEN), settings::data_dir(text, DATA_DIR)) {
+    match (settings::variable_value(text, TOKEN_VARIABLE), settings::data_dir(text, DATA_DIR)) {
         (Some(token), Ok(data_dir)) => has_joined(Path::new(&data_dir), &token),
         _ => false,
     }
@@ -257,82 +271,87 @@ fn has_spent_token(service: Service, text: &str) -> bool {
 struct FormerService {
     service: Service,
     settings: Option<String>,
-    state: systemd::State,
+    state: systemd::UnitState,
 }
 
 /// Starts the wanted service, and restarts those whose files were replaced; if one fails, all
 /// stay as they were. Returns whether there was anything to do.
 async fn ensure_services(
     wanted: Option<Service>,
-    own: &Path,
+    active_prefix: &Path,
     replaced: Option<&files::FormerFiles>,
 ) -> anyhow::Result<bool> {
     let new_files = replaced.is_some();
     if new_files {
-        systemd::reload().await?;
+        systemd::reload_units().await?;
     }
-    let had_service = Service::ALL.iter().any(|service| service.settings().exists());
-    let mut acted = false;
+    let had_service = Service::ALL.iter().any(|service| service.settings_path().exists());
+    let mut has_changed = false;
     let mut touched = Vec::new();
     for service in Service::ALL {
         let is_wanted = wanted == Some(service);
-        let unit = service.unit();
-        if is_wanted || service.settings().exists() {
-            warn_of_other_copy(service, own).await;
+        let unit = service.unit_name();
+        if is_wanted || service.settings_path().exists() {
+            warn_of_other_copy(service, active_prefix).await;
         }
         if !is_wanted && !new_files {
             continue;
         }
         if is_wanted && systemd::unit_path(service).await?.is_empty() {
-            bail!("systemd does not find {unit}; run `skiff install --prefix {LOCAL}` first");
+            bail!(
+                "systemd does not find {unit}; run `skiff install --prefix {LOCAL_PREFIX}` first"
+            );
         }
         let settings = read_settings(service)?;
-        let state = systemd::state(service).await?;
+        let state = systemd::read_unit_state(service).await?;
         let is_first = settings.is_none() && !state.active;
-        let agent = if is_wanted { promotion::predecessor(service).await? } else { None };
-        let mut joining = None;
+        let agent = if is_wanted { promotion::agent_to_replace(service).await? } else { None };
+        let mut joining_dir = None;
         let attempt = async {
             let (given, unset) =
-                if is_wanted { given_settings(service)? } else { Default::default() };
+                if is_wanted { settings_from_command_line(service)? } else { Default::default() };
             if is_wanted || state.active {
                 touched.push(FormerService { service, settings: settings.clone(), state });
             }
             if let Some(agent) = &agent {
                 touched.push(agent.clone());
-                promotion::begin(agent, &given).await?;
+                promotion::hand_over_from_agent(agent, &given).await?;
             }
             let new_flags = is_wanted && ensure_settings(service, &given, &unset)?;
-            acted |= read_settings(service)? != settings;
+            has_changed |= read_settings(service)? != settings;
             // Without its files, a former master would found an empty cluster.
-            joining = data_dir(service)
+            joining_dir = installed_data_dir(service)
                 .filter(|dir| !disk::has_cluster(dir) && !dir.join("pki").exists());
             let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
-            joining = None;
+            joining_dir = None;
             // The join makes the token needless. A restart takes it out of the environment.
             if started && is_wanted && ensure_settings(service, &given, &unset)? {
                 ensure_running(service, true, true).await?;
             }
-            acted |= started;
-            if agent.is_some() { promotion::finish().await } else { Ok(()) }
+            has_changed |= started;
+            if agent.is_some() { promotion::remove_replaced_agent().await } else { Ok(()) }
         };
         let Err(mut error) = attempt.await else { continue };
-        if let Some(dir) = joining.filter(|dir| disk::has_joined(dir))
-            && let Err(stays) = promotion::undo_join(service, &dir).await
+        if let Some(dir) = joining_dir.filter(|dir| disk::has_joined(dir))
+            && let Err(undo_error) = promotion::undo_join(service, &dir).await
         {
-            error = anyhow::anyhow!("{error:#}; {stays:#}");
+            error = anyhow::anyhow!("{error:#}; {undo_error:#}");
         }
         // A machine without services keeps the program, for `skiff check`.
-        match undo(&touched, replaced.filter(|_| had_service || !is_first)).await {
+        match roll_back_installation(&touched, replaced.filter(|_| had_service || !is_first)).await
+        {
             Ok(()) if is_first => bail!("{error:#}; the service is not installed"),
             Ok(()) => bail!("{error:#}; the service is as it was"),
-            Err(again) => bail!("{error:#}; the return to its former state fails too: {again:#}"),
+            Err(rollback_error) => {
+                bail!("{error:#}; the return to its former state fails too: {rollback_error:#}")
+            }
         }
     }
-    Ok(acted)
+    Ok(has_changed)
 }
 
 /// Puts files and services back. A step that fails does not keep the others from being tried.
-async fn undo(
+async fn roll_back_installation(
     services: &[FormerService],
     replaced: Option<&files::FormerFiles>,
 ) -> anyhow::Result<()> {
@@ -340,13 +359,16 @@ async fn undo(
     if let Some(former) = replaced {
         println!("skiff: going back to the former program");
         outcome = former.restore();
-        outcome = outcome.and(systemd::reload().await);
+        outcome = outcome.and(systemd::reload_units().await);
     }
     for FormerService { service, settings, state } in services {
-        outcome =
-            outcome.and(files::put(&service.settings(), settings.as_deref(), Access::Private));
+        outcome = outcome.and(files::write_or_remove(
+            &service.settings_path(),
+            settings.as_deref(),
+            Access::Private,
+        ));
         outcome = outcome.and(ensure_mounts(*service).await);
-        outcome = outcome.and(systemd::restore(*service, *state).await);
+        outcome = outcome.and(systemd::restore_state(*service, *state).await);
     }
     outcome
 }
@@ -355,61 +377,61 @@ async fn undo(
 /// Returns whether there was anything to do.
 async fn ensure_running(service: Service, is_wanted: bool, changed: bool) -> anyhow::Result<bool> {
     ensure_mounts(service).await?;
-    let steps = systemd::plan_steps(is_wanted, changed, systemd::state(service).await?);
+    let steps = systemd::plan_steps(is_wanted, changed, systemd::read_unit_state(service).await?);
     for step in &steps {
         println!(
             "skiff: {}",
-            skiff_advice::complete(&systemd::apply(service, *step, START_TIMEOUT).await?)
+            skiff_advice::complete(&systemd::apply_step(service, *step, START_TIMEOUT).await?)
         );
     }
     Ok(!steps.is_empty())
 }
 
 async fn ensure_mounts(service: Service) -> anyhow::Result<()> {
-    if mounts::ensure(service, data_dir(service).as_deref())? {
-        systemd::reload().await?;
+    if mounts::ensure_drop_in(service, installed_data_dir(service).as_deref())? {
+        systemd::reload_units().await?;
     }
     Ok(())
 }
 
-/// Warns if a service runs another program than that below `own`: systemd prefers the units in
+/// Warns if a service runs another program than that below `active_prefix`: systemd prefers the units in
 /// `/usr/local` to those of a package.
-async fn warn_of_other_copy(service: Service, own: &Path) {
-    let Some(other) = systemd::prefix_of(service).await else { return };
-    if !skiff_files::is_same_place(&other, own) {
-        let unit = service.unit();
+async fn warn_of_other_copy(service: Service, active_prefix: &Path) {
+    let Some(other) = systemd::binary_prefix_of(service).await else { return };
+    if !skiff_files::is_same_place(&other, active_prefix) {
+        let unit = service.unit_name();
         let quoted = skiff_advice::quote(&other);
         let other = other.display();
-        let fix = match own == Path::new(PACKAGED) {
+        let fix = match active_prefix == Path::new(PACKAGE_PREFIX) {
             true => format!(
                 "`{} uninstall --prefix {quoted} --keep-data` hands it to the package",
-                skiff_advice::as_root(&own.join("bin/skiff"))
+                skiff_advice::as_root(&active_prefix.join("bin/skiff"))
             ),
-            false => format!("`skiff install --prefix {LOCAL}` gives it this one"),
+            false => format!("`skiff install --prefix {LOCAL_PREFIX}` gives it this one"),
         };
         eprintln!("warning: {unit} runs {other}/bin/skiff, not this program; {fix}");
     }
 }
 
-fn print_written(changed: &[PathBuf]) {
+fn print_written_files(changed: &[PathBuf]) {
     match changed {
         [] => {}
-        [one] => println!("skiff: wrote {}", one.display()),
+        [path] => println!("skiff: wrote {}", path.display()),
         [first, ..] => println!("skiff: wrote {} and {} more", first.display(), changed.len() - 1),
     }
 }
 
 /// The running program.
-fn own_program() -> anyhow::Result<PathBuf> {
+fn current_binary() -> anyhow::Result<PathBuf> {
     std::env::current_exe().context("cannot find my own program file")
 }
 
 /// Prefix for the files; `None` if they belong to a package.
-fn prefix(given: Option<PathBuf>, program: &Path) -> Option<PathBuf> {
+fn choose_prefix(given: Option<PathBuf>, program: &Path) -> Option<PathBuf> {
     match given {
         Some(prefix) => Some(std::path::absolute(&prefix).unwrap_or(prefix)),
-        None if program.parent() == Some(&Path::new(PACKAGED).join("bin")) => None,
-        None => Some(LOCAL.into()),
+        None if program.parent() == Some(&Path::new(PACKAGE_PREFIX).join("bin")) => None,
+        None => Some(LOCAL_PREFIX.into()),
     }
 }
 
@@ -420,10 +442,10 @@ mod tests {
     #[test]
     fn files_of_a_package_are_left_to_it() {
         let chosen = |given: Option<&str>, program: &str| {
-            prefix(given.map(PathBuf::from), Path::new(program))
+            choose_prefix(given.map(PathBuf::from), Path::new(program))
         };
         assert_eq!(chosen(None, "/usr/bin/skiff"), None);
-        assert_eq!(chosen(None, "/root/skiff-0.1.0/skiff"), Some(LOCAL.into()));
+        assert_eq!(chosen(None, "/root/skiff-0.1.0/skiff"), Some(LOCAL_PREFIX.into()));
         assert_eq!(chosen(Some("/opt/skiff"), "/usr/bin/skiff"), Some("/opt/skiff".into()));
     }
 }

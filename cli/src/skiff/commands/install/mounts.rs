@@ -9,24 +9,24 @@ use std::path::Path;
 
 use skiff_files::Access;
 
-use super::files::put;
+use super::files::write_or_remove;
 use super::service::Service;
 use crate::skiff::args::DATA_DIR;
 
 /// Writes or removes the drop-in of a service with this data directory, or with none. Returns
 /// whether it has changed.
-pub(super) fn ensure(service: Service, data_dir: Option<&Path>) -> anyhow::Result<bool> {
-    let dir = Path::new("/etc/systemd/system").join(format!("{}.d", service.unit()));
+pub(super) fn ensure_drop_in(service: Service, data_dir: Option<&Path>) -> anyhow::Result<bool> {
+    let dir = Path::new("/etc/systemd/system").join(format!("{}.d", service.unit_name()));
     let path = dir.join("skiff-mounts.conf");
-    let desired = data_dir.and_then(drop_in);
+    let desired = data_dir.and_then(drop_in_text);
     if fs::read_to_string(&path).ok() == desired {
         return Ok(false);
     }
-    put(&path, desired.as_deref(), Access::Public)?;
+    write_or_remove(&path, desired.as_deref(), Access::Public)?;
     Ok(true)
 }
 
-fn drop_in(data_dir: &Path) -> Option<String> {
+fn drop_in_text(data_dir: &Path) -> Option<String> {
     let mut paths = BTreeSet::new();
     for path in [data_dir.to_owned(), data_dir.join("store"), data_dir.join("volumes")] {
         // A link leads nowhere while its disk is not mounted.
@@ -50,7 +50,7 @@ mod tests {
     fn the_targets_of_links_are_required_too() {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/mnt/100% full", dir.path().join("volumes")).unwrap();
-        let text = drop_in(dir.path()).unwrap();
+        let text = drop_in_text(dir.path()).unwrap();
         for path in [Path::new("/mnt/100%% full"), dir.path(), &dir.path().join("volumes")] {
             assert!(text.contains(&format!("\nRequiresMountsFor={path:?}\n")), "{text}");
         }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::skiff::NEEDS_REPAIR;
+use crate::skiff::EXIT_NEEDS_REPAIR;
 use crate::skiff::args::{DATA_DIR, ServiceCommand};
 
 /// Directory of the services' settings.
@@ -41,7 +41,7 @@ impl Service {
         }
     }
 
-    pub(super) fn unit(self) -> &'static str {
+    pub(super) fn unit_name(self) -> &'static str {
         match self {
             Self::Up => "skiff.service",
             Self::Server => "skiff-server.service",
@@ -50,7 +50,7 @@ impl Service {
     }
 
     /// File with its flags as variables. It exists while the service is installed.
-    pub(super) fn settings(self) -> PathBuf {
+    pub(super) fn settings_path(self) -> PathBuf {
         Path::new(SETTINGS_DIR).join(format!("{}.env", self.command()))
     }
 
@@ -67,7 +67,7 @@ impl Service {
         let text = format!(
             "{} is installed on this machine; `skiff uninstall --keep-data` removes it and the \
              program; without that flag it also erases the cluster and its volumes",
-            other.unit()
+            other.unit_name()
         );
         match other {
             Self::Agent if has_cluster => None,
@@ -81,10 +81,10 @@ impl Service {
     /// Text of its unit, for a program at `program`.
     pub(super) fn unit_text(self, program: &Path) -> String {
         let command = self.command();
-        let (description, docker, why) = match self {
-            Self::Up => ("master and node", " docker.service", STOPS_FIRST),
+        let (description, docker, order_comment) = match self {
+            Self::Up => ("master and node", " docker.service", STOP_ORDER_COMMENT),
             Self::Server => ("master", "", ""),
-            Self::Agent => ("node", " docker.service", STOPS_FIRST),
+            Self::Agent => ("node", " docker.service", STOP_ORDER_COMMENT),
         };
         format!(
             "# Written by Skiff. `skiff install {command}` starts this service at every boot; its
@@ -94,7 +94,7 @@ impl Service {
 Description=Skiff, a small Kubernetes: {description}
 Documentation=man:skiff-{command}(1)
 Wants=network-online.target{docker}
-{why}After=network-online.target{docker}
+{order_comment}After=network-online.target{docker}
 RequiresMountsFor={DATA_DIR} {DATA_DIR}/store {DATA_DIR}/volumes
 # Docker and other machines may start later.
 StartLimitIntervalSec=0
@@ -106,7 +106,7 @@ ExecStart={program} {command}
 Restart=on-failure
 RestartSec=1
 # A master that was removed, or whose store is damaged or outdated, waits for its administrator.
-RestartPreventExitStatus={NEEDS_REPAIR}
+RestartPreventExitStatus={EXIT_NEEDS_REPAIR}
 # Without a quorum a master waits for the others.
 TimeoutStartSec=infinity
 # Only Skiff gets SIGTERM, because it still runs programs such as nft while it stops.
@@ -120,14 +120,14 @@ OOMScoreAdjust=-999
 [Install]
 WantedBy=multi-user.target
 ",
-            settings = self.settings().display(),
-            unit = self.unit(),
+            settings = self.settings_path().display(),
+            unit = self.unit_name(),
             program = program.display(),
         )
     }
 }
 
-const STOPS_FIRST: &str =
+const STOP_ORDER_COMMENT: &str =
     "# Stops before Docker, so that Docker's stop is not mistaken for failures of containers.\n";
 
 #[cfg(test)]
@@ -153,14 +153,14 @@ mod tests {
     #[test]
     fn only_a_master_and_a_node_run_beside_each_other() {
         use Service::{Agent, Server, Up};
-        for (one, other, excluded) in [
+        for (service, other, excluded) in [
             (Up, Up, false),
             (Up, Server, true),
             (Agent, Up, true),
             (Server, Agent, false),
             (Agent, Server, false),
         ] {
-            assert_eq!(one.excludes(other), excluded, "{one:?} {other:?}");
+            assert_eq!(service.excludes(other), excluded, "{service:?} {other:?}");
         }
     }
 

@@ -23,44 +23,52 @@ pub(super) type Variable = (String, String);
 /// First lines of a new file.
 const HEADER: &str = "# Flags of the service, as variables (SKIFF_API_PORT for --api-port).\n";
 
-const UNSET: &str = "unset";
+const UNSET_FLAG: &str = "unset";
 
 /// The flag `--unset` of the services.
 pub(crate) fn unset_flag() -> Arg {
-    let flag = Arg::new(UNSET).long(UNSET).value_name("FLAG").action(ArgAction::Append);
+    let flag = Arg::new(UNSET_FLAG).long(UNSET_FLAG).value_name("FLAG").action(ArgAction::Append);
     flag.value_delimiter(',').help("Remove a flag from the service, such as node-labels")
 }
 
 /// The variables of the flags that `--unset` names. `text` has the service's settings.
-pub(super) fn unset(
+pub(super) fn variables_to_unset(
     command: &Command,
-    all: &ArgMatches,
+    matches: &ArgMatches,
     text: &str,
 ) -> anyhow::Result<Vec<String>> {
     let mut variables = Vec::new();
-    let mut rest = text.to_owned();
-    for name in all.get_many::<String>(UNSET).into_iter().flatten() {
+    let mut remaining_text = text.to_owned();
+    for name in matches.get_many::<String>(UNSET_FLAG).into_iter().flatten() {
         let name = name.trim_start_matches('-');
         let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name));
-        let variable = flag.and_then(Arg::get_env).map(|it| it.to_string_lossy().into_owned());
+        let variable = flag
+            .and_then(Arg::get_env)
+            .map(|variable_name| variable_name.to_string_lossy().into_owned());
         let Some(variable) = variable else { bail!("the service has no flag --{name} to unset") };
-        if value_in(text, &variable).is_none() {
+        if variable_value(text, &variable).is_none() {
             eprintln!("warning: the service was not given --{name}; --unset edits no config file");
         }
-        rest = without(&rest, &variable);
+        remaining_text = without_variable(&remaining_text, &variable);
         variables.push(variable);
     }
     if let Ok(dir) = data_dir(text, super::DATA_DIR) {
-        let stays = data_dir(&rest, super::DATA_DIR)? == dir;
-        ensure!(stays, "--unset would leave the cluster behind; keep it with --data-dir {dir}");
+        let keeps_data_dir = data_dir(&remaining_text, super::DATA_DIR)? == dir;
+        ensure!(
+            keeps_data_dir,
+            "--unset would leave the cluster behind; keep it with --data-dir {dir}"
+        );
     }
     Ok(variables)
 }
 
 /// The flags that were given on the command line or by variables.
-pub(crate) fn given(command: &Command, matches: &ArgMatches) -> anyhow::Result<Vec<Variable>> {
+pub(crate) fn given_variables(
+    command: &Command,
+    matches: &ArgMatches,
+) -> anyhow::Result<Vec<Variable>> {
     let mut variables = Vec::new();
-    for flag in command.get_arguments().filter(|flag| flag.get_id() != UNSET) {
+    for flag in command.get_arguments().filter(|flag| flag.get_id() != UNSET_FLAG) {
         let id = flag.get_id().as_str();
         // Only flags of the command have values; `--help` has none.
         let source = matches.try_get_raw(id).ok().and_then(|_| matches.value_source(id));
@@ -73,7 +81,8 @@ pub(crate) fn given(command: &Command, matches: &ArgMatches) -> anyhow::Result<V
         };
         let is_path = flag.get_value_hint() == ValueHint::AnyPath;
         let values = matches.get_raw(id).into_iter().flatten();
-        let values = values.map(|value| text(value, is_path)).collect::<anyhow::Result<Vec<_>>>();
+        let values =
+            values.map(|value| value_to_text(value, is_path)).collect::<anyhow::Result<Vec<_>>>();
         let values = values.with_context(|| format!("--{name}"))?;
         variables.push((variable.to_string_lossy().into_owned(), values.join(",")));
     }
@@ -81,7 +90,7 @@ pub(crate) fn given(command: &Command, matches: &ArgMatches) -> anyhow::Result<V
 }
 
 /// Text of a value. A path becomes absolute, because services start in `/`.
-fn text(value: &OsStr, is_path: bool) -> anyhow::Result<String> {
+fn value_to_text(value: &OsStr, is_path: bool) -> anyhow::Result<String> {
     let value = match is_path && value != "-" {
         true => std::path::absolute(value)?.into_os_string(),
         false => value.to_owned(),
@@ -93,16 +102,20 @@ fn text(value: &OsStr, is_path: bool) -> anyhow::Result<String> {
 }
 
 /// The file's next content.
-pub(super) fn merge(present: Option<&str>, given: &[Variable]) -> String {
+pub(super) fn merge_variables(present: Option<&str>, given: &[Variable]) -> String {
     let mut lines: Vec<String> = match present {
         Some(text) => text.lines().map(str::to_owned).collect(),
         None => HEADER.lines().map(str::to_owned).collect(),
     };
     for (name, value) in given {
         let line = format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""));
-        match lines.iter_mut().find(|line| variable(line).is_some_and(|(found, _)| found == name)) {
+        match lines
+            .iter_mut()
+            .find(|line| parse_assignment(line).is_some_and(|(found, _)| found == name))
+        {
             // An equal value keeps its spelling.
-            Some(found) if variable(found).is_some_and(|(_, present)| present == *value) => {}
+            Some(found)
+                if parse_assignment(found).is_some_and(|(_, present)| present == *value) => {}
             Some(found) => *found = line,
             None => lines.push(line),
         }
@@ -111,36 +124,39 @@ pub(super) fn merge(present: Option<&str>, given: &[Variable]) -> String {
 }
 
 /// The variable of a flag.
-pub(super) fn variable_of(flag: &str) -> String {
+pub(super) fn variable_for_flag(flag: &str) -> String {
     format!("SKIFF_{}", flag.to_uppercase().replace('-', "_"))
 }
 
 /// The file without a variable.
-pub(super) fn without(text: &str, name: &str) -> String {
-    let others = text.lines().filter(|line| variable(line).is_none_or(|(found, _)| found != name));
+pub(super) fn without_variable(text: &str, name: &str) -> String {
+    let others =
+        text.lines().filter(|line| parse_assignment(line).is_none_or(|(found, _)| found != name));
     others.map(|line| format!("{line}\n")).collect()
 }
 
 /// Value of a variable in a file.
-pub(super) fn value_in(text: &str, name: &str) -> Option<String> {
+pub(super) fn variable_value(text: &str, name: &str) -> Option<String> {
     // The last assignment counts, as for systemd.
-    text.lines().rev().filter_map(variable).find(|(found, _)| *found == name).map(|found| found.1)
+    let mut assignments = text.lines().rev().filter_map(parse_assignment);
+    let (_, value) = assignments.find(|(variable, _)| *variable == name)?;
+    Some(value)
 }
 
 /// Data directory of a service with these settings. It may also be in the file
 /// that `SKIFF_CONFIG` names.
 pub(super) fn data_dir(text: &str, default: &str) -> anyhow::Result<String> {
-    if let Some(dir) = value_in(text, "SKIFF_DATA_DIR") {
+    if let Some(dir) = variable_value(text, "SKIFF_DATA_DIR") {
         return Ok(dir);
     }
-    let Some(config) = value_in(text, "SKIFF_CONFIG") else { return Ok(default.to_owned()) };
-    let dir = config_file::value_of(Path::new(&config), "data-dir")
+    let Some(config) = variable_value(text, "SKIFF_CONFIG") else { return Ok(default.to_owned()) };
+    let dir = config_file::read_flag_value(Path::new(&config), "data-dir")
         .with_context(|| format!("cannot read the config file {config}"))?;
     Ok(dir.unwrap_or_else(|| default.to_owned()))
 }
 
 /// Reads `NAME="value"`.
-fn variable(line: &str) -> Option<(&str, String)> {
+fn parse_assignment(line: &str) -> Option<(&str, String)> {
     let (name, value) = line.trim().split_once('=')?;
     if name.starts_with(['#', ';']) {
         return None;
@@ -162,14 +178,17 @@ mod tests {
     use super::*;
     use crate::skiff::args::Cli;
 
-    fn of(typed: &[&str]) -> anyhow::Result<Vec<Variable>> {
+    fn variables_from_args(typed: &[&str]) -> anyhow::Result<Vec<Variable>> {
         let typed = [&["skiff", "install"], typed].concat();
         let matches = Cli::command().try_get_matches_from(typed)?;
         let mut skiff = Cli::command();
         skiff.build();
         let (_, install) = matches.subcommand().unwrap();
         let (name, service) = install.subcommand().unwrap();
-        given(skiff.find_subcommand("install").unwrap().find_subcommand(name).unwrap(), service)
+        given_variables(
+            skiff.find_subcommand("install").unwrap().find_subcommand(name).unwrap(),
+            service,
+        )
     }
 
     #[test]
@@ -177,32 +196,32 @@ mod tests {
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let flags = ["up", "--api-port", "7443", "--node-labels", "a=b,c=d", "--node-labels=e=f"];
         assert_eq!(
-            of(&flags).unwrap(),
+            variables_from_args(&flags).unwrap(),
             [pair("SKIFF_API_PORT", "7443"), pair("SKIFF_NODE_LABELS", "a=b,c=d,e=f")]
         );
-        assert_eq!(of(&["up"]).unwrap(), []);
-        let relative = of(&["up", "--data-dir", "data"]).unwrap();
+        assert_eq!(variables_from_args(&["up"]).unwrap(), []);
+        let relative = variables_from_args(&["up", "--data-dir", "data"]).unwrap();
         let absolute = std::env::current_dir().unwrap().join("data");
         assert_eq!(relative, [pair("SKIFF_DATA_DIR", absolute.to_str().unwrap())]);
-        let once = of(&["server", "--force-new-group"]).unwrap_err().to_string();
+        let once = variables_from_args(&["server", "--force-new-group"]).unwrap_err().to_string();
         assert!(once.contains("give it to `skiff server`"), "{once}");
-        assert!(of(&["up", "--node-labels", "a=b\nc"]).is_err());
+        assert!(variables_from_args(&["up", "--node-labels", "a=b\nc"]).is_err());
     }
 
     #[test]
     fn other_lines_of_the_file_stay() {
         let given = [("A".to_owned(), r#"1"\2"#.to_owned()), ("B".to_owned(), "2".to_owned())];
-        let new = merge(None, &given);
+        let new = merge_variables(None, &given);
         assert!(new.ends_with("\nA=\"1\\\"\\\\2\"\nB=\"2\"\n"), "{new}");
-        assert_eq!(value_in(&new, "A").as_deref(), Some(r#"1"\2"#));
-        assert_eq!(merge(Some(&new), &given), new, "a repetition changes nothing");
+        assert_eq!(variable_value(&new, "A").as_deref(), Some(r#"1"\2"#));
+        assert_eq!(merge_variables(Some(&new), &given), new, "a repetition changes nothing");
         let edited = "# mine\nB=2\nC='3'\n";
-        assert_eq!(merge(Some(edited), &given[1..]), edited);
+        assert_eq!(merge_variables(Some(edited), &given[1..]), edited);
         let changed = [("B".to_owned(), "4".to_owned())];
-        assert_eq!(merge(Some(edited), &changed), "# mine\nB=\"4\"\nC='3'\n");
-        assert_eq!(without(edited, "B"), "# mine\nC='3'\n");
-        assert_eq!(value_in(edited, "C").as_deref(), Some("3"));
-        assert_eq!(value_in("#A=1\n", "A"), None);
+        assert_eq!(merge_variables(Some(edited), &changed), "# mine\nB=\"4\"\nC='3'\n");
+        assert_eq!(without_variable(edited, "B"), "# mine\nC='3'\n");
+        assert_eq!(variable_value(edited, "C").as_deref(), Some("3"));
+        assert_eq!(variable_value("#A=1\n", "A"), None);
     }
 
     #[test]
@@ -221,7 +240,11 @@ mod tests {
             (&both, "", false),
         ] {
             let matches = up.clone().try_get_matches_from(["up", "--unset", flags]).unwrap();
-            assert_eq!(unset(up, &matches, text).is_ok(), is_allowed, "{flags} of {text}");
+            assert_eq!(
+                variables_to_unset(up, &matches, text).is_ok(),
+                is_allowed,
+                "{flags} of {text}"
+            );
         }
         for (text, expected) in [
             (String::new(), "/default"),

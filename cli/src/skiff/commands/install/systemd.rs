@@ -10,13 +10,13 @@ use tokio::time::timeout;
 use super::service::Service;
 
 /// Exists while systemd runs the machine.
-const RUNNING: &str = "/run/systemd/system";
+const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
 /// Time-out for a service to become ready.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct State {
+pub(super) struct UnitState {
     /// Starts at boot.
     pub(super) enabled: bool,
     /// Runs, or tries to start.
@@ -25,7 +25,7 @@ pub(super) struct State {
 
 /// A change of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum ServiceStep {
     /// Let it start at boot.
     Enable,
     Start,
@@ -36,14 +36,14 @@ pub(super) enum Step {
 /// Plans the changes of a service. `wanted` is the service that was asked for;
 /// others are only restarted. `changed` tells whether it has a new program, unit
 /// or flags.
-pub(super) fn plan_steps(wanted: bool, changed: bool, state: State) -> Vec<Step> {
+pub(super) fn plan_steps(wanted: bool, changed: bool, state: UnitState) -> Vec<ServiceStep> {
     let mut steps = Vec::new();
     if wanted && !state.enabled {
-        steps.push(Step::Enable);
+        steps.push(ServiceStep::Enable);
     }
     match state.active {
-        true if changed => steps.push(Step::Restart),
-        false if wanted => steps.push(Step::Start),
+        true if changed => steps.push(ServiceStep::Restart),
+        false if wanted => steps.push(ServiceStep::Start),
         _ => {}
     }
     steps
@@ -51,24 +51,24 @@ pub(super) fn plan_steps(wanted: bool, changed: bool, state: State) -> Vec<Step>
 
 /// Whether systemd runs this machine.
 pub(super) fn is_running() -> bool {
-    Path::new(RUNNING).is_dir()
+    Path::new(SYSTEMD_RUNTIME_DIR).is_dir()
 }
 
-pub(super) async fn state(service: Service) -> anyhow::Result<State> {
-    let active = property(service, "ActiveState").await?;
-    Ok(State {
-        enabled: property(service, "UnitFileState").await? == "enabled",
+pub(super) async fn read_unit_state(service: Service) -> anyhow::Result<UnitState> {
+    let active = read_unit_property(service, "ActiveState").await?;
+    Ok(UnitState {
+        enabled: read_unit_property(service, "UnitFileState").await? == "enabled",
         active: !matches!(active.as_str(), "inactive" | "failed" | ""),
     })
 }
 
 /// Path of the unit that systemd uses for a service.
 pub(super) async fn unit_path(service: Service) -> anyhow::Result<String> {
-    property(service, "FragmentPath").await
+    read_unit_property(service, "FragmentPath").await
 }
 
 /// Prefix of the program that a service runs, if its unit tells.
-pub(super) async fn prefix_of(service: Service) -> Option<PathBuf> {
+pub(super) async fn binary_prefix_of(service: Service) -> Option<PathBuf> {
     let unit = std::fs::read_to_string(unit_path(service).await.ok()?).ok()?;
     let command = unit.lines().rev().find_map(|line| line.strip_prefix("ExecStart="))?;
     Some(command.split_once("/bin/skiff ")?.0.into())
@@ -76,22 +76,26 @@ pub(super) async fn prefix_of(service: Service) -> Option<PathBuf> {
 
 /// Executes a step. A start waits until the service is ready. Returns the outcome, with what
 /// the service says about itself.
-pub(super) async fn apply(service: Service, step: Step, limit: Duration) -> anyhow::Result<String> {
-    let unit = service.unit();
+pub(super) async fn apply_step(
+    service: Service,
+    step: ServiceStep,
+    limit: Duration,
+) -> anyhow::Result<String> {
+    let unit = service.unit_name();
     let verb = match step {
-        Step::Enable => {
+        ServiceStep::Enable => {
             systemctl(&["enable", "--quiet", unit]).await?;
             return Ok(format!("enabled {unit}"));
         }
-        Step::Start => "start",
-        Step::Restart => "restart",
+        ServiceStep::Start => "start",
+        ServiceStep::Restart => "restart",
     };
     match timeout(limit, systemctl(&[verb, unit])).await {
         Err(_) => Ok(format!(
             "{unit} is still starting after {} s, and goes on; `journalctl -fu {unit}` shows why",
             limit.as_secs()
         )),
-        Ok(Ok(_)) => Ok(match property(service, "StatusText").await?.as_str() {
+        Ok(Ok(_)) => Ok(match read_unit_property(service, "StatusText").await?.as_str() {
             "" => format!("{verb}ed {unit}"),
             status_text => format!("{verb}ed {unit}: {status_text}"),
         }),
@@ -100,47 +104,47 @@ pub(super) async fn apply(service: Service, step: Step, limit: Duration) -> anyh
 }
 
 /// Returns a service to an earlier state. systemd goes on trying one that does not start.
-pub(super) async fn restore(service: Service, state: State) -> anyhow::Result<()> {
+pub(super) async fn restore_state(service: Service, state: UnitState) -> anyhow::Result<()> {
     let verb = if state.enabled { "enable" } else { "disable" };
-    systemctl(&[verb, "--quiet", service.unit()]).await?;
+    systemctl(&[verb, "--quiet", service.unit_name()]).await?;
     if state.active {
-        println!("skiff: {}", apply(service, Step::Restart, START_TIMEOUT).await?);
+        println!("skiff: {}", apply_step(service, ServiceStep::Restart, START_TIMEOUT).await?);
     } else {
         pause(service).await?;
-        forget_failure(service).await;
+        reset_failed_state(service).await;
     }
     Ok(())
 }
 
 /// Lets the links of an enabled service lead to the unit that systemd finds now.
 pub(super) async fn reenable(service: Service) -> anyhow::Result<()> {
-    systemctl(&["reenable", "--quiet", service.unit()]).await.map(drop)
+    systemctl(&["reenable", "--quiet", service.unit_name()]).await.map(drop)
 }
 
 /// Stops a service, for good.
-pub(super) async fn stop(service: Service) -> anyhow::Result<()> {
-    systemctl(&["disable", "--quiet", "--now", service.unit()]).await?;
-    forget_failure(service).await;
+pub(super) async fn stop_and_disable(service: Service) -> anyhow::Result<()> {
+    systemctl(&["disable", "--quiet", "--now", service.unit_name()]).await?;
+    reset_failed_state(service).await;
     Ok(())
 }
 
 /// Stops a service until its next start.
 pub(super) async fn pause(service: Service) -> anyhow::Result<()> {
-    systemctl(&["stop", service.unit()]).await.map(drop)
+    systemctl(&["stop", service.unit_name()]).await.map(drop)
 }
 
 /// Starts a service, without waiting for it.
 pub(super) async fn resume(service: Service) -> anyhow::Result<()> {
-    systemctl(&["start", "--no-block", service.unit()]).await.map(drop)
+    systemctl(&["start", "--no-block", service.unit_name()]).await.map(drop)
 }
 
-pub(super) async fn forget_failure(service: Service) {
+pub(super) async fn reset_failed_state(service: Service) {
     // The unit may be unknown by now.
-    let _ = systemctl(&["reset-failed", service.unit()]).await;
+    let _ = systemctl(&["reset-failed", service.unit_name()]).await;
 }
 
 /// Lets systemd read changed units.
-pub(super) async fn reload() -> anyhow::Result<()> {
+pub(super) async fn reload_units() -> anyhow::Result<()> {
     systemctl(&["daemon-reload"]).await.map(drop)
 }
 
@@ -153,8 +157,8 @@ async fn last_error(unit: &str) -> String {
     error.map_or_else(|| format!("see `journalctl -u {unit}`"), str::to_owned)
 }
 
-async fn property(service: Service, name: &str) -> anyhow::Result<String> {
-    let shown = systemctl(&["show", "--value", "--property", name, service.unit()]).await?;
+async fn read_unit_property(service: Service, name: &str) -> anyhow::Result<String> {
+    let shown = systemctl(&["show", "--value", "--property", name, service.unit_name()]).await?;
     Ok(shown.trim().to_owned())
 }
 
@@ -178,8 +182,8 @@ mod tests {
 
     #[test]
     fn only_what_was_asked_for_is_started() {
-        use Step::{Enable, Restart, Start};
-        let state = |enabled, active| State { enabled, active };
+        use ServiceStep::{Enable, Restart, Start};
+        let state = |enabled, active| UnitState { enabled, active };
         let cases = [
             ("first time", true, true, state(false, false), vec![Enable, Start]),
             ("second time", true, false, state(true, true), vec![]),

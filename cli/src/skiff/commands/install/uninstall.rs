@@ -10,39 +10,44 @@ use skiff_files::{Access, is_same_place};
 
 use super::super::down;
 use super::service::Service;
-use super::{PACKAGED, files, mounts, own_program, prefix, settings, systemd};
+use super::{PACKAGE_PREFIX, choose_prefix, current_binary, files, mounts, settings, systemd};
 use crate::skiff::args::{DATA_DIR, DOCKER_SOCKET, DownArgs, UninstallArgs};
 use crate::skiff::preflight;
 
 /// Removes everything. An interrupted removal can be repeated.
 pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
-    let prefix = prefix(args.prefix.clone(), &own_program()?);
+    let prefix = choose_prefix(args.prefix.clone(), &current_binary()?);
     // Without a list of its own there, the files below /usr are a package's.
-    let prefix =
-        prefix.filter(|dir| !is_same_place(dir, Path::new(PACKAGED)) || files::has_record(dir));
-    let is_named = args.prefix.is_some() || prefix.is_none();
-    let own = prefix.clone().unwrap_or_else(|| PACKAGED.into());
-    let mut found = false;
+    let prefix = prefix
+        .filter(|dir| !is_same_place(dir, Path::new(PACKAGE_PREFIX)) || files::has_record(dir));
+    let is_copy_selected = args.prefix.is_some() || prefix.is_none();
+    let removed_prefix = prefix.clone().unwrap_or_else(|| PACKAGE_PREFIX.into());
+    let mut has_removed = false;
     let mut handed_over = Vec::new();
-    for service in Service::ALL.into_iter().filter(|service| service.settings().exists()) {
-        preflight::need_root("skiff uninstall")?;
-        let has_unit = |dir: &Path| dir.join("lib/systemd/system").join(service.unit()).exists();
-        let runs = systemd::prefix_of(service).await;
-        let is_ours = runs.map_or_else(|| has_unit(&own), |runs| is_same_place(&runs, &own));
-        let package = Path::new(PACKAGED);
-        if is_named && !is_ours {
+    for service in Service::ALL.into_iter().filter(|service| service.settings_path().exists()) {
+        preflight::require_root("skiff uninstall")?;
+        let has_unit =
+            |dir: &Path| dir.join("lib/systemd/system").join(service.unit_name()).exists();
+        let service_prefix = systemd::binary_prefix_of(service).await;
+        let is_ours = service_prefix.map_or_else(
+            || has_unit(&removed_prefix),
+            |service_prefix| is_same_place(&service_prefix, &removed_prefix),
+        );
+        let package = Path::new(PACKAGE_PREFIX);
+        if is_copy_selected && !is_ours {
             println!(
                 "skiff: {} does not run the copy in {}, and stays",
-                service.unit(),
-                own.display()
+                service.unit_name(),
+                removed_prefix.display()
             );
-        } else if is_named && !is_same_place(&own, package) && has_unit(package) {
+        } else if is_copy_selected && !is_same_place(&removed_prefix, package) && has_unit(package)
+        {
             if systemd::is_running() {
-                handed_over.push((service, systemd::state(service).await?));
+                handed_over.push((service, systemd::read_unit_state(service).await?));
             }
         } else {
             remove_service(service, args.keep_data).await?;
-            found = true;
+            has_removed = true;
         }
     }
     match prefix {
@@ -50,7 +55,7 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
             let removed = files::remove_files(&prefix)?;
             if removed > 0 {
                 println!("skiff: removed {removed} files below {}", prefix.display());
-                found = true;
+                has_removed = true;
             }
         }
         None => {
@@ -59,23 +64,23 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
         }
     }
     if systemd::is_running() {
-        systemd::reload().await?;
+        systemd::reload_units().await?;
     }
     for (service, state) in handed_over {
-        println!("skiff: {} keeps its cluster, and now runs the package", service.unit());
+        println!("skiff: {} keeps its cluster, and now runs the package", service.unit_name());
         if state.enabled {
             systemd::reenable(service).await?;
         }
-        systemd::restore(service, state).await?;
+        systemd::restore_state(service, state).await?;
     }
-    if !found {
+    if !has_removed {
         println!("skiff: nothing to remove");
     }
     // Only clusters of services are removed without being named.
-    let has_service = Service::ALL.iter().any(|service| service.settings().exists());
+    let has_service = Service::ALL.iter().any(|service| service.settings_path().exists());
     if !args.keep_data && !has_service && preflight::is_data_dir(Path::new(DATA_DIR)) {
-        let first = if own_program()?.exists() { "" } else { "with another copy of Skiff, " };
-        let skiff = crate::advice::skiff();
+        let first = if current_binary()?.exists() { "" } else { "with another copy of Skiff, " };
+        let skiff = crate::advice::skiff_as_root();
         let flag = skiff_advice::DATA_DIR.with(Path::new(DATA_DIR));
         println!(
             "skiff: {DATA_DIR} remains; {first}`{skiff} down --purge{flag}` erases it, with its volumes"
@@ -85,27 +90,27 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
 }
 
 async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()> {
-    let path = service.settings();
+    let path = service.settings_path();
     let text = std::fs::read_to_string(&path)
         .with_context(|| format!("cannot read {}", path.display()))?;
     let data_dir = settings::data_dir(&text, DATA_DIR)?;
-    let socket = settings::value_in(&text, "SKIFF_DOCKER_SOCKET");
+    let socket = settings::variable_value(&text, "SKIFF_DOCKER_SOCKET");
     // A purge stops the service itself, once its master has left the group.
     if systemd::is_running() && keep_data {
-        systemd::stop(service).await?;
+        systemd::stop_and_disable(service).await?;
     }
     let down = DownArgs {
         data_dir: data_dir.clone().into(),
         docker_socket: socket.unwrap_or_else(|| DOCKER_SOCKET.to_owned()).into(),
         purge: !keep_data,
     };
-    down::run_with(down, false).await?;
-    systemd::forget_failure(service).await;
-    mounts::ensure(service, None)?;
+    down::run_without_summary(down, false).await?;
+    systemd::reset_failed_state(service).await;
+    mounts::ensure_drop_in(service, None)?;
     // Last, because this file tells that there is something to remove.
-    files::put(&path, None, Access::Private)?;
+    files::write_or_remove(&path, None, Access::Private)?;
     let is_kept = keep_data || skiff_files::data_dir::holds_store(Path::new(&data_dir));
     let what = if is_kept { "is kept" } else { "is removed" };
-    println!("skiff: removed {}; its data in {data_dir} {what}", service.unit());
+    println!("skiff: removed {}; its data in {data_dir} {what}", service.unit_name());
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::skiff::args::MasterArgs;
 use paths::Paths;
 
 /// Time-out for the master's response: more than its own for a request.
-const TIMEOUT: Duration = Duration::from_secs(70);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// `skiff key`. It is no variant of `Command`, which other crates match exhaustively.
 #[derive(Debug, Parser)]
@@ -56,10 +56,12 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
     let status = match args.command {
         KeyCommand::Recovery { file, replace } => return set_recovery_key(dir, &file, replace),
-        KeyCommand::Status => ask(&access::client(dir)?, Method::GET, "").await?,
+        KeyCommand::Status => {
+            send_key_request(&access::admin_client(dir)?, Method::GET, "").await?
+        }
         KeyCommand::Rotate { masters } => {
             let has_key = |dir: &PathBuf| matches!(RecoveryKey::of_master(dir), Ok(Some(_)));
-            let client = access::client(dir)?;
+            let client = access::admin_client(dir)?;
             let backups = match master_dirs(dir)?.iter().all(has_key) {
                 true => "new backups hold it, encrypted with the recovery key".to_owned(),
                 false => {
@@ -67,9 +69,9 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
                 }
             };
             let query = masters.map(|count| format!("?masters={count}")).unwrap_or_default();
-            let key = ask(&client, Method::POST, &query).await?.key;
+            let key = send_key_request(&client, Method::POST, &query).await?.key;
             println!("skiff: the new key is {key}; {backups}");
-            ask(&client, Method::GET, "?wait").await?
+            send_key_request(&client, Method::GET, "?wait").await?
         }
     };
     if let Some(masters) = status.waiting_for {
@@ -85,19 +87,20 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
 
 /// Gives the key in `file` to the master in `dir`, or to all masters of a lab. They need not run.
 fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()> {
-    let keys = access::keys(dir)?;
+    let keys = access::find_keys_dir(dir)?;
     let masters = master_dirs(dir)?;
     let shown = file.display();
     let (key, verb) = match file.exists() {
-        true => (adopt(file, &keys)?, "read"),
+        true => (read_existing_recovery_key(file, &keys)?, "read"),
         false => {
             let path = std::path::absolute(file)?;
-            let is_in = |dir| path.parent().is_some_and(|own| skiff_files::is_same_place(own, dir));
+            let is_in =
+                |dir| path.parent().is_some_and(|parent| skiff_files::is_same_place(parent, dir));
             ensure!(
                 !(path.ends_with(KEY_FILE) && masters.iter().any(|dir| is_in(dir))),
                 "{shown} is the master's own copy, which a purge erases; name another file"
             );
-            if !replace && keep_moved_key(&masters, file)? {
+            if !replace && keep_key_if_file_was_moved(&masters, file)? {
                 return Ok(());
             }
             (RecoveryKey::create(file)?, "created")
@@ -116,8 +119,8 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
         // A damaged copy is replaced too.
         let former = RecoveryKey::of_master(master).ok().flatten();
         if former.as_ref().is_some_and(|former| *former != key) {
-            let kept = skiff_lifecycle::disk::former::keep_keys(master)?.join(KEY_FILE);
-            println!("skiff: the former recovery key is set aside in {}", kept.display());
+            let saved_copy = skiff_lifecycle::disk::former::keep_keys(master)?.join(KEY_FILE);
+            println!("skiff: the former recovery key is set aside in {}", saved_copy.display());
         }
         key.save(master)?;
         Paths::add(master, file, Some(&key))?;
@@ -138,7 +141,7 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
             former.id()
         );
     }
-    let (whose, others) = match access::lab(dir)? {
+    let (whose, others) = match access::find_lab(dir)? {
         Some(_) => ("the lab's masters", "After you add a master, repeat this command"),
         None => (
             "this master",
@@ -155,7 +158,7 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
 
 /// Keeps the masters' key if the missing `file` may be that key's file, which the user has moved
 /// away. Returns false if the file's name is new, or if there is no key to keep.
-fn keep_moved_key(masters: &[PathBuf], file: &Path) -> anyhow::Result<bool> {
+fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Result<bool> {
     let shown = file.display();
     let replace = format!("`skiff key recovery {} --replace`", quote(file));
     let records = masters.iter().map(|master| Paths::read(master));
@@ -171,7 +174,7 @@ fn keep_moved_key(masters: &[PathBuf], file: &Path) -> anyhow::Result<bool> {
         );
         return Ok(false);
     };
-    if !is_repeated && records.iter().any(|record| record.knows(key)) {
+    if !is_repeated && records.iter().any(|record| record.has_path_of_key(key)) {
         return Ok(false);
     }
 
@@ -194,7 +197,7 @@ fn keep_moved_key(masters: &[PathBuf], file: &Path) -> anyhow::Result<bool> {
 }
 
 /// Reads an existing key file, for the cluster whose other keys are in `keys`.
-fn adopt(file: &Path, keys: &Path) -> anyhow::Result<RecoveryKey> {
+fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<RecoveryKey> {
     const ADVICE: &str = "for a new recovery key, name a file that does not exist";
     let shown = file.display();
     ensure!(!skiff_files::output::is_stdout(file), "{shown} is this command's output; {ADVICE}");
@@ -202,10 +205,10 @@ fn adopt(file: &Path, keys: &Path) -> anyhow::Result<RecoveryKey> {
         Err(error @ RecoveryError::NotAKey(_)) => bail!("{error}; {ADVICE}"),
         read => read?,
     };
-    let mut sealing =
+    let mut encryption_keys =
         pki::read_key_history(keys)?.into_iter().chain(pki::read_encryption_key(keys)?);
     ensure!(
-        sealing.all(|other| skiff_store::key_id(&other) != key.id()),
+        encryption_keys.all(|other| skiff_store::key_id(&other) != key.id()),
         "{shown} holds a key of Secrets, which must open nothing new after a rotation; {ADVICE}"
     );
     Ok(key)
@@ -213,7 +216,7 @@ fn adopt(file: &Path, keys: &Path) -> anyhow::Result<RecoveryKey> {
 
 /// The data directories of a lab's masters, or `dir` itself.
 fn master_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let Some(lab) = access::lab(dir)? else { return Ok(vec![dir.to_owned()]) };
+    let Some(lab) = access::find_lab(dir)? else { return Ok(vec![dir.to_owned()]) };
     Ok(lab
         .plan
         .masters()
@@ -222,11 +225,16 @@ fn master_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
         .collect())
 }
 
-async fn ask(client: &Client, method: Method, query: &str) -> anyhow::Result<KeyStatus> {
-    const SILENT: &str = "the master does not answer; when it does, see `skiff key status`";
+async fn send_key_request(
+    client: &Client,
+    method: Method,
+    query: &str,
+) -> anyhow::Result<KeyStatus> {
+    const NO_RESPONSE: &str = "the master does not answer; when it does, see `skiff key status`";
     let request = http::Request::builder().method(method).uri(format!("{PATH}{query}"));
-    let answer = tokio::time::timeout(TIMEOUT, client.request(request.body(Vec::new())?)).await;
-    match answer.context(SILENT)? {
+    let response =
+        tokio::time::timeout(RESPONSE_TIMEOUT, client.request(request.body(Vec::new())?)).await;
+    match response.context(NO_RESPONSE)? {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => {
             bail!("this master's release cannot rotate the key; upgrade every master first")
         }
@@ -235,7 +243,7 @@ async fn ask(client: &Client, method: Method, query: &str) -> anyhow::Result<Key
             bail!("{}; `skiff key status` shows whether the key has changed", status.message)
         }
         Err(kube::Error::Api(status)) => bail!("{}", status.message),
-        answer => answer.context(SILENT),
+        response => response.context(NO_RESPONSE),
     }
 }
 
@@ -246,13 +254,17 @@ mod tests {
     #[test]
     fn a_recovery_key_is_created_or_adopted_and_no_file_is_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let [one, two, file] = ["one", "two", "key"].map(|name| dir.path().join(name));
-        assert!(set_recovery_key(&one, &file, false).is_err() && !file.exists(), "no cluster");
-        for master in [&one, &two] {
+        let [first_master, second_master, file] =
+            ["one", "two", "key"].map(|name| dir.path().join(name));
+        assert!(
+            set_recovery_key(&first_master, &file, false).is_err() && !file.exists(),
+            "no cluster"
+        );
+        for master in [&first_master, &second_master] {
             pki::encryption_key(master).unwrap();
             std::fs::write(master.join("pki/ca.key"), "other").unwrap();
             for wrong in
-                ["pki/ca.key", "pki/sealing.key", "pki", KEY_FILE].map(|it| master.join(it))
+                ["pki/ca.key", "pki/sealing.key", "pki", KEY_FILE].map(|name| master.join(name))
             {
                 let before = std::fs::read(&wrong).ok();
                 assert!(set_recovery_key(master, &wrong, false).is_err(), "{wrong:?}");
@@ -262,7 +274,11 @@ mod tests {
             set_recovery_key(master, &file, false).unwrap();
         }
         let key = Some(RecoveryKey::read(&file).unwrap());
-        assert!([one, two].iter().all(|master| RecoveryKey::of_master(master).unwrap() == key));
+        assert!(
+            [first_master, second_master]
+                .iter()
+                .all(|master| RecoveryKey::of_master(master).unwrap() == key)
+        );
     }
 
     #[test]

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use skiff_apiserver::recovery::RecoveryKey;
 use skiff_files::Access;
 
-const FILE: &str = "recovery.paths";
+const RECORD_FILE: &str = "recovery.paths";
 
 /// The number of paths that are kept. One command adds up to three.
 const MAX_PATHS: usize = 100;
@@ -32,7 +32,7 @@ pub(super) struct Paths {
 impl Paths {
     /// A record that is missing or damaged knows no path.
     pub(super) fn read(data_dir: &Path) -> anyhow::Result<Self> {
-        let file = data_dir.join(FILE);
+        let file = data_dir.join(RECORD_FILE);
         match std::fs::read(&file) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
@@ -42,11 +42,11 @@ impl Paths {
 
     /// Whether an earlier command has named this file.
     pub(super) fn contains(&self, file: &Path) -> bool {
-        spellings(file).iter().any(|spelling| self.paths.contains(spelling))
+        path_spellings(file).iter().any(|spelling| self.paths.contains(spelling))
     }
 
     /// Whether the record has a path of `key`. An earlier release and a restore record none.
-    pub(super) fn knows(&self, key: &RecoveryKey) -> bool {
+    pub(super) fn has_path_of_key(&self, key: &RecoveryKey) -> bool {
         self.key == key.id()
     }
 
@@ -60,13 +60,13 @@ impl Paths {
         if let Some(key) = new_key {
             record.key = key.id();
         }
-        for spelling in spellings(file) {
+        for spelling in path_spellings(file) {
             record.paths.retain(|known| *known != spelling);
             record.paths.push(spelling);
         }
         record.paths.drain(..record.paths.len().saturating_sub(MAX_PATHS));
 
-        let path = data_dir.join(FILE);
+        let path = data_dir.join(RECORD_FILE);
         skiff_files::ensure(&path, &serde_json::to_vec_pretty(&record)?, Access::Private)
             .with_context(|| format!("cannot write {}", path.display()))
     }
@@ -74,7 +74,7 @@ impl Paths {
 
 /// The path as it was typed, as an absolute path, and without links. The first form recognizes
 /// the same line in another working directory. The others recognize another way to the same file.
-fn spellings(file: &Path) -> Vec<String> {
+fn path_spellings(file: &Path) -> Vec<String> {
     let typed = PathBuf::from_iter(file.components().filter(|part| *part != Component::CurDir));
     let absolute = std::path::absolute(file).ok();
     let resolved = absolute.as_ref().and_then(|path| {

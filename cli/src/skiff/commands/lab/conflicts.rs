@@ -8,16 +8,20 @@ use skiff_api::untyped::Place as _;
 use skiff_gateway_control::check::{Input, Name, check};
 
 /// The reason of the gateway's warning.
-pub(super) const REASON: &str = "PathConflict";
+pub(super) const PATH_CONFLICT_REASON: &str = "PathConflict";
 
 /// Returns each Ingress that has lost a path, with the cause. `objects` are all Ingresses and
 /// their classes, and `events` those with the [`REASON`].
 ///
 /// Events alone would not do: they expire after an hour, and outlive their cause.
-pub(super) fn find(mut objects: Vec<Value>, events: &[Value]) -> Vec<(Name, String)> {
+pub(super) fn find_path_conflicts(
+    mut objects: Vec<Value>,
+    events: &[Value],
+) -> Vec<(Name, String)> {
     // The gateway remembers who had a host first, which whole seconds of age do not always tell.
     objects.sort_by_cached_key(|object| {
-        let has_lost = events.iter().any(|it| it["involvedObject"]["uid"] == meta::uid(object));
+        let has_lost =
+            events.iter().any(|event| event["involvedObject"]["uid"] == meta::uid(object));
         (has_lost, meta::text(object, "creationTimestamp").to_owned())
     });
     for object in &mut objects {
@@ -27,8 +31,9 @@ pub(super) fn find(mut objects: Vec<Value>, events: &[Value]) -> Vec<(Name, Stri
     let mut input = Input::default();
     input.objects = objects;
     input.now = skiff_clock::now().as_second();
-    let conflicts = check(&input).findings.into_iter().filter(|it| it.reason == REASON);
-    conflicts.map(|it| (it.object, it.message)).collect()
+    let conflicts =
+        check(&input).findings.into_iter().filter(|finding| finding.reason == PATH_CONFLICT_REASON);
+    conflicts.map(|finding| (finding.object, finding.message)).collect()
 }
 
 #[cfg(test)]
@@ -55,7 +60,8 @@ mod tests {
             ("an event has outlived the conflict", 2, "b.test", "bob", ""),
         ] {
             let objects = vec![ingress("ann", 1, "a.test"), ingress("bob", second, host)];
-            let found = find(objects, &[json!({"involvedObject": {"uid": reported}})]);
+            let found =
+                find_path_conflicts(objects, &[json!({"involvedObject": {"uid": reported}})]);
             let losers = String::from_iter(found.into_iter().map(|(name, _)| name.namespace));
             assert_eq!(losers, expected, "{case}");
         }

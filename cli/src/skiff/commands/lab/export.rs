@@ -22,14 +22,14 @@ use skiff_lab::{Lab, Role};
 use crate::skiff::access;
 
 const VAGRANTFILE: &str = include_str!("../../../../../vagrant/Vagrantfile");
-const PROVISION: &str = include_str!("../../../../../packaging/provision");
+const PROVISION_SCRIPT: &str = include_str!("../../../../../packaging/provision");
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 /// Collections with objects of users, in the order in which they are created again.
-const COLLECTIONS: [&str; 34] = [
+const USER_COLLECTION_PATHS: [&str; 34] = [
     "/api/v1/namespaces",
-    DEFINITIONS,
+    CRDS_PATH,
     "/apis/scheduling.k8s.io/v1/priorityclasses",
     "/apis/storage.k8s.io/v1/csidrivers",
     "/apis/storage.k8s.io/v1/storageclasses",
@@ -66,7 +66,7 @@ const COLLECTIONS: [&str; 34] = [
 
 /// Collections that come after all others: their servers do not run yet in the new
 /// cluster, and would hold up other objects.
-const EXTENSIONS: [&str; 7] = [
+const EXTENSION_COLLECTION_PATHS: [&str; 7] = [
     "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies",
     "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings",
     "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicies",
@@ -78,7 +78,7 @@ const EXTENSIONS: [&str; 7] = [
 
 /// Beginnings of the labels and annotations that a cluster or `kubectl` sets. Most others
 /// under `kubernetes.io`, such as `app.kubernetes.io/name`, are the user's.
-const OWN_KEYS: [&str; 10] = [
+const GENERATED_KEY_PREFIXES: [&str; 10] = [
     "batch.kubernetes.io/",
     "controller-uid",
     "deployment.kubernetes.io/",
@@ -96,20 +96,26 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
     if folder.exists() {
         bail!("{} exists; choose another folder", folder.display());
     }
-    let client = access::client(&lab.plan.dir)?;
+    let client = access::admin_client(&lab.plan.dir)?;
     let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await;
-    let machines = machines(lab, &nodes.context("the lab does not answer; is it up?")?);
+    let machines = machines_as_json(lab, &nodes.context("the lab does not answer; is it up?")?);
     let mut files = vec![
         ("Vagrantfile".to_owned(), VAGRANTFILE.to_owned()),
-        ("provision".to_owned(), PROVISION.to_owned()),
+        ("provision".to_owned(), PROVISION_SCRIPT.to_owned()),
         ("machines.json".to_owned(), serde_json::to_string_pretty(&machines)?),
     ];
-    let definitions = list(&client, DEFINITIONS).await?;
-    let custom: Vec<String> = definitions.iter().filter_map(collection_of).collect();
-    let paths = COLLECTIONS.into_iter().chain(custom.iter().map(String::as_str)).chain(EXTENSIONS);
+    let crds = list_objects_with_kind(&client, CRDS_PATH).await?;
+    let custom: Vec<String> = crds.iter().filter_map(custom_resource_path).collect();
+    let paths = USER_COLLECTION_PATHS
+        .into_iter()
+        .chain(custom.iter().map(String::as_str))
+        .chain(EXTENSION_COLLECTION_PATHS);
     for (number, path) in paths.enumerate() {
-        let objects: Vec<Value> =
-            list(&client, path).await?.into_iter().filter_map(portable).collect();
+        let objects: Vec<Value> = list_objects_with_kind(&client, path)
+            .await?
+            .into_iter()
+            .filter_map(to_portable_manifest)
+            .collect();
         if !objects.is_empty() {
             let documents = objects.iter().map(skiff_yaml::write).collect::<Result<Vec<_>, _>>()?;
             let name = path.rsplit('/').next().unwrap_or_default();
@@ -136,11 +142,11 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn machines(lab: &Lab, nodes: &[Node]) -> Value {
+fn machines_as_json(lab: &Lab, nodes: &[Node]) -> Value {
     let labels = |name: &str| -> BTreeMap<&String, &String> {
         let node = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name));
         let labels = node.and_then(|node| node.metadata.labels.as_ref());
-        labels.into_iter().flatten().filter(|(key, _)| is_chosen_node_label(key)).collect()
+        labels.into_iter().flatten().filter(|(key, _)| is_user_node_label(key)).collect()
     };
     // Hollow nodes are no machines.
     let machines = lab.plan.machines.iter().filter(|machine| machine.role != Role::Hollow);
@@ -151,8 +157,8 @@ fn machines(lab: &Lab, nodes: &[Node]) -> Value {
 }
 
 /// The collection of a custom kind, in a version that is served.
-fn collection_of(definition: &Value) -> Option<String> {
-    let spec = &definition["spec"];
+fn custom_resource_path(crd: &Value) -> Option<String> {
+    let spec = &crd["spec"];
     let served = spec["versions"].as_array()?.iter().filter(|version| version["served"] == true);
     let version = served.max_by_key(|version| version["storage"] == true)?["name"].as_str()?;
     Some(format!(
@@ -163,7 +169,7 @@ fn collection_of(definition: &Value) -> Option<String> {
 }
 
 /// Objects in a collection, each with its kind. One that this server lacks is empty.
-async fn list(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
+async fn list_objects_with_kind(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
     let request = http::Request::get(path).body(Vec::new())?;
     let mut list: Value = match client.request(request).await {
         Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(Vec::new()),
@@ -180,26 +186,28 @@ async fn list(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Whether the cluster itself sets this label or annotation.
-fn is_own(key: &str) -> bool {
-    OWN_KEYS.iter().any(|own| key.starts_with(own))
+fn is_generated_key(key: &str) -> bool {
+    GENERATED_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// Whether a label of a node is the user's, and one that its agent may set.
-fn is_chosen_node_label(key: &str) -> bool {
+fn is_user_node_label(key: &str) -> bool {
     let domain = format!(".{}", key.split('/').next().unwrap_or_default());
     domain == ".topology.kubernetes.io"
-        || ![".kubernetes.io", ".k8s.io", ".skiff.dev"].iter().any(|own| domain.ends_with(own))
+        || ![".kubernetes.io", ".k8s.io", ".skiff.dev"]
+            .iter()
+            .any(|reserved| domain.ends_with(reserved))
 }
 
 /// The object as a manifest for another cluster; `None` if that makes it itself.
-fn portable(mut object: Value) -> Option<Value> {
+fn to_portable_manifest(mut object: Value) -> Option<Value> {
     let kind = &*object["kind"].as_str()?.to_owned();
     let meta = object.place(&["metadata"]).take();
     let text = |field: &str| meta[field].as_str().unwrap_or_default();
     let name = text("name");
     let namespace = text("namespace");
     let secret_type = object["type"].as_str().unwrap_or_default();
-    let is_made = meta["ownerReferences"].is_array()
+    let is_created_by_cluster = meta["ownerReferences"].is_array()
         || namespace.starts_with("kube-")
         || name.starts_with("system:")
         || meta["labels"]["kubernetes.io/bootstrapping"].is_string()
@@ -220,34 +228,34 @@ fn portable(mut object: Value) -> Option<Value> {
             "APIService" => object["spec"]["service"].is_null(),
             _ => false,
         };
-    if is_made {
+    if is_created_by_cluster {
         return None;
     }
-    let mut kept = Map::new();
-    kept.insert("name".to_owned(), name.into());
+    let mut new_metadata = Map::new();
+    new_metadata.insert("name".to_owned(), name.into());
     if !namespace.is_empty() {
-        kept.insert("namespace".to_owned(), namespace.into());
+        new_metadata.insert("namespace".to_owned(), namespace.into());
     }
     for field in ["labels", "annotations"] {
         let pairs: Map<_, _> = (meta[field].as_object().into_iter().flatten())
-            .filter(|(key, _)| !is_own(key))
+            .filter(|(key, _)| !is_generated_key(key))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
         if !pairs.is_empty() {
-            kept.insert(field.to_owned(), pairs.into());
+            new_metadata.insert(field.to_owned(), pairs.into());
         }
     }
     let fields = object.as_object_mut()?;
     fields.remove("status");
-    fields.insert("metadata".to_owned(), kept.into());
+    fields.insert("metadata".to_owned(), new_metadata.into());
     if let Some(spec) = fields.get_mut("spec").and_then(Value::as_object_mut) {
-        forget_choices(kind, spec);
+        remove_cluster_assigned_fields(kind, spec);
     }
     Some(object)
 }
 
 /// Removes what the old cluster chose: addresses, nodes, volumes and selectors.
-fn forget_choices(kind: &str, spec: &mut Map<String, Value>) {
+fn remove_cluster_assigned_fields(kind: &str, spec: &mut Map<String, Value>) {
     let fields: &[&str] = match kind {
         "Service" if spec.get("clusterIP") != Some(&json!("None")) => &["clusterIP", "clusterIPs"],
         "PersistentVolumeClaim" => &["volumeName"],
@@ -265,11 +273,12 @@ fn forget_choices(kind: &str, spec: &mut Map<String, Value>) {
             spec.get_mut("template").map(|template| template.place(&["metadata", "labels"]))
         && let Some(labels) = labels.as_object_mut()
     {
-        labels.retain(|key, _| !is_own(key));
+        labels.retain(|key, _| !is_generated_key(key));
     }
     // Each pod gets a volume with its token.
-    let is_token =
-        |one: &Value| one["name"].as_str().is_some_and(|name| name.starts_with("kube-api-access-"));
+    let is_token = |entry: &Value| {
+        entry["name"].as_str().is_some_and(|name| name.starts_with("kube-api-access-"))
+    };
     if kind == "Pod" {
         if let Some(volumes) = spec.get_mut("volumes").and_then(Value::as_array_mut) {
             volumes.retain(|volume| !is_token(volume));
@@ -291,7 +300,7 @@ mod tests {
 
     fn exported(kind: &str, mut object: Value) -> Option<Value> {
         object["kind"] = kind.into();
-        portable(object)
+        to_portable_manifest(object)
     }
 
     #[test]

@@ -6,29 +6,33 @@ use skiff_lab::{Lab, Machine};
 use super::power;
 
 /// The ways in which a machine goes down.
-pub(super) enum End {
+pub(super) enum ShutdownKind {
     Stop,
     Kill,
     Power,
 }
 
-pub(super) fn end(lab: &Lab, machines: &[Machine], way: End) -> anyhow::Result<()> {
+pub(super) fn take_down_machines(
+    lab: &Lab,
+    machines: &[Machine],
+    kind: ShutdownKind,
+) -> anyhow::Result<()> {
     let running = Vec::from_iter(machines.iter().filter(|machine| lab.pid(machine).is_some()));
-    let done = match way {
-        End::Stop => {
+    let done = match kind {
+        ShutdownKind::Stop => {
             machines.iter().try_for_each(|machine| lab.stop(machine))?;
-            outcome("stopped", machines, &running, "already down")
+            describe_changed_machines("stopped", machines, &running, "already down")
         }
-        End::Kill => {
+        ShutdownKind::Kill => {
             machines.iter().try_for_each(|machine| lab.kill(machine))?;
-            outcome("killed", machines, &running, "already down")
+            describe_changed_machines("killed", machines, &running, "already down")
         }
-        End::Power => {
-            crate::skiff::wait_for("warn", power::cut(lab, machines))?;
-            format!("cut the power of {}", names(machines, ", "))
+        ShutdownKind::Power => {
+            crate::skiff::run_with_text_log("warn", power::cut_power(lab, machines))?;
+            format!("cut the power of {}", join_machine_names(machines, ", "))
         }
     };
-    eprintln!("skiff: {done}; `skiff lab start {}` undoes this", names(machines, " "));
+    eprintln!("skiff: {done}; `skiff lab start {}` undoes this", join_machine_names(machines, " "));
     Ok(())
 }
 
@@ -39,14 +43,14 @@ pub(super) fn start(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
         lab.set_power(machine, true)?;
         lab.start(machine, None)?;
     }
-    let done = outcome("started", machines, &down, "already running");
+    let done = describe_changed_machines("started", machines, &down, "already running");
     eprintln!("skiff: {done}; `skiff lab status` shows which machines are ready");
     Ok(())
 }
 
 pub(super) fn partition(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
     lab.partition(&Vec::from_iter(machines))?;
-    let names = names(machines, ", ");
+    let names = join_machine_names(machines, ", ");
     eprintln!("skiff: cut {names} off from the others; `skiff lab heal` undoes this");
     Ok(())
 }
@@ -58,16 +62,25 @@ pub(super) fn heal(lab: &Lab) -> anyhow::Result<()> {
 }
 
 /// Tells the `changed` machines from those that were in the wanted `state` before.
-fn outcome(verb: &str, all: &[Machine], changed: &[&Machine], state: &str) -> String {
+fn describe_changed_machines(
+    verb: &str,
+    all: &[Machine],
+    changed: &[&Machine],
+    state: &str,
+) -> String {
     let others = Vec::from_iter(all.iter().filter(|machine| !changed.contains(machine)));
-    let done =
-        (!changed.is_empty()).then(|| format!("{verb} {}", names(changed.iter().copied(), ", ")));
+    let done = (!changed.is_empty())
+        .then(|| format!("{verb} {}", join_machine_names(changed.iter().copied(), ", ")));
     let was = if others.len() == 1 { "was" } else { "were" };
-    let left = (!others.is_empty()).then(|| format!("{} {was} {state}", names(others, ", ")));
-    Vec::from_iter(done.into_iter().chain(left)).join(", and ")
+    let unchanged =
+        (!others.is_empty()).then(|| format!("{} {was} {state}", join_machine_names(others, ", ")));
+    Vec::from_iter(done.into_iter().chain(unchanged)).join(", and ")
 }
 
-fn names<'a>(machines: impl IntoIterator<Item = &'a Machine>, separator: &str) -> String {
+fn join_machine_names<'a>(
+    machines: impl IntoIterator<Item = &'a Machine>,
+    separator: &str,
+) -> String {
     Vec::from_iter(machines.into_iter().map(|machine| machine.name.as_str())).join(separator)
 }
 
@@ -80,12 +93,12 @@ mod tests {
     #[test]
     fn machines_that_did_not_change_are_told_apart() {
         let plan = Plan::new("/lab".as_ref(), Size { masters: 1, nodes: 1, hollow: 0 }, 1).unwrap();
-        let said = |changed| {
+        let describe = |changed| {
             let changed = Vec::from_iter(plan.machines.iter().take(changed));
-            outcome("killed", &plan.machines, &changed, "down")
+            describe_changed_machines("killed", &plan.machines, &changed, "down")
         };
-        assert_eq!(said(0), "master-1, node-1 were down");
-        assert_eq!(said(1), "killed master-1, and node-1 was down");
-        assert_eq!(said(2), "killed master-1, node-1");
+        assert_eq!(describe(0), "master-1, node-1 were down");
+        assert_eq!(describe(1), "killed master-1, and node-1 was down");
+        assert_eq!(describe(2), "killed master-1, node-1");
     }
 }

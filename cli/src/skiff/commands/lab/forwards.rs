@@ -4,40 +4,40 @@ use serde_json::Value;
 use skiff_api::gateway::{INGRESS_SERVICE, NAMESPACE, service_name};
 use skiff_api::untyped::{items, text};
 
-use crate::ports::{Site, Target, scheme};
+use crate::ports::{Site, Target, guess_url_scheme};
 
 /// One address of an object, to which a loopback port is forwarded.
 #[derive(Debug, PartialEq)]
-pub(super) struct Forward {
+pub(super) struct PortForward {
     /// The port or host name, as the object has it.
     pub(super) label: String,
     pub(super) scheme: &'static str,
     pub(super) target: Target,
 }
 
-pub(super) fn of_service(service: &Value) -> Vec<Forward> {
+pub(super) fn plan_for_service(service: &Value) -> Vec<PortForward> {
     let forward = |port| {
-        let target = Target::of(service, port)?;
-        Some(Forward { label: target.port.to_string(), scheme: scheme(port), target })
+        let target = Target::for_service_port(service, port)?;
+        Some(PortForward { label: target.port.to_string(), scheme: guess_url_scheme(port), target })
     };
     items(&service["spec"]["ports"]).iter().filter_map(forward).collect()
 }
 
-pub(super) fn of_ingress(ingress: &Value) -> Vec<Forward> {
+pub(super) fn plan_for_ingress(ingress: &Value) -> Vec<PortForward> {
     let spec = &ingress["spec"];
     let forced = "nginx.ingress.kubernetes.io/force-ssl-redirect";
     let is_forced = ingress["metadata"]["annotations"][forced] == "true";
     let forward = |host: &str| {
         let mut secured = items(&spec["tls"]).iter().flat_map(|tls| items(&tls["hosts"]));
-        let tls = is_forced || secured.any(|pattern| covers(text(pattern), host));
-        web(NAMESPACE, INGRESS_SERVICE, if tls { 443 } else { 80 }, host, tls)
+        let tls = is_forced || secured.any(|pattern| matches_host_pattern(text(pattern), host));
+        http_forward(NAMESPACE, INGRESS_SERVICE, if tls { 443 } else { 80 }, host, tls)
     };
     let hosts = items(&spec["rules"]).iter().map(|rule| text(&rule["host"]));
-    distinct_or(hosts, "").into_iter().map(forward).collect()
+    unique_hosts_or(hosts, "").into_iter().map(forward).collect()
 }
 
 /// `routes` are the HTTPRoutes of all namespaces.
-pub(super) fn of_gateway(gateway: &Value, routes: &[Value]) -> Vec<Forward> {
+pub(super) fn plan_for_gateway(gateway: &Value, routes: &[Value]) -> Vec<PortForward> {
     let [namespace, name] = ["namespace", "name"].map(|field| text(&gateway["metadata"][field]));
     let service = service_name(name);
     let mut forwards = Vec::new();
@@ -45,46 +45,60 @@ pub(super) fn of_gateway(gateway: &Value, routes: &[Value]) -> Vec<Forward> {
         let Some(Ok(port)) = listener["port"].as_u64().map(u16::try_from) else { continue };
         let is_attached = |route: &&Value| {
             items(&route["spec"]["parentRefs"]).iter().any(|parent| {
-                let own = text(&route["metadata"]["namespace"]);
+                let route_namespace = text(&route["metadata"]["namespace"]);
                 parent["name"] == name
-                    && parent["namespace"].as_str().unwrap_or(own) == namespace
-                    && parent.get("sectionName").is_none_or(|it| *it == listener["name"])
+                    && parent["namespace"].as_str().unwrap_or(route_namespace) == namespace
+                    && parent.get("sectionName").is_none_or(|section| *section == listener["name"])
             })
         };
         match text(&listener["protocol"]) {
             protocol @ ("HTTP" | "HTTPS") => {
-                let own = text(&listener["hostname"]);
+                let listener_host = text(&listener["hostname"]);
                 let hosts = (routes.iter().filter(is_attached))
                     .flat_map(|route| {
-                        distinct_or(items(&route["spec"]["hostnames"]).iter().map(text), own)
+                        unique_hosts_or(
+                            items(&route["spec"]["hostnames"]).iter().map(text),
+                            listener_host,
+                        )
                     })
-                    .filter(|host| own.is_empty() || covers(own, host));
-                for host in distinct_or(hosts, own) {
-                    forwards.push(web(namespace, &service, port, host, protocol == "HTTPS"));
+                    .filter(|host| {
+                        listener_host.is_empty() || matches_host_pattern(listener_host, host)
+                    });
+                for host in unique_hosts_or(hosts, listener_host) {
+                    forwards.push(http_forward(
+                        namespace,
+                        &service,
+                        port,
+                        host,
+                        protocol == "HTTPS",
+                    ));
                 }
             }
             "UDP" => {}
-            _ => forwards.push(Forward { scheme: "", ..web(namespace, &service, port, "", false) }),
+            _ => forwards.push(PortForward {
+                scheme: "",
+                ..http_forward(namespace, &service, port, "", false)
+            }),
         }
     }
     forwards
 }
 
 /// The forward for a host, which is empty for all hosts. `any` stands in for a wildcard.
-fn web(namespace: &str, service: &str, port: u16, host: &str, tls: bool) -> Forward {
+fn http_forward(namespace: &str, service: &str, port: u16, host: &str, tls: bool) -> PortForward {
     let site = (!host.is_empty()).then(|| Site { host: host.replace('*', "any"), tls });
-    Forward {
+    PortForward {
         label: format!("{}:{port}", site.as_ref().map_or("*", |site| &site.host)),
         scheme: if tls && site.is_none() { "https://" } else { "http://" },
         target: Target { namespace: namespace.into(), service: service.into(), port, site },
     }
 }
 
-fn covers(pattern: &str, host: &str) -> bool {
+fn matches_host_pattern(pattern: &str, host: &str) -> bool {
     pattern == host || pattern.strip_prefix('*').is_some_and(|end| host.ends_with(end))
 }
 
-fn distinct_or<'a>(hosts: impl Iterator<Item = &'a str>, fallback: &'a str) -> Vec<&'a str> {
+fn unique_hosts_or<'a>(hosts: impl Iterator<Item = &'a str>, fallback: &'a str) -> Vec<&'a str> {
     let mut seen = std::collections::BTreeSet::new();
     let hosts = Vec::from_iter(hosts.filter(|host| seen.insert(*host)));
     if hosts.is_empty() { vec![fallback] } else { hosts }
@@ -98,16 +112,22 @@ mod tests {
         skiff_yaml::read(text).unwrap()
     }
 
-    fn shown(forwards: &[Forward]) -> String {
-        Vec::from_iter(forwards.iter().map(|it| format!("{}{}", it.scheme, it.label))).join(" ")
+    fn urls_of(forwards: &[PortForward]) -> String {
+        Vec::from_iter(
+            forwards.iter().map(|forward| format!("{}{}", forward.scheme, forward.label)),
+        )
+        .join(" ")
     }
 
     #[test]
     fn an_ingress_has_one_for_each_host() {
         let spec =
             "spec: {tls: [{hosts: ['*.s']}], rules: [{host: a}, {host: b.s}, {host: a}, {}]}";
-        assert_eq!(shown(&of_ingress(&yaml(spec))), "http://a:80 http://b.s:443 http://*:80");
-        assert_eq!(shown(&of_ingress(&yaml("spec: {defaultBackend: {}}"))), "http://*:80");
+        assert_eq!(
+            urls_of(&plan_for_ingress(&yaml(spec))),
+            "http://a:80 http://b.s:443 http://*:80"
+        );
+        assert_eq!(urls_of(&plan_for_ingress(&yaml("spec: {defaultBackend: {}}"))), "http://*:80");
     }
 
     #[test]
@@ -121,7 +141,7 @@ mod tests {
             "{metadata: {namespace: z}, spec: {parentRefs: [{name: g}], hostnames: [b]}}",
         ];
         assert_eq!(
-            shown(&of_gateway(&gateway, &routes.map(yaml))),
+            urls_of(&plan_for_gateway(&gateway, &routes.map(yaml))),
             "http://a:80 http://any.s:443 *:5"
         );
     }

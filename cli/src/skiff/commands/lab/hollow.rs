@@ -10,20 +10,24 @@ use skiff_client::{Api, Change, Reflector};
 use skiff_lab::Lab;
 use tokio_util::sync::CancellationToken;
 
-use super::masters::balancer;
+use super::masters::master_load_balancer;
 use crate::skiff::access;
 
 /// The taints that a node loses soon after it is ready. Those of users stay.
-const PASSING_TAINTS: [&str; 2] =
+const TEMPORARY_TAINTS: [&str; 2] =
     ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
 /// Runs the hollow nodes as the administrator. The lab's URL leads to a port of the
 /// host, so the way to the masters is a load balancer in the machine's namespace.
 pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
-    let frontend = balancer(lab.plan.dir.clone(), lab.servers()).listen().await?;
+    let frontend = master_load_balancer(lab.plan.dir.clone(), lab.servers()).listen().await?;
     let server = format!("https://{}", frontend.address);
     // A paused lab knows the writes of agents by this program name.
-    let client = access::client_of(&access::read(&lab.plan.dir)?, &server, "kubelet")?;
+    let client = access::client_for_user(
+        &access::read_admin_credentials(&lab.plan.dir)?,
+        &server,
+        "kubelet",
+    )?;
     let cancel = CancellationToken::new();
     let nodes = skiff_agent::hollow::run(client, lab.plan.hollow, cancel.clone());
     tokio::select! {
@@ -33,14 +37,14 @@ pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
 }
 
 /// Waits until this many hollow nodes take pods.
-pub(super) async fn ready(client: Client, count: u32) -> anyhow::Result<()> {
+pub(super) async fn wait_until_ready(client: Client, count: u32) -> anyhow::Result<()> {
     let hollow = Config::default().labels(HOLLOW);
     let mut nodes = Reflector::new(Api::<Node>::all(client), hollow);
     let mut ready = BTreeSet::new();
     while ready.len() < count as usize {
         if let Change::Put(node) = nodes.next().await
             && is_ready(&node)
-            && !taints(&node).iter().any(|taint| PASSING_TAINTS.contains(&taint.key.as_str()))
+            && !taints(&node).iter().any(|taint| TEMPORARY_TAINTS.contains(&taint.key.as_str()))
         {
             ready.extend(node.metadata.name);
         }

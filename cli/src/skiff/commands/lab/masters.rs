@@ -26,24 +26,24 @@ pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Whether a member of the Raft group runs on this machine.
-pub(super) fn is_at(member: &Member, machine: &Machine) -> bool {
-    member.address.parse().is_ok_and(|at: SocketAddr| at.ip() == machine.address)
+pub(super) fn is_member_on_machine(member: &Member, machine: &Machine) -> bool {
+    member.address.parse().is_ok_and(|address: SocketAddr| address.ip() == machine.address)
 }
 
 /// Returns the masters whose `/readyz` succeeds, requested in the lab's
 /// network.
-pub(super) fn serving(lab: &Lab) -> anyhow::Result<BTreeSet<String>> {
+pub(super) fn serving_master_names(lab: &Lab) -> anyhow::Result<BTreeSet<String>> {
     let dir = lab.plan.dir.clone();
     let masters = lab.plan.masters().filter(|master| lab.pid(master).is_some());
-    let masters: Vec<_> = masters.map(|one| (one.name.clone(), lab.url(one))).collect();
-    let asked = netns::run_in(&lab.plan.switch, move || async move {
-        let asked = masters.iter().map(|(name, url)| {
-            let client = access::client_at(&dir, url);
+    let masters: Vec<_> = masters.map(|master| (master.name.clone(), lab.url(master))).collect();
+    let healthy_names = netns::run_in(&lab.plan.switch, move || async move {
+        let checks = masters.iter().map(|(name, url)| {
+            let client = access::admin_client_at(&dir, url);
             async move { is_healthy(&client.ok()?).await.then(|| name.clone()) }
         });
-        Ok(join_all(asked).await.into_iter().flatten().collect())
+        Ok(join_all(checks).await.into_iter().flatten().collect())
     });
-    asked.context("cannot ask the masters, which `skiff lab up` starts after a reboot")
+    healthy_names.context("cannot ask the masters, which `skiff lab up` starts after a reboot")
 }
 
 pub(super) async fn is_healthy(client: &Client) -> bool {
@@ -52,34 +52,34 @@ pub(super) async fn is_healthy(client: &Client) -> bool {
 }
 
 /// The administrator's client of a lab that serves. Waits out an election.
-pub(super) async fn need_api(lab: &Lab) -> anyhow::Result<Client> {
+pub(super) async fn wait_for_healthy_api(lab: &Lab) -> anyhow::Result<Client> {
     skiff_lab::saved::need_whole(lab)?;
-    let down = "no master of the lab serves; `skiff lab up` starts them, `skiff lab heal` ends a partition";
-    anyhow::ensure!(lab.plan.masters().any(|master| lab.pid(master).is_some()), down);
-    let client = access::client(&lab.plan.dir)?;
+    let no_master_error = "no master of the lab serves; `skiff lab up` starts them, `skiff lab heal` ends a partition";
+    anyhow::ensure!(lab.plan.masters().any(|master| lab.pid(master).is_some()), no_master_error);
+    let client = access::admin_client(&lab.plan.dir)?;
     let healthy = async {
         while !is_healthy(&client).await {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(ELECTION_TIMEOUT, healthy).await.ok().context(down)?;
+    timeout(ELECTION_TIMEOUT, healthy).await.ok().context(no_master_error)?;
     Ok(client)
 }
 
 /// This program as `skiffctl`, for the lab's administrator.
-pub(super) fn skiffctl(lab: &Lab) -> anyhow::Result<Command> {
-    let admin = access::read(&lab.plan.dir)?;
-    let own = lab.plan.dir.join("internal.kubeconfig");
+pub(super) fn admin_skiffctl_command(lab: &Lab) -> anyhow::Result<Command> {
+    let admin = access::read_admin_credentials(&lab.plan.dir)?;
+    let kubeconfig = lab.plan.dir.join("internal.kubeconfig");
     let text = render(&admin.server, &admin.ca_pem, ADMIN, &admin.identity)?;
-    skiff_files::ensure(&own, text.as_bytes(), skiff_files::Access::Private)
-        .with_context(|| format!("cannot write {}", own.display()))?;
+    skiff_files::ensure(&kubeconfig, text.as_bytes(), skiff_files::Access::Private)
+        .with_context(|| format!("cannot write {}", kubeconfig.display()))?;
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg0("skiffctl").arg("--kubeconfig").arg(own);
+    command.arg0("skiffctl").arg("--kubeconfig").arg(kubeconfig);
     Ok(command)
 }
 
 /// A load balancer for the healthy masters of the lab in `dir`.
-pub(super) fn balancer(dir: PathBuf, masters: Vec<SocketAddr>) -> LoadBalancer {
+pub(super) fn master_load_balancer(dir: PathBuf, masters: Vec<SocketAddr>) -> LoadBalancer {
     // Clients are reused with their connections. A failed client is replaced,
     // because the lab may have been recreated with other keys.
     let clients: Arc<Mutex<HashMap<SocketAddr, Client>>> = Arc::default();
@@ -88,8 +88,8 @@ pub(super) fn balancer(dir: PathBuf, masters: Vec<SocketAddr>) -> LoadBalancer {
         let clients = Arc::clone(&clients);
         Box::pin(async move {
             let known = clients.lock().get(&master).cloned();
-            let client =
-                known.map_or_else(|| access::client_at(&dir, &format!("https://{master}")), Ok);
+            let client = known
+                .map_or_else(|| access::admin_client_at(&dir, &format!("https://{master}")), Ok);
             // Without the keys of the first master there is no check.
             let Ok(client) = client else { return true };
             let ready = is_healthy(&client).await;

@@ -37,14 +37,15 @@ use skiff_lab::{Lab, Machine, Role};
 
 use crate::skiff::args::lab::{API_PORT, MASTER_NODES, MoreCommand, OUTSIDE};
 use crate::skiff::args::{DownArgs, LabArgs, LabCommand, Machines};
-use crate::skiff::{preflight, wait_for};
-use faults::End;
+use crate::skiff::{preflight, run_with_text_log};
+use faults::ShutdownKind;
 
 /// Commands that run one at a time.
-const EXCLUSIVE: [&str; 8] = ["up", "start", "add", "remove", "save", "reset", "thaw", "down"];
+const EXCLUSIVE_COMMANDS: [&str; 8] =
+    ["up", "start", "add", "remove", "save", "reset", "thaw", "down"];
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
-    preflight::need_root("skiff lab")?;
+    preflight::require_root("skiff lab")?;
     let dir = matches.get_one::<PathBuf>("dir").context("--dir is missing")?;
     let program = std::env::current_exe().context("cannot find my own program file")?;
     let (command, flags) = matches.subcommand().context("no command given")?;
@@ -52,28 +53,39 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         std::fs::create_dir_all(dir)
             .with_context(|| format!("cannot make the directory {}", dir.display()))?;
     }
-    let is_exclusive = EXCLUSIVE.contains(&command) && dir.is_dir();
-    let lock = is_exclusive.then(|| power::lock(dir, &program)).transpose()?;
+    let is_exclusive = EXCLUSIVE_COMMANDS.contains(&command) && dir.is_dir();
+    let lock = is_exclusive.then(|| power::lock_lab(dir, &program)).transpose()?;
     if MoreCommand::has_subcommand(command) {
         let lab = Lab::open(&std::path::absolute(dir)?, &program)?;
         // A reset opens copies of running stores, whose logs have no clean end.
         let log = "warn,raft_engine=error,skiff_store=error";
-        wait_for(log, run_more(lab, MoreCommand::from_arg_matches(matches)?, lock))?;
+        run_with_text_log(
+            log,
+            run_more_command(lab, MoreCommand::from_arg_matches(matches)?, lock),
+        )?;
         return Ok(ExitCode::SUCCESS);
     }
     let args = LabArgs::from_arg_matches(matches)?;
     if let LabCommand::Up { masters, nodes, hollow, docker_socket, ranges } = args.command {
-        preflight::need_nft()?;
+        preflight::require_nft()?;
         let given = |flag, value| {
             (flags.value_source(flag) != Some(ValueSource::DefaultValue)).then_some(value)
         };
-        let size =
-            up::grow(dir, &program, given("masters", masters), nodes, given("hollow", hollow))?;
+        let size = up::grow_to_requested_size(
+            dir,
+            &program,
+            given("masters", masters),
+            nodes,
+            given("hollow", hollow),
+        )?;
         let lab = Lab::create(&args.dir, size, docker_socket.as_deref(), &program)?;
-        crate::skiff::args::without::choose(&lab, matches)?;
+        crate::skiff::args::without::apply_to_lab(&lab, matches)?;
         let outside = flags.get_one::<bool>(OUTSIDE).copied();
         let api_port = flags.get_one::<u16>(API_PORT).copied();
-        wait_for("warn", up::run(lab, ranges, outside, api_port, flags.get_flag(MASTER_NODES)))?;
+        run_with_text_log(
+            "warn",
+            up::run(lab, ranges, outside, api_port, flags.get_flag(MASTER_NODES)),
+        )?;
         return Ok(ExitCode::SUCCESS);
     }
     if matches!(args.command, LabCommand::Down) && !args.dir.join("lab.json").exists() {
@@ -81,22 +93,29 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let lab = Lab::open(&std::path::absolute(&args.dir)?, &program)?;
-    let named = |machines: &Machines| named(&lab, machines);
+    let find_machines = |machines: &Machines| look_up_machines(&lab, machines);
     match args.command {
         LabCommand::Up { .. } => {}
-        LabCommand::Status { output } => wait_for("warn", status::run(&lab, output.is_some()))?,
-        LabCommand::Exec { name, command } => return exec(&lab, &name, &command),
-        LabCommand::Kill(machines) => {
-            let way = if flags.get_flag("power") { End::Power } else { End::Kill };
-            faults::end(&lab, &named(&machines)?, way)?
+        LabCommand::Status { output } => {
+            run_with_text_log("warn", status::run(&lab, output.is_some()))?
         }
-        LabCommand::Stop(machines) => faults::end(&lab, &named(&machines)?, End::Stop)?,
-        LabCommand::Start(machines) => faults::start(&lab, &named(&machines)?)?,
-        LabCommand::Partition(machines) => faults::partition(&lab, &named(&machines)?)?,
+        LabCommand::Exec { name, command } => return exec_on_machine(&lab, &name, &command),
+        LabCommand::Kill(machines) => {
+            let way =
+                if flags.get_flag("power") { ShutdownKind::Power } else { ShutdownKind::Kill };
+            faults::take_down_machines(&lab, &find_machines(&machines)?, way)?
+        }
+        LabCommand::Stop(machines) => {
+            faults::take_down_machines(&lab, &find_machines(&machines)?, ShutdownKind::Stop)?
+        }
+        LabCommand::Start(machines) => faults::start(&lab, &find_machines(&machines)?)?,
+        LabCommand::Partition(machines) => faults::partition(&lab, &find_machines(&machines)?)?,
         LabCommand::Heal => faults::heal(&lab)?,
-        LabCommand::Export { folder, .. } => wait_for("warn", export::export(&lab, &folder))?,
+        LabCommand::Export { folder, .. } => {
+            run_with_text_log("warn", export::export(&lab, &folder))?
+        }
         LabCommand::Down => {
-            super::down::keep_other_clusters(&lab.plan.dir)?;
+            super::down::keep_kubeconfig_of_other_clusters(&lab.plan.dir)?;
             lab.remove()?;
             eprintln!(
                 "skiff: removed the lab in {} with its volumes; run `unset KUBECONFIG` in shells that used it",
@@ -107,20 +126,24 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             }
         }
         LabCommand::Front => front::run(&lab)?,
-        LabCommand::Hollow => wait_for("info", hollow::run(lab))?,
+        LabCommand::Hollow => run_with_text_log("info", hollow::run(lab))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn run_more(lab: Lab, command: MoreCommand, lock: Option<File>) -> anyhow::Result<()> {
+async fn run_more_command(
+    lab: Lab,
+    command: MoreCommand,
+    lock: Option<File>,
+) -> anyhow::Result<()> {
     let lock = lock.as_ref().context("the lab is not locked");
     let dir = &lab.plan.dir;
     match command {
         MoreCommand::Pause { parts } => {
-            slow::switch(&lab, "pause", &parts).await?;
-            let ways = "go on with `skiff lab step` or `skiff lab resume`";
+            slow::pause_or_resume(&lab, "pause", &parts).await?;
+            let advice = "go on with `skiff lab step` or `skiff lab resume`";
             crate::console::report_if_piped(&format!(
-                "paused the lab in {}; {ways}",
+                "paused the lab in {}; {advice}",
                 dir.display()
             ));
             Ok(())
@@ -129,7 +152,7 @@ async fn run_more(lab: Lab, command: MoreCommand, lock: Option<File>) -> anyhow:
             slow::step(&lab, count, output.is_some(), full).await
         }
         MoreCommand::Resume { parts } => {
-            slow::switch(&lab, "resume", &parts).await?;
+            slow::pause_or_resume(&lab, "resume", &parts).await?;
             let parts = if parts.is_empty() { "all parts".to_owned() } else { parts.join(", ") };
             eprintln!("skiff: resumed {parts} of the lab in {}", dir.display());
             Ok(())
@@ -147,7 +170,7 @@ async fn run_more(lab: Lab, command: MoreCommand, lock: Option<File>) -> anyhow:
             resize::add(lab, if role == "master" { Role::Master } else { Role::Node }, count).await
         }
         MoreCommand::Remove { machines, force } => {
-            let machines = named(&lab, &machines)?;
+            let machines = look_up_machines(&lab, &machines)?;
             resize::remove(lab, &machines, force).await
         }
         MoreCommand::Save(args) => states::save(&lab, lock?, &args).await,
@@ -160,21 +183,21 @@ async fn run_more(lab: Lab, command: MoreCommand, lock: Option<File>) -> anyhow:
         }
         // Taking the lock has done it.
         MoreCommand::Thaw => Ok(()),
-        MoreCommand::Clean { node } => clean(&lab, lab.machine(&node)?).await,
+        MoreCommand::Clean { node } => tear_down_node(&lab, lab.machine(&node)?).await,
     }
 }
 
-async fn clean(lab: &Lab, node: &Machine) -> anyhow::Result<()> {
-    let own = skiff_lab::netns::path(&node.namespace);
-    let is_inside = skiff_files::is_same_place(&own, Path::new("/proc/self/ns/net"));
+async fn tear_down_node(lab: &Lab, node: &Machine) -> anyhow::Result<()> {
+    let node_namespace = skiff_lab::netns::path(&node.namespace);
+    let is_inside = skiff_files::is_same_place(&node_namespace, Path::new("/proc/self/ns/net"));
     anyhow::ensure!(is_inside, "this command is for {}'s own network namespace", node.name);
     let data_dir = lab.plan.data_dir(node);
     let docker_socket = lab.plan.docker_socket(node);
-    super::down::run_with(DownArgs { data_dir, docker_socket, purge: false }, true).await
+    super::down::run_without_summary(DownArgs { data_dir, docker_socket, purge: false }, true).await
 }
 
 /// The machines of a command line, each once.
-fn named(lab: &Lab, machines: &Machines) -> anyhow::Result<Vec<Machine>> {
+fn look_up_machines(lab: &Lab, machines: &Machines) -> anyhow::Result<Vec<Machine>> {
     let mut seen = std::collections::BTreeSet::new();
     let names = machines.names.iter().filter(|name| seen.insert(*name));
     names.map(|name| Ok(lab.machine(name)?.clone())).collect()
@@ -182,7 +205,11 @@ fn named(lab: &Lab, machines: &Machines) -> anyhow::Result<Vec<Machine>> {
 
 /// Replaces this process by the command, which so has the terminal, signals and
 /// exit code.
-fn exec(lab: &Lab, name: &str, command: &[std::ffi::OsString]) -> anyhow::Result<ExitCode> {
+fn exec_on_machine(
+    lab: &Lab,
+    name: &str,
+    command: &[std::ffi::OsString],
+) -> anyhow::Result<ExitCode> {
     let machine = lab.machine(name)?;
     let Some((program, arguments)) = command.split_first() else { bail!("no command given") };
     let error = lab.command(machine, Path::new(program))?.args(arguments).exec();

@@ -9,49 +9,49 @@ use skiff_api::untyped::{Place as _, text};
 use skiff_lab::{Lab, process};
 use tokio::time::sleep;
 
-use super::forwards::{self, Forward};
+use super::forwards::{self, PortForward};
 use super::{conflicts, front, masters};
-use crate::ports::{Front, Request};
+use crate::ports::{FrontProxyClient, Request};
 use crate::skiff::args::lab::OpenArgs;
-use crate::skiffctl::shared::output::columns;
+use crate::skiffctl::shared::output::align_columns;
 
 /// The spellings of each kind, and the path of its objects.
-const KINDS: [([&str; 3], &str); 3] = [
+const OPENABLE_KINDS: [([&str; 3], &str); 3] = [
     (["service", "services", "svc"], "/api/v1/services"),
     (["ingress", "ingresses", "ing"], "/apis/networking.k8s.io/v1/ingresses"),
     (["gateway", "gateways", "gtw"], "/apis/gateway.networking.k8s.io/v1/gateways"),
 ];
-const ROUTES: &str = "/apis/gateway.networking.k8s.io/v1/httproutes";
+const HTTP_ROUTES_PATH: &str = "/apis/gateway.networking.k8s.io/v1/httproutes";
 /// Time for the gateway's pods or the dashboard to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-struct Object {
+struct OpenableObject {
     kind: &'static str,
     namespace: String,
     name: String,
     /// Empty until the gateway serves an Ingress or Gateway.
-    forwards: Vec<Forward>,
+    forwards: Vec<PortForward>,
 }
 
 pub(super) async fn open(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
-    let client = masters::need_api(lab).await?;
-    args.port.into_iter().for_each(crate::published::warn_if_hidden);
+    let client = masters::wait_for_healthy_api(lab).await?;
+    args.port.into_iter().for_each(crate::published::warn_if_unpublished);
     let objects = match args.name.join("/").as_str() {
-        "dashboard" => return dashboard(lab, args).await,
+        "dashboard" => return open_dashboard(lab, args).await,
         "" if args.name.is_empty() => {
-            let mut all = objects(&client).await?;
-            all.retain(|it| match &args.namespace {
-                Some(namespace) => it.namespace == *namespace,
-                None => it.namespace != "kube-system" && it.name != "kubernetes",
+            let mut all = list_openable_objects(&client).await?;
+            all.retain(|object| match &args.namespace {
+                Some(namespace) => object.namespace == *namespace,
+                None => object.namespace != "kube-system" && object.name != "kubernetes",
             });
             all
         }
-        name => vec![served(&client, name, args.namespace.as_deref()).await?],
+        name => vec![wait_for_served_object(&client, name, args.namespace.as_deref()).await?],
     };
     ensure!(lab.nodes().count() > 0, "only real nodes serve Services; run `skiff lab add node`");
     warn_of_conflicts(&client, &objects).await?;
-    let mut rows = open_ports(front::ensure(lab).await?, objects, args.port).await?;
+    let mut rows = open_ports(front::ensure_running(lab).await?, objects, args.port).await?;
     if args.url || (rows.len() == 1 && !args.name.is_empty()) {
         rows.iter().filter(|row| !row[2].is_empty()).for_each(|row| println!("{}", row[3]));
     } else if rows.is_empty() {
@@ -60,39 +60,47 @@ pub(super) async fn open(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
         eprintln!("{none}");
     } else {
         rows.insert(0, ["NAMESPACE", "NAME", "IN THE LAB", "ON THE HOST"].map(Into::into).into());
-        print!("{}", columns(&rows));
+        print!("{}", align_columns(&rows));
     }
     Ok(())
 }
 
 pub(super) async fn close(lab: &Lab) -> anyhow::Result<()> {
     lab.stop_on_host("dashboard")?;
-    if !front::runs(lab) {
+    if !front::is_running(lab) {
         // Its port may lead to another lab by now.
-        let file = lab.plan.dir.join(front::FILE);
+        let file = lab.plan.dir.join(front::PORTS_FILE);
         return skiff_files::remove_tree(&file)
             .with_context(|| format!("cannot remove {}", file.display()));
     }
-    front::ensure(lab).await?.ask(&Request::Close).await.map(drop)
+    front::ensure_running(lab).await?.send_request(&Request::Close).await.map(drop)
 }
 
 /// Tells if the address of an Ingress shows another application, as when a class shares a host.
-async fn warn_of_conflicts(client: &Client, shown: &[Object]) -> anyhow::Result<()> {
-    let shown = Vec::from_iter(shown.iter().filter(|it| it.kind == "ingress"));
+async fn warn_of_conflicts(client: &Client, shown: &[OpenableObject]) -> anyhow::Result<()> {
+    let shown = Vec::from_iter(shown.iter().filter(|object| object.kind == "ingress"));
     if shown.is_empty() {
         return Ok(());
     }
     let mut objects = Vec::new();
     for (kind, plural) in [("Ingress", "ingresses"), ("IngressClass", "ingressclasses")] {
-        for mut object in list(client, &format!("/apis/networking.k8s.io/v1/{plural}")).await? {
+        for mut object in
+            list_or_empty(client, &format!("/apis/networking.k8s.io/v1/{plural}")).await?
+        {
             object.put(&["apiVersion"], "networking.k8s.io/v1");
             object.put(&["kind"], kind);
             objects.push(object);
         }
     }
-    let events = format!("/api/v1/events?fieldSelector=reason%3D{}", conflicts::REASON);
-    for (loser, cause) in conflicts::find(objects, &list(client, &events).await?) {
-        if shown.iter().any(|it| it.namespace == loser.namespace && it.name == loser.name) {
+    let events =
+        format!("/api/v1/events?fieldSelector=reason%3D{}", conflicts::PATH_CONFLICT_REASON);
+    for (loser, cause) in
+        conflicts::find_path_conflicts(objects, &list_or_empty(client, &events).await?)
+    {
+        if shown
+            .iter()
+            .any(|object| object.namespace == loser.namespace && object.name == loser.name)
+        {
             eprintln!(
                 "warning: another application answers for {loser}: {cause}; give each its own host"
             );
@@ -103,20 +111,20 @@ async fn warn_of_conflicts(client: &Client, shown: &[Object]) -> anyhow::Result<
 
 /// Returns the rows of the table. The first address gets the `wanted` port.
 async fn open_ports(
-    front: Front,
-    objects: Vec<Object>,
+    front: FrontProxyClient,
+    objects: Vec<OpenableObject>,
     mut wanted: Option<u16>,
 ) -> anyhow::Result<Vec<Vec<String>>> {
     let mut rows = Vec::new();
     let is_alone = objects.len() == 1;
-    for Object { kind, namespace, name, forwards } in objects {
+    for OpenableObject { kind, namespace, name, forwards } in objects {
         let mut row =
             |label, url| rows.push(vec![namespace.clone(), format!("{kind}/{name}"), label, url]);
         if forwards.is_empty() {
             row(String::new(), "<no address>".to_owned());
         }
-        for Forward { label, scheme, target } in forwards {
-            match front.ask(&Request::Open(target, wanted.take())).await {
+        for PortForward { label, scheme, target } in forwards {
+            match front.send_request(&Request::Open(target, wanted.take())).await {
                 Ok(port) => row(label, format!("{scheme}127.0.0.1:{port}")),
                 Err(error) if is_alone => bail!("cannot open {kind}/{name}: {error:#}"),
                 Err(error) => row(String::new(), format!("<{error}>")),
@@ -127,10 +135,14 @@ async fn open_ports(
 }
 
 /// Finds an object, and waits for the gateway's pods, which start with the first that needs them.
-async fn served(client: &Client, name: &str, namespace: Option<&str>) -> anyhow::Result<Object> {
+async fn wait_for_served_object(
+    client: &Client,
+    name: &str,
+    namespace: Option<&str>,
+) -> anyhow::Result<OpenableObject> {
     let began = Instant::now();
     loop {
-        let object = choose(objects(client).await?, name, namespace)?;
+        let object = choose_object(list_openable_objects(client).await?, name, namespace)?;
         if !object.forwards.is_empty() {
             return Ok(object);
         }
@@ -143,56 +155,67 @@ async fn served(client: &Client, name: &str, namespace: Option<&str>) -> anyhow:
             began.elapsed() < START_TIMEOUT,
             "{name} gets no address for TCP; see `skiffctl describe {named}`"
         );
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Picks `[KIND/]NAME`. Services go first, and so does `default` among several namespaces.
-fn choose(mut all: Vec<Object>, wanted: &str, namespace: Option<&str>) -> anyhow::Result<Object> {
+fn choose_object(
+    mut all: Vec<OpenableObject>,
+    wanted: &str,
+    namespace: Option<&str>,
+) -> anyhow::Result<OpenableObject> {
     let mut name = wanted;
-    if let Some((kind, rest)) = wanted.split_once('/') {
-        let known = KINDS.iter().find(|(names, _)| names.contains(&&*kind.to_lowercase()));
+    if let Some((kind, object_name)) = wanted.split_once('/') {
+        let known = OPENABLE_KINDS.iter().find(|(names, _)| names.contains(&&*kind.to_lowercase()));
         let (names, _) = known.with_context(|| {
             format!("{wanted} is no service, ingress or gateway; `skiffctl expose {wanted} --port=80` makes a Service")
         })?;
-        all.retain(|it| it.kind == names[0]);
-        name = rest;
+        all.retain(|object| object.kind == names[0]);
+        name = object_name;
     }
-    all.retain(|it| it.name == name);
-    let mut homes = Vec::from_iter(all.iter().map(|it| it.namespace.clone()));
-    homes.sort();
-    homes.dedup();
-    let namespace = match &homes[..] {
+    all.retain(|object| object.name == name);
+    let mut namespaces = Vec::from_iter(all.iter().map(|object| object.namespace.clone()));
+    namespaces.sort();
+    namespaces.dedup();
+    let namespace = match &namespaces[..] {
         [] => bail!("the lab has no {wanted:?} to open; `skiff lab open` lists what it has"),
         [only] => namespace.unwrap_or(only),
         _ => namespace.unwrap_or("default"),
     };
-    all.into_iter().find(|it| it.namespace == namespace).with_context(|| {
-        format!("{wanted} is not in the namespace {namespace}; use -n {}", homes.join(" or -n "))
+    all.into_iter().find(|object| object.namespace == namespace).with_context(|| {
+        format!(
+            "{wanted} is not in the namespace {namespace}; use -n {}",
+            namespaces.join(" or -n ")
+        )
     })
 }
 
-async fn objects(client: &Client) -> anyhow::Result<Vec<Object>> {
-    let routes = list(client, ROUTES).await?;
+async fn list_openable_objects(client: &Client) -> anyhow::Result<Vec<OpenableObject>> {
+    let routes = list_or_empty(client, HTTP_ROUTES_PATH).await?;
     let mut objects = Vec::new();
-    for ([kind, ..], path) in KINDS {
-        for object in list(client, path).await? {
+    for ([kind, ..], path) in OPENABLE_KINDS {
+        for object in list_or_empty(client, path).await? {
             let has = |pointer| object.pointer(pointer).is_some();
             let forwards = match kind {
-                "service" => forwards::of_service(&object),
-                "ingress" if has("/status/loadBalancer/ingress/0") => forwards::of_ingress(&object),
-                "gateway" if has("/status/addresses/0") => forwards::of_gateway(&object, &routes),
+                "service" => forwards::plan_for_service(&object),
+                "ingress" if has("/status/loadBalancer/ingress/0") => {
+                    forwards::plan_for_ingress(&object)
+                }
+                "gateway" if has("/status/addresses/0") => {
+                    forwards::plan_for_gateway(&object, &routes)
+                }
                 _ => Vec::new(),
             };
             let [namespace, name] =
-                ["namespace", "name"].map(|it| text(&object["metadata"][it]).into());
-            objects.push(Object { kind, namespace, name, forwards });
+                ["namespace", "name"].map(|field| text(&object["metadata"][field]).into());
+            objects.push(OpenableObject { kind, namespace, name, forwards });
         }
     }
     Ok(objects)
 }
 
-async fn list(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
+async fn list_or_empty(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
     match client.request::<Value>(http::Request::get(path).body(Vec::new())?).await {
         // Users may delete the definitions of the Gateway API.
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
@@ -201,12 +224,12 @@ async fn list(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Keeps `skiffctl dashboard` running. Its log has the address with the token, and so is private.
-async fn dashboard(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
+async fn open_dashboard(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
     let [log, pid_file] = ["dashboard.log", "dashboard.pid"].map(|file| lab.plan.dir.join(file));
     if process::running(&pid_file).is_none() || args.port.is_some() || args.namespace.is_some() {
         lab.stop_on_host("dashboard")?;
         skiff_files::replace(&log, b"", skiff_files::Access::Private)?;
-        let mut command = masters::skiffctl(lab)?;
+        let mut command = masters::admin_skiffctl_command(lab)?;
         command.args(["dashboard", "--url", "--port", &args.port.unwrap_or(0).to_string()]);
         command.args(args.namespace.iter().map(|namespace| format!("--namespace={namespace}")));
         process::start(command, &log, &pid_file).context("cannot start the dashboard")?;
@@ -222,6 +245,6 @@ async fn dashboard(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
             eprintln!("{risk}");
             return Ok(());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -14,17 +14,17 @@ use skiff_agent::runtime::docker::Docker;
 use skiff_agent::runtime::{Container, Runtime, RuntimeError, labels};
 use skiff_lab::{Lab, Machine};
 
-const FROZEN: &str = "frozen";
+const FROZEN_MARKER_FILE: &str = "frozen";
 
 /// Waits until no other command changes the lab, and keeps them out while the file is open.
-pub(super) fn lock(dir: &Path, program: &Path) -> anyhow::Result<File> {
+pub(super) fn lock_lab(dir: &Path, program: &Path) -> anyhow::Result<File> {
     let file = File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
     if let Err(TryLockError::WouldBlock) = file.try_lock() {
         eprintln!("skiff: waiting for another command that changes this lab");
     }
     file.lock().with_context(|| format!("cannot lock {}", dir.display()))?;
     if let Ok(lab) = Lab::open(dir, program)
-        && dir.join(FROZEN).exists()
+        && dir.join(FROZEN_MARKER_FILE).exists()
         && let Err(error) = crate::skiff::block_on(thaw(&lab))
     {
         eprintln!("warning: an interrupted save may have left containers paused: {error:#}");
@@ -35,22 +35,28 @@ pub(super) fn lock(dir: &Path, program: &Path) -> anyhow::Result<File> {
 /// `lab kill --power`. The network goes first, so that no peer sees a connection close.
 ///
 /// Volumes in memory are lost. Commands that `lab exec` has started keep running.
-pub(super) async fn cut(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
+pub(super) async fn cut_power(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
     machines.iter().try_for_each(|machine| lab.set_power(machine, false))?;
     machines.iter().try_for_each(|machine| lab.kill(machine))?;
     for node in machines.iter().filter(|machine| lab.is_node(machine)) {
-        // Docker finishes the starts that the agent has asked for, hence the repetition.
-        while on_containers(lab, node, async |docker, it| docker.kill(&it.id, "SIGKILL").await)
-            .await?
-            > 0
-        {}
+        // Docker still completes the starts that the agent has requested, so repeat until no
+        // container is running.
+        loop {
+            let killed = for_each_running_container(lab, node, async |docker, container| {
+                docker.kill(&container.id, "SIGKILL").await
+            })
+            .await?;
+            if killed == 0 {
+                break;
+            }
+        }
         lab.clear_memory(node)?;
     }
     Ok(())
 }
 
 /// Does `work` while nothing writes to the machines' data. The caller has the lab's lock.
-pub(super) async fn frozen<T>(lab: &Lab, work: impl FnOnce() -> T) -> anyhow::Result<T> {
+pub(super) async fn run_while_frozen<T>(lab: &Lab, work: impl FnOnce() -> T) -> anyhow::Result<T> {
     let mut rescuer = Command::new(std::env::current_exe()?);
     rescuer.args(["lab", "thaw", "--dir"]).arg(&lab.plan.dir).process_group(0);
     let mut rescuer =
@@ -62,51 +68,58 @@ pub(super) async fn frozen<T>(lab: &Lab, work: impl FnOnce() -> T) -> anyhow::Re
 }
 
 async fn freeze(lab: &Lab) -> anyhow::Result<()> {
-    File::create(lab.plan.dir.join(FROZEN)).context("cannot write in the lab's directory")?;
+    File::create(lab.plan.dir.join(FROZEN_MARKER_FILE))
+        .context("cannot write in the lab's directory")?;
     // Agents stop before their containers and go on after them, so that no probe fails.
     lab.plan.machines.iter().try_for_each(|machine| lab.set_frozen(machine, true))?;
-    set_paused(lab, true).await
+    set_containers_paused(lab, true).await
 }
 
 async fn thaw(lab: &Lab) -> anyhow::Result<()> {
-    let unpaused = set_paused(lab, false).await;
+    let unpaused = set_containers_paused(lab, false).await;
     lab.plan.machines.iter().rev().try_for_each(|machine| lab.set_frozen(machine, false))?;
     unpaused?;
-    Ok(skiff_files::remove_tree(&lab.plan.dir.join(FROZEN))?)
+    Ok(skiff_files::remove_tree(&lab.plan.dir.join(FROZEN_MARKER_FILE))?)
 }
 
 /// Only volumes need paused containers, but a shared volume has writers on every node.
-async fn set_paused(lab: &Lab, paused: bool) -> anyhow::Result<()> {
-    if lab.nodes().all(|node| volumes(lab, node).is_empty()) {
+async fn set_containers_paused(lab: &Lab, paused: bool) -> anyhow::Result<()> {
+    if lab.nodes().all(|node| volume_names_on_node(lab, node).is_empty()) {
         return Ok(());
     }
-    let change = async |docker: &Docker, it: &Container| match it.label(labels::CONTAINER) {
-        labels::SANDBOX => Ok(()),
-        _ => docker.set_paused(&it.id, paused).await,
-    };
-    let results = join_all(lab.nodes().map(|node| on_containers(lab, node, &change))).await;
+    let change =
+        async |docker: &Docker, container: &Container| match container.label(labels::CONTAINER) {
+            labels::SANDBOX => Ok(()),
+            _ => docker.set_paused(&container.id, paused).await,
+        };
+    let results =
+        join_all(lab.nodes().map(|node| for_each_running_container(lab, node, &change))).await;
     results.into_iter().try_for_each(|result| result.map(drop))
 }
 
 /// The names of the volumes whose files a node has.
-pub(super) fn volumes(lab: &Lab, node: &Machine) -> std::collections::BTreeSet<String> {
+pub(super) fn volume_names_on_node(
+    lab: &Lab,
+    node: &Machine,
+) -> std::collections::BTreeSet<String> {
     let files = std::fs::read_dir(lab.plan.data_dir(node).join("volumes")).into_iter().flatten();
     let names =
-        files.flatten().filter_map(|it| Some(it.path().file_prefix()?.to_str()?.to_owned()));
+        files.flatten().filter_map(|entry| Some(entry.path().file_prefix()?.to_str()?.to_owned()));
     names.filter(|name| !name.starts_with('.')).collect()
 }
 
 /// Acts on all running containers of a node at once, and returns their number.
-async fn on_containers(
+async fn for_each_running_container(
     lab: &Lab,
     node: &Machine,
     act: impl AsyncFn(&Docker, &Container) -> Result<(), RuntimeError>,
 ) -> anyhow::Result<usize> {
     let docker = Docker::new(lab.plan.docker_socket(node));
-    let own = labels::of_node(&skiff_agent::instance_of(&lab.plan.data_dir(node)), &node.name);
-    let whose = || format!("Docker fails for the containers of {}", node.name);
-    let running = docker.running(&own).await.with_context(whose)?;
+    let node_labels =
+        labels::of_node(&skiff_agent::instance_of(&lab.plan.data_dir(node)), &node.name);
+    let error_context = || format!("Docker fails for the containers of {}", node.name);
+    let running = docker.running(&node_labels).await.with_context(error_context)?;
     let results = join_all(running.iter().map(|container| act(&docker, container))).await;
-    results.into_iter().collect::<Result<(), _>>().with_context(whose)?;
+    results.into_iter().collect::<Result<(), _>>().with_context(error_context)?;
     Ok(running.len())
 }

@@ -16,21 +16,21 @@ use skiff_api::pod::{is_terminal, node_name};
 use skiff_client::Api;
 use skiff_lab::{Lab, Machine, Role};
 
-use super::masters::{self, is_at, need_api, serving};
+use super::masters::{self, is_member_on_machine, serving_master_names, wait_for_healthy_api};
 use super::{front, power, slow, up};
-use crate::skiff::access::tolerate;
+use crate::skiff::access::ignore_status_code;
 use crate::skiff::commands::{member, user};
 
 /// Flags of `skiffctl drain`. A class does not wait for programs that ignore SIGTERM.
-const DRAIN: &str =
+const DRAIN_FLAGS: &str =
     "--ignore-daemonsets --delete-emptydir-data --force --grace-period=5 --timeout=60s";
 /// Time for which the removal of a master is repeated.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<()> {
-    need_api(&lab).await?;
+    wait_for_healthy_api(&lab).await?;
     if role == Role::Master {
-        let serving = serving(&lab)?;
+        let serving = serving_master_names(&lab)?;
         for Machine { name, .. } in lab.plan.masters() {
             ensure!(
                 serving.contains(name),
@@ -49,30 +49,30 @@ pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<
     added.iter().for_each(|machine| println!("skiff: {} joined the lab", machine.name));
     eprintln!("skiff: added {} to the lab in {}", names.join(", "), lab.plan.dir.display());
     if role == Role::Master {
-        follow_masters(&lab).await?;
-        warn_if_even(&lab);
+        propagate_master_list(&lab).await?;
+        warn_if_even_master_count(&lab);
     }
     Ok(())
 }
 
 pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> anyhow::Result<()> {
-    let stays = lab.plan.masters().any(|master| !machines.contains(master));
+    let keeps_a_master = lab.plan.masters().any(|master| !machines.contains(master));
     ensure!(
-        stays,
+        keeps_a_master,
         "a lab needs a master; `skiff lab down` removes the whole lab, and erases its volumes"
     );
     for machine in machines.iter().filter(|_| !force) {
         need_no_volumes(&lab, machine)?;
     }
     if !force && stdin().is_terminal() && stderr().is_terminal() {
-        confirm_loss(&need_api(&lab).await?, machines).await?;
+        confirm_loss_of_pods(&wait_for_healthy_api(&lab).await?, machines).await?;
     }
     for machine in machines {
-        let client = need_api(&lab).await?;
+        let client = wait_for_healthy_api(&lab).await?;
         eprintln!("skiff: removing {} from the lab in {}", machine.name, lab.plan.dir.display());
         if machine.role == Role::Master && lab.is_node(machine) {
             // A refusal must come before the drain.
-            dispensable_member(&lab, machine).await?;
+            removable_member_id(&lab, machine).await?;
         }
         if !force {
             drain(&lab, &client, machine).await?;
@@ -81,26 +81,26 @@ pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> a
         if machine.role == Role::Master {
             leave_group(&lab, machine).await?;
         } else {
-            power::cut(&lab, std::slice::from_ref(machine)).await?;
+            power::cut_power(&lab, std::slice::from_ref(machine)).await?;
             delete_nodes(&client, machine).await?;
         }
         lab.remove_machine(machine)?;
         println!("skiff: {} is removed", machine.name);
         if machine.role == Role::Master {
-            follow_masters(&lab).await?;
+            propagate_master_list(&lab).await?;
             if lab.is_node(machine) {
-                delete_nodes(&need_api(&lab).await?, machine).await?;
+                delete_nodes(&wait_for_healthy_api(&lab).await?, machine).await?;
             }
         }
     }
     if machines.iter().any(|machine| machine.role == Role::Master) {
-        warn_if_even(&lab);
+        warn_if_even_master_count(&lab);
     }
     Ok(())
 }
 
 /// Asks before pods of users go for good. Scripts are not asked, and get the drain's warning.
-async fn confirm_loss(client: &Client, machines: &[Machine]) -> anyhow::Result<()> {
+async fn confirm_loss_of_pods(client: &Client, machines: &[Machine]) -> anyhow::Result<()> {
     let users = user::user_namespaces(client).await?;
     let pods = Api::<Pod>::all(client.clone()).list(&ListParams::default()).await?;
     let lost = pods.iter().filter(|pod| {
@@ -109,7 +109,7 @@ async fn confirm_loss(client: &Client, machines: &[Machine]) -> anyhow::Result<(
             && controller_of(pod.owner_references()).is_none()
             && !is_terminal(pod)
     });
-    let lost = Vec::from_iter(lost.map(super::states::key)).join(", ");
+    let lost = Vec::from_iter(lost.map(super::states::pod_key)).join(", ");
     if lost.is_empty() {
         return Ok(());
     }
@@ -122,7 +122,7 @@ async fn confirm_loss(client: &Client, machines: &[Machine]) -> anyhow::Result<(
 
 fn need_no_volumes(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     let name = &machine.name;
-    let volumes = Vec::from_iter(power::volumes(lab, machine));
+    let volumes = Vec::from_iter(power::volume_names_on_node(lab, machine));
     ensure!(
         volumes.is_empty(),
         "{name} has the files of the volumes {}; move them with `skiffctl volume move --from {name}`, or lose them with --force",
@@ -136,41 +136,43 @@ async fn leave_group(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
         let is_last = began.elapsed() > LEAVE_TIMEOUT;
-        match ask_to_leave(lab, master).await {
+        match request_member_removal(lab, master).await {
             Err(_) if !is_last => tokio::time::sleep(Duration::from_millis(150)).await,
-            left => return left,
+            result => return result,
         }
     }
 }
 
-async fn ask_to_leave(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
-    let Some(id) = dispensable_member(lab, master).await? else { return Ok(()) };
+async fn request_member_removal(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
+    let Some(id) = removable_member_id(lab, master).await? else { return Ok(()) };
     member::remove(&lab.plan.dir, id)
         .await
         .with_context(|| format!("cannot remove {}", master.name))
 }
 
 /// The id of a master that is still a member. Fails if the others would have no quorum.
-async fn dispensable_member(lab: &Lab, master: &Machine) -> anyhow::Result<Option<u64>> {
+async fn removable_member_id(lab: &Lab, master: &Machine) -> anyhow::Result<Option<u64>> {
     let name = &master.name;
-    let members = member::group(&lab.plan.dir).await?.members;
-    let Some(member) = members.iter().find(|member| is_at(member, master)) else { return Ok(None) };
+    let members = member::fetch_raft_group(&lab.plan.dir).await?.members;
+    let Some(member) = members.iter().find(|member| is_member_on_machine(member, master)) else {
+        return Ok(None);
+    };
     let voters = members.iter().filter(|other| other.voter && other.id != member.id).count();
     ensure!(
-        serving(lab)?.iter().filter(|other| *other != name).count() > voters / 2,
+        serving_master_names(lab)?.iter().filter(|other| *other != name).count() > voters / 2,
         "without {name} the masters would have no quorum; first start or remove those that are down"
     );
     Ok(Some(member.id))
 }
 
 /// Tells the processes that know the masters only from the plan, and waits for a leader.
-async fn follow_masters(lab: &Lab) -> anyhow::Result<()> {
-    front::ensure(lab).await?;
+async fn propagate_master_list(lab: &Lab) -> anyhow::Result<()> {
+    front::ensure_running(lab).await?;
     if let Some(hollow) = lab.plan.machine("hollow").filter(|hollow| lab.pid(hollow).is_some()) {
         lab.kill(hollow)?;
         lab.start(hollow, None)?;
     }
-    need_api(lab).await.map(drop)
+    wait_for_healthy_api(lab).await.map(drop)
 }
 
 /// Drains a machine that works as a node.
@@ -179,13 +181,15 @@ async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<
     let name = &machine.name;
     let runs_pods = lab.is_node(machine) && lab.pid(machine).is_some();
     if runs_pods && api.get_opt(name).await?.as_ref().is_some_and(is_ready) {
-        let runs = slow::mode(lab).await.paused.is_empty();
+        let is_unpaused = slow::fetch_slow_motion_mode(lab).await.paused.is_empty();
         ensure!(
-            runs,
+            is_unpaused,
             "a paused lab cannot drain {name}; run `skiff lab resume`, or use --force, which also erases any volumes on it"
         );
-        let drained =
-            masters::skiffctl(lab)?.args(["drain", name]).args(DRAIN.split(' ')).status()?;
+        let drained = masters::admin_skiffctl_command(lab)?
+            .args(["drain", name])
+            .args(DRAIN_FLAGS.split(' '))
+            .status()?;
         ensure!(
             drained.success(),
             "{name} is not drained, and stays cordoned; --force removes it all the same, and erases any volumes on it"
@@ -202,25 +206,26 @@ async fn delete_nodes(client: &Client, machine: &Machine) -> anyhow::Result<()> 
     let name = &machine.name;
     let all = ListParams::default();
     let mut nodes = api.list(&all).await?;
-    nodes.retain(
-        |it| if machine.role == Role::Hollow { is_hollow(it) } else { it.name_any() == *name },
-    );
+    nodes.retain(|node| match machine.role {
+        Role::Hollow => is_hollow(node),
+        _ => node.name_any() == *name,
+    });
     let at_once = DeleteParams::default().grace_period(0);
     let names = std::collections::BTreeSet::from_iter(nodes.iter().map(Node::name_any));
     for name in &names {
-        tolerate(404, api.delete(name, &at_once).await)?;
+        ignore_status_code(404, api.delete(name, &at_once).await)?;
     }
     // The garbage collector would wait 40 seconds for the node's return.
     for pod in Api::<Pod>::all(client.clone()).list(&all).await? {
         if pod.spec.iter().flat_map(|spec| &spec.node_name).any(|node| names.contains(node)) {
             let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
-            tolerate(404, pods.delete(&pod.name_any(), &at_once).await)?;
+            ignore_status_code(404, pods.delete(&pod.name_any(), &at_once).await)?;
         }
     }
     Ok(())
 }
 
-fn warn_if_even(lab: &Lab) {
+fn warn_if_even_master_count(lab: &Lab) {
     let masters = lab.plan.size().masters;
     if masters.is_multiple_of(2) {
         let quorum = masters / 2 + 1;

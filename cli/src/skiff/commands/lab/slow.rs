@@ -12,18 +12,23 @@ use skiff_observability::slow::{Mode, PATH, Progress, Step};
 use tokio::time::{sleep, timeout};
 
 use super::masters::STATUS_TIMEOUT;
-use super::step_text::Layout;
+use super::step_text::StepLayout;
 use crate::skiff::access;
 
 /// Time-out of an operation. A step waits for an action, and then for its end.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for the components to react to a step, before their next actions are listed.
-const REACTION: Duration = Duration::from_millis(150);
+const REACTION_DELAY: Duration = Duration::from_millis(150);
 
 /// Runs the operation `pause` or `resume` on `parts`, or on all.
-pub(super) async fn switch(lab: &Lab, operation: &str, parts: &[String]) -> anyhow::Result<()> {
-    let mode: Mode = post(&access::client(&lab.plan.dir)?, operation, json!(parts)).await?;
-    crate::console::advise(mode.notice().as_deref().unwrap_or("The lab runs at full speed."));
+pub(super) async fn pause_or_resume(
+    lab: &Lab,
+    operation: &str,
+    parts: &[String],
+) -> anyhow::Result<()> {
+    let mode: Mode =
+        post_operation(&access::admin_client(&lab.plan.dir)?, operation, json!(parts)).await?;
+    crate::console::print_advice(mode.notice().as_deref().unwrap_or("The lab runs at full speed."));
     Ok(())
 }
 
@@ -34,48 +39,55 @@ pub(super) async fn step(
     as_json: bool,
     is_full: bool,
 ) -> anyhow::Result<()> {
-    let client = access::client(&lab.plan.dir)?;
+    let client = access::admin_client(&lab.plan.dir)?;
     let is_terminal = stdout().is_terminal();
-    let layout = Layout {
+    let layout = StepLayout {
         is_full: is_full || !is_terminal,
         has_summaries: !is_full,
         has_colour: is_terminal && std::env::var_os("NO_COLOR").is_none(),
     };
-    let mut used = 0;
+    let mut used_lines = 0;
     for _ in 0..count {
-        let Some(step) = post::<Option<Step>>(&client, "step", Value::Null).await? else { break };
-        let text = if as_json { json!(step).to_string() } else { layout.step(&step).join("\n") };
-        used = text.lines().count();
+        let Some(step) = post_operation::<Option<Step>>(&client, "step", Value::Null).await? else {
+            break;
+        };
+        let text =
+            if as_json { json!(step).to_string() } else { layout.format_step(&step).join("\n") };
+        used_lines = text.lines().count();
         // Steps that nobody reads are not taken.
         if writeln!(stdout(), "{text}").is_err() {
             return Ok(());
         }
     }
     if !as_json {
-        sleep(REACTION).await;
-        let progress: Progress = post(&client, "progress", Value::Null).await?;
-        let _ = writeln!(stdout(), "{}", layout.waiting(&progress, used).join("\n"));
+        sleep(REACTION_DELAY).await;
+        let progress: Progress = post_operation(&client, "progress", Value::Null).await?;
+        let _ = writeln!(
+            stdout(),
+            "{}",
+            layout.format_waiting_actions(&progress, used_lines).join("\n")
+        );
     }
     Ok(())
 }
 
 /// The paused parts; none if no master answers.
-pub(super) async fn mode(lab: &Lab) -> Mode {
+pub(super) async fn fetch_slow_motion_mode(lab: &Lab) -> Mode {
     let ask = async {
         let request = http::Request::get(PATH).body(Vec::new()).ok()?;
-        access::client(&lab.plan.dir).ok()?.request(request).await.ok()
+        access::admin_client(&lab.plan.dir).ok()?.request(request).await.ok()
     };
     timeout(STATUS_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
-async fn post<T: DeserializeOwned>(
+async fn post_operation<T: DeserializeOwned>(
     client: &Client,
     operation: &str,
     input: Value,
 ) -> anyhow::Result<T> {
     let request =
         http::Request::post(format!("{PATH}/{operation}")).body(input.to_string().into())?;
-    match timeout(TIMEOUT, client.request_text(request)).await {
+    match timeout(OPERATION_TIMEOUT, client.request_text(request)).await {
         Ok(Ok(answer)) => Ok(serde_json::from_str(&answer)?),
         Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 405) => bail!(
             "an older Skiff has started this lab; `skiff lab stop` its machines, then `skiff lab up`"

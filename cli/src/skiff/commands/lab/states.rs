@@ -24,9 +24,9 @@ use tokio::time::timeout;
 
 use super::{front, power, slow, up};
 use crate::skiff::args::lab::SaveArgs;
-use crate::skiff::certificates::span;
+use crate::skiff::certificates::format_time_between;
 use crate::skiff::revocations;
-use crate::skiffctl::shared::output::columns;
+use crate::skiffctl::shared::output::align_columns;
 
 /// Time for which a reset waits for the pods that were ready.
 const PODS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,24 +39,24 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
     if args.list {
         let mut rows = vec![vec!["NAME".to_owned(), "AGE".to_owned()]];
         for (name, saved) in states.list() {
-            rows.push(vec![name, span(saved.try_into()?, Timestamp::now())]);
+            rows.push(vec![name, format_time_between(saved.try_into()?, Timestamp::now())]);
         }
-        print!("{}", columns(&rows));
+        print!("{}", align_columns(&rows));
     } else if args.delete {
         states.delete(name)?;
         println!("skiff: the state {name} is deleted");
         eprintln!("skiff: deleted a saved state of the lab in {}", dir.display());
     } else {
         need_whole(lab)?;
-        power::frozen(lab, || states.stage()).await??;
+        power::run_while_frozen(lab, || states.stage()).await??;
         states.commit(name)?;
         let seconds = began.elapsed().as_secs_f64();
-        crate::console::advise(&format!(
+        crate::console::print_advice(&format!(
             "skiff: saved in {seconds:.2}s; `skiff lab reset {name}` returns to this state, and erases newer data in volumes"
         ));
-        let way_back = format!("to return to it, run `skiff lab reset {name}`");
+        let advice = format!("to return to it, run `skiff lab reset {name}`");
         crate::console::report_if_piped(&format!(
-            "saved a state of the lab in {}; {way_back}",
+            "saved a state of the lab in {}; {advice}",
             dir.display()
         ));
         for machine in lab.plan.machines.iter().filter(|machine| lab.pid(machine).is_none()) {
@@ -72,9 +72,9 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     up::need_docker(lab)?;
     // A router that does not start must fail the reset before it begins.
     lab.connect(&[])?;
-    let later = Later::of_record(revocations::of_lab(&lab.plan.dir)?);
+    let later = Later::of_record(revocations::read_lab_revocations(&lab.plan.dir)?);
     let lab = &mut states.restore(name)?;
-    front::ensure_port(lab, None)?;
+    front::ensure_api_port(lab, None)?;
     let access = prepare_stores(lab, &later).context("cannot prepare the saved stores")?;
     for line in access.report_revoked(&lab.plan.dir) {
         eprintln!("skiff: {}", skiff_advice::complete(&line));
@@ -82,7 +82,7 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     lab.ensure_network()?;
     lab.heal()?;
     let mut client = up::start_masters(lab, &lab.plan.machines).await?;
-    let mut missing = renew_pods(lab, &client).await.context("cannot list the pods")?;
+    let mut missing = reset_pods_to_pending(lab, &client).await.context("cannot list the pods")?;
     states.finish_reset()?;
     let restarted = Timestamp::now();
     if lab.plan.masters().any(|master| lab.is_node(master)) {
@@ -91,18 +91,20 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
         client = up::start_masters(lab, &lab.plan.machines).await?;
     }
     up::start_nodes(lab, &client, &lab.plan.machines).await?;
-    let mut silent = BTreeSet::from_iter(lab.nodes().map(|node| node.name.clone()));
-    let agents_run = !slow::mode(lab).await.paused.iter().any(|part| part == "agents");
-    let back = async {
+    let mut nodes_without_heartbeat =
+        BTreeSet::from_iter(lab.nodes().map(|node| node.name.clone()));
+    let agents_run =
+        !slow::fetch_slow_motion_mode(lab).await.paused.iter().any(|part| part == "agents");
+    let recovered = async {
         if !agents_run {
             return;
         }
-        wait_for_heartbeats(client.clone(), &mut silent, restarted).await;
+        wait_for_heartbeats(client.clone(), &mut nodes_without_heartbeat, restarted).await;
         wait_for_pods(client.clone(), &mut missing).await;
     };
-    let is_late = timeout(PODS_TIMEOUT, back).await.is_err();
+    let is_late = timeout(PODS_TIMEOUT, recovered).await.is_err();
     if is_late {
-        if let Some(node) = silent.first() {
+        if let Some(node) = nodes_without_heartbeat.first() {
             bail!(
                 "{node} does not come back; its log is {}",
                 lab.log(lab.machine(node)?).display()
@@ -121,7 +123,9 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
 /// have seen the discarded changes must list again.
 fn prepare_stores(lab: &Lab, later: &Later) -> anyhow::Result<Plan> {
     let mut stores = Vec::new();
-    for dir in lab.plan.masters().map(|it| lab.plan.data_dir(it)).filter(|dir| has_store(dir)) {
+    for dir in
+        lab.plan.masters().map(|master| lab.plan.data_dir(master)).filter(|dir| has_store(dir))
+    {
         let config = StoreConfig::new(store_dir(&dir), pki::encryption_key(&dir)?);
         stores.push((config, pki::read_key_history(&pki::dir(&dir))?));
     }
@@ -135,7 +139,7 @@ fn prepare_stores(lab: &Lab, later: &Later) -> anyhow::Result<Plan> {
 
 /// Makes the nodes' pods pending again, and returns those that were ready. Their containers are
 /// gone, which the agents would count as crashes, and fail the pods that may not restart.
-async fn renew_pods(lab: &Lab, client: &Client) -> kube::Result<BTreeSet<String>> {
+async fn reset_pods_to_pending(lab: &Lab, client: &Client) -> kube::Result<BTreeSet<String>> {
     let mut pods = Api::<Pod>::all(client.clone()).list(&ListParams::default()).await?;
     pods.retain(|pod| {
         let node = pod.spec.as_ref().and_then(|spec| lab.plan.machine(spec.node_name.as_ref()?));
@@ -143,21 +147,24 @@ async fn renew_pods(lab: &Lab, client: &Client) -> kube::Result<BTreeSet<String>
     });
     let renew = async |pod: &Pod| {
         let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let of_agent = ["PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready"];
-        let kept = Vec::from_iter(conditions.filter(|it| !of_agent.contains(&&*it.type_)));
+        let agent_conditions =
+            ["PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready"];
+        let other_conditions = Vec::from_iter(
+            conditions.filter(|condition| !agent_conditions.contains(&&*condition.type_)),
+        );
         let status = Patch::Merge(json!({"status": {
-            "phase": "Pending", "conditions": kept, "startTime": null, "podIP": null, "podIPs": null,
+            "phase": "Pending", "conditions": other_conditions, "startTime": null, "podIP": null, "podIPs": null,
             "initContainerStatuses": null, "containerStatuses": null,
         }}));
         let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
         if let Err(error) =
             api.patch_status(&pod.name_any(), &PatchParams::default(), &status).await
         {
-            eprintln!("warning: pod {} counts as restarted: {error}", key(pod));
+            eprintln!("warning: pod {} counts as restarted: {error}", pod_key(pod));
         }
     };
     futures::stream::iter(&pods).for_each_concurrent(16, renew).await;
-    Ok(pods.iter().filter(|pod| is_ready(pod)).map(key).collect())
+    Ok(pods.iter().filter(|pod| is_ready(pod)).map(pod_key).collect())
 }
 
 /// Takes nodes out of `silent` as they renew their leases. Their saved conditions prove nothing.
@@ -166,7 +173,7 @@ async fn wait_for_heartbeats(client: Client, silent: &mut BTreeSet<String>, sinc
         Reflector::new(Api::<Lease>::namespaced(client, "kube-node-lease"), Default::default());
     while !silent.is_empty() {
         if let Change::Put(lease) = leases.next().await
-            && lease.spec.iter().flat_map(|spec| &spec.renew_time).any(|at| at.0 >= since)
+            && lease.spec.iter().flat_map(|spec| &spec.renew_time).any(|time| time.0 >= since)
         {
             silent.remove(&lease.name_any());
         }
@@ -175,17 +182,17 @@ async fn wait_for_heartbeats(client: Client, silent: &mut BTreeSet<String>, sinc
 
 /// Takes pods out of `missing` as they become ready, end or go.
 async fn wait_for_pods(client: Client, missing: &mut BTreeSet<String>) {
-    let mut pods = Reflector::new(Api::<Pod>::all(client), Default::default()).keyed(key);
+    let mut pods = Reflector::new(Api::<Pod>::all(client), Default::default()).keyed(pod_key);
     while !missing.is_empty() {
         match pods.next().await {
             Change::Put(pod) if !is_ready(&pod) && !is_terminal(&pod) => {}
-            Change::Put(pod) | Change::Delete(pod) => drop(missing.remove(&key(&pod))),
+            Change::Put(pod) | Change::Delete(pod) => drop(missing.remove(&pod_key(&pod))),
             Change::Listed(all) => missing.retain(|pod| all.contains(pod)),
             Change::Listing => {}
         }
     }
 }
 
-pub(super) fn key(pod: &Pod) -> String {
+pub(super) fn pod_key(pod: &Pod) -> String {
     format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any())
 }

@@ -6,7 +6,7 @@ use skiff_client::Api;
 use skiff_lab::{Lab, Machine, Role};
 use tokio::time::timeout;
 
-use super::masters::{STATUS_TIMEOUT, is_at, serving};
+use super::masters::{STATUS_TIMEOUT, is_member_on_machine, serving_master_names};
 use crate::skiff::access;
 use crate::skiff::commands::member;
 
@@ -25,7 +25,7 @@ struct Row<'a> {
 pub(super) async fn run(lab: &Lab, json: bool) -> anyhow::Result<()> {
     // Without a running master the machines are still listed.
     let nodes = timeout(STATUS_TIMEOUT, async {
-        let client = access::client(&lab.plan.dir)?;
+        let client = access::admin_client(&lab.plan.dir)?;
         anyhow::Ok(Api::<Node>::all(client).list(&Default::default()).await?)
     })
     .await;
@@ -34,11 +34,12 @@ pub(super) async fn run(lab: &Lab, json: bool) -> anyhow::Result<()> {
         nodes.iter().any(|node| node.metadata.name.as_deref() == Some(name) && is_ready(node))
     };
     let hollow = nodes.iter().filter(|node| is_hollow(node) && is_ready(node)).count();
-    let group = timeout(STATUS_TIMEOUT, member::group(&lab.plan.dir));
-    let (group, mode) = tokio::join!(group, super::slow::mode(lab));
+    let group = timeout(STATUS_TIMEOUT, member::fetch_raft_group(&lab.plan.dir));
+    let (group, mode) = tokio::join!(group, super::slow::fetch_slow_motion_mode(lab));
     let members = group.ok().and_then(Result::ok).map_or_else(Vec::new, |group| group.members);
-    let member_of = |machine: &Machine| members.iter().find(|member| is_at(member, machine));
-    let serving = serving(lab)?;
+    let member_of =
+        |machine: &Machine| members.iter().find(|member| is_member_on_machine(member, machine));
+    let serving = serving_master_names(lab)?;
     let rows: Vec<Row> = (lab.plan.machines.iter())
         .map(|machine| {
             let pid = lab.pid(machine);

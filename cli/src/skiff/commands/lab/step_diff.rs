@@ -4,7 +4,7 @@
 
 /// The summary of a new object: a label, the path of a mapping, and its keys. `*` shows all
 /// entries as `key=value`, and the items of a list have an empty key.
-const CREATED: [(&str, &str, &str); 21] = [
+const NEW_OBJECT_SUMMARY_FIELDS: [(&str, &str, &str); 21] = [
     ("owner", "metadata.ownerReferences", "kind name"),
     ("replicas", "spec", "replicas"),
     ("image", "spec.containers", "image"),
@@ -29,14 +29,14 @@ const CREATED: [(&str, &str, &str); 21] = [
 ];
 
 /// The fields and conditions of a status that are named first.
-const REPORTED: [&str; 7] =
+const PREFERRED_STATUS_FIELDS: [&str; 7] =
     ["phase", "Ready", "Available", "availableReplicas", "readyReplicas", "replicas", "podIP"];
 
 /// Number of changes that the summary of a status names.
-const FACTS: usize = 3;
+const MAX_LISTED_CHANGES: usize = 3;
 
 /// A line of a diff, with its place in the object.
-struct Line<'a> {
+struct DiffLine<'a> {
     text: &'a str,
     /// The keys above it, joined by dots.
     parent: String,
@@ -49,10 +49,10 @@ struct Line<'a> {
 }
 
 /// The changes in one phrase, if they concern only the status or annotations.
-pub(super) fn as_report(diff: &[String]) -> Option<String> {
-    let lines = parse(diff);
+pub(super) fn summarize_status_change(diff: &[String]) -> Option<String> {
+    let lines = parse_diff_lines(diff);
     let changed = Vec::from_iter(lines.iter().filter(|line| !line.text.starts_with(' ')));
-    let is_report = |line: &&Line<'_>| {
+    let is_report = |line: &&DiffLine<'_>| {
         line.section == "status"
             || line.parent.starts_with("metadata.annotations")
             || line.parent == "metadata" && matches!(line.key, "annotations" | "generation")
@@ -63,13 +63,16 @@ pub(super) fn as_report(diff: &[String]) -> Option<String> {
     let mut facts = Vec::new();
     for line in changed.iter().filter(|line| !line.value.is_empty()) {
         let is_condition = line.parent == "status.conditions" && line.key == "status";
-        let condition = lines.iter().find(|it| it.item == line.item && it.key == "type");
-        let name = condition.filter(|_| is_condition).map_or(line.key, |it| it.value);
+        let condition = lines.iter().find(|other| other.item == line.item && other.key == "type");
+        let name = condition.filter(|_| is_condition).map_or(line.key, |type_line| type_line.value);
         let is_field = matches!(line.parent.as_str(), "status" | "metadata.annotations");
         // Every status repeats the generation, so it is named only if nothing else is.
-        let rank = REPORTED.iter().position(|it| *it == name).unwrap_or(REPORTED.len());
+        let rank = PREFERRED_STATUS_FIELDS
+            .iter()
+            .position(|field| *field == name)
+            .unwrap_or(PREFERRED_STATUS_FIELDS.len());
         let rank = if name == "observedGeneration" { usize::MAX } else { rank };
-        let is_set = |it: &&Line<'_>| it.text.starts_with('+') && it.key == line.key;
+        let is_set = |other: &&DiffLine<'_>| other.text.starts_with('+') && other.key == line.key;
         if line.text.starts_with('+') && (is_field || is_condition) {
             facts.push((rank, format!("{name}={}", line.value)));
         } else if is_field && !changed.iter().any(is_set) {
@@ -80,7 +83,9 @@ pub(super) fn as_report(diff: &[String]) -> Option<String> {
     if facts.len() > 1 {
         facts.retain(|(rank, _)| *rank < usize::MAX);
     }
-    Some(Vec::from_iter(facts.into_iter().take(FACTS).map(|(_, fact)| fact)).join(", "))
+    Some(
+        Vec::from_iter(facts.into_iter().take(MAX_LISTED_CHANGES).map(|(_, fact)| fact)).join(", "),
+    )
 }
 
 /// The diff in at most `room` lines, of which the last says that it is shortened.
@@ -88,8 +93,8 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
     if diff.len() <= room {
         return diff.to_vec();
     }
-    let mut lines = parse(diff);
-    let mut short = summary(&lines);
+    let mut lines = parse_diff_lines(diff);
+    let mut short = summarize_new_object(&lines);
     if short.is_empty() {
         // In a change, annotations and the generation would hide the decision.
         let is_change = lines.iter().all(|line| line.section != "kind");
@@ -102,8 +107,9 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
 }
 
 /// The whole diff, after the summary that [`shorten`] gives in its place.
-pub(super) fn after_summary(diff: &[String], room: usize) -> Vec<String> {
-    let mut lines = if diff.len() > room { summary(&parse(diff)) } else { Vec::new() };
+pub(super) fn summary_and_full_diff(diff: &[String], room: usize) -> Vec<String> {
+    let mut lines =
+        if diff.len() > room { summarize_new_object(&parse_diff_lines(diff)) } else { Vec::new() };
     if !lines.is_empty() {
         lines.push(format!("(all {} lines follow)", diff.len()));
     }
@@ -111,12 +117,12 @@ pub(super) fn after_summary(diff: &[String], room: usize) -> Vec<String> {
 }
 
 /// Only a new object has a summary.
-fn summary(lines: &[Line<'_>]) -> Vec<String> {
+fn summarize_new_object(lines: &[DiffLine<'_>]) -> Vec<String> {
     let mut summary = Vec::new();
     if !lines.iter().any(|line| line.text.starts_with("+ kind: ")) {
         return summary;
     }
-    for (label, parent, keys) in CREATED {
+    for (label, parent, keys) in NEW_OBJECT_SUMMARY_FIELDS {
         let entries = lines.iter().filter(|line| line.parent == parent && !line.value.is_empty());
         let values = Vec::from_iter(entries.filter_map(|line| match keys {
             // The text of a block follows in other lines.
@@ -125,16 +131,16 @@ fn summary(lines: &[Line<'_>]) -> Vec<String> {
             _ => keys.split(' ').any(|key| key == line.key).then(|| line.value.to_owned()),
         }));
         if !values.is_empty() {
-            let joint = if keys.contains(' ') { " " } else { ", " };
-            summary.push(format!("+ {label}: {}", values.join(joint)));
+            let separator = if keys.contains(' ') { " " } else { ", " };
+            summary.push(format!("+ {label}: {}", values.join(separator)));
         }
     }
     summary
 }
 
-fn parse(diff: &[String]) -> Vec<Line<'_>> {
+fn parse_diff_lines(diff: &[String]) -> Vec<DiffLine<'_>> {
     // The keys above the line, with their columns.
-    let mut open: Vec<(usize, &str)> = Vec::new();
+    let mut enclosing_keys: Vec<(usize, &str)> = Vec::new();
     let mut lines = Vec::new();
     let mut item = 0;
     for text in diff {
@@ -149,13 +155,13 @@ fn parse(diff: &[String]) -> Vec<Line<'_>> {
         };
         // An empty line belongs to a block of text.
         if !entry.is_empty() {
-            open.retain(|(above, _)| *above < column);
+            enclosing_keys.retain(|(above, _)| *above < column);
         }
-        let parent = Vec::from_iter(open.iter().map(|(_, key)| *key)).join(".");
-        let section = open.first().map_or(key, |(_, top)| *top);
+        let parent = Vec::from_iter(enclosing_keys.iter().map(|(_, key)| *key)).join(".");
+        let section = enclosing_keys.first().map_or(key, |(_, top)| *top);
         let value = value.trim_matches(['"', '\'']);
-        lines.push(Line { text, parent, section, key, value, item });
-        open.push((column, key));
+        lines.push(DiffLine { text, parent, section, key, value, item });
+        enclosing_keys.push((column, key));
     }
     lines
 }
@@ -184,25 +190,25 @@ mod tests {
             (json!({"spec": {"replicas": 1}}), json!({"spec": {"replicas": 2}}), None),
         ];
         for (old, new, expected) in cases {
-            assert_eq!(as_report(&between(&old, &new)).as_deref(), expected, "{new}");
+            assert_eq!(summarize_status_change(&between(&old, &new)).as_deref(), expected, "{new}");
         }
-        assert_eq!(as_report(&["+ address 10.244.0.2".into()]), None);
+        assert_eq!(summarize_status_change(&["+ address 10.244.0.2".into()]), None);
     }
 
     #[test]
     fn a_long_diff_keeps_the_fields_that_teach() {
-        let set = |replicas: u8| {
+        let replica_set = |replicas: u8| {
             let owners = json!([{"kind": "Deployment", "name": "web", "controller": true}]);
             let pod = json!({"containers": [{"name": "a", "image": "nginx"}]});
             json!({"kind": "ReplicaSet",
                 "metadata": {"generation": replicas, "labels": {"app": "web"}, "ownerReferences": owners},
                 "spec": {"replicas": replicas, "template": {"spec": pod}}})
         };
-        let created = shorten(&between(&Value::Null, &set(1)), 6);
+        let created = shorten(&between(&Value::Null, &replica_set(1)), 6);
         let summary = "+ owner: Deployment web|+ replicas: 1|+ image: nginx|+ labels: app=web";
         assert_eq!(created[..4].join("|"), summary);
         assert!(created[4].contains("--full"));
-        let scaled = between(&set(1), &set(2));
+        let scaled = between(&replica_set(1), &replica_set(2));
         assert_eq!(shorten(&scaled, 6), scaled);
         assert_eq!(shorten(&scaled, 4)[..3].join("|"), "  spec:|-   replicas: 1|+   replicas: 2");
     }

@@ -5,16 +5,16 @@ use skiff_observability::slow::{Progress, SCHEDULER, Step};
 use super::step_diff;
 
 /// Columns of a screen.
-const WIDTH: usize = 80;
+const SCREEN_WIDTH: usize = 80;
 /// Lines of a screen, without those of the command and of the next prompt.
-const HEIGHT: usize = 22;
+const SCREEN_HEIGHT: usize = 22;
 /// Greatest number of lines for a step. The rest of the screen is for the waiting actions.
-const STEP_LINES: usize = 17;
+const MAX_STEP_LINES: usize = 17;
 /// Greatest numbers of lines for parts of a step.
-const SAW_LINES: usize = 6;
-const DIFF_LINES: usize = 9;
+const MAX_SAW_LINES: usize = 6;
+const MAX_DIFF_LINES: usize = 9;
 /// Columns of a label such as `saw`, with its indentation.
-const LABEL: usize = 9;
+const LABEL_WIDTH: usize = 9;
 
 /// Codes of styles in a terminal.
 const PLAIN: u8 = 0;
@@ -24,7 +24,7 @@ const GREEN: u8 = 32;
 
 /// The options of the output.
 #[derive(Clone, Copy)]
-pub(super) struct Layout {
+pub(super) struct StepLayout {
     /// Nothing is shortened or wrapped.
     pub(super) is_full: bool,
     /// A status report and a new object are summed up: in place of their lines, or before them
@@ -33,53 +33,55 @@ pub(super) struct Layout {
     pub(super) has_colour: bool,
 }
 
-impl Layout {
+impl StepLayout {
     /// The lines of a step: its explanation, and then its change.
-    pub(super) fn step(self, step: &Step) -> Vec<String> {
+    pub(super) fn format_step(self, step: &Step) -> Vec<String> {
         let mut title = format!("Step {}: {} {}", step.number, step.actor, step.action);
         // The scheduler reports a status when no node fits, and its reasons are the lesson.
         let is_routine = step.finished && step.error.is_none() && step.part != SCHEDULER;
-        let report = step_diff::as_report(&step.diff).filter(|_| is_routine && self.has_summaries);
+        let report = step_diff::summarize_status_change(&step.diff)
+            .filter(|_| is_routine && self.has_summaries);
         if let Some(facts) = report.as_ref().filter(|facts| !facts.is_empty()) {
             title = format!("{title}: {facts}");
         }
-        let title = self.wrap(&title, WIDTH, 2);
+        let title = self.wrap(&title, SCREEN_WIDTH, 2);
         if report.is_some() && !self.is_full {
             return title;
         }
-        let mut lines = Vec::from_iter(title.iter().map(|line| self.paint(BOLD, line)));
-        let text = |text: &str, most: usize| self.wrap(text, WIDTH - LABEL, most);
-        lines.extend(self.labelled("saw", &self.saw(&step.saw)));
-        lines.extend(self.labelled("rule", &text(&step.rule, 2)));
+        let mut lines = Vec::from_iter(title.iter().map(|line| self.apply_style(BOLD, line)));
+        let text =
+            |text: &str, max_lines: usize| self.wrap(text, SCREEN_WIDTH - LABEL_WIDTH, max_lines);
+        lines.extend(self.indent_with_label("saw", &self.format_observations(&step.saw)));
+        lines.extend(self.indent_with_label("rule", &text(&step.rule, 2)));
         if !step.file.is_empty() {
             let code = format!("{}, fn {}", step.file, step.function);
-            lines.extend(self.labelled("code", &text(&code, 2)));
+            lines.extend(self.indent_with_label("code", &text(&code, 2)));
         }
         if let Some(error) = &step.error {
-            lines.extend(self.labelled("failed", &text(error, 4)));
+            lines.extend(self.indent_with_label("failed", &text(error, 4)));
         }
         if !step.finished {
             let note = "It has not ended yet, and goes on beside the next steps.";
-            lines.extend(self.labelled("", &[note.to_owned()]));
+            lines.extend(self.indent_with_label("", &[note.to_owned()]));
         }
-        let room = STEP_LINES.saturating_sub(lines.len()).min(DIFF_LINES);
-        lines.extend(self.labelled("diff", &self.diff(&step.diff, room)));
+        let room = MAX_STEP_LINES.saturating_sub(lines.len()).min(MAX_DIFF_LINES);
+        lines.extend(self.indent_with_label("diff", &self.format_diff(&step.diff, room)));
         lines
     }
 
     /// The waiting actions, on a screen of which a step has `used` lines.
-    pub(super) fn waiting(self, progress: &Progress, used: usize) -> Vec<String> {
+    pub(super) fn format_waiting_actions(self, progress: &Progress, used: usize) -> Vec<String> {
         let waiting = progress.waiting;
         if waiting == 0 {
             let text = "Nothing waits now. A change, a probe or a timer brings the next action.";
             return vec![text.into()];
         }
-        let room = if self.is_full { usize::MAX } else { HEIGHT.saturating_sub(used + 1) };
+        let room = if self.is_full { usize::MAX } else { SCREEN_HEIGHT.saturating_sub(used + 1) };
         let listed = if waiting <= room { waiting } else { room.saturating_sub(1) };
         let listed = listed.min(progress.next.len());
         let mut lines = vec![format!("Waiting ({waiting}):")];
         for step in &progress.next[..listed] {
-            lines.push(self.clip(&format!("  {} {}", step.actor, step.action), WIDTH));
+            lines.push(self.clip(&format!("  {} {}", step.actor, step.action), SCREEN_WIDTH));
         }
         if listed < waiting {
             lines.push(format!("  … and {} more", waiting - listed));
@@ -87,14 +89,16 @@ impl Layout {
         lines
     }
 
-    fn saw(self, saw: &[String]) -> Vec<String> {
+    fn format_observations(self, saw: &[String]) -> Vec<String> {
         let mut lines = Vec::new();
         for (index, entry) in saw.iter().enumerate() {
-            let entry = self.wrap(entry, WIDTH - LABEL, 2);
-            let left = saw.len() - index;
+            let entry = self.wrap(entry, SCREEN_WIDTH - LABEL_WIDTH, 2);
+            let remaining = saw.len() - index;
             // Unless this entry is the last, one line is kept for the number of the others.
-            if !self.is_full && lines.len() + entry.len() + usize::from(left > 1) > SAW_LINES {
-                lines.push(format!("… and {left} more"));
+            if !self.is_full
+                && lines.len() + entry.len() + usize::from(remaining > 1) > MAX_SAW_LINES
+            {
+                lines.push(format!("… and {remaining} more"));
                 break;
             }
             lines.extend(entry);
@@ -102,16 +106,16 @@ impl Layout {
         lines
     }
 
-    fn diff(self, diff: &[String], room: usize) -> Vec<String> {
+    fn format_diff(self, diff: &[String], room: usize) -> Vec<String> {
         let lines = match (self.is_full, self.has_summaries) {
             (false, _) => step_diff::shorten(diff, room),
-            (true, true) => step_diff::after_summary(diff, room),
+            (true, true) => step_diff::summary_and_full_diff(diff, room),
             (true, false) => diff.to_vec(),
         };
-        lines.iter().map(|line| self.clip(line, WIDTH - LABEL)).collect()
+        lines.iter().map(|line| self.clip(line, SCREEN_WIDTH - LABEL_WIDTH)).collect()
     }
 
-    fn labelled(self, mut label: &str, lines: &[String]) -> Vec<String> {
+    fn indent_with_label(self, mut label: &str, lines: &[String]) -> Vec<String> {
         let mut labelled = Vec::new();
         for line in lines.iter().filter(|line| !line.is_empty()) {
             let code = match line.chars().next() {
@@ -119,20 +123,24 @@ impl Layout {
                 Some('-') => RED,
                 _ => PLAIN,
             };
-            labelled.push(format!("  {:<7}{}", std::mem::take(&mut label), self.paint(code, line)));
+            labelled.push(format!(
+                "  {:<7}{}",
+                std::mem::take(&mut label),
+                self.apply_style(code, line)
+            ));
         }
         labelled
     }
 
-    /// Breaks a text between words into at `most` lines. Later ones are indented.
-    fn wrap(self, text: &str, width: usize, most: usize) -> Vec<String> {
+    /// Breaks a text between words into at `max_lines` lines. Later ones are indented.
+    fn wrap(self, text: &str, width: usize, max_lines: usize) -> Vec<String> {
         let mut lines = Vec::new();
         let mut line = String::new();
         for word in text.split(' ') {
             let fits = line.chars().count() + word.chars().count() < width;
             if line.is_empty() {
                 line = word.to_owned();
-            } else if fits || self.is_full || lines.len() + 1 == most {
+            } else if fits || self.is_full || lines.len() + 1 == max_lines {
                 line.extend([" ", word]);
             } else {
                 lines.push(self.clip(&line, width));
@@ -152,7 +160,7 @@ impl Layout {
         line.chars().take(width - 1).chain(['…']).collect()
     }
 
-    fn paint(self, code: u8, line: &str) -> String {
+    fn apply_style(self, code: u8, line: &str) -> String {
         if self.has_colour { format!("\x1b[{code}m{line}\x1b[0m") } else { line.to_owned() }
     }
 }
@@ -161,9 +169,9 @@ impl Layout {
 mod tests {
     use super::*;
 
-    const SHORT: Layout = Layout { is_full: false, has_summaries: true, has_colour: false };
-    const PIPE: Layout = Layout { is_full: true, ..SHORT };
-    const FULL: Layout = Layout { has_summaries: false, ..PIPE };
+    const SHORT: StepLayout = StepLayout { is_full: false, has_summaries: true, has_colour: false };
+    const PIPE: StepLayout = StepLayout { is_full: true, ..SHORT };
+    const FULL: StepLayout = StepLayout { has_summaries: false, ..PIPE };
 
     fn long_step() -> Step {
         let long = "some words\n".repeat(30);
@@ -183,13 +191,13 @@ mod tests {
         let failed = Step { error: Some(long_step().rule), diff: Vec::new(), ..long_step() };
         let progress = Progress { next: vec![long_step(); 20], waiting: 50, ..Progress::default() };
         for step in [long_step(), failed] {
-            let mut lines = SHORT.step(&step);
-            lines.extend(SHORT.waiting(&progress, lines.len()));
-            assert!(lines.len() <= HEIGHT, "{lines:#?}");
-            let fits = |line: &String| line.chars().count() <= WIDTH && !line.contains('\n');
+            let mut lines = SHORT.format_step(&step);
+            lines.extend(SHORT.format_waiting_actions(&progress, lines.len()));
+            assert!(lines.len() <= SCREEN_HEIGHT, "{lines:#?}");
+            let fits = |line: &String| line.chars().count() <= SCREEN_WIDTH && !line.contains('\n');
             assert!(lines.iter().all(fits), "{lines:#?}");
         }
-        assert_eq!(FULL.step(&long_step()).len(), 1 + 13 + 1 + 1 + 90);
+        assert_eq!(FULL.format_step(&long_step()).len(), 1 + 13 + 1 + 1 + 90);
     }
 
     #[test]
@@ -198,17 +206,20 @@ mod tests {
         let actor = "agent".into();
         let action = "reports".into();
         let step = Step { number: 3, actor, action, diff, ..long_step() };
-        assert_eq!(SHORT.step(&step), ["Step 3: agent reports: phase=Running"]);
-        assert!(FULL.step(&step).len() > 2);
-        assert_eq!(PIPE.step(&step), [&SHORT.step(&step), &FULL.step(&step)[1..]].concat());
-        assert!(SHORT.step(&Step { part: SCHEDULER.into(), ..step }).len() > 2);
+        assert_eq!(SHORT.format_step(&step), ["Step 3: agent reports: phase=Running"]);
+        assert!(FULL.format_step(&step).len() > 2);
+        assert_eq!(
+            PIPE.format_step(&step),
+            [&SHORT.format_step(&step), &FULL.format_step(&step)[1..]].concat()
+        );
+        assert!(SHORT.format_step(&Step { part: SCHEDULER.into(), ..step }).len() > 2);
     }
 
     #[test]
     fn a_pipe_gets_the_summary_of_a_new_object_and_all_its_lines() {
         let mut step = long_step();
         step.diff.splice(..0, ["+ kind: Pod", "+ spec:", "+   nodeName: a"].map(String::from));
-        let lines = PIPE.step(&step);
+        let lines = PIPE.format_step(&step);
         let (head, diff) = lines.split_at(lines.len() - step.diff.len());
         assert_eq!(
             head[head.len() - 2..],
@@ -222,7 +233,8 @@ mod tests {
     fn the_number_of_waiting_actions_agrees_with_the_list() {
         for (waiting, used, listed) in [(7, 12, 7), (7, 17, 3), (30, 0, 20)] {
             let next = vec![Step::default(); usize::min(waiting, 20)];
-            let lines = SHORT.waiting(&Progress { next, waiting, ..Progress::default() }, used);
+            let lines = SHORT
+                .format_waiting_actions(&Progress { next, waiting, ..Progress::default() }, used);
             let more = (listed < waiting).then(|| format!("  … and {} more", waiting - listed));
             assert_eq!(lines[1 + listed..], Vec::from_iter(more));
         }

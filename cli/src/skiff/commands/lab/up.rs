@@ -13,9 +13,9 @@ use skiff_lab::{Lab, LabError, Machine, Role, Size};
 use skiff_lifecycle::ranges::Ranges;
 use tokio::time::timeout;
 
-use super::masters::{is_at, is_healthy, serving};
+use super::masters::{is_healthy, is_member_on_machine, serving_master_names};
 use super::{front, hollow, slow};
-use crate::ports::{Front, Request};
+use crate::ports::{FrontProxyClient, Request};
 use crate::skiff::args::RangeArgs;
 use crate::skiff::commands::member;
 use crate::skiff::node::ready;
@@ -38,14 +38,14 @@ pub(super) async fn run(
     master_nodes: bool,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
-    choose_ranges(&mut lab, ranges)?;
+    save_ranges_from_flags(&mut lab, ranges)?;
     outside.map_or(Ok(()), |is_wanted| lab.set_outside(is_wanted))?;
     need_docker(&lab)?;
-    api_port.into_iter().for_each(crate::published::warn_if_hidden);
-    front::ensure_port(&mut lab, api_port)?;
+    api_port.into_iter().for_each(crate::published::warn_if_unpublished);
+    front::ensure_api_port(&mut lab, api_port)?;
     if master_nodes {
         for master in lab.plan.masters() {
-            preflight::need_docker(&lab.plan.docker_socket(master), &lab.plan.dir)?;
+            preflight::require_docker(&lab.plan.docker_socket(master), &lab.plan.dir)?;
         }
         lab.ensure_master_nodes()?;
     }
@@ -57,12 +57,12 @@ pub(super) async fn run(
         lab.kubeconfig().display()
     );
     let dir = &lab.plan.dir;
-    eprintln!("skiff: the lab in {} runs{}", dir.display(), next_step(&lab));
+    eprintln!("skiff: the lab in {} runs{}", dir.display(), kubeconfig_advice(&lab));
     Ok(())
 }
 
 /// The advice that points a shell to the lab. Only root may read the lab's own kubeconfig.
-fn next_step(lab: &Lab) -> String {
+fn kubeconfig_advice(lab: &Lab) -> String {
     let file = lab.kubeconfig();
     if std::env::var_os("KUBECONFIG").is_some_and(|set| set == file.as_os_str()) {
         return String::new();
@@ -80,18 +80,18 @@ fn next_step(lab: &Lab) -> String {
 
 pub(super) fn need_docker(lab: &Lab) -> anyhow::Result<()> {
     let sockets: BTreeSet<_> = lab.nodes().map(|node| lab.plan.docker_socket(node)).collect();
-    sockets.iter().try_for_each(|socket| preflight::need_docker(socket, &lab.plan.dir))
+    sockets.iter().try_for_each(|socket| preflight::require_docker(socket, &lab.plan.dir))
 }
 
 /// Returns the size that the flags ask for, and adds what an existing lab lacks for it.
-pub(super) fn grow(
+pub(super) fn grow_to_requested_size(
     dir: &Path,
     program: &Path,
     masters: Option<u32>,
     nodes: Option<u32>,
     hollow: Option<u32>,
 ) -> anyhow::Result<Size> {
-    let or = |size: Size| Size {
+    let with_flags = |size: Size| Size {
         masters: masters.unwrap_or(size.masters),
         nodes: nodes.unwrap_or(size.nodes),
         hollow: hollow.unwrap_or(size.hollow),
@@ -99,17 +99,18 @@ pub(super) fn grow(
     let mut lab = match Lab::open(dir, program) {
         Err(LabError::Missing(_)) => {
             let nodes = if hollow > Some(0) { 0 } else { DEFAULT_NODES };
-            return Ok(or(Size { masters: 1, nodes, hollow: 0 }));
+            return Ok(with_flags(Size { masters: 1, nodes, hollow: 0 }));
         }
         opened => opened?,
     };
     skiff_lab::saved::need_whole(&lab)?;
-    let known = lab.plan.size();
-    lab.plan.grow(or(known))?;
-    if lab.plan.size() != or(known) {
-        bail!(LabError::OtherSize { dir: lab.plan.dir, size: known });
+    let current_size = lab.plan.size();
+    lab.plan.grow(with_flags(current_size))?;
+    if lab.plan.size() != with_flags(current_size) {
+        bail!(LabError::OtherSize { dir: lab.plan.dir, size: current_size });
     }
-    let has_grown = lab.plan.hollow > known.hollow || lab.plan.size().masters > known.masters;
+    let has_grown =
+        lab.plan.hollow > current_size.hollow || lab.plan.size().masters > current_size.masters;
     if has_grown && lab.plan.hollow > 0 {
         // Their process reads their number and the masters when it starts.
         lab.kill(lab.machine("hollow")?)?;
@@ -119,14 +120,15 @@ pub(super) fn grow(
 }
 
 /// Notes the ranges that flags name. Without flags a lab keeps its own.
-fn choose_ranges(lab: &mut Lab, flags: RangeArgs) -> anyhow::Result<()> {
+fn save_ranges_from_flags(lab: &mut Lab, flags: RangeArgs) -> anyhow::Result<()> {
     let Some(founder) = lab.founder().filter(|_| flags.wanted().family().is_some()) else {
         return Ok(());
     };
-    let noted =
+    let saved =
         RangeArgs { cluster_cidr: lab.plan.cluster_cidr, service_cidr: lab.plan.service_cidr };
-    let kept = lab.has_joined(founder).then_some(Ranges::plan(noted.wanted(), None, &[])?);
-    let ranges = Ranges::plan(flags.wanted(), kept, &[])?;
+    let existing_ranges =
+        lab.has_joined(founder).then_some(Ranges::plan(saved.wanted(), None, &[])?);
+    let ranges = Ranges::plan(flags.wanted(), existing_ranges, &[])?;
     lab.plan.set_ranges(ranges.cluster, ranges.service);
     Ok(lab.save()?)
 }
@@ -146,30 +148,31 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
     let masters = Vec::from_iter(machines.iter().filter(|machine| machine.role == Role::Master));
     let (known, new): (Vec<_>, Vec<_>) =
         masters.iter().copied().partition(|master| *master == founder || lab.has_joined(master));
-    let is_in_use = front::runs(lab) && lab.plan.masters().any(|it| lab.pid(it).is_some());
+    let is_in_use =
+        front::is_running(lab) && lab.plan.masters().any(|master| lab.pid(master).is_some());
     known.iter().try_for_each(|master| lab.start(master, None))?;
     let serve = async {
         if is_in_use && new.is_empty() {
             // A front proxy of an older release does not answer. To replace it would fail requests.
-            let _ = Front(lab.plan.port).ask(&Request::Reload).await;
+            let _ = FrontProxyClient(lab.plan.port).send_request(&Request::Reload).await;
         } else {
-            front::ensure(lab).await?;
+            front::ensure_running(lab).await?;
         }
-        let client = first_answer(lab, &known).await?;
+        let client = wait_for_first_response(lab, &known).await?;
         ensure_kubeconfig(lab)?;
         // A master answers before it has the roles that permit a join.
         while !new.is_empty() && !is_healthy(&client).await {
-            need_running(lab, &known)?;
+            need_masters_running(lab, &known)?;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for master in new {
-            let token = join_token(lab, &client, Purpose::Master).await?;
-            forget(&lab.plan.dir, master).await?;
+            let token = create_join_token(lab, &client, Purpose::Master).await?;
+            remove_stale_member(&lab.plan.dir, master).await?;
             lab.start(master, Some(&token))?;
         }
         // There is no event for a promotion to voter; polling takes a second or two.
-        while !vote_and_serve(lab, &masters).await? {
-            need_running(lab, &masters)?;
+        while !are_voting_and_serving(lab, &masters).await? {
+            need_masters_running(lab, &masters)?;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         Ok(client)
@@ -189,23 +192,23 @@ pub(super) async fn start_nodes(
     machines: &[Machine],
 ) -> anyhow::Result<()> {
     let with = |role| machines.iter().filter(move |machine| machine.role == role);
-    let returns =
-        machines.iter().any(|it| lab.is_node(it)) && with(Role::Node).all(|it| lab.has_joined(it));
+    let have_all_joined = machines.iter().any(|machine| lab.is_node(machine))
+        && with(Role::Node).all(|node| lab.has_joined(node));
     let all = async {
         // A webhook whose pods wait for these nodes may keep the token's Secret out.
-        let token = join_token(lab, client, Purpose::Node);
-        let token = match returns {
+        let token = create_join_token(lab, client, Purpose::Node);
+        let token = match have_all_joined {
             true => timeout(SPARE_TOKEN_TIMEOUT, token).await.ok().transpose()?,
             false => Some(token.await?),
         };
         for machine in with(Role::Node).chain(with(Role::Hollow)) {
             lab.start(machine, token.as_deref())?;
         }
-        if let Some(notice) = slow::mode(lab).await.notice() {
+        if let Some(notice) = slow::fetch_slow_motion_mode(lab).await.notice() {
             eprintln!("{notice}");
             return Ok(());
         }
-        let without = crate::skiff::args::without::of_lab(lab)?;
+        let without = crate::skiff::args::without::omitted_in_lab(lab)?;
         let keeps_taints = lab.plan.hollow > 0 && without.controller("node-lifecycle");
         if without.controller("node-ipam") || keeps_taints {
             // New nodes wait for the user's program: for a pod CIDR, or to lose their taint.
@@ -214,8 +217,8 @@ pub(super) async fn start_nodes(
         let nodes = machines.iter().filter(|machine| lab.is_node(machine));
         let names = Vec::from_iter(nodes.map(|node| node.name.clone()));
         let hollow = with(Role::Hollow).next().map_or(0, |_| lab.plan.hollow);
-        let hollow = hollow::ready(client.clone(), hollow);
-        tokio::try_join!(ready::nodes(client.clone(), &names), hollow).map(drop)
+        let hollow = hollow::wait_until_ready(client.clone(), hollow);
+        tokio::try_join!(ready::wait_for_ready_nodes(client.clone(), &names), hollow).map(drop)
     };
     timeout(START_TIMEOUT, all).await.with_context(|| {
         let logs = lab.plan.dir.display();
@@ -224,11 +227,11 @@ pub(super) async fn start_nodes(
 }
 
 /// Waits until a master has its keys and answers.
-async fn first_answer(lab: &Lab, started: &[&Machine]) -> anyhow::Result<Client> {
+async fn wait_for_first_response(lab: &Lab, started: &[&Machine]) -> anyhow::Result<Client> {
     loop {
-        need_running(lab, started)?;
+        need_masters_running(lab, started)?;
         // There is no event for this; polling takes only a moment.
-        if let Ok(client) = access::client(&lab.plan.dir)
+        if let Ok(client) = access::admin_client(&lab.plan.dir)
             && client.apiserver_version().await.is_ok()
         {
             return Ok(client);
@@ -237,7 +240,7 @@ async fn first_answer(lab: &Lab, started: &[&Machine]) -> anyhow::Result<Client>
     }
 }
 
-fn need_running(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<()> {
+fn need_masters_running(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<()> {
     match masters.iter().find(|master| lab.pid(master).is_none()) {
         Some(ended) => {
             bail!("{} ended at once; its log is {}", ended.name, lab.log(ended).display())
@@ -246,7 +249,7 @@ fn need_running(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<()> {
     }
 }
 
-async fn join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyhow::Result<String> {
+async fn create_join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyhow::Result<String> {
     let pin = access::ca_pin(&lab.plan.dir)?;
     loop {
         // The namespaces are created shortly after the first response.
@@ -258,21 +261,23 @@ async fn join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyhow::Res
 }
 
 /// Both are needed: a restarted master is a voter before it serves.
-async fn vote_and_serve(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<bool> {
-    let Ok(group) = member::group(&lab.plan.dir).await else { return Ok(false) };
+async fn are_voting_and_serving(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<bool> {
+    let Ok(group) = member::fetch_raft_group(&lab.plan.dir).await else { return Ok(false) };
     if lab.plan.size().masters == 1 {
         return Ok(true);
     }
-    let votes = |master| group.members.iter().any(|member| member.voter && is_at(member, master));
-    let serving = serving(lab)?;
+    let votes = |master| {
+        group.members.iter().any(|member| member.voter && is_member_on_machine(member, master))
+    };
+    let serving = serving_master_names(lab)?;
     Ok(masters.iter().all(|master| votes(master) && serving.contains(&master.name)))
 }
 
 /// Removes a master whose data is lost from the group, so that it joins with a
 /// new id.
-async fn forget(dir: &Path, master: &Machine) -> anyhow::Result<()> {
-    let group = member::group(dir).await?;
-    if let Some(lost) = group.members.iter().find(|member| is_at(member, master)) {
+async fn remove_stale_member(dir: &Path, master: &Machine) -> anyhow::Result<()> {
+    let group = member::fetch_raft_group(dir).await?;
+    if let Some(lost) = group.members.iter().find(|member| is_member_on_machine(member, master)) {
         member::remove(dir, lost.id)
             .await
             .with_context(|| format!("{} has lost its data and cannot be replaced", master.name))?;
@@ -282,14 +287,15 @@ async fn forget(dir: &Path, master: &Machine) -> anyhow::Result<()> {
 
 /// Merges the administrator into the lab's kubeconfig. The lab works without that file.
 fn ensure_kubeconfig(lab: &Lab) -> anyhow::Result<()> {
-    let admin = access::read(&lab.plan.dir)?;
+    let admin = access::read_admin_credentials(&lab.plan.dir)?;
     let path = lab.kubeconfig();
     let login = Login::Renewal(&admin.identity);
-    let own = Entries { server: &admin.server, server_name: None, ca_pem: &admin.ca_pem, login };
-    if let Err(error) = own.merge_into(&path) {
+    let entries =
+        Entries { server: &admin.server, server_name: None, ca_pem: &admin.ca_pem, login };
+    if let Err(error) = entries.merge_into(&path) {
         let path = path.display();
-        let way_out = "move it away, and run `skiff lab up`";
-        eprintln!("warning: cannot update {path}: {error}; {way_out}");
+        let fix = "move it away, and run `skiff lab up`";
+        eprintln!("warning: cannot update {path}: {error}; {fix}");
     }
     Ok(())
 }

@@ -13,17 +13,17 @@ use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value, json};
 use skiff_client::Api;
 
-use super::grants::{Grants, Holder};
-use super::objects::{self, ACCOUNTS, AMOUNTS, LABEL, NAME};
-use crate::skiff::access::tolerate;
-use crate::skiffctl::shared::discover::encode;
-use crate::skiffctl::shared::output::columns;
+use super::grants::{AllRoleBindings, RoleHolder};
+use super::objects::{self, ACCOUNTS, LABEL, LISTED_QUOTA_RESOURCES, OBJECT_NAME};
+use crate::skiff::access::ignore_status_code;
+use crate::skiffctl::shared::discover::percent_encode;
+use crate::skiffctl::shared::output::align_columns;
 
 /// Passes over the bindings of a namespace whose programs keep making new ones.
-const PASSES: usize = 20;
+const MAX_EMPTYING_PASSES: usize = 20;
 
 /// Changes to a user, new or not.
-pub(super) struct Changes {
+pub(super) struct UserChanges {
     /// Amounts of the quota.
     pub(super) hard: Map<String, Value>,
     /// The number of pods among them.
@@ -33,10 +33,10 @@ pub(super) struct Changes {
 }
 
 /// Refuses a name whose namespace is somebody else's, and returns whether the user has it already.
-pub(super) async fn check_free(client: &Client, user: &str) -> anyhow::Result<bool> {
-    let Some(namespace) = namespaces(client).get_opt(user).await? else { return Ok(false) };
+pub(super) async fn check_name_is_available(client: &Client, user: &str) -> anyhow::Result<bool> {
+    let Some(namespace) = namespace_api(client).get_opt(user).await? else { return Ok(false) };
     ensure!(
-        is_of_user(&namespace),
+        is_user_namespace(&namespace),
         "namespace {user} exists and is no user's; choose another name"
     );
     ensure!(
@@ -48,76 +48,79 @@ pub(super) async fn check_free(client: &Client, user: &str) -> anyhow::Result<bo
 
 /// Creates the objects that all users share.
 pub(super) async fn ensure_shared(client: &Client) -> anyhow::Result<()> {
-    for object in &objects::shared() {
-        create(client, object).await?;
+    for object in &objects::shared_objects() {
+        create_if_missing(client, object).await?;
     }
     Ok(())
 }
 
 /// Creates the objects that a user lacks, and applies the changes.
-pub(super) async fn add(client: &Client, user: &str, changes: &Changes) -> anyhow::Result<()> {
+pub(super) async fn add(client: &Client, user: &str, changes: &UserChanges) -> anyhow::Result<()> {
     if changes.revoke {
-        tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)?;
+        ignore_status_code(
+            404,
+            service_account_api(client).delete(user, &DeleteParams::default()).await,
+        )?;
     }
-    for object in &objects::of_user(user) {
-        create(client, object).await?;
+    for object in &objects::objects_of_user(user) {
+        create_if_missing(client, object).await?;
     }
     let params = PatchParams::default();
     let mut hard = Map::new();
     if let Some(pods) = changes.pods {
-        let quota = quotas(client, user).get(NAME).await?;
-        hard = objects::plan_growth(&json!(quota.spec.and_then(|spec| spec.hard)), pods);
+        let quota = quota_api(client, user).get(OBJECT_NAME).await?;
+        hard = objects::plan_raised_limits(&json!(quota.spec.and_then(|spec| spec.hard)), pods);
     }
     hard.extend(changes.hard.clone());
     // Without a default, as in an account of an earlier release, the quota counts hardly any pod.
-    if changes.hard.contains_key(objects::DISK) {
+    if changes.hard.contains_key(objects::DISK_QUOTA_RESOURCE) {
         let ranges = Api::<LimitRange>::namespaced(client.clone(), user);
-        let limits = json!(ranges.get(NAME).await?.spec.map(|spec| spec.limits));
+        let limits = json!(ranges.get(OBJECT_NAME).await?.spec.map(|spec| spec.limits));
         let range = json!({"spec": {"limits": objects::with_disk_defaults(limits)}});
-        ranges.patch(NAME, &params, &Patch::Merge(range)).await?;
+        ranges.patch(OBJECT_NAME, &params, &Patch::Merge(range)).await?;
     }
     if !hard.is_empty() {
         let quota = Patch::Merge(json!({"spec": {"hard": hard}}));
-        quotas(client, user).patch(NAME, &params, &quota).await?;
+        quota_api(client, user).patch(OBJECT_NAME, &params, &quota).await?;
     }
     // The user may have edited it, or `remove` has emptied it. The patch goes first, because
     // a full quota refuses even to create a binding that exists.
-    let binding = objects::binding(user);
-    match bindings(client, user).patch(NAME, &params, &Patch::Merge(binding.clone())).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => create(client, &binding).await,
+    let binding = objects::admin_role_binding(user);
+    match role_binding_api(client, user).patch(OBJECT_NAME, &params, &Patch::Merge(binding.clone())).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => create_if_missing(client, &binding).await,
         patched => patched.map(drop).with_context(|| {
             format!(
-                "cannot restore the role; run `skiffctl -n {user} delete rolebinding {NAME}` first"
+                "cannot restore the role; run `skiffctl -n {user} delete rolebinding {OBJECT_NAME}` first"
             )
         }),
     }
 }
 
 /// Creates an object unless it exists, so that the administrator's changes stay.
-async fn create(client: &Client, object: &Value) -> anyhow::Result<()> {
+async fn create_if_missing(client: &Client, object: &Value) -> anyhow::Result<()> {
     let text = |key: &str| object[key].as_str().unwrap_or_default();
     let kind = text("apiVersion").parse::<GroupVersion>()?.with_kind(text("kind"));
     let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
     let ApiResource { group, version, plural, .. } = ApiResource::from_gvk(&kind);
     let api: Api<Value> = Api::of_resource(client.clone(), &group, &version, &plural, namespace);
     let created = api.create(&PostParams::default(), object).await.map(drop);
-    Ok(tolerate(409, created)?)
+    Ok(ignore_status_code(409, created)?)
 }
 
 /// Issues a token that ends with the account, or after `days`.
-pub(super) async fn token(client: &Client, user: &str, days: u32) -> anyhow::Result<String> {
+pub(super) async fn issue_token(client: &Client, user: &str, days: u32) -> anyhow::Result<String> {
     let request = json!({"spec": {"expirationSeconds": days * 24 * 60 * 60}});
-    let answer: Value = accounts(client)
+    let response: Value = service_account_api(client)
         .create_subresource("token", user, &PostParams::default(), &request)
         .await?;
-    Ok(answer["status"]["token"].as_str().context("the master has issued no token")?.to_owned())
+    Ok(response["status"]["token"].as_str().context("the master has issued no token")?.to_owned())
 }
 
 /// Refuses a name that has neither an account nor a namespace.
-pub(super) async fn check_known(client: &Client, user: &str) -> anyhow::Result<()> {
+pub(super) async fn check_user_exists(client: &Client, user: &str) -> anyhow::Result<()> {
     ensure!(
-        own_namespace(client, user).await?.is_some()
-            || accounts(client).get_opt(user).await?.is_some(),
+        find_user_namespace(client, user).await?.is_some()
+            || service_account_api(client).get_opt(user).await?.is_some(),
         "there is no user {user}; `skiff user list` shows them"
     );
     Ok(())
@@ -128,21 +131,27 @@ pub(super) async fn remove(
     client: &Client,
     user: &str,
     purge: bool,
-    grants: &Grants,
+    grants: &AllRoleBindings,
 ) -> anyhow::Result<()> {
-    tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)?;
-    let namespace = namespaces(client).get_opt(user).await?;
-    let is_foreign = namespace.as_ref().is_some_and(|namespace| !is_of_user(namespace));
-    let holder = Holder { user, owns_namespace: !is_foreign };
+    ignore_status_code(
+        404,
+        service_account_api(client).delete(user, &DeleteParams::default()).await,
+    )?;
+    let namespace = namespace_api(client).get_opt(user).await?;
+    let is_foreign = namespace.as_ref().is_some_and(|namespace| !is_user_namespace(namespace));
+    let holder = RoleHolder { user, owns_namespace: !is_foreign };
     if purge {
         // While the namespace exists, the user is known, and a failed purge can be repeated.
-        grants.take_out(client, holder).await?;
+        grants.remove_holder(client, holder).await?;
     } else {
         grants.warn_after_removal(holder);
     }
-    let Some(namespace) = namespace.filter(is_of_user) else { return Ok(()) };
+    let Some(namespace) = namespace.filter(is_user_namespace) else { return Ok(()) };
     if purge && namespace.meta().deletion_timestamp.is_none() {
-        tolerate(404, namespaces(client).delete(user, &DeleteParams::default()).await)?;
+        ignore_status_code(
+            404,
+            namespace_api(client).delete(user, &DeleteParams::default()).await,
+        )?;
     }
     empty_bindings(client, user).await
 }
@@ -150,9 +159,9 @@ pub(super) async fn remove(
 /// Takes back the rights that a user has passed on, such as to an account whose token the user
 /// holds. Deleting would not do: a binding with a finalizer stays in force.
 async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
-    let api = bindings(client, user);
+    let api = role_binding_api(client, user);
     let nobody = Patch::Merge(json!({"subjects": null}));
-    for _ in 0..PASSES {
+    for _ in 0..MAX_EMPTYING_PASSES {
         let mut granting = api.list(&ListParams::default()).await?;
         granting.retain(|binding| binding.subjects.iter().flatten().next().is_some());
         if granting.is_empty() {
@@ -160,15 +169,15 @@ async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
         }
         for binding in granting {
             let name = binding.name_any();
-            let emptied = api.patch(&encode(&name), &PatchParams::default(), &nobody).await;
-            tolerate(404, emptied.map(drop))?;
-            for subject in binding.subjects.iter().flatten().filter(|_| name != NAME) {
+            let emptied = api.patch(&percent_encode(&name), &PatchParams::default(), &nobody).await;
+            ignore_status_code(404, emptied.map(drop))?;
+            for subject in binding.subjects.iter().flatten().filter(|_| name != OBJECT_NAME) {
                 println!(
                     "skiff: took {} {:?} out of RoleBinding {name:?}",
                     subject.kind, subject.name
                 );
-                if let Some(home) = &subject.namespace {
-                    let account = format!("{home}:{}", subject.name);
+                if let Some(subject_namespace) = &subject.namespace {
+                    let account = format!("{subject_namespace}:{}", subject.name);
                     let binding = format!("{user}/{name}");
                     eprintln!(
                         "warning: pods of {account:?} lose the rights of {binding:?}; adding {user} again does not restore them"
@@ -187,11 +196,11 @@ pub(super) async fn list(client: &Client) -> anyhow::Result<()> {
     let mut rows =
         vec![["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "STORAGE"].map(String::from).to_vec()];
     let mut users = user_namespaces(client).await?;
-    let active = accounts(client).list(&ListParams::default()).await?;
+    let active = service_account_api(client).list(&ListParams::default()).await?;
     let active: BTreeSet<String> = active.iter().map(ServiceAccount::name_any).collect();
     users.extend(active.iter().filter(|name| *name != "default").cloned());
     for user in users {
-        let quota = quotas(client, &user).get_opt(NAME).await?.unwrap_or_default();
+        let quota = quota_api(client, &user).get_opt(OBJECT_NAME).await?.unwrap_or_default();
         let used = quota.status.and_then(|status| status.used).unwrap_or_default();
         let hard = quota.spec.and_then(|spec| spec.hard).unwrap_or_default();
         let amount = |resource: &str| match hard.get(resource) {
@@ -199,38 +208,47 @@ pub(super) async fn list(client: &Client) -> anyhow::Result<()> {
             None => "-".to_owned(),
         };
         let access = if active.contains(&user) { "active" } else { "removed" };
-        rows.push([user, access.to_owned()].into_iter().chain(AMOUNTS.map(amount)).collect());
+        rows.push(
+            [user, access.to_owned()]
+                .into_iter()
+                .chain(LISTED_QUOTA_RESOURCES.map(amount))
+                .collect(),
+        );
     }
-    print!("{}", columns(&rows));
+    print!("{}", align_columns(&rows));
     Ok(())
 }
 
 /// The namespaces of all users, also of removed ones.
 pub(crate) async fn user_namespaces(client: &Client) -> kube::Result<BTreeSet<String>> {
-    let labelled = namespaces(client).list(&ListParams::default().labels(LABEL)).await?;
-    Ok(labelled.iter().filter(|one| is_of_user(one)).map(Namespace::name_any).collect())
+    let labelled = namespace_api(client).list(&ListParams::default().labels(LABEL)).await?;
+    Ok(labelled
+        .iter()
+        .filter(|namespace| is_user_namespace(namespace))
+        .map(Namespace::name_any)
+        .collect())
 }
 
-async fn own_namespace(client: &Client, user: &str) -> kube::Result<Option<Namespace>> {
-    Ok(namespaces(client).get_opt(user).await?.filter(is_of_user))
+async fn find_user_namespace(client: &Client, user: &str) -> kube::Result<Option<Namespace>> {
+    Ok(namespace_api(client).get_opt(user).await?.filter(is_user_namespace))
 }
 
-fn is_of_user(namespace: &Namespace) -> bool {
+fn is_user_namespace(namespace: &Namespace) -> bool {
     namespace.labels().get(LABEL) == Some(&namespace.name_any())
 }
 
-fn namespaces(client: &Client) -> Api<Namespace> {
+fn namespace_api(client: &Client) -> Api<Namespace> {
     Api::all(client.clone())
 }
 
-pub(super) fn accounts(client: &Client) -> Api<ServiceAccount> {
+pub(super) fn service_account_api(client: &Client) -> Api<ServiceAccount> {
     Api::namespaced(client.clone(), ACCOUNTS)
 }
 
-fn quotas(client: &Client, user: &str) -> Api<ResourceQuota> {
+fn quota_api(client: &Client, user: &str) -> Api<ResourceQuota> {
     Api::namespaced(client.clone(), user)
 }
 
-fn bindings(client: &Client, user: &str) -> Api<RoleBinding> {
+fn role_binding_api(client: &Client, user: &str) -> Api<RoleBinding> {
     Api::namespaced(client.clone(), user)
 }

@@ -12,16 +12,16 @@ use skiff_apiserver::pki::merge::{Entries, Login};
 use crate::skiff::commands::kubeconfig::SERVER_NAME;
 
 /// The file for a user of one cluster.
-pub(super) struct File<'a> {
+pub(super) struct UserKubeconfig<'a> {
     pub(super) path: PathBuf,
     user: &'a str,
     ca_pem: &'a str,
 }
 
-impl<'a> File<'a> {
+impl<'a> UserKubeconfig<'a> {
     /// Chooses the file in `dir`. It is handed out, so only an earlier one of this user may be
     /// there.
-    pub(super) fn choose(dir: &Path, user: &'a str, ca_pem: &'a str) -> anyhow::Result<Self> {
+    pub(super) fn choose_path(dir: &Path, user: &'a str, ca_pem: &'a str) -> anyhow::Result<Self> {
         let path = dir.join(format!("{user}.kubeconfig"));
         let is_earlier = |file: Value| match CONTEXTS.entries(&file) {
             [only] => only["name"] == format!("skiff-user-{user}"),
@@ -36,7 +36,7 @@ impl<'a> File<'a> {
     }
 
     /// Renames the file of another cluster, whose token must be neither lost nor handed out.
-    fn keep_other_cluster(&self) -> io::Result<()> {
+    fn rename_file_of_other_cluster(&self) -> io::Result<()> {
         let file = kubeconfig::read(&self.path)?;
         let cluster = CLUSTERS.get(&file, &format!("skiff-user-{}", self.user));
         let is_ours = cluster.is_some_and(|cluster| kubeconfig::trusts(cluster, self.ca_pem));
@@ -44,19 +44,23 @@ impl<'a> File<'a> {
             return Ok(());
         }
         let now = skiff_clock::now().as_millisecond();
-        let kept = self.path.with_extension(format!("kubeconfig.kept-{now}"));
-        skiff_files::rename(&self.path, &kept)?;
-        eprintln!("skiff: the earlier file is not for this cluster, and is now {}", kept.display());
+        let new_path = self.path.with_extension(format!("kubeconfig.kept-{now}"));
+        skiff_files::rename(&self.path, &new_path)?;
+        eprintln!(
+            "skiff: the earlier file is not for this cluster, and is now {}",
+            new_path.display()
+        );
         Ok(())
     }
 
     pub(super) fn write(&self, server: &str, token: &str) -> anyhow::Result<()> {
         let login = Login::Account(self.user, token);
-        let own = Entries { server, server_name: Some(SERVER_NAME), ca_pem: self.ca_pem, login };
-        let cannot = || format!("cannot write {}; give --output DIR", self.path.display());
-        self.keep_other_cluster().with_context(cannot)?;
+        let entries =
+            Entries { server, server_name: Some(SERVER_NAME), ca_pem: self.ca_pem, login };
+        let error_context = || format!("cannot write {}; give --output DIR", self.path.display());
+        self.rename_file_of_other_cluster().with_context(error_context)?;
         let real = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
-        own.merge_into(&real).with_context(cannot)?;
+        entries.merge_into(&real).with_context(error_context)?;
         // The caller of `sudo` hands the file out. Not every file system has owners.
         let id = |variable: &str| std::env::var(variable).ok()?.parse().ok();
         let _ = std::os::unix::fs::lchown(real, id("SUDO_UID"), id("SUDO_GID"));
@@ -72,9 +76,13 @@ mod tests {
     fn the_file_of_another_cluster_is_kept_beside_the_new_one() {
         let dir = tempfile::tempdir().unwrap();
         for (ca, token) in [("one", "first"), ("one", "renewed"), ("two", "other")] {
-            File::choose(dir.path(), "ann", ca).unwrap().write("https://a.test", token).unwrap();
+            UserKubeconfig::choose_path(dir.path(), "ann", ca)
+                .unwrap()
+                .write("https://a.test", token)
+                .unwrap();
         }
-        let mut paths = Vec::from_iter(dir.path().read_dir().unwrap().map(|it| it.unwrap().path()));
+        let mut paths =
+            Vec::from_iter(dir.path().read_dir().unwrap().map(|entry| entry.unwrap().path()));
         paths.sort();
         let tokens = paths.iter().map(|path| {
             let file = kubeconfig::read(path).unwrap();

@@ -10,23 +10,23 @@ use skiff_api::meta;
 use skiff_client::Api;
 use skiff_lifecycle::access::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 
 /// Attempts to change a binding that somebody else keeps changing.
-const ATTEMPTS: usize = 20;
+const MAX_PATCH_ATTEMPTS: usize = 20;
 
 /// The user whose roles are meant.
 #[derive(Clone, Copy)]
-pub(super) struct Holder<'a> {
+pub(super) struct RoleHolder<'a> {
     pub(super) user: &'a str,
     /// False if the namespace of the user's name is somebody else's.
     pub(super) owns_namespace: bool,
 }
 
-impl Holder<'_> {
+impl RoleHolder<'_> {
     /// Whether `subject` is the user or a ServiceAccount of the user's namespace. The bindings in
     /// that namespace do not count, because a removal empties them all.
-    fn holds(self, binding: &Binding, subject: &Subject) -> bool {
+    fn matches_subject(self, binding: &Binding, subject: &Subject) -> bool {
         let is_account = binding.is_account(subject, self.user);
         if !self.owns_namespace {
             return is_account;
@@ -37,13 +37,13 @@ impl Holder<'_> {
 }
 
 /// All bindings of the cluster, each with its resource. One list serves a whole class.
-pub(super) struct Grants(Vec<(&'static str, Binding)>);
+pub(super) struct AllRoleBindings(Vec<(&'static str, Binding)>);
 
-impl Grants {
+impl AllRoleBindings {
     pub(super) async fn read(client: &Client) -> anyhow::Result<Self> {
         let mut bindings = Vec::new();
         for resource in BINDINGS {
-            let listed = api(client, resource, "").list(&ListParams::default()).await;
+            let listed = rbac_api(client, resource, "").list(&ListParams::default()).await;
             let listed = listed.with_context(|| format!("cannot list the {resource}"))?;
             bindings.extend(listed.iter().map(|object| (resource, Binding::of(object))));
         }
@@ -52,14 +52,16 @@ impl Grants {
 
     /// Lists the roles that `skiff user add` does not give, but that the user will have.
     pub(super) fn warn_at_addition(&self, user: &str) {
-        for (subject, binding) in self.describe(Holder { user, owns_namespace: true }) {
+        for (subject, binding) in
+            self.describe_matching_subjects(RoleHolder { user, owns_namespace: true })
+        {
             eprintln!("warning: {user} has further rights, because {binding} names {subject}");
         }
     }
 
     /// Lists the roles that a removal without a purge leaves in place.
-    pub(super) fn warn_after_removal(&self, holder: Holder<'_>) {
-        for (subject, binding) in self.describe(holder) {
+    pub(super) fn warn_after_removal(&self, holder: RoleHolder<'_>) {
+        for (subject, binding) in self.describe_matching_subjects(holder) {
             eprintln!(
                 "warning: {binding} still names {subject}; the next user {} gets these rights, \
                  unless you change the binding or remove the user with --purge",
@@ -69,11 +71,15 @@ impl Grants {
     }
 
     /// Takes the holder out of all bindings. Their other subjects stay.
-    pub(super) async fn take_out(&self, client: &Client, holder: Holder<'_>) -> anyhow::Result<()> {
+    pub(super) async fn remove_holder(
+        &self,
+        client: &Client,
+        holder: RoleHolder<'_>,
+    ) -> anyhow::Result<()> {
         for (resource, binding) in &self.0 {
-            if binding.subjects.iter().any(|subject| holder.holds(binding, subject)) {
-                let api = api(client, resource, &binding.namespace);
-                take_out_of(&api, &binding.name, holder).await.with_context(|| {
+            if binding.subjects.iter().any(|subject| holder.matches_subject(binding, subject)) {
+                let api = rbac_api(client, resource, &binding.namespace);
+                remove_from_binding(&api, &binding.name, holder).await.with_context(|| {
                     let binding = binding.describe();
                     format!("cannot change {binding}; remove the cause, and repeat this command")
                 })?;
@@ -83,11 +89,11 @@ impl Grants {
     }
 
     /// Describes each subject that stands for the holder, and its binding.
-    fn describe(&self, holder: Holder<'_>) -> Vec<(String, String)> {
+    fn describe_matching_subjects(&self, holder: RoleHolder<'_>) -> Vec<(String, String)> {
         let mut found = Vec::new();
         for (_, binding) in &self.0 {
             for subject in &binding.subjects {
-                if holder.holds(binding, subject) {
+                if holder.matches_subject(binding, subject) {
                     let subject = binding.describe_subject(subject);
                     found.push((subject, binding.describe()));
                 }
@@ -99,21 +105,25 @@ impl Grants {
 
 /// Takes the holder out of one binding. Reads the binding again, because the purge of another user
 /// may have changed it since the list.
-async fn take_out_of(api: &Api<Value>, name: &str, holder: Holder<'_>) -> anyhow::Result<()> {
-    let name = encode(name);
-    for _ in 0..ATTEMPTS {
+async fn remove_from_binding(
+    api: &Api<Value>,
+    name: &str,
+    holder: RoleHolder<'_>,
+) -> anyhow::Result<()> {
+    let name = percent_encode(name);
+    for _ in 0..MAX_PATCH_ATTEMPTS {
         let Some(object) = api.get_opt(&name).await? else { return Ok(()) };
         let binding = Binding::of(&object);
-        let (lost, kept): (Vec<&Subject>, Vec<&Subject>) =
-            binding.subjects.iter().partition(|subject| holder.holds(&binding, subject));
+        let (removed, remaining): (Vec<&Subject>, Vec<&Subject>) =
+            binding.subjects.iter().partition(|subject| holder.matches_subject(&binding, subject));
         // The version makes the patch fail if somebody has changed the subjects meanwhile.
         let version = meta::resource_version(&object);
-        let patch = json!({"metadata": {"resourceVersion": version}, "subjects": kept});
+        let patch = json!({"metadata": {"resourceVersion": version}, "subjects": remaining});
         match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => continue,
             patched => patched?,
         };
-        for subject in lost {
+        for subject in removed {
             let subject = binding.describe_subject(subject);
             println!("skiff: took {subject} out of {}", binding.describe());
         }
@@ -122,6 +132,6 @@ async fn take_out_of(api: &Api<Value>, name: &str, holder: Holder<'_>) -> anyhow
     bail!("another program keeps changing it")
 }
 
-fn api(client: &Client, resource: &str, namespace: &str) -> Api<Value> {
+fn rbac_api(client: &Client, resource: &str, namespace: &str) -> Api<Value> {
     Api::of_resource(client.clone(), RBAC_GROUP, "v1", resource, namespace)
 }

@@ -21,13 +21,13 @@ use skiff_lifecycle::access::{self as revoked, Revocation};
 
 use super::kubeconfig;
 use crate::skiff::{access, cluster_dir, revocations};
-use account::Changes;
+use account::UserChanges;
 pub(crate) use account::user_namespaces;
-use file::File;
-use grants::Grants;
+use file::UserKubeconfig;
+use grants::AllRoleBindings;
 
 /// Number of users that are added at a time, so that their writes share the store's syncs.
-const AT_ONCE: usize = 8;
+const CONCURRENT_ADDITIONS: usize = 8;
 
 /// `skiff user`. It is no variant of `Command`, which other crates match exhaustively.
 #[derive(Debug, Parser)]
@@ -101,12 +101,12 @@ struct AddArgs {
 
 pub(crate) async fn run(args: UserArgs) -> anyhow::Result<()> {
     // Scripts for a class rely on KUBECONFIG to keep a purge away from this machine's master.
-    let dir = args.data_dir.unwrap_or_else(cluster_dir::find_from_shell);
-    run_in(&dir, args.action).await
+    let dir = args.data_dir.unwrap_or_else(cluster_dir::find_cluster_dir_preferring_env);
+    run_action(&dir, args.action).await
 }
 
-async fn run_in(dir: &Path, action: Action) -> anyhow::Result<()> {
-    let client = access::client(dir)?;
+async fn run_action(dir: &Path, action: Action) -> anyhow::Result<()> {
+    let client = access::admin_client(dir)?;
     match action {
         Action::Add(args) => add(dir, &client, *args).await,
         Action::List => {
@@ -114,43 +114,43 @@ async fn run_in(dir: &Path, action: Action) -> anyhow::Result<()> {
             account::list(&client).await
         }
         Action::Remove { names, count, purge } => {
-            remove(dir, &client, &expand(&names, count)?, purge).await
+            remove(dir, &client, &expand_user_names(&names, count)?, purge).await
         }
     }
 }
 
 async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
-    let ca_pem = access::read(dir)?.ca_pem;
-    let users = expand(&args.names, args.count)?;
+    let ca_pem = access::read_admin_credentials(dir)?.ca_pem;
+    let users = expand_user_names(&args.names, args.count)?;
     // Check all names before the first change.
     let mut files = Vec::new();
-    let mut known = 0;
+    let mut existing_count = 0;
     std::fs::create_dir_all(&args.output)
         .with_context(|| format!("cannot make the directory {}", args.output.display()))?;
     for user in &users {
-        let has_namespace = account::check_free(client, user).await?;
-        if account::accounts(client).get_opt(user).await?.is_some() {
-            known += 1;
+        let has_namespace = account::check_name_is_available(client, user).await?;
+        if account::service_account_api(client).get_opt(user).await?.is_some() {
+            existing_count += 1;
         } else if has_namespace {
             eprintln!("warning: {user} was removed, and gets access again with the new file");
         } else if args.revoke {
             eprintln!("warning: {user} is new, so nothing was revoked; see `skiff user list`");
         }
-        files.push(File::choose(&args.output, user, &ca_pem)?);
+        files.push(UserKubeconfig::choose_path(&args.output, user, &ca_pem)?);
     }
     let server = match args.server {
         Some(server) => server.to_string(),
         None => kubeconfig::advertised_url(dir).await?.to_string(),
     };
     let amounts = [args.pods.map(|pods| pods.to_string()), args.cpu, args.memory, args.storage];
-    let hard: Map<_, _> = (objects::AMOUNTS.into_iter().zip(amounts))
-        .chain([(objects::DISK, args.ephemeral_storage)])
+    let hard: Map<_, _> = (objects::LISTED_QUOTA_RESOURCES.into_iter().zip(amounts))
+        .chain([(objects::DISK_QUOTA_RESOURCE, args.ephemeral_storage)])
         .filter_map(|(resource, amount)| Some((resource.to_owned(), Value::from(amount?))))
         .collect();
-    let changes = &Changes { hard, pods: args.pods, revoke: args.revoke };
+    let changes = &UserChanges { hard, pods: args.pods, revoke: args.revoke };
     let days = args.days;
 
-    let grants = Grants::read(client).await?;
+    let grants = AllRoleBindings::read(client).await?;
     users.iter().for_each(|user| grants.warn_at_addition(user));
     account::ensure_shared(client).await?;
     // Several users are added at once, but they share one record of revocations.
@@ -158,38 +158,42 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
     let added = stream::iter(&users).map(|user| async move {
         if changes.revoke {
             let _guard = record_lock.lock().await;
-            record(dir, client, user, revoked::Action::RevokeKubeconfigs).await?;
+            record_revocation(dir, client, user, revoked::Action::RevokeKubeconfigs).await?;
         }
         account::add(client, user, changes).await.with_context(|| format!("cannot add {user}"))?;
-        account::token(client, user, days).await
+        account::issue_token(client, user, days).await
     });
-    let mut tokens = added.buffered(AT_ONCE).zip(stream::iter(users.iter().zip(files)));
+    let mut tokens =
+        added.buffered(CONCURRENT_ADDITIONS).zip(stream::iter(users.iter().zip(files)));
     while let Some((token, (user, file))) = tokens.next().await {
         file.write(server.trim_end_matches('/'), &token?)?;
         println!("skiff: user {user} has namespace {user}, kubeconfig {}", file.path.display());
     }
-    eprintln!("skiff: {}", summary(dir, users.len() - known, known, changes));
+    eprintln!(
+        "skiff: {}",
+        summarize_additions(dir, users.len() - existing_count, existing_count, changes)
+    );
     Ok(())
 }
 
 /// Tells what `add` has done for new users and for known ones.
-fn summary(dir: &Path, new: usize, known: usize, changes: &Changes) -> String {
+fn summarize_additions(dir: &Path, new: usize, existing: usize, changes: &UserChanges) -> String {
     let users =
         |number: usize| if number == 1 { "1 user".to_owned() } else { format!("{number} users") };
     let cluster = format!("the cluster in {}", dir.display());
     let earlier = if changes.revoke { "no longer work" } else { "still work; --revoke ends them" };
     let quota = if changes.hard.is_empty() { "is unchanged" } else { "has the new amounts" };
-    let renewed = format!("renewed the kubeconfig of {}", users(known));
-    let rest = format!("the quota {quota}, and earlier files {earlier}");
-    match (new, known) {
+    let renewed = format!("renewed the kubeconfig of {}", users(existing));
+    let details = format!("the quota {quota}, and earlier files {earlier}");
+    match (new, existing) {
         (_, 0) => format!("added {} to {cluster}", users(new)),
-        (0, _) => format!("{renewed} of {cluster}; {rest}"),
-        _ => format!("added {} to {cluster}, and {renewed}; {rest}", users(new)),
+        (0, _) => format!("{renewed} of {cluster}; {details}"),
+        _ => format!("added {} to {cluster}, and {renewed}; {details}", users(new)),
     }
 }
 
 /// The users of a command line, each once. With a `count` the names are numbered.
-fn expand(names: &[String], count: Option<u32>) -> anyhow::Result<Vec<String>> {
+fn expand_user_names(names: &[String], count: Option<u32>) -> anyhow::Result<Vec<String>> {
     let mut users = Vec::new();
     for given in names {
         let Some(count) = count else {
@@ -197,7 +201,9 @@ fn expand(names: &[String], count: Option<u32>) -> anyhow::Result<Vec<String>> {
             continue;
         };
         for user in (1..=count).map(|number| format!("{given}-{number}")) {
-            users.push(name(&user).with_context(|| format!("{user} is no name for a user"))?);
+            users.push(
+                parse_user_name(&user).with_context(|| format!("{user} is no name for a user"))?,
+            );
         }
     }
     let mut seen = std::collections::BTreeSet::new();
@@ -207,15 +213,15 @@ fn expand(names: &[String], count: Option<u32>) -> anyhow::Result<Vec<String>> {
 
 async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> anyhow::Result<()> {
     for user in names {
-        account::check_known(client, user)
+        account::check_user_exists(client, user)
             .await
             .with_context(|| format!("nobody was removed from the cluster in {}", dir.display()))?;
     }
     eprintln!("skiff: removing {} from the cluster in {}", names.join(", "), dir.display());
     let action = if purge { revoked::Action::PurgeUser } else { revoked::Action::RemoveUser };
-    let grants = Grants::read(client).await?;
+    let grants = AllRoleBindings::read(client).await?;
     for user in names {
-        record(dir, client, user, action).await?;
+        record_revocation(dir, client, user, action).await?;
         let removed = account::remove(client, user, purge, &grants).await;
         removed.with_context(|| format!("cannot remove {user}"))?;
         let fate = if purge {
@@ -230,18 +236,18 @@ async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> a
 
 /// Records that the account of `user` is about to be revoked. Each user is recorded separately, so
 /// that an interrupted command has not recorded the users that it never reached.
-async fn record(
+async fn record_revocation(
     dir: &Path,
     client: &Client,
     user: &str,
     action: revoked::Action,
 ) -> anyhow::Result<()> {
-    let account = account::accounts(client).get_opt(user).await?;
+    let account = account::service_account_api(client).get_opt(user).await?;
     let uid = account.and_then(|account| account.uid());
-    revocations::record(dir, client, &[Revocation::new(action, user, uid)]).await
+    revocations::record_revocations(dir, client, &[Revocation::new(action, user, uid)]).await
 }
 
-fn name(text: &str) -> anyhow::Result<String> {
+fn parse_user_name(text: &str) -> anyhow::Result<String> {
     if !dns1123_label(text).is_empty() {
         bail!("it names a namespace: use up to 63 small letters, digits and inner dashes");
     }
@@ -251,13 +257,13 @@ fn name(text: &str) -> anyhow::Result<String> {
     Ok(text.to_owned())
 }
 
-fn amount(text: &str) -> anyhow::Result<String> {
+fn parse_amount(text: &str) -> anyhow::Result<String> {
     let is_amount = text.parse().is_ok_and(|amount: Quantity| !amount.is_negative());
     is_amount.then(|| text.to_owned()).context("expected an amount such as 2 or 500m")
 }
 
 /// Refuses `512m` and `2`, which are valid quantities of less than a few bytes.
-fn size(text: &str) -> anyhow::Result<String> {
+fn parse_size(text: &str) -> anyhow::Result<String> {
     let is_size =
         text.parse().is_ok_and(|size: Quantity| size.is_zero() || size.bytes() >= 1_000_000);
     is_size.then(|| text.to_owned()).context("expected a size such as 512Mi or 2Gi")
@@ -271,7 +277,7 @@ mod tests {
     fn a_count_numbers_each_name() {
         let users = |names: &str, count| {
             let names = Vec::from_iter(names.split(' ').map(str::to_owned));
-            expand(&names, count).ok().map(|users| users.join(" "))
+            expand_user_names(&names, count).ok().map(|users| users.join(" "))
         };
         assert_eq!(users("b a b", None).as_deref(), Some("b a"));
         assert_eq!(users("a b", Some(2)).as_deref(), Some("a-1 a-2 b-1 b-2"));

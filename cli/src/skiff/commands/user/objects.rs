@@ -6,23 +6,24 @@ use skiff_api::untyped::Place as _;
 pub(super) use skiff_lifecycle::access::{ACCOUNTS, USER_LABEL as LABEL};
 
 /// Name of the quota, the limit range, the role and the bindings.
-pub(super) const NAME: &str = skiff_lifecycle::access::USER_BINDING;
+pub(super) const OBJECT_NAME: &str = skiff_lifecycle::access::USER_BINDING;
 /// The amounts of the quota that have a flag and a column.
-pub(super) const AMOUNTS: [&str; 4] = ["pods", "requests.cpu", "limits.memory", "requests.storage"];
+pub(super) const LISTED_QUOTA_RESOURCES: [&str; 4] =
+    ["pods", "requests.cpu", "limits.memory", "requests.storage"];
 /// The amount of the quota for the disk space of containers, which has a flag but no column.
-pub(super) const DISK: &str = "limits.ephemeral-storage";
+pub(super) const DISK_QUOTA_RESOURCE: &str = "limits.ephemeral-storage";
 
 /// The disk space of a container that names none, by field of a LimitRange. It is limited but not
 /// requested, so that the pods of a whole class fit a small disk.
 const DISK_DEFAULTS: [(&str, &str); 2] = [("default", "1Gi"), ("defaultRequest", "0")];
 
 /// Number of pods of a new user.
-const PODS: u32 = 16;
+const DEFAULT_POD_LIMIT: u32 = 16;
 /// The greatest numbers of objects for [`PODS`] pods, by API group.
 ///
 /// They cover all that the role `admin` may create, except Events: those expire, and a full
 /// quota would keep out the Events that explain it.
-const COUNTS: [(&str, u64, &str); 15] = [
+const OBJECT_COUNT_LIMITS: [(&str, u64, &str); 15] = [
     // Pods that have ended count here, too.
     ("", 300, "pods"),
     // Helm keeps ten Secrets for each release.
@@ -47,34 +48,34 @@ const COUNTS: [(&str, u64, &str); 15] = [
     ),
 ];
 
-const RBAC: &str = "rbac.authorization.k8s.io/v1";
+const RBAC_API_VERSION: &str = "rbac.authorization.k8s.io/v1";
 
 /// The objects that all users share: they may look at the cluster's nodes and classes.
-pub(super) fn shared() -> [Value; 3] {
+pub(super) fn shared_objects() -> [Value; 3] {
     let read = |group: &str, resources: &[&str]| {
         let verbs = ["get", "list", "watch"];
         json!({"apiGroups": [group], "resources": resources, "verbs": verbs})
     };
     [
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ACCOUNTS}}),
-        json!({"apiVersion": RBAC, "kind": "ClusterRole", "metadata": {"name": NAME}, "rules": [
+        json!({"apiVersion": RBAC_API_VERSION, "kind": "ClusterRole", "metadata": {"name": OBJECT_NAME}, "rules": [
             read("", &["nodes", "namespaces"]),
             read("metrics.k8s.io", &["nodes"]),
             read("storage.k8s.io", &["storageclasses"]),
             read("networking.k8s.io", &["ingressclasses"]),
             read("gateway.networking.k8s.io", &["gatewayclasses"]),
         ]}),
-        json!({"apiVersion": RBAC, "kind": "ClusterRoleBinding", "metadata": {"name": NAME},
-            "roleRef": {"kind": "ClusterRole", "name": NAME},
+        json!({"apiVersion": RBAC_API_VERSION, "kind": "ClusterRoleBinding", "metadata": {"name": OBJECT_NAME},
+            "roleRef": {"kind": "ClusterRole", "name": OBJECT_NAME},
             "subjects": [{"kind": "Group", "name": format!("system:serviceaccounts:{ACCOUNTS}")}]}),
     ]
 }
 
 /// A user's objects. The limits come before the account, so that an interruption leaves nobody
 /// without them.
-pub(super) fn of_user(user: &str) -> [Value; 4] {
-    let metadata = json!({"name": NAME, "namespace": user});
-    let mut hard = room_for(PODS);
+pub(super) fn objects_of_user(user: &str) -> [Value; 4] {
+    let metadata = json!({"name": OBJECT_NAME, "namespace": user});
+    let mut hard = limits_for_pod_count(DEFAULT_POD_LIMIT);
     let amounts = [
         ("requests.cpu", "2"),
         ("limits.memory", "4Gi"),
@@ -84,7 +85,7 @@ pub(super) fn of_user(user: &str) -> [Value; 4] {
         ("services.loadbalancers", "0"),
     ];
     hard.extend(amounts.map(|(name, amount)| (name.to_owned(), Value::from(amount))));
-    hard.insert("pods".to_owned(), PODS.to_string().into());
+    hard.insert("pods".to_owned(), DEFAULT_POD_LIMIT.to_string().into());
     // The quota refuses containers without CPU and memory.
     let limits = with_disk_defaults(json!([{
         "type": "Container",
@@ -107,8 +108,8 @@ pub(super) fn of_user(user: &str) -> [Value; 4] {
 }
 
 /// Makes a user the administrator of the own namespace.
-pub(super) fn binding(user: &str) -> Value {
-    json!({"apiVersion": RBAC, "kind": "RoleBinding", "metadata": {"name": NAME, "namespace": user},
+pub(super) fn admin_role_binding(user: &str) -> Value {
+    json!({"apiVersion": RBAC_API_VERSION, "kind": "RoleBinding", "metadata": {"name": OBJECT_NAME, "namespace": user},
         "roleRef": {"kind": "ClusterRole", "name": "admin"},
         "subjects": [{"kind": "ServiceAccount", "name": user, "namespace": ACCOUNTS}]})
 }
@@ -126,25 +127,26 @@ pub(super) fn with_disk_defaults(mut limits: Value) -> Value {
 }
 
 /// The limits among `observed` that have to rise, so that a user can run this many pods.
-pub(super) fn plan_growth(observed: &Value, pods: u32) -> Map<String, Value> {
+pub(super) fn plan_raised_limits(observed: &Value, pods: u32) -> Map<String, Value> {
     let observed = quota::parse(observed);
-    let mut desired = quota::parse(&room_for(pods).into());
-    desired
-        .retain(|name, amount| pods > PODS && observed.get(name).is_some_and(|it| *it < *amount));
+    let mut desired = quota::parse(&limits_for_pod_count(pods).into());
+    desired.retain(|name, amount| {
+        pods > DEFAULT_POD_LIMIT && observed.get(name).is_some_and(|current| *current < *amount)
+    });
     desired.into_iter().map(|(name, amount)| (name, Value::from(amount.to_string()))).collect()
 }
 
 /// The limits on objects and disk space that suit a number of pods.
-fn room_for(pods: u32) -> Map<String, Value> {
-    let times = u64::from(pods.div_ceil(PODS));
+fn limits_for_pod_count(pods: u32) -> Map<String, Value> {
+    let times = u64::from(pods.div_ceil(DEFAULT_POD_LIMIT));
     let mut hard = Map::new();
-    for (group, count, plurals) in COUNTS {
+    for (group, count, plurals) in OBJECT_COUNT_LIMITS {
         for plural in plurals.split(' ') {
             hard.insert(format!("count/{plural}{group}"), (count * times).to_string().into());
         }
     }
     // Two containers with the default limit in each pod. Many Helm charts ask for as much.
-    hard.insert(DISK.to_owned(), format!("{}Gi", 32 * times).into());
+    hard.insert(DISK_QUOTA_RESOURCE.to_owned(), format!("{}Gi", 32 * times).into());
     hard.insert("requests.ephemeral-storage".to_owned(), format!("{}Gi", 8 * times).into());
     hard
 }
@@ -155,14 +157,13 @@ mod tests {
 
     #[test]
     fn more_pods_raise_only_the_limits_that_a_quota_has() {
-        let observed =
-            json!({"pods": "16", "count/secrets": "100", "count/pods": "5000", DISK: "32Gi"});
+        let observed = json!({"pods": "16", "count/secrets": "100", "count/pods": "5000", DISK_QUOTA_RESOURCE: "32Gi"});
         for (pods, observed, expected) in [
-            (17, &observed, json!({"count/secrets": "200", DISK: "64Gi"})),
+            (17, &observed, json!({"count/secrets": "200", DISK_QUOTA_RESOURCE: "64Gi"})),
             (16, &json!({"count/secrets": "5"}), json!({})),
             (100, &json!({"pods": "16"}), json!({})),
         ] {
-            assert_eq!(Value::from(plan_growth(observed, pods)), expected, "{pods}");
+            assert_eq!(Value::from(plan_raised_limits(observed, pods)), expected, "{pods}");
         }
     }
 
@@ -175,13 +176,17 @@ mod tests {
             {"type": "Pod"},
         ]);
         assert_eq!(with_disk_defaults(older), expected);
-        let own = json!([{"type": "Container", "defaultRequest": {"ephemeral-storage": "2Gi"}}]);
-        assert_eq!(with_disk_defaults(own.clone()), own);
+        let customized =
+            json!([{"type": "Container", "defaultRequest": {"ephemeral-storage": "2Gi"}}]);
+        assert_eq!(with_disk_defaults(customized.clone()), customized);
     }
 
     #[test]
     fn the_built_in_kinds_of_the_quota_exist() {
-        for name in room_for(PODS).keys().filter(|name| !name.contains(".gateway.")) {
+        for name in limits_for_pod_count(DEFAULT_POD_LIMIT)
+            .keys()
+            .filter(|name| !name.contains(".gateway."))
+        {
             let (group, plural) = quota::kind_of(name).unwrap();
             let mut kinds = skiff_api::catalogue::all();
             assert!(kinds.any(|kind| kind.group == group && kind.plural == plural), "{name}");

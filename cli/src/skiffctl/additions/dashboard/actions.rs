@@ -7,18 +7,18 @@ use anyhow::{Context, bail};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::ports::Ports;
-use super::{MANAGER, save};
+use super::ports::ForwardedPorts;
+use super::{FIELD_MANAGER, save};
 use crate::skiffctl::advanced::apply::{self, ApplyArgs};
 use crate::skiffctl::args::{DryRun, WriteArgs};
 use crate::skiffctl::deploy::rollout;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::manifest::Manifest;
-use crate::skiffctl::shared::target::{self, Found};
+use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::{errors, manifest, request};
 
 /// Greatest manifest for a client-side apply. Its copy shares 256 KiB with the other annotations.
-const MAX_ANNOTATED: usize = 128 << 10;
+const MAX_CLIENT_SIDE_APPLY_BYTES: usize = 128 << 10;
 
 /// A request of the page.
 #[derive(Deserialize)]
@@ -36,9 +36,9 @@ enum Action {
     Name,
 }
 
-pub(super) async fn perform(
-    base: &Session,
-    ports: &Ports,
+pub(super) async fn perform_page_action(
+    base_session: &Session,
+    ports: &ForwardedPorts,
     cluster: &Value,
     body: &[u8],
 ) -> anyhow::Result<Value> {
@@ -47,37 +47,45 @@ pub(super) async fn perform(
     match action {
         Action::Apply { text, namespace, dry_run } => {
             let dry_run = if dry_run { DryRun::Server } else { DryRun::None };
-            apply_all(&base.renewed(&namespace, dry_run), &text).await
+            apply_manifests(&base_session.for_next_command(&namespace, dry_run), &text).await
         }
         Action::Save { original, text, overwrite } => {
-            let session = base.renewed("", DryRun::None);
-            let original = locate(&session, skiff_yaml::read(&original)?).await?;
-            let saved = save::run(&session, &original, &text, overwrite).await;
-            saved.map_err(|error| match manifest::parse_located(&text).as_deref() {
-                Ok([edited]) => edited.origin.explain(error),
+            let session = base_session.for_next_command("", DryRun::None);
+            let original =
+                resolve_kind_and_namespace(&session, skiff_yaml::read(&original)?).await?;
+            let saved = save::save_edited_object(&session, &original, &text, overwrite).await;
+            saved.map_err(|error| match manifest::parse_with_origins(&text).as_deref() {
+                Ok([edited]) => edited.origin.add_mistake_to_error(error),
                 _ => error,
             })
         }
         Action::Undo { object, revision } => {
-            let session = base.renewed("", DryRun::None);
-            let mut found = locate(&session, object).await?;
+            let session = base_session.for_next_command("", DryRun::None);
+            let mut found = resolve_kind_and_namespace(&session, object).await?;
             found.object = session.get(&found.path()).await?;
-            let write = WriteArgs { field_manager: Some(MANAGER.into()), ..WriteArgs::default() };
-            let (_, done) = rollout::undo_one(&session, &found, &write, revision).await?;
-            Ok(json!({"message": format!("{} {done}", found.shown())}))
+            let write =
+                WriteArgs { field_manager: Some(FIELD_MANAGER.into()), ..WriteArgs::default() };
+            let (_, done) = rollout::roll_back_workload(&session, &found, &write, revision).await?;
+            Ok(json!({"message": format!("{} {done}", found.type_and_name())}))
         }
         Action::Open { namespace, name, port } => {
             let number = u16::deserialize(&port["port"])?;
-            let address = ports.open(base.renewed(&namespace, DryRun::None), name, number).await?;
-            Ok(json!({"address": format!("{}{address}", crate::ports::scheme(&port))}))
+            let address = ports
+                .ensure_forwarded(
+                    base_session.for_next_command(&namespace, DryRun::None),
+                    name,
+                    number,
+                )
+                .await?;
+            Ok(json!({"address": format!("{}{address}", crate::ports::guess_url_scheme(&port))}))
         }
         Action::Name => Ok(cluster.clone()),
     }
 }
 
 /// Applies each object, also after a failure, and lists the results.
-async fn apply_all(session: &Session, text: &str) -> anyhow::Result<Value> {
-    let objects = manifest::parse_located(&skiff_yaml::decode(text.as_bytes())?);
+async fn apply_manifests(session: &Session, text: &str) -> anyhow::Result<Value> {
+    let objects = manifest::parse_with_origins(&skiff_yaml::decode(text.as_bytes())?);
     let objects = objects.context("Nothing was applied")?;
     if objects.is_empty() {
         bail!("The text has no objects. Paste a manifest with apiVersion, kind and metadata.");
@@ -88,10 +96,10 @@ async fn apply_all(session: &Session, text: &str) -> anyhow::Result<Value> {
         let object = &manifest.object;
         let api_version = object["apiVersion"].clone();
         let kind = object["kind"].clone();
-        let wanted = object["metadata"].clone();
-        let (done, error, metadata) = match apply_one(session, manifest).await {
+        let desired_metadata = object["metadata"].clone();
+        let (done, error, metadata) = match apply_manifest(session, manifest).await {
             Ok((done, live)) => (Some(done), None, live["metadata"].clone()),
-            Err(error) => (None, Some(errors::message(&error)), wanted),
+            Err(error) => (None, Some(errors::message_without_prefix(&error)), desired_metadata),
         };
         let mut warnings = session.take_warnings();
         if done.is_some() && metadata["deletionTimestamp"].is_string() {
@@ -106,31 +114,43 @@ async fn apply_all(session: &Session, text: &str) -> anyhow::Result<Value> {
     Ok(results.into())
 }
 
-async fn apply_one(session: &Session, manifest: Manifest) -> anyhow::Result<(&'static str, Value)> {
+async fn apply_manifest(
+    session: &Session,
+    manifest: Manifest,
+) -> anyhow::Result<(&'static str, Value)> {
     manifest.kind(session, false).await?;
-    apply_object(session, manifest.object).await.map_err(|error| manifest.origin.explain(error))
+    apply_object(session, manifest.object)
+        .await
+        .map_err(|error| manifest.origin.add_mistake_to_error(error))
 }
 
 async fn apply_object(session: &Session, object: Value) -> anyhow::Result<(&'static str, Value)> {
-    let found = locate(session, object).await?;
-    let on_server = apply::go_json(&found.object)?.len() > MAX_ANNOTATED
+    let found = resolve_kind_and_namespace(session, object).await?;
+    let on_server = apply::encode_json_like_go(&found.object)?.len() > MAX_CLIENT_SIDE_APPLY_BYTES
         || session.get(&found.path()).await.is_ok_and(|live| was_applied_on_server(&live));
-    let args = if on_server { ApplyArgs::forced_on_server(MANAGER) } else { ApplyArgs::plain() };
-    apply::apply(session, &args, &found.kind, &found.namespace, found.object).await
+    let args = if on_server {
+        ApplyArgs::forced_server_side(FIELD_MANAGER)
+    } else {
+        ApplyArgs::without_flags()
+    };
+    apply::apply_object(session, &args, &found.kind, &found.namespace, found.object).await
 }
 
 /// Then only the server knows the page's last manifest, and so the fields that a new one drops.
 fn was_applied_on_server(live: &Value) -> bool {
     let mut entries = live["metadata"]["managedFields"].as_array().into_iter().flatten();
-    entries.any(|entry| entry["manager"] == MANAGER && entry["operation"] == "Apply")
+    entries.any(|entry| entry["manager"] == FIELD_MANAGER && entry["operation"] == "Apply")
 }
 
 /// Finds the type and the namespace of a manifest.
-async fn locate(session: &Session, mut object: Value) -> anyhow::Result<Found> {
-    manifest::check_identity(&mut object, &session.namespace)?;
+async fn resolve_kind_and_namespace(
+    session: &Session,
+    mut object: Value,
+) -> anyhow::Result<FoundObject> {
+    manifest::check_name_and_namespace(&mut object, &session.namespace)?;
     let kind = session.kind_of(&object, false).await?;
     let name = object["metadata"]["name"].as_str();
     request::check_name(name.context("metadata.name is missing")?)?;
     let namespace = target::namespace_of(session, &kind, &object)?;
-    Ok(Found { kind, namespace, object })
+    Ok(FoundObject { kind, namespace, object })
 }

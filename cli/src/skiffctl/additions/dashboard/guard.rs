@@ -13,13 +13,13 @@ use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 
 /// WebSockets cannot set headers, so the token follows the subprotocol after this text.
-pub(super) const TOKEN_PROTOCOL: &str = ", token.";
+pub(super) const PROTOCOL_TOKEN_SEPARATOR: &str = ", token.";
 
-pub(super) struct Guard {
+pub(super) struct AccessCheck {
     pub(super) token: String,
 }
 
-impl Guard {
+impl AccessCheck {
     pub(super) fn new() -> anyhow::Result<Self> {
         let mut bytes = [0; 24];
         SystemRandom::new()
@@ -28,32 +28,43 @@ impl Guard {
         Ok(Self { token: BASE64_URL_SAFE_NO_PAD.encode(bytes) })
     }
 
-    pub(super) fn check(&self, request: &Parts) -> Result<(), (StatusCode, &'static str)> {
-        let text = |name: HeaderName| {
+    pub(super) fn authorize_request(
+        &self,
+        request: &Parts,
+    ) -> Result<(), (StatusCode, &'static str)> {
+        let header_text = |name: HeaderName| {
             request.headers.get(name).map(|value| value.to_str().unwrap_or_default())
         };
         // Stops DNS rebinding. The port may differ behind an SSH tunnel.
-        let host = text(header::HOST).unwrap_or_default();
-        if !matches!(
-            host.rsplit_once(':').map_or(host, |(name, _)| name),
-            "127.0.0.1" | "localhost"
-        ) {
+        let host = header_text(header::HOST).unwrap_or_default();
+        let host_name = host.rsplit_once(':').map_or(host, |(name, _)| name);
+        if !matches!(host_name, "127.0.0.1" | "localhost") {
             return Err((
                 StatusCode::FORBIDDEN,
                 "Only requests to 127.0.0.1 or localhost are accepted.",
             ));
         }
-        if text(header::ORIGIN).is_some_and(|origin| origin.strip_prefix("http://") != Some(host)) {
+        if header_text(header::ORIGIN)
+            .is_some_and(|origin| origin.strip_prefix("http://") != Some(host))
+        {
             return Err((StatusCode::FORBIDDEN, "Requests from other sites are not accepted."));
         }
-        let bearer = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-        let given = bearer
-            .or_else(|| Some(text(header::SEC_WEBSOCKET_PROTOCOL)?.split_once(TOKEN_PROTOCOL)?.1));
+        let bearer =
+            header_text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
+        let given = bearer.or_else(|| {
+            Some(
+                header_text(header::SEC_WEBSOCKET_PROTOCOL)?
+                    .split_once(PROTOCOL_TOKEN_SEPARATOR)?
+                    .1,
+            )
+        });
         // The time to compare hashes tells nothing about the token.
         let hash = |text: &str| digest(&SHA256, text.as_bytes());
         let has_token =
             given.is_some_and(|given| hash(given).as_ref() == hash(&self.token).as_ref());
-        if has_token || (request.method == Method::GET && page_file(request.uri.path()).is_some()) {
+        if has_token
+            || (request.method == Method::GET && static_file_name(request.uri.path()).is_some())
+        {
             return Ok(());
         }
         Err((
@@ -65,9 +76,9 @@ impl Guard {
 
 /// The name of the page's file at `path`. The server may have another version of the
 /// page than this program, so any plain name counts.
-pub(super) fn page_file(path: &str) -> Option<&str> {
-    let name =
-        Some(path.strip_prefix("/ui/")?).filter(|name| !name.is_empty()).unwrap_or("index.html");
+pub(super) fn static_file_name(path: &str) -> Option<&str> {
+    let name = path.strip_prefix("/ui/")?;
+    let name = if name.is_empty() { "index.html" } else { name };
     let is_word =
         |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_lowercase());
     name.split('.').all(is_word).then_some(name)

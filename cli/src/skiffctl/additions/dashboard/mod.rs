@@ -32,19 +32,19 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::published;
 use crate::skiffctl::args::DryRun;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors;
-use guard::Guard;
+use guard::AccessCheck;
 
 /// User agent and field manager of the page.
-const MANAGER: &str = "skiff-dashboard";
+const FIELD_MANAGER: &str = "skiff-dashboard";
 /// Greatest length of a request's body, which may hold many manifests.
-const MAX_BODY: usize = 32 << 20;
+const MAX_BODY_BYTES: usize = 32 << 20;
 /// Buffer size for each direction of a WebSocket.
-const BUFFER: usize = 32 << 10;
+const WEBSOCKET_BUFFER_BYTES: usize = 32 << 10;
 
 /// Headers that reach the API server as they are.
-const FORWARDED: [HeaderName; 6] = [
+const FORWARDED_HEADERS: [HeaderName; 6] = [
     header::ACCEPT,
     header::CONTENT_TYPE,
     header::CONNECTION,
@@ -69,26 +69,26 @@ pub(crate) struct DashboardArgs {
 
 pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Result<()> {
     session
-        .raw(Request::get("/ui/").body(Vec::new())?)
+        .send_raw_request(Request::get("/ui/").body(Vec::new())?)
         .await
         .context("cannot load the dashboard")?;
     let listener = published::listen("127.0.0.1", args.port)
         .and_then(TcpListener::from_std)
         .with_context(|| format!("cannot listen on 127.0.0.1:{}; try another --port", args.port))?;
-    published::warn_if_hidden(args.port);
-    let relay = Rc::new(Relay {
-        name: name::find(session).await,
-        session: session.renewed("", DryRun::None),
-        ports: ports::Ports::default(),
-        guard: Guard::new()?,
+    published::warn_if_unpublished(args.port);
+    let proxy = Rc::new(DashboardProxy {
+        cluster_name: name::cluster_name_and_server(session).await,
+        session: session.for_next_command("", DryRun::None),
+        ports: ports::ForwardedPorts::default(),
+        guard: AccessCheck::new()?,
         page_dir: args.page_dir,
     });
     // Browsers send a fragment to no server.
     let url = format!(
         "http://{}/ui/#token={}&namespace={}",
         listener.local_addr()?,
-        relay.guard.token,
-        encode(&session.namespace)
+        proxy.guard.token,
+        percent_encode(&session.namespace)
     );
     println!("{url}");
     eprintln!("Anybody on this machine who has this address acts as you. Ctrl-C ends it.");
@@ -104,8 +104,8 @@ pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
             tokio::select! {
                 _ = interrupt.recv() => return Ok(()),
                 _ = terminate.recv() => return Ok(()),
-                stream = accept(&listener) => {
-                    tokio::task::spawn_local(Rc::clone(&relay).serve(stream).boxed_local());
+                stream = accept_with_retry(&listener) => {
+                    tokio::task::spawn_local(Rc::clone(&proxy).serve_browser_connection(stream).boxed_local());
                 }
             }
         }
@@ -113,7 +113,7 @@ pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
     tokio::task::LocalSet::new().run_until(serve).await
 }
 
-async fn accept(listener: &TcpListener) -> TcpStream {
+async fn accept_with_retry(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => return stream,
@@ -145,25 +145,25 @@ fn open_browser(url: &str) -> std::io::Result<tempfile::NamedTempFile> {
     Ok(file)
 }
 
-struct Relay {
-    name: serde_json::Value,
+struct DashboardProxy {
+    cluster_name: serde_json::Value,
     session: Session,
-    ports: ports::Ports,
-    guard: Guard,
+    ports: ports::ForwardedPorts,
+    guard: AccessCheck,
     page_dir: Option<PathBuf>,
 }
 
-impl Relay {
-    async fn serve(self: Rc<Self>, stream: TcpStream) {
-        let relay = &self;
+impl DashboardProxy {
+    async fn serve_browser_connection(self: Rc<Self>, stream: TcpStream) {
+        let proxy = &self;
         let service = hyper::service::service_fn(move |request| async move {
             let failed = |error| {
-                refusal(
+                error_response(
                     StatusCode::BAD_GATEWAY,
                     &format!("The API server does not answer: {error:#}"),
                 )
             };
-            Ok::<_, Infallible>(relay.answer(request).await.unwrap_or_else(failed))
+            Ok::<_, Infallible>(proxy.handle_request(request).await.unwrap_or_else(failed))
         });
         // An error here means that the browser went away.
         let _ = stream.set_nodelay(true);
@@ -174,14 +174,17 @@ impl Relay {
             .await;
     }
 
-    async fn answer(self: &Rc<Self>, request: Request<Incoming>) -> anyhow::Result<Response<Body>> {
+    async fn handle_request(
+        self: &Rc<Self>,
+        request: Request<Incoming>,
+    ) -> anyhow::Result<Response<Body>> {
         let (mut parts, body) = request.into_parts();
-        if let Err((status, why)) = self.guard.check(&parts) {
-            return Ok(refusal(status, why));
+        if let Err((status, reason)) = self.guard.authorize_request(&parts) {
+            return Ok(error_response(status, reason));
         }
         let mut content = Vec::new();
         if parts.method != Method::GET {
-            content = Limited::new(body, MAX_BODY)
+            content = Limited::new(body, MAX_BODY_BYTES)
                 .collect()
                 .await
                 .map_err(|error| anyhow!("{error}"))?
@@ -190,9 +193,9 @@ impl Relay {
         }
         if parts.method == Method::POST && parts.uri.path() == "/skiffctl" {
             // In a task of its own, an apply goes on when its tab closes.
-            return Ok(tokio::task::spawn_local(Rc::clone(self).act(content)).await?);
+            return Ok(tokio::task::spawn_local(Rc::clone(self).perform_action(content)).await?);
         }
-        let request = forwarded(&parts).body(content.into())?;
+        let request = build_forwarded_request(&parts).body(content.into())?;
         let mut response = self.session.client()?.send(request).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS
             && let Some(browser) = parts.extensions.remove::<OnUpgrade>()
@@ -200,7 +203,12 @@ impl Relay {
             let server = hyper::upgrade::on(&mut response);
             let tunnel = async move {
                 if let Ok((browser, server)) = tokio::try_join!(browser, server) {
-                    skiff_client::tunnel(TokioIo::new(browser), TokioIo::new(server), BUFFER).await;
+                    skiff_client::tunnel(
+                        TokioIo::new(browser),
+                        TokioIo::new(server),
+                        WEBSOCKET_BUFFER_BYTES,
+                    )
+                    .await;
                 }
             };
             tokio::spawn(tunnel.boxed());
@@ -210,7 +218,8 @@ impl Relay {
         headers.remove(header::TRANSFER_ENCODING);
         // Secrets must not reach the browser's cache on disk.
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        if let (Some(directory), Some(name)) = (&self.page_dir, guard::page_file(parts.uri.path()))
+        if let (Some(directory), Some(name)) =
+            (&self.page_dir, guard::static_file_name(parts.uri.path()))
             && response.status() == StatusCode::OK
         {
             response.headers_mut().remove(header::CONTENT_LENGTH);
@@ -219,35 +228,41 @@ impl Relay {
         Ok(response)
     }
 
-    async fn act(self: Rc<Self>, body: Vec<u8>) -> Response<Body> {
-        match actions::perform(&self.session, &self.ports, &self.name, &body).await {
-            Ok(result) => respond(StatusCode::OK, "application/json", result.to_string()),
-            Err(error) => refusal(StatusCode::UNPROCESSABLE_ENTITY, &errors::message(&error)),
+    async fn perform_action(self: Rc<Self>, body: Vec<u8>) -> Response<Body> {
+        match actions::perform_page_action(&self.session, &self.ports, &self.cluster_name, &body)
+            .await
+        {
+            Ok(result) => build_response(StatusCode::OK, "application/json", result.to_string()),
+            Err(error) => error_response(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                &errors::message_without_prefix(&error),
+            ),
         }
     }
 }
 
 /// The request for the API server, without the token.
-fn forwarded(parts: &http::request::Parts) -> http::request::Builder {
+fn build_forwarded_request(parts: &http::request::Parts) -> http::request::Builder {
     let mut request = Request::builder()
         .method(&parts.method)
         .uri(parts.uri.path_and_query().map_or("/", |path| path.as_str()))
-        .header(header::USER_AGENT, MANAGER);
-    for (name, value) in parts.headers.iter().filter(|(name, _)| FORWARDED.contains(name)) {
+        .header(header::USER_AGENT, FIELD_MANAGER);
+    for (name, value) in parts.headers.iter().filter(|(name, _)| FORWARDED_HEADERS.contains(name)) {
         request = request.header(name, value);
     }
     let offered = parts.headers.get(header::SEC_WEBSOCKET_PROTOCOL);
-    match offered.and_then(|value| value.to_str().ok()?.split_once(guard::TOKEN_PROTOCOL)) {
+    match offered.and_then(|value| value.to_str().ok()?.split_once(guard::PROTOCOL_TOKEN_SEPARATOR))
+    {
         Some((protocol, _)) => request.header(header::SEC_WEBSOCKET_PROTOCOL, protocol),
         None => request,
     }
 }
 
-fn refusal(status: StatusCode, why: &str) -> Response<Body> {
-    respond(status, "text/plain", format!("{why}\n"))
+fn error_response(status: StatusCode, reason: &str) -> Response<Body> {
+    build_response(status, "text/plain", format!("{reason}\n"))
 }
 
-fn respond(status: StatusCode, media_type: &'static str, text: String) -> Response<Body> {
+fn build_response(status: StatusCode, media_type: &'static str, text: String) -> Response<Body> {
     let mut response = Response::new(text.into_bytes().into());
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));

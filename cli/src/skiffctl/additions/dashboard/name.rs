@@ -11,11 +11,11 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::kubeconfig;
 
 /// The cluster's name, and the address of its API server.
-pub(super) async fn find(session: &Session) -> Value {
-    let server = session.server().ok().and_then(http::Uri::authority);
+pub(super) async fn cluster_name_and_server(session: &Session) -> Value {
+    let server = session.server_url().ok().and_then(http::Uri::authority);
     let port = server.and_then(http::uri::Authority::port_u16);
     let paths = kubeconfig::kubeconfig_paths(&session.global);
-    let name = match paths.iter().find_map(|path| local_lab(path, port?)) {
+    let name = match paths.iter().find_map(|path| local_lab_name(path, port?)) {
         Some(name) => name,
         None => {
             // A pipe can be read only once.
@@ -24,14 +24,14 @@ pub(super) async fn find(session: &Session) -> Value {
             let given = session.global.context.clone().filter(|name| !name.is_empty());
             let context = given.or_else(|| if has_pipe { None } else { current() });
             let is_lab = session.get("/skiff/slow").await.is_ok_and(|mode| mode["lab"] == true);
-            by_context(&context.unwrap_or_default(), is_lab)
+            name_from_context(&context.unwrap_or_default(), is_lab)
         }
     };
     json!({"name": name, "server": server.map_or("", http::uri::Authority::as_str)})
 }
 
 /// The name of the lab or lesson that holds this kubeconfig, if it is the one at `port`.
-fn local_lab(kubeconfig: &Path, port: u16) -> Option<String> {
+fn local_lab_name(kubeconfig: &Path, port: u16) -> Option<String> {
     let file = kubeconfig.canonicalize().ok()?;
     let dir = file.parent()?;
     let plan: Value = serde_json::from_slice(&std::fs::read(dir.join("lab.json")).ok()?).ok()?;
@@ -44,7 +44,7 @@ fn local_lab(kubeconfig: &Path, port: u16) -> Option<String> {
     Some(format!("Lab {}", dir.file_name()?.to_string_lossy()))
 }
 
-fn by_context(context: &str, is_lab: bool) -> String {
+fn name_from_context(context: &str, is_lab: bool) -> String {
     let kind = if is_lab { "Lab" } else { "Cluster" };
     match context.strip_prefix("skiff-user-") {
         Some(user) => format!("{kind}, as {user}"),
@@ -66,7 +66,7 @@ mod tests {
             ("skiff-user-ada", true, "Lab, as ada"),
             ("", false, "Cluster"),
         ] {
-            assert_eq!(by_context(context, is_lab), expected);
+            assert_eq!(name_from_context(context, is_lab), expected);
         }
     }
 
@@ -77,11 +77,11 @@ mod tests {
         let file = dir.join("admin.kubeconfig");
         std::fs::create_dir(&dir).unwrap();
         std::fs::write(&file, "").unwrap();
-        assert_eq!(local_lab(&file, 4000), None);
+        assert_eq!(local_lab_name(&file, 4000), None);
         std::fs::write(dir.join("lab.json"), r#"{"port": 4000}"#).unwrap();
-        assert_eq!(local_lab(&file, 4000).unwrap(), "Lab lab");
-        assert_eq!(local_lab(&file, 6443), None, "another context of the file");
+        assert_eq!(local_lab_name(&file, 4000).unwrap(), "Lab lab");
+        assert_eq!(local_lab_name(&file, 6443), None, "another context of the file");
         std::fs::write(root.path().join("skiff-learn.json"), "").unwrap();
-        assert_eq!(local_lab(&file, 4000).unwrap(), "Lesson");
+        assert_eq!(local_lab_name(&file, 4000).unwrap(), "Lesson");
     }
 }

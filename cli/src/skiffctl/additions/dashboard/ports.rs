@@ -20,47 +20,48 @@ use crate::skiffctl::troubleshooting::port_forward;
 
 /// The open ports, by namespace, Service and its port. They close with the program.
 #[derive(Default)]
-pub(super) struct Ports(Mutex<HashMap<(String, String, u16), SocketAddr>>);
+pub(super) struct ForwardedPorts(Mutex<HashMap<(String, String, u16), SocketAddr>>);
 
-impl Ports {
+impl ForwardedPorts {
     /// The local address for a Service in the session's namespace.
-    pub(super) async fn open(
+    pub(super) async fn ensure_forwarded(
         &self,
         session: Session,
         service: String,
         port: u16,
     ) -> anyhow::Result<SocketAddr> {
         let key = (session.namespace.clone(), service.clone(), port);
-        let backend = Rc::new(Backend { session, service, port });
+        let backend = Rc::new(ServiceBackend { session, service, port });
         // The page can show a reason; a browser's failed connection cannot.
-        let (pod, remote) = backend.pick(0).await?;
-        let probe = pod_port::open(&streams::pods(&backend.session, &key.0)?, &pod, remote).await;
+        let (pod, remote) = backend.pick_ready_pod(0).await?;
+        let probe =
+            pod_port::open(&streams::pod_api(&backend.session, &key.0)?, &pod, remote).await;
         probe.with_context(|| format!("cannot use pods/portforward of {pod}"))?;
-        let mut open = self.0.lock().await;
-        if let Some(address) = open.get(&key) {
+        let mut addresses = self.0.lock().await;
+        if let Some(address) = addresses.get(&key) {
             return Ok(*address);
         }
         let listener = TcpListener::from_std(crate::published::listen("127.0.0.1", 0)?)?;
         let address = listener.local_addr()?;
-        open.insert(key, address);
-        tokio::task::spawn_local(backend.serve(listener).boxed_local());
+        addresses.insert(key, address);
+        tokio::task::spawn_local(backend.accept_and_forward(listener).boxed_local());
         Ok(address)
     }
 }
 
-struct Backend {
+struct ServiceBackend {
     session: Session,
     service: String,
     port: u16,
 }
 
-impl Backend {
-    async fn serve(self: Rc<Self>, listener: TcpListener) {
-        for turn in 0.. {
-            let stream = super::accept(&listener).await;
+impl ServiceBackend {
+    async fn accept_and_forward(self: Rc<Self>, listener: TcpListener) {
+        for connection_number in 0.. {
+            let stream = super::accept_with_retry(&listener).await;
             let backend = Rc::clone(&self);
             let forwarding = async move {
-                if let Err(error) = backend.forward(turn, stream).await {
+                if let Err(error) = backend.forward_connection(connection_number, stream).await {
                     warn(&format!("forwarding to Service {}: {error:#}", backend.service));
                 }
             };
@@ -68,20 +69,24 @@ impl Backend {
         }
     }
 
-    async fn forward(&self, turn: usize, stream: TcpStream) -> anyhow::Result<()> {
-        let (pod, port) = self.pick(turn).await?;
-        let pods = streams::pods(&self.session, &self.session.namespace)?;
+    async fn forward_connection(
+        &self,
+        connection_number: usize,
+        stream: TcpStream,
+    ) -> anyhow::Result<()> {
+        let (pod, port) = self.pick_ready_pod(connection_number).await?;
+        let pods = streams::pod_api(&self.session, &self.session.namespace)?;
         pod_port::forward(&pods, &pod, port, stream).await
     }
 
     /// Picks a ready pod and its port. Each connection picks anew, to follow rollouts.
-    async fn pick(&self, turn: usize) -> anyhow::Result<(String, u16)> {
+    async fn pick_ready_pod(&self, connection_number: usize) -> anyhow::Result<(String, u16)> {
         let Self { session, service: name, port } = self;
         let path = session.kinds().await?.find("services")?.object_path(&session.namespace, name);
         let service = session.get(&path).await?;
-        let mut pods = target::pods(session, &format!("service/{name}")).await?;
+        let mut pods = target::find_pods(session, &format!("service/{name}")).await?;
         pods.retain(is_serving);
-        let pod = (pods.get(turn % pods.len().max(1)))
+        let pod = (pods.get(connection_number % pods.len().max(1)))
             .with_context(|| format!("Service {name} has no ready pod; its trace says why"))?;
         let forward = port_forward::plan_forward(&port.to_string(), Some(&service), pod)?;
         Ok((meta::name(pod).to_owned(), forward.remote))

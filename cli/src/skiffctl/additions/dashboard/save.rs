@@ -7,30 +7,30 @@ use anyhow::bail;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::MANAGER;
+use super::FIELD_MANAGER;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::is_conflict;
-use crate::skiffctl::shared::target::Found;
+use crate::skiffctl::shared::target::FoundObject;
 use crate::skiffctl::shared::{manifest, overwrite, write};
 
 /// Number of attempts while others write between the read and the patch.
-const ATTEMPTS: u32 = 8;
+const MAX_ATTEMPTS: u32 = 8;
 /// Metadata that only the server writes.
-const MAINTAINED: [&str; 5] =
+const SERVER_METADATA_FIELDS: [&str; 5] =
     ["resourceVersion", "generation", "uid", "creationTimestamp", "managedFields"];
 
 /// Returns the saved `object` with `warnings`, or the `conflict` that prevents saving.
-pub(super) async fn run(
+pub(super) async fn save_edited_object(
     session: &Session,
-    original: &Found,
+    original: &FoundObject,
     text: &str,
     overwrite: bool,
 ) -> anyhow::Result<Value> {
-    let (mut patch, content_type) = changes(original, &parse(original, text)?);
-    let path = format!("{}?fieldManager={MANAGER}&fieldValidation=Strict", original.path());
-    for _ in 0..ATTEMPTS {
+    let (mut patch, content_type) = patch_between(original, &parse_edited_object(original, text)?);
+    let path = format!("{}?fieldManager={FIELD_MANAGER}&fieldValidation=Strict", original.path());
+    for _ in 0..MAX_ATTEMPTS {
         let live = session.get(&original.path()).await?;
-        if !overwrite && let Some(conflict) = conflict(original, &patch, &live) {
+        if !overwrite && let Some(conflict) = describe_conflict(original, &patch, &live) {
             return Ok(json!({"conflict": conflict}));
         }
         patch.put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
@@ -41,10 +41,10 @@ pub(super) async fn run(
         let warnings = session.take_warnings();
         return Ok(json!({"changed": saved != live, "object": saved, "warnings": warnings}));
     }
-    bail!("others keep changing {}; try again", original.shown())
+    bail!("others keep changing {}; try again", original.type_and_name())
 }
 
-fn parse(original: &Found, text: &str) -> anyhow::Result<Value> {
+fn parse_edited_object(original: &FoundObject, text: &str) -> anyhow::Result<Value> {
     let Ok([mut edited]) = <[Value; 1]>::try_from(manifest::parse(text)?) else {
         bail!("The text must have exactly one object. Apply YAML takes several.");
     };
@@ -59,11 +59,11 @@ fn parse(original: &Found, text: &str) -> anyhow::Result<Value> {
 }
 
 /// The patch from the original to a later state, and its content type.
-fn changes(original: &Found, later: &Value) -> (Value, &'static str) {
+fn patch_between(original: &FoundObject, later: &Value) -> (Value, &'static str) {
     let [before, after] = [&original.object, later].map(|object| {
         let mut object = object.clone();
         if let Some(metadata) = object.place(&["metadata"]).as_object_mut() {
-            metadata.retain(|field, _| !MAINTAINED.contains(&field.as_str()));
+            metadata.retain(|field, _| !SERVER_METADATA_FIELDS.contains(&field.as_str()));
         }
         // A manifest without a status does not ask to remove it.
         if later["status"].is_null()
@@ -73,15 +73,15 @@ fn changes(original: &Found, later: &Value) -> (Value, &'static str) {
         }
         object
     });
-    write::difference(&original.kind, &before, &after)
+    write::patch_between(&original.kind, &before, &after)
 }
 
 /// Describes the change of somebody else that `patch` would undo.
-fn conflict(original: &Found, patch: &Value, live: &Value) -> Option<String> {
+fn describe_conflict(original: &FoundObject, patch: &Value, live: &Value) -> Option<String> {
     if live["metadata"]["uid"] != original.object["metadata"]["uid"] {
-        return Some(format!("{} was deleted and created again", original.shown()));
+        return Some(format!("{} was deleted and created again", original.type_and_name()));
     }
-    let field = overwrite::conflict(patch, &changes(original, live).0)?;
+    let field = overwrite::find_conflicting_field(patch, &patch_between(original, live).0)?;
     Some(format!("Somebody else changed {}", field.trim_start_matches('.')))
 }
 
@@ -93,17 +93,17 @@ mod tests {
     const TEXT: &str = "{apiVersion: apps/v1, kind: Deployment, spec: {replicas: 1, paused: true}, \
         metadata: {name: web, namespace: shop, uid: one, generation: 1}, status: {replicas: 0}}";
 
-    fn original() -> Found {
+    fn original_deployment() -> FoundObject {
         let kind = Kind::built_in("apps/v1", "Deployment").unwrap();
-        Found { kind, namespace: "shop".into(), object: skiff_yaml::read(TEXT).unwrap() }
+        FoundObject { kind, namespace: "shop".into(), object: skiff_yaml::read(TEXT).unwrap() }
     }
 
     #[test]
     fn only_a_field_that_both_changed_is_a_conflict() {
-        let original = original();
+        let original = original_deployment();
         let text = "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: web}\n\
             spec: {replicas: 2, paused: true}";
-        let (patch, _) = changes(&original, &parse(&original, text).unwrap());
+        let (patch, _) = patch_between(&original, &parse_edited_object(&original, text).unwrap());
         assert_eq!(patch, json!({"spec": {"replicas": 2}}));
         for (from, to, expected) in [
             ("replicas: 0", "replicas: 1", None),
@@ -113,7 +113,7 @@ mod tests {
             ("uid: one", "uid: two", Some("deployment.apps/web was deleted and created again")),
         ] {
             let live = skiff_yaml::read(&TEXT.replace(from, to)).unwrap();
-            assert_eq!(conflict(&original, &patch, &live).as_deref(), expected, "{to}");
+            assert_eq!(describe_conflict(&original, &patch, &live).as_deref(), expected, "{to}");
         }
     }
 
@@ -121,7 +121,7 @@ mod tests {
     fn the_text_must_stay_the_same_object() {
         let twice = format!("{TEXT}\n---\n{TEXT}");
         for text in [String::new(), twice, TEXT.replace("web", "db"), TEXT.replace("shop", "lab")] {
-            assert!(parse(&original(), &text).is_err(), "{text}");
+            assert!(parse_edited_object(&original_deployment(), &text).is_err(), "{text}");
         }
     }
 }

@@ -20,16 +20,18 @@ use skiff_agent::runtime::image_name::familiar;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
-use super::context::pack;
-use super::{Failures, is_latest, load_one, nodes, warn_if_latest};
+use super::context::pack_build_context;
+use super::{
+    NodeFailures, has_latest_tag, load_archive_on_node, select_ready_nodes, warn_if_latest,
+};
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::output;
 
 /// Default socket of Docker.
-const SOCKET: &str = "/var/run/docker.sock";
+const DEFAULT_DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// Pieces of the context that wait for Docker; then packing waits.
-const PIECES: usize = 16;
+const MAX_QUEUED_CHUNKS: usize = 16;
 
 /// `image build`.
 #[derive(Debug, Args)]
@@ -60,33 +62,34 @@ pub(super) struct BuildArgs {
     load: bool,
 }
 
-type Body = BoxBody<Bytes, std::io::Error>;
+type DockerRequestBody = BoxBody<Bytes, std::io::Error>;
 
 pub(super) async fn run(
     session: &Session,
     args: BuildArgs,
     wanted: &[String],
 ) -> anyhow::Result<()> {
-    let query = query(&args)?;
-    let (pieces_tx, pieces_rx) = mpsc::channel::<Bytes>(PIECES);
+    let query = build_query_string(&args)?;
+    let (chunks_tx, chunks_rx) = mpsc::channel::<Bytes>(MAX_QUEUED_CHUNKS);
     let directory = args.directory.clone();
     let file = args.file.clone();
-    let packing =
-        tokio::task::spawn_blocking(move || pack(&directory, file.as_deref(), Sender(pieces_tx)));
-    let pieces = futures::stream::unfold(pieces_rx, |mut pieces| async {
+    let packing = tokio::task::spawn_blocking(move || {
+        pack_build_context(&directory, file.as_deref(), ChunkWriter(chunks_tx))
+    });
+    let pieces = futures::stream::unfold(chunks_rx, |mut pieces| async {
         pieces.recv().await.map(|piece| (Ok(Frame::data(piece)), pieces))
     });
-    let logins = tokio::task::spawn_blocking(super::logins::header).await?;
+    let logins = tokio::task::spawn_blocking(super::logins::registry_config_header).await?;
     let request = Request::post(format!("/build?{query}"))
         .header("x-registry-config", logins.unwrap_or_default())
         .header(http::header::CONTENT_TYPE, "application/x-tar")
         .body(BodyExt::boxed(StreamBody::new(pieces)))?;
-    let answer = docker(request).await;
+    let answer = send_to_docker(request).await;
     // A mistake in the context is the cause of Docker's complaint.
     packing.await??;
-    let id = progress(answer?).await?;
+    let id = follow_build_progress(answer?).await?;
     args.tag.iter().for_each(|tag| println!("{tag} built"));
-    if let Err(error) = distribute(session, &args, wanted, &id).await {
+    if let Err(error) = distribute_image(session, &args, wanted, &id).await {
         if args.load || !wanted.is_empty() {
             return Err(error);
         }
@@ -94,18 +97,18 @@ pub(super) async fn run(
     }
     args.tag.iter().for_each(|tag| warn_if_latest(tag));
     let tag = &args.tag[0];
-    let policy = if is_latest(tag) { " --image-pull-policy=IfNotPresent" } else { "" };
-    eprintln!("Run it with `skiffctl run {} --image={tag}{policy}`", name_of(tag));
+    let policy = if has_latest_tag(tag) { " --image-pull-policy=IfNotPresent" } else { "" };
+    eprintln!("Run it with `skiffctl run {} --image={tag}{policy}`", pod_name_for_image(tag));
     Ok(())
 }
 
 /// A name for a pod of an image.
-fn name_of(tag: &str) -> &str {
+fn pod_name_for_image(tag: &str) -> &str {
     let name = tag.rsplit('/').next().unwrap_or(tag);
     name.split(':').next().unwrap_or(name)
 }
 
-fn query(args: &BuildArgs) -> anyhow::Result<String> {
+fn build_query_string(args: &BuildArgs) -> anyhow::Result<String> {
     let mut variables = Map::new();
     for pair in &args.build_arg {
         let (name, value) = match pair.split_once('=') {
@@ -141,9 +144,9 @@ fn query(args: &BuildArgs) -> anyhow::Result<String> {
 }
 
 /// Sends pieces of the context to Docker.
-struct Sender(mpsc::Sender<Bytes>);
+struct ChunkWriter(mpsc::Sender<Bytes>);
 
-impl Write for Sender {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         let sent = self.0.blocking_send(Bytes::copy_from_slice(bytes));
         // Docker's answer tells why it takes no more.
@@ -157,11 +160,13 @@ impl Write for Sender {
 }
 
 /// Sends a request to this machine's Docker.
-async fn docker(mut request: Request<Body>) -> anyhow::Result<Response<Incoming>> {
+async fn send_to_docker(
+    mut request: Request<DockerRequestBody>,
+) -> anyhow::Result<Response<Incoming>> {
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
     let path = match host.strip_prefix("unix://") {
         Some(path) => path,
-        None if host.is_empty() => SOCKET,
+        None if host.is_empty() => DEFAULT_DOCKER_SOCKET,
         None => bail!(
             "DOCKER_HOST={host} is not a socket of this machine; build there, and use `skiffctl image load`"
         ),
@@ -185,27 +190,28 @@ async fn docker(mut request: Request<Body>) -> anyhow::Result<Response<Incoming>
 }
 
 /// Prints the progress of a build. Returns the ID of the image.
-async fn progress(response: Response<Incoming>) -> anyhow::Result<String> {
+async fn follow_build_progress(response: Response<Incoming>) -> anyhow::Result<String> {
     let mut body = response.into_body().into_data_stream();
-    let mut rest = Vec::new();
+    let mut unparsed = Vec::new();
     let mut id = String::new();
-    let terminal = std::io::stderr().is_terminal();
+    let is_terminal = std::io::stderr().is_terminal();
     while let Some(piece) = body.next().await {
-        rest.extend_from_slice(&piece?);
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = rest.drain(..=end).collect();
+        unparsed.extend_from_slice(&piece?);
+        while let Some(end) = unparsed.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = unparsed.drain(..=end).collect();
             let Ok(event) = serde_json::from_slice::<Value>(&line) else { continue };
-            if let Some(why) = event["errorDetail"]["message"].as_str().or(event["error"].as_str())
+            if let Some(message) =
+                event["errorDetail"]["message"].as_str().or(event["error"].as_str())
             {
-                bail!("the build failed: {why}");
+                bail!("the build failed: {message}");
             }
             if let Some(built) = event["aux"]["ID"].as_str() {
                 built.clone_into(&mut id);
             }
             if let Some(text) = event["stream"].as_str() {
-                crate::console::relay_error(&output::escape_controls(text));
-            } else if let Some(status) = event["status"].as_str().filter(|_| terminal) {
-                eprint!("\r\u{1b}[K{}", status_line(status, &event["progressDetail"]));
+                crate::console::write_error_verbatim(&output::escape_controls(text));
+            } else if let Some(status) = event["status"].as_str().filter(|_| is_terminal) {
+                eprint!("\r\u{1b}[K{}", format_status_line(status, &event["progressDetail"]));
             }
         }
     }
@@ -216,17 +222,19 @@ async fn progress(response: Response<Incoming>) -> anyhow::Result<String> {
 }
 
 /// A step in progress has no line break, so that the next message overwrites it.
-fn status_line(status: &str, detail: &Value) -> String {
+fn format_status_line(status: &str, detail: &Value) -> String {
     let status = output::escape_controls(status);
     match (detail["current"].as_f64(), detail["total"].as_f64()) {
         (None, None) => format!("{status}\n"),
-        (Some(came), Some(all)) => format!("{status} {:.1}MB/{:.1}MB", came / 1e6, all / 1e6),
+        (Some(current), Some(total)) => {
+            format!("{status} {:.1}MB/{:.1}MB", current / 1e6, total / 1e6)
+        }
         _ => status.to_string(),
     }
 }
 
 /// The id of the image with this tag in a node's list.
-fn id_of<'a>(listed: &'a Value, tag: &str) -> Option<&'a str> {
+fn image_id_for_tag<'a>(listed: &'a Value, tag: &str) -> Option<&'a str> {
     let name = Value::from(familiar(tag));
     let is_named =
         |image: &&Value| image["names"].as_array().is_some_and(|all| all.contains(&name));
@@ -235,28 +243,29 @@ fn id_of<'a>(listed: &'a Value, tag: &str) -> Option<&'a str> {
 
 /// Puts the image on the nodes. If one of them has it, only on those with an earlier
 /// build: the others fetch it from there.
-async fn distribute(
+async fn distribute_image(
     session: &Session,
     args: &BuildArgs,
     wanted: &[String],
     id: &str,
 ) -> anyhow::Result<()> {
-    let nodes = nodes(session, wanted).await?;
+    let nodes = select_ready_nodes(session, wanted).await?;
     let mut missing = Vec::new();
     let mut outdated = Vec::new();
-    let mut failures = Failures::default();
+    let mut failures = NodeFailures::default();
     let mut is_on_a_node = false;
     for node in &nodes {
-        let listed = session.get(&format!("/api/v1/nodes/{}/proxy/images", encode(node))).await;
+        let listed =
+            session.get(&format!("/api/v1/nodes/{}/proxy/images", percent_encode(node))).await;
         let listed = listed.map_err(|error| failures.add(format!("node {node}"), &error));
         let Ok(listed) = listed else { continue };
-        let ids: Vec<_> = args.tag.iter().map(|tag| id_of(&listed, tag)).collect();
-        if ids.iter().any(|found| *found != Some(id)) {
+        let ids: Vec<_> = args.tag.iter().map(|tag| image_id_for_tag(&listed, tag)).collect();
+        if ids.iter().any(|id_on_node| *id_on_node != Some(id)) {
             missing.push(node);
         } else {
             is_on_a_node = true;
         }
-        if ids.iter().flatten().any(|found| *found != id) {
+        if ids.iter().flatten().any(|id_on_node| *id_on_node != id) {
             outdated.push(node);
         }
     }
@@ -264,22 +273,23 @@ async fn distribute(
         missing = outdated;
     }
     if missing.is_empty() {
-        return failures.result();
+        return failures.into_result();
     }
-    let names: Vec<String> = args.tag.iter().map(|tag| format!("names={}", encode(tag))).collect();
-    let empty: Body = Full::default().map_err(|never| match never {}).boxed();
+    let names: Vec<String> =
+        args.tag.iter().map(|tag| format!("names={}", percent_encode(tag))).collect();
+    let empty: DockerRequestBody = Full::default().map_err(|never| match never {}).boxed();
     let request = Request::builder()
         .method(Method::GET)
         .uri(format!("/images/get?{}", names.join("&")))
         .body(empty)?;
-    let tar = docker(request).await?.into_body().collect().await?.to_bytes();
+    let tar = send_to_docker(request).await?.into_body().collect().await?.to_bytes();
     for node in missing {
-        match load_one(session, node, tar.clone()).await {
+        match load_archive_on_node(session, node, tar.clone()).await {
             Ok(loaded) => loaded.iter().for_each(|image| println!("{image} loaded on node/{node}")),
             Err(error) => failures.add(format!("the image is not loaded on node {node}"), &error),
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 #[cfg(test)]
@@ -291,21 +301,24 @@ mod tests {
     #[test]
     fn pods_are_named_after_images() {
         for (tag, expected) in [("web:1", "web"), ("host:5000/team/web", "web"), ("web", "web")] {
-            assert_eq!(name_of(tag), expected);
+            assert_eq!(pod_name_for_image(tag), expected);
         }
     }
 
     #[test]
     fn only_finished_steps_end_their_line() {
         let detail = json!({"current": 500_000, "total": 2_000_000});
-        assert_eq!(status_line("Downloading", &detail), "Downloading 0.5MB/2.0MB");
-        assert_eq!(status_line("Extracting", &json!({"current": 1})), "Extracting");
-        assert_eq!(status_line("Pull complete", &json!({})), "Pull complete\n");
+        assert_eq!(format_status_line("Downloading", &detail), "Downloading 0.5MB/2.0MB");
+        assert_eq!(format_status_line("Extracting", &json!({"current": 1})), "Extracting");
+        assert_eq!(format_status_line("Pull complete", &json!({})), "Pull complete\n");
     }
 
     #[test]
     fn a_node_has_an_image_only_under_its_tag() {
         let listed = json!({"images": [{"id": "a", "names": ["web:latest"]}]});
-        assert_eq!(["docker.io/web", "web:2"].map(|tag| id_of(&listed, tag)), [Some("a"), None]);
+        assert_eq!(
+            ["docker.io/web", "web:2"].map(|tag| image_id_for_tag(&listed, tag)),
+            [Some("a"), None]
+        );
     }
 }

@@ -9,32 +9,36 @@ use regex::Regex;
 
 /// Name of the Dockerfile in the context. It may come from elsewhere.
 pub(super) const DOCKERFILE: &str = ".skiffctl.Dockerfile";
-const IGNORE: &str = ".dockerignore";
+const DOCKERIGNORE: &str = ".dockerignore";
 
 /// Writes the context as a tar.
-pub(super) fn pack(directory: &Path, file: Option<&Path>, out: impl Write) -> anyhow::Result<()> {
+pub(super) fn pack_build_context(
+    directory: &Path,
+    file: Option<&Path>,
+    out: impl Write,
+) -> anyhow::Result<()> {
     let file = file.map_or_else(|| directory.join("Dockerfile"), Path::to_owned);
     let dockerfile =
         std::fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-    let ignore = match std::fs::read(directory.join(IGNORE)) {
+    let ignore = match std::fs::read(directory.join(DOCKERIGNORE)) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => IGNORE.to_owned(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => DOCKERIGNORE.to_owned(),
         Err(error) => return Err(error).context("cannot read .dockerignore"),
     };
-    let rules = Rules::parse(&ignore)?;
+    let rules = IgnoreRules::parse(&ignore)?;
     let mut archive = tar::Builder::new(out);
     archive.follow_symlinks(false);
     // Docker refuses the entry type of files with holes.
     archive.sparse(false);
     // Docker hides these two files from `COPY` if the second one names them.
     let ignore = format!("{ignore}\n{DOCKERFILE}\n").into_bytes();
-    for (name, content) in [(DOCKERFILE, dockerfile), (IGNORE, ignore)] {
+    for (name, content) in [(DOCKERFILE, dockerfile), (DOCKERIGNORE, ignore)] {
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);
         header.set_mode(0o644);
         archive.append_data(&mut header, name, content.as_slice())?;
     }
-    let packed = add(&mut archive, directory, "", &rules);
+    let packed = append_directory_contents(&mut archive, directory, "", &rules);
     match packed.and_then(|()| archive.into_inner()?.flush()) {
         // Docker has stopped reading, and its answer says why.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
@@ -42,25 +46,25 @@ pub(super) fn pack(directory: &Path, file: Option<&Path>, out: impl Write) -> an
     }
 }
 
-fn add(
+fn append_directory_contents(
     archive: &mut tar::Builder<impl Write>,
     directory: &Path,
-    below: &str,
-    rules: &Rules,
+    prefix: &str,
+    rules: &IgnoreRules,
 ) -> std::io::Result<()> {
     let mut entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
     entries.sort_by_key(std::fs::DirEntry::file_name);
     for entry in entries {
-        let name = format!("{below}{}", entry.file_name().to_string_lossy());
+        let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
         let kind = entry.file_type()?;
-        let ignored = name == IGNORE || rules.ignores(&name);
+        let ignored = name == DOCKERIGNORE || rules.ignores(&name);
         if kind.is_dir() {
             // A later rule may bring back a file below.
             if !ignored {
                 archive.append_dir(&name, entry.path())?;
             }
-            if !ignored || rules.reaches_into(&name) {
-                add(archive, &entry.path(), &format!("{name}/"), rules)?;
+            if !ignored || rules.may_have_exception_inside(&name) {
+                append_directory_contents(archive, &entry.path(), &format!("{name}/"), rules)?;
             }
         } else if !ignored && (kind.is_file() || kind.is_symlink()) {
             archive.append_path_with_name(entry.path(), &name)?;
@@ -71,14 +75,14 @@ fn add(
 
 /// Patterns of a `.dockerignore`; the last match decides.
 #[derive(Debug, Default)]
-struct Rules {
+struct IgnoreRules {
     /// Each pattern, and whether it excludes.
     patterns: Vec<(Regex, bool)>,
     /// The patterns with `!`, up to their first wildcard.
-    exceptions: Vec<String>,
+    exception_prefixes: Vec<String>,
 }
 
-impl Rules {
+impl IgnoreRules {
     fn parse(text: &str) -> anyhow::Result<Self> {
         let mut rules = Self::default();
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
@@ -86,11 +90,12 @@ impl Rules {
             let exception = line.strip_prefix('!');
             let parts = exception.unwrap_or(line).trim().split('/');
             let pattern = Vec::from_iter(parts.filter(|part| !matches!(*part, "" | "."))).join("/");
-            let regex = Regex::new(&expression(&pattern)).ok();
-            let regex = regex.with_context(|| format!("{line} in {IGNORE} is no valid pattern"))?;
+            let regex = Regex::new(&pattern_to_regex(&pattern)).ok();
+            let regex =
+                regex.with_context(|| format!("{line} in {DOCKERIGNORE} is no valid pattern"))?;
             rules.patterns.push((regex, exception.is_none()));
             let start = exception.and(pattern.split(['*', '?', '[', '\\']).next());
-            rules.exceptions.extend(start.map(str::to_owned));
+            rules.exception_prefixes.extend(start.map(str::to_owned));
         }
         Ok(rules)
     }
@@ -102,28 +107,30 @@ impl Rules {
 
     /// Whether an exception may apply below `dir`. Other ignored directories are not
     /// opened: they may be huge, or another user's.
-    fn reaches_into(&self, dir: &str) -> bool {
-        self.exceptions.iter().any(|start| start.starts_with(dir) || dir.starts_with(start))
+    fn may_have_exception_inside(&self, dir: &str) -> bool {
+        self.exception_prefixes.iter().any(|start| start.starts_with(dir) || dir.starts_with(start))
     }
 }
 
 /// The regular expression for the paths that match a pattern, and for all below them.
-fn expression(mut pattern: &str) -> String {
+fn pattern_to_regex(mut pattern: &str) -> String {
     const WILDCARDS: [(&str, &str); 4] =
         [("**/", "(.*/)?"), ("**", ".*"), ("*", "[^/]*"), ("?", "[^/]")];
     let mut regex = String::from("^");
     while !pattern.is_empty() {
-        if let Some((wildcard, meaning)) = WILDCARDS.iter().find(|one| pattern.starts_with(one.0)) {
-            regex.push_str(meaning);
+        if let Some((wildcard, replacement)) =
+            WILDCARDS.iter().find(|entry| pattern.starts_with(entry.0))
+        {
+            regex.push_str(replacement);
             pattern = &pattern[wildcard.len()..];
         } else if pattern.starts_with('[') {
-            let end = pattern.find(']').map_or(pattern.len(), |at| at + 1);
+            let end = pattern.find(']').map_or(pattern.len(), |index| index + 1);
             regex.push_str(&pattern[..end]);
             pattern = &pattern[end..];
         } else {
-            let mut rest = pattern.strip_prefix('\\').unwrap_or(pattern).chars();
-            regex.push_str(&regex::escape(&String::from_iter(rest.next())));
-            pattern = rest.as_str();
+            let mut remaining = pattern.strip_prefix('\\').unwrap_or(pattern).chars();
+            regex.push_str(&regex::escape(&String::from_iter(remaining.next())));
+            pattern = remaining.as_str();
         }
     }
     regex + "(/|$)"
@@ -135,9 +142,10 @@ mod tests {
 
     #[test]
     fn the_last_matching_pattern_decides() {
-        let rules =
-            Rules::parse("# note\n*.log\ntarget\n**/node_modules\n/docs/*.md\n!docs/README.md\n")
-                .unwrap();
+        let rules = IgnoreRules::parse(
+            "# note\n*.log\ntarget\n**/node_modules\n/docs/*.md\n!docs/README.md\n",
+        )
+        .unwrap();
         let cases = [
             ("a.log", true),
             ("sub/a.log", false),
@@ -165,7 +173,7 @@ mod tests {
         }
         std::fs::File::create(root.path().join("src/a")).unwrap().set_len(1 << 16).unwrap();
         let mut packed = Vec::new();
-        pack(root.path(), None, &mut packed).unwrap();
+        pack_build_context(root.path(), None, &mut packed).unwrap();
         assert!(packed.len() > 1 << 16, "holes are filled");
         let mut archive = tar::Archive::new(packed.as_slice());
         let names = archive
@@ -174,7 +182,9 @@ mod tests {
             .map(|entry| entry.unwrap().path().unwrap().display().to_string());
         let names: Vec<String> = names.collect();
         assert_eq!(names, [DOCKERFILE, ".dockerignore", "Dockerfile", "src", "src/a"]);
-        assert!(pack(root.path(), Some(Path::new("/no/such")), std::io::sink()).is_err());
+        assert!(
+            pack_build_context(root.path(), Some(Path::new("/no/such")), std::io::sink()).is_err()
+        );
     }
 
     #[test]
@@ -188,12 +198,12 @@ mod tests {
             ("\\#a", "#a", true),
             ("logs/**", "logs", false),
         ] {
-            assert_eq!(Rules::parse(text).unwrap().ignores(path), expected, "{text} {path}");
+            assert_eq!(IgnoreRules::parse(text).unwrap().ignores(path), expected, "{text} {path}");
         }
-        assert!(Rules::parse("a[").is_err());
-        let rules = Rules::parse("*\n!src/*/a").unwrap();
+        assert!(IgnoreRules::parse("a[").is_err());
+        let rules = IgnoreRules::parse("*\n!src/*/a").unwrap();
         assert_eq!(
-            ["src", "src/b", "data"].map(|dir| rules.reaches_into(dir)),
+            ["src", "src/b", "data"].map(|dir| rules.may_have_exception_inside(dir)),
             [true, true, false]
         );
     }

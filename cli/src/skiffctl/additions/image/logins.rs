@@ -13,31 +13,34 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde_json::{Value, json};
 
 /// The value of the header `X-Registry-Config`; `None` without a configuration.
-pub(super) fn header() -> Option<String> {
+pub(super) fn registry_config_header() -> Option<String> {
     let dir = std::env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let file = dir.or_else(|| Some(std::env::home_dir()?.join(".docker")))?.join("config.json");
     let config = serde_json::from_slice(&std::fs::read(&file).ok()?)
         .inspect_err(|error| eprintln!("note: {} is ignored: {error}", file.display()))
         .ok()?;
     // The build may need none of them.
-    let ask = |helper: &str, server: &str| {
+    let query_helper = |helper: &str, server: &str| {
         let note = |error: &anyhow::Error| {
             eprintln!("note: docker-credential-{helper} gives no login for {server}: {error}");
         };
-        ask_helper(helper, server).inspect_err(note).ok()
+        run_credential_helper(helper, server).inspect_err(note).ok()
     };
-    Some(URL_SAFE.encode(logins(&config, ask).to_string()))
+    Some(URL_SAFE.encode(credentials_by_registry(&config, query_helper).to_string()))
 }
 
-/// Credentials by registry. `ask` gets the answer of a helper for a registry.
-fn logins(config: &Value, ask: impl Fn(&str, &str) -> Option<Value>) -> Value {
+/// Credentials by registry. `query_helper` gets the answer of a helper for a registry.
+fn credentials_by_registry(
+    config: &Value,
+    query_helper: impl Fn(&str, &str) -> Option<Value>,
+) -> Value {
     let lists = ["auths", "credHelpers"].into_iter().filter_map(|key| config[key].as_object());
     let servers: BTreeSet<&String> = lists.flat_map(|list| list.keys()).collect();
     let login = |server: &String| {
         let helper = config["credHelpers"][server].as_str().or(config["credsStore"].as_str());
         let entry = &config["auths"][server];
         let [user, password, token] = match helper.filter(|name| !name.is_empty()) {
-            Some(helper) => match ask(helper, server)? {
+            Some(helper) => match query_helper(helper, server)? {
                 reply if reply["Username"] == "<token>" => {
                     [Value::Null, Value::Null, reply["Secret"].clone()]
                 }
@@ -61,12 +64,12 @@ fn logins(config: &Value, ask: impl Fn(&str, &str) -> Option<Value>) -> Value {
     Value::Object(servers.into_iter().filter_map(login).collect())
 }
 
-fn ask_helper(helper: &str, server: &str) -> anyhow::Result<Value> {
+fn run_credential_helper(helper: &str, server: &str) -> anyhow::Result<Value> {
     let mut command = Command::new(format!("docker-credential-{helper}"));
     // Written first: a helper that ends without reading would make the write fail.
-    let (input, mut question) = std::io::pipe()?;
-    question.write_all(server.as_bytes())?;
-    drop(question);
+    let (input, mut input_writer) = std::io::pipe()?;
+    input_writer.write_all(server.as_bytes())?;
+    drop(input_writer);
     let output = command.arg("get").stdin(input).stderr(Stdio::inherit()).output()?;
     anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout).trim());
     Ok(serde_json::from_slice(&output.stdout)?)
@@ -83,12 +86,12 @@ mod tests {
             "credsStore": "pass",
             "credHelpers": {"file": "", "cloud": "<token>", "broken": "none"},
         });
-        let found = logins(&config, |helper, server| {
+        let credentials = credentials_by_registry(&config, |helper, server| {
             (helper != "none").then(|| json!({"Username": helper, "Secret": server}))
         });
-        assert_eq!(found["file"]["password"], "p");
-        assert_eq!(found["store"]["username"], "pass");
-        assert_eq!(found["cloud"]["identitytoken"], "cloud");
-        assert_eq!(found.get("broken"), None);
+        assert_eq!(credentials["file"]["password"], "p");
+        assert_eq!(credentials["store"]["username"], "pass");
+        assert_eq!(credentials["cloud"]["identitytoken"], "cloud");
+        assert_eq!(credentials.get("broken"), None);
     }
 }

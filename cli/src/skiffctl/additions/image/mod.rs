@@ -26,9 +26,9 @@ use skiff_api::conditions;
 use skiff_api::untyped::{items, text};
 
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::manifest::read_bytes;
-use crate::skiffctl::shared::output::columns;
+use crate::skiffctl::shared::output::align_columns;
 
 /// `image`.
 #[derive(Debug, Args)]
@@ -66,20 +66,22 @@ pub(crate) async fn run(session: &Session, args: ImageArgs) -> anyhow::Result<()
     match args.action {
         ImageAction::Build(build) => build::run(session, build, &args.node).await,
         ImageAction::Load { files } => {
-            load(session, &nodes(session, &args.node).await?, &files).await
+            load_archives(session, &select_ready_nodes(session, &args.node).await?, &files).await
         }
-        ImageAction::Ls => list(session, &nodes(session, &args.node).await?).await,
+        ImageAction::Ls => {
+            print_image_table(session, &select_ready_nodes(session, &args.node).await?).await
+        }
         ImageAction::Rm { names } => {
-            remove(session, &nodes(session, &args.node).await?, &names).await
+            remove_images(session, &select_ready_nodes(session, &args.node).await?, &names).await
         }
     }
 }
 
 /// Returns the requested nodes, or all that are ready.
-async fn nodes(session: &Session, wanted: &[String]) -> anyhow::Result<Vec<String>> {
+async fn select_ready_nodes(session: &Session, wanted: &[String]) -> anyhow::Result<Vec<String>> {
     let listed = session.get("/api/v1/nodes").await?;
-    let (ready, silent) = plan_nodes(items(&listed["items"]), wanted)?;
-    for node in silent {
+    let (ready, not_ready) = split_nodes_by_readiness(items(&listed["items"]), wanted)?;
+    for node in not_ready {
         eprintln!("node/{node} is not ready, left out");
     }
     if ready.is_empty() {
@@ -89,7 +91,10 @@ async fn nodes(session: &Session, wanted: &[String]) -> anyhow::Result<Vec<Strin
 }
 
 /// Splits the wanted nodes, or all, into ready ones and others.
-fn plan_nodes(nodes: &[Value], wanted: &[String]) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+fn split_nodes_by_readiness(
+    nodes: &[Value],
+    wanted: &[String],
+) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let name = |node: &Value| text(&node["metadata"]["name"]).to_owned();
     for wanted in wanted {
         if !nodes.iter().any(|node| name(node) == *wanted) {
@@ -97,35 +102,39 @@ fn plan_nodes(nodes: &[Value], wanted: &[String]) -> anyhow::Result<(Vec<String>
         }
     }
     let is_ready = |node: &&Value| conditions::is_true(conditions::of(&node["status"]), "Ready");
-    let (ready, silent): (Vec<&Value>, Vec<&Value>) = nodes
+    let (ready, not_ready): (Vec<&Value>, Vec<&Value>) = nodes
         .iter()
         .filter(|node| wanted.is_empty() || wanted.contains(&name(node)))
         .partition(is_ready);
-    Ok((ready.into_iter().map(name).collect(), silent.into_iter().map(name).collect()))
+    Ok((ready.into_iter().map(name).collect(), not_ready.into_iter().map(name).collect()))
 }
 
 /// Failures on some nodes.
 #[derive(Default)]
-struct Failures(Vec<String>);
+struct NodeFailures(Vec<String>);
 
-impl Failures {
-    fn add(&mut self, what: String, error: &anyhow::Error) {
+impl NodeFailures {
+    fn add(&mut self, failed_action: String, error: &anyhow::Error) {
         // A node responds with plain text, which the client library treats as
         // an unreadable status.
-        let why = match error.downcast_ref() {
+        let cause = match error.downcast_ref() {
             Some(kube::Error::Api(status)) => status.message.trim().to_owned(),
             _ => format!("{error:#}"),
         };
-        self.0.push(format!("{what}: {why}"));
+        self.0.push(format!("{failed_action}: {cause}"));
     }
 
-    fn result(self) -> anyhow::Result<()> {
+    fn into_result(self) -> anyhow::Result<()> {
         if self.0.is_empty() { Ok(()) } else { bail!(self.0.join("; ")) }
     }
 }
 
-async fn load(session: &Session, nodes: &[String], files: &[PathBuf]) -> anyhow::Result<()> {
-    let mut failures = Failures::default();
+async fn load_archives(
+    session: &Session,
+    nodes: &[String],
+    files: &[PathBuf],
+) -> anyhow::Result<()> {
+    let mut failures = NodeFailures::default();
     let mut names = BTreeSet::new();
     for file in files {
         let tar = read_bytes(file).map(Bytes::from);
@@ -134,7 +143,7 @@ async fn load(session: &Session, nodes: &[String], files: &[PathBuf]) -> anyhow:
             if std::io::stderr().is_terminal() {
                 eprintln!("sending {:.1}MB to node/{node}...", tar.len() as f64 / 1e6);
             }
-            match load_one(session, node, tar.clone()).await {
+            match load_archive_on_node(session, node, tar.clone()).await {
                 Ok(loaded) => {
                     loaded.iter().for_each(|image| println!("{image} loaded on node/{node}"));
                     names.extend(loaded);
@@ -147,16 +156,16 @@ async fn load(session: &Session, nodes: &[String], files: &[PathBuf]) -> anyhow:
         }
     }
     names.iter().for_each(|name| warn_if_latest(name));
-    failures.result()
+    failures.into_result()
 }
 
 /// Whether pods pull an image of this name at every start by default.
-fn is_latest(image: &str) -> bool {
+fn has_latest_tag(image: &str) -> bool {
     !image.rsplit('/').next().unwrap_or(image).contains(':') || image.ends_with(":latest")
 }
 
 fn warn_if_latest(image: &str) {
-    if is_latest(image) {
+    if has_latest_tag(image) {
         warn(&format!(
             "pods ask a registry for {image} although the node has it, because the tag latest \
              implies imagePullPolicy: Always; use another tag, or set imagePullPolicy: IfNotPresent"
@@ -166,10 +175,14 @@ fn warn_if_latest(image: &str) {
 
 /// Sends a tar file to a node. The response begins at once; its last line has
 /// the result.
-async fn load_one(session: &Session, node: &str, tar: Bytes) -> anyhow::Result<Vec<String>> {
+async fn load_archive_on_node(
+    session: &Session,
+    node: &str,
+    tar: Bytes,
+) -> anyhow::Result<Vec<String>> {
     let request = Request::builder()
         .method(Method::POST)
-        .uri(format!("/api/v1/nodes/{}/proxy/images", encode(node)))
+        .uri(format!("/api/v1/nodes/{}/proxy/images", percent_encode(node)))
         .header(http::header::CONTENT_TYPE, "application/x-tar")
         .body(Body::from(tar))?;
     let response = session.client()?.send(request).await?;
@@ -179,11 +192,11 @@ async fn load_one(session: &Session, node: &str, tar: Bytes) -> anyhow::Result<V
     if !status.is_success() {
         bail!("the server answered {status}: {}", text.trim());
     }
-    outcome(text.lines().last().unwrap_or_default())
+    parse_load_result(text.lines().last().unwrap_or_default())
 }
 
 /// Parses the result: the names of the loaded images, or the error.
-fn outcome(line: &str) -> anyhow::Result<Vec<String>> {
+fn parse_load_result(line: &str) -> anyhow::Result<Vec<String>> {
     let reply: Value = serde_json::from_str(line).context("the node did not report a result")?;
     if let Some(error) = reply["error"].as_str() {
         bail!("{error}");
@@ -192,57 +205,68 @@ fn outcome(line: &str) -> anyhow::Result<Vec<String>> {
     Ok(names.filter_map(|name| name.as_str().map(str::to_owned)).collect())
 }
 
-async fn list(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
+async fn print_image_table(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
     let answers: Vec<(&String, anyhow::Result<Value>)> = futures::stream::iter(nodes)
         .map(async |node| {
-            (node, session.get(&format!("/api/v1/nodes/{}/proxy/images", encode(node))).await)
+            (
+                node,
+                session.get(&format!("/api/v1/nodes/{}/proxy/images", percent_encode(node))).await,
+            )
         })
         .buffered(8)
         .collect()
         .await;
-    let mut known = Vec::new();
-    let mut failures = Failures::default();
+    let mut node_listings = Vec::new();
+    let mut failures = NodeFailures::default();
     for (node, answer) in answers {
         match answer {
-            Ok(answer) => known.push((node.as_str(), answer)),
+            Ok(answer) => node_listings.push((node.as_str(), answer)),
             Err(error) => failures.add(format!("images of node {node} are not listed"), &error),
         }
     }
-    print!("{}", columns(&rows(&known)));
-    failures.result()
+    print!("{}", align_columns(&image_table_rows(&node_listings)));
+    failures.into_result()
 }
 
 /// Returns one row per image, with its nodes.
-fn rows(known: &[(&str, Value)]) -> Vec<Vec<String>> {
-    let mut found: BTreeMap<(String, String), (u64, Vec<&str>)> = BTreeMap::new();
-    for (node, answer) in known {
+fn image_table_rows(node_listings: &[(&str, Value)]) -> Vec<Vec<String>> {
+    let mut images: BTreeMap<(String, String), (u64, Vec<&str>)> = BTreeMap::new();
+    for (node, answer) in node_listings {
         for image in items(&answer["images"]) {
             let id = text(&image["id"]).trim_start_matches("sha256:");
             let id: String = id.chars().take(12).collect();
             let size = image["size"].as_u64().unwrap_or_default();
             for name in items(&image["names"]).iter().filter_map(Value::as_str) {
-                let entry = found.entry((name.to_owned(), id.clone())).or_default();
+                let entry = images.entry((name.to_owned(), id.clone())).or_default();
                 entry.0 = size;
                 entry.1.push(node);
             }
         }
     }
     let header = ["IMAGE", "IMAGE ID", "SIZE", "NODES"].map(str::to_owned).to_vec();
-    let rows = found.into_iter().map(|((name, id), (size, nodes))| {
+    let rows = images.into_iter().map(|((name, id), (size, nodes))| {
         vec![name, id, format!("{:.1}MB", size as f64 / 1e6), nodes.join(",")]
     });
     std::iter::once(header).chain(rows).collect()
 }
 
-async fn remove(session: &Session, nodes: &[String], names: &[String]) -> anyhow::Result<()> {
+async fn remove_images(
+    session: &Session,
+    nodes: &[String],
+    names: &[String],
+) -> anyhow::Result<()> {
     if names.iter().any(|name| name.trim().is_empty()) {
         bail!("the name of an image may not be empty; is a variable unset?");
     }
-    let mut failures = Failures::default();
+    let mut failures = NodeFailures::default();
     for name in names {
         let mut found = false;
         for node in nodes {
-            let uri = format!("/api/v1/nodes/{}/proxy/images?name={}", encode(node), encode(name));
+            let uri = format!(
+                "/api/v1/nodes/{}/proxy/images?name={}",
+                percent_encode(node),
+                percent_encode(name)
+            );
             let request = Request::delete(uri).body(Vec::new())?;
             match session.client()?.request_text(request).await {
                 Ok(_) => {
@@ -260,7 +284,7 @@ async fn remove(session: &Session, nodes: &[String], names: &[String]) -> anyhow
             failures.0.push(format!("no node has an image {name}"));
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 #[cfg(test)]
@@ -283,7 +307,7 @@ mod tests {
             (names(&["d"]), None),
         ];
         for (wanted, expected) in cases {
-            assert_eq!(plan_nodes(&nodes, &wanted).ok(), expected, "{wanted:?}");
+            assert_eq!(split_nodes_by_readiness(&nodes, &wanted).ok(), expected, "{wanted:?}");
         }
     }
 
@@ -291,32 +315,35 @@ mod tests {
     fn an_image_is_one_row_with_its_nodes() {
         let image = |id: &str| json!({"images": [{"id": format!("sha256:{id}"), "names": ["web:1"], "size": 1_500_000}]});
         let known = [("a", image("1")), ("b", image("1")), ("c", image("2"))];
-        let rows = rows(&known);
+        let rows = image_table_rows(&known);
         assert_eq!(rows[1], ["web:1", "1", "1.5MB", "a,b"]);
         assert_eq!(rows[2], ["web:1", "2", "1.5MB", "c"]);
     }
 
     #[test]
     fn all_failures_are_reported_with_the_nodes_messages() {
-        let mut failures = Failures::default();
+        let mut failures = NodeFailures::default();
         failures.add("a is not loaded".into(), &anyhow::anyhow!("no space").context("tar"));
         let status = kube::core::Status::failure("in use\n", "Failed to parse error data");
         failures.add("b is not removed".into(), &kube::Error::Api(status.boxed()).into());
-        let told = failures.result().unwrap_err().to_string();
-        assert_eq!(told, "a is not loaded: tar: no space; b is not removed: in use");
-        assert!(Failures::default().result().is_ok());
+        let message = failures.into_result().unwrap_err().to_string();
+        assert_eq!(message, "a is not loaded: tar: no space; b is not removed: in use");
+        assert!(NodeFailures::default().into_result().is_ok());
     }
 
     #[test]
     fn the_last_line_has_the_result() {
-        assert_eq!(outcome(r#"{"loaded":["a:1"]}"#).unwrap(), ["a:1"]);
-        assert_eq!(outcome(r#"{"error":"no space"}"#).unwrap_err().to_string(), "no space");
-        assert!(outcome("").is_err());
+        assert_eq!(parse_load_result(r#"{"loaded":["a:1"]}"#).unwrap(), ["a:1"]);
+        assert_eq!(
+            parse_load_result(r#"{"error":"no space"}"#).unwrap_err().to_string(),
+            "no space"
+        );
+        assert!(parse_load_result("").is_err());
     }
 
     #[test]
     fn a_missing_tag_is_latest() {
-        assert!(["web", "web:latest", "host:5000/web"].into_iter().all(is_latest));
-        assert!(!["web:1", "host:5000/latest:1", "sha256:ab"].into_iter().any(is_latest));
+        assert!(["web", "web:latest", "host:5000/web"].into_iter().all(has_latest_tag));
+        assert!(!["web:1", "host:5000/latest:1", "sha256:ab"].into_iter().any(has_latest_tag));
     }
 }

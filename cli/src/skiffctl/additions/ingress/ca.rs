@@ -14,9 +14,9 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::is_not_found;
 
 /// Time for the controller to make the CA.
-const LIMIT: Duration = Duration::from_secs(30);
+const CA_TIMEOUT: Duration = Duration::from_secs(30);
 
-const TRUST: &str = "Save this CA with `skiffctl ingress ca > skiff-ingress.crt`, and trust it:
+const TRUST_INSTRUCTIONS: &str = "Save this CA with `skiffctl ingress ca > skiff-ingress.crt`, and trust it:
   curl            curl --cacert skiff-ingress.crt https://HOST
   Debian, Ubuntu  sudo cp skiff-ingress.crt /usr/local/share/ca-certificates/ && sudo update-ca-certificates
   Fedora, Arch    sudo trust anchor skiff-ingress.crt
@@ -25,8 +25,10 @@ const TRUST: &str = "Save this CA with `skiffctl ingress ca > skiff-ingress.crt`
   Firefox, and Chrome on Linux: import it as an authority in the browser's certificate settings
 Warning: Skiff's own CA signs the host of any Ingress, so this cluster's users could pose as any site to a client that trusts it. To limit the names, see docs/reference/gateway.md#your-own-ca.";
 
-pub(super) async fn print(session: &Session) -> anyhow::Result<()> {
-    let pem = tokio::time::timeout(LIMIT, read(session)).await.unwrap_or(Ok(None))?;
+pub(super) async fn print_ca_certificate(session: &Session) -> anyhow::Result<()> {
+    let pem = tokio::time::timeout(CA_TIMEOUT, wait_for_ca_certificate(session))
+        .await
+        .unwrap_or(Ok(None))?;
     let pem = pem.with_context(|| {
         format!(
             "the masters have not published the CA; upgrade them if they are older than \
@@ -34,19 +36,19 @@ pub(super) async fn print(session: &Session) -> anyhow::Result<()> {
         )
     })?;
     println!("{}", pem.trim_end());
-    eprintln!("{TRUST}");
+    eprintln!("{TRUST_INSTRUCTIONS}");
     Ok(())
 }
 
-async fn read(session: &Session) -> anyhow::Result<Option<String>> {
-    let maps = format!("/api/v1/namespaces/{PUBLIC_NAMESPACE}/configmaps");
-    let path = format!("{maps}/{NAME}");
+async fn wait_for_ca_certificate(session: &Session) -> anyhow::Result<Option<String>> {
+    let config_maps_path = format!("/api/v1/namespaces/{PUBLIC_NAMESPACE}/configmaps");
+    let path = format!("{config_maps_path}/{NAME}");
     let map = match session.get(&path).await {
         // Before the first Ingress, an empty ConfigMap asks the controller for the CA.
         Err(error) if is_not_found(&error) => {
             let empty =
                 json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": NAME}});
-            let created = session.call(Method::POST, &maps, Some(&empty)).await;
+            let created = session.request_json(Method::POST, &config_maps_path, Some(&empty)).await;
             // The controller may have been faster.
             let found = session.get(&path).await.or(created);
             found.context("the cluster has no ingress CA yet; create an Ingress first")?
@@ -57,8 +59,9 @@ async fn read(session: &Session) -> anyhow::Result<Option<String>> {
     if let Some(pem) = pem(&map) {
         return Ok(Some(pem));
     }
-    let own = format!("{maps}?fieldSelector=metadata.name%3D{NAME}");
-    let events = session.watch(&own, meta::resource_version(&map), "application/json").await?;
+    let watch_path = format!("{config_maps_path}?fieldSelector=metadata.name%3D{NAME}");
+    let events =
+        session.watch(&watch_path, meta::resource_version(&map), "application/json").await?;
     let mut lines = pin!(events.lines());
     while let Some(line) = lines.try_next().await? {
         if let Some(pem) = pem(&serde_json::from_str::<Value>(&line)?["object"]) {

@@ -16,14 +16,14 @@ use skiff_gateway_control::check::{Effect, Finding, Input, Name, Report, check};
 
 use crate::skiffctl::args::FileArgs;
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::errors::{is_not_found, is_refused, with_code};
+use crate::skiffctl::shared::errors::{is_forbidden_or_unsupported, is_not_found, with_exit_code};
 use crate::skiffctl::shared::manifest::{self, Manifest};
 
 /// Exit code when the check failed; 1 means that there are differences.
-const FAILED: u8 = 2;
+const EXIT_CHECK_FAILED: u8 = 2;
 
 /// Lists beside the Ingresses. The workloads have the flags of ingress-nginx.
-const LISTS: [(&str, &str); 7] = [
+const RELATED_RESOURCES: [(&str, &str); 7] = [
     ("apis/networking.k8s.io/v1", "ingressclasses"),
     ("api/v1", "services"),
     ("api/v1", "configmaps?fieldSelector=metadata.name%3Dingress-nginx-controller"),
@@ -52,10 +52,15 @@ pub(super) struct CheckArgs {
 }
 
 pub(super) async fn run(session: &Session, args: CheckArgs) -> anyhow::Result<ExitCode> {
-    perform(session, args).await.map_err(|error| with_code(FAILED, &error))
+    check_and_print_report(session, args)
+        .await
+        .map_err(|error| with_exit_code(EXIT_CHECK_FAILED, &error))
 }
 
-async fn perform(session: &Session, mut args: CheckArgs) -> anyhow::Result<ExitCode> {
+async fn check_and_print_report(
+    session: &Session,
+    mut args: CheckArgs,
+) -> anyhow::Result<ExitCode> {
     let mut input = Input::default();
     let mut files = HashMap::new();
     input.now = jiff::Timestamp::now().as_second();
@@ -66,8 +71,8 @@ async fn perform(session: &Session, mut args: CheckArgs) -> anyhow::Result<ExitC
     });
     let report = if args.files.is_empty() {
         input.namespace = (!args.all_namespaces).then(|| session.namespace.clone());
-        read_cluster(session, &mut input).await?;
-        check_with_named(session, &mut input).await?
+        read_objects_from_cluster(session, &mut input).await?;
+        check_with_referenced_objects(session, &mut input).await?
     } else {
         args.files.skips_other_documents = true;
         for Manifest { source, mut object, .. } in manifest::load(session, &args.files).await? {
@@ -81,13 +86,14 @@ async fn perform(session: &Session, mut args: CheckArgs) -> anyhow::Result<ExitC
     };
     if let Some(name) = &input.config_map {
         ensure!(
-            input.objects.iter().any(|it| Name::of(it) == *name),
+            input.objects.iter().any(|object| Name::of(object) == *name),
             "{name} of --configmap was not found"
         );
     }
-    let differences = report.findings.iter().filter(|it| it.effect != Effect::Note).count();
+    let differences =
+        report.findings.iter().filter(|finding| finding.effect != Effect::Note).count();
     if args.output.is_some() {
-        println!("{:#}", as_json(&report, &files));
+        println!("{:#}", report_as_json(&report, &files));
     } else {
         print_findings(&report, &files);
         print_summary(&report, differences, input.namespace.as_deref());
@@ -95,17 +101,25 @@ async fn perform(session: &Session, mut args: CheckArgs) -> anyhow::Result<ExitC
     Ok(ExitCode::from(u8::from(differences > 0)))
 }
 
-async fn read_cluster(session: &Session, input: &mut Input) -> anyhow::Result<()> {
+async fn read_objects_from_cluster(session: &Session, input: &mut Input) -> anyhow::Result<()> {
     let namespace = input.namespace.as_deref();
-    input.objects = match list(session, "apis/networking.k8s.io/v1", "ingresses", namespace).await {
+    input.objects = match list_with_namespace_fallback(
+        session,
+        "apis/networking.k8s.io/v1",
+        "ingresses",
+        namespace,
+    )
+    .await
+    {
         Err(error) if is_not_found(&error) => {
-            list(session, "apis/extensions/v1beta1", "ingresses", namespace).await?
+            list_with_namespace_fallback(session, "apis/extensions/v1beta1", "ingresses", namespace)
+                .await?
         }
         listed => listed?,
     };
-    for (api, resource) in LISTS {
-        match list(session, api, resource, namespace).await {
-            Err(error) if is_not_found(&error) || is_refused(&error) => {
+    for (api, resource) in RELATED_RESOURCES {
+        match list_with_namespace_fallback(session, api, resource, namespace).await {
+            Err(error) if is_not_found(&error) || is_forbidden_or_unsupported(&error) => {
                 input.hides_classes |= resource == "ingressclasses"
             }
             listed => input.objects.extend(listed?),
@@ -115,7 +129,7 @@ async fn read_cluster(session: &Session, input: &mut Input) -> anyhow::Result<()
     input.is_foreign = !text(&session.get("/version").await?["gitVersion"]).contains("skiff");
     if !input.is_foreign {
         match session.get(&format!("/api/v1/namespaces/{NAMESPACE}")).await {
-            Err(error) if is_refused(&error) => {
+            Err(error) if is_forbidden_or_unsupported(&error) => {
                 warn("you may not read kube-system; assuming a new cluster's defaults")
             }
             system => {
@@ -127,14 +141,14 @@ async fn read_cluster(session: &Session, input: &mut Input) -> anyhow::Result<()
 }
 
 /// Lists all namespaces, since they meet on hosts; without the right to that, `namespace` alone.
-async fn list(
+async fn list_with_namespace_fallback(
     session: &Session,
     api: &str,
     resource: &str,
     namespace: Option<&str>,
 ) -> anyhow::Result<Vec<Value>> {
     let mut listed = session.get(&format!("/{api}/{resource}")).await;
-    if listed.as_ref().is_err_and(is_refused) {
+    if listed.as_ref().is_err_and(is_forbidden_or_unsupported) {
         static WARNED: Once = Once::new();
         WARNED.call_once(|| warn("you may not read the whole cluster; findings may be missing"));
         if let Some(namespace) = namespace {
@@ -142,46 +156,54 @@ async fn list(
         }
     }
     let list = listed?;
-    if items(&list["items"]).is_empty() { Ok(Vec::new()) } else { manifest::objects_of(vec![list]) }
+    if items(&list["items"]).is_empty() {
+        Ok(Vec::new())
+    } else {
+        manifest::objects_in_documents(vec![list])
+    }
 }
 
 /// Fetches the objects that a check names, until it names no new ones. No other Secret is read.
-async fn check_with_named(session: &Session, input: &mut Input) -> anyhow::Result<Report> {
+async fn check_with_referenced_objects(
+    session: &Session,
+    input: &mut Input,
+) -> anyhow::Result<Report> {
     let mut wanted = vec![Name::new("ConfigMap", NAMESPACE, NAME)];
     wanted.extend(input.config_map.clone());
-    let mut asked = BTreeSet::new();
+    let mut requested = BTreeSet::new();
     loop {
-        let answers = stream::iter(wanted).map(|it| async move {
+        let answers = stream::iter(wanted).map(|reference| async move {
             let path = format!(
                 "/api/v1/namespaces/{}/{}s/{}",
-                it.namespace,
-                it.kind.to_lowercase(),
-                it.name
+                reference.namespace,
+                reference.kind.to_lowercase(),
+                reference.name
             );
             // An annotation can hold any text.
-            let is_valid =
-                [&it.namespace, &it.name].iter().all(|it| dns1123_subdomain(it).is_empty());
-            (it, if is_valid { Some(session.get(&path).await) } else { None })
+            let is_valid = [&reference.namespace, &reference.name]
+                .iter()
+                .all(|part| dns1123_subdomain(part).is_empty());
+            (reference, if is_valid { Some(session.get(&path).await) } else { None })
         });
         for (name, answer) in answers.buffered(16).collect::<Vec<_>>().await {
             match answer.filter(|answer| !answer.as_ref().is_err_and(is_not_found)) {
                 None => _ = input.nonexistent.insert(name.clone()),
-                Some(Err(error)) if is_refused(&error) => {}
+                Some(Err(error)) if is_forbidden_or_unsupported(&error) => {}
                 Some(answer) => {
                     input.objects.push(answer.with_context(|| format!("cannot read {name}"))?)
                 }
             }
-            asked.insert(name);
+            requested.insert(name);
         }
         let report = check(input);
-        wanted = report.absent.difference(&asked).cloned().collect();
+        wanted = report.absent.difference(&requested).cloned().collect();
         if wanted.is_empty() {
             return Ok(report);
         }
     }
 }
 
-fn as_json(report: &Report, files: &HashMap<Name, String>) -> Value {
+fn report_as_json(report: &Report, files: &HashMap<Name, String>) -> Value {
     let findings = report.findings.iter().map(|Finding { object, effect, reason, message, .. }| {
         json!({
             "kind": object.kind, "namespace": object.namespace, "name": object.name,
@@ -193,9 +215,9 @@ fn as_json(report: &Report, files: &HashMap<Name, String>) -> Value {
 }
 
 fn print_findings(report: &Report, files: &HashMap<Name, String>) {
-    let mut last = None;
+    let mut previous_object = None;
     for Finding { object, effect, message, .. } in &report.findings {
-        if last.replace(object) != Some(object) {
+        if previous_object.replace(object) != Some(object) {
             println!(
                 "{object}{}",
                 files.get(object).map(|file| format!(" ({file})")).unwrap_or_default()

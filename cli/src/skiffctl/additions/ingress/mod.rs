@@ -26,7 +26,7 @@ enum Action {
 
 pub(crate) async fn run(session: &Session, args: IngressArgs) -> anyhow::Result<ExitCode> {
     match args.action {
-        Action::Ca => ca::print(session).await.map(|()| ExitCode::SUCCESS),
+        Action::Ca => ca::print_ca_certificate(session).await.map(|()| ExitCode::SUCCESS),
         Action::Check(args) => check::run(session, args).await,
     }
 }

@@ -14,16 +14,16 @@ use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors;
 
-const ESTABLISH: Duration = Duration::from_secs(60);
+const ESTABLISHED_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
+pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> {
     let desired = definitions();
     let kind = session.kind_of(&desired[0], true).await?;
     // One foreign definition stops the command before its first write.
     let mut revisions = Vec::new();
     for name in desired.iter().map(meta::name) {
         revisions.push(match session.get(&kind.object_path("", name)).await {
-            Ok(found) if is_own(&found) => Some(found["metadata"]["resourceVersion"].clone()),
+            Ok(crd) if is_own(&crd) => Some(crd["metadata"]["resourceVersion"].clone()),
             Ok(_) => bail!(
                 "the definition {name} belongs to an Istio, so nothing is changed; if none runs, \
                  the label {}={} on a definition makes the mesh obey its objects",
@@ -35,21 +35,25 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
         });
     }
     for object in companions() {
-        ensure(session, &object).await?;
+        ensure_object_exists(session, &object).await?;
     }
-    for (definition, revision) in desired.iter().zip(revisions) {
-        let name = meta::name(definition);
+    for (crd, revision) in desired.iter().zip(revisions) {
+        let name = meta::name(crd);
         let done = if let Some(revision) = revision {
-            let mut patch = definition.clone();
+            let mut patch = crd.clone();
             patch.put(&["metadata", "resourceVersion"], json!(revision));
-            let new =
-                session.call(Method::PATCH, &kind.object_path("", name), Some(&patch)).await?;
+            let new = session
+                .request_json(Method::PATCH, &kind.object_path("", name), Some(&patch))
+                .await?;
             if new["metadata"]["resourceVersion"] == revision { "unchanged" } else { "configured" }
         } else {
-            session.call(Method::POST, &kind.path(None), Some(definition)).await?;
+            session.request_json(Method::POST, &kind.path(None), Some(crd)).await?;
             "created"
         };
-        let served = timeout(ESTABLISH, wait::watch(session, &kind, "", name, false, established));
+        let served = timeout(
+            ESTABLISHED_TIMEOUT,
+            wait::watch_object_until(session, &kind, "", name, false, check_crd_established),
+        );
         served.await.with_context(|| {
             format!("the definition {name} is not served; see `skiffctl describe crd {name}`")
         })??;
@@ -59,9 +63,9 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
 }
 
 /// Creates an object, and leaves an existing one as it is.
-async fn ensure(session: &Session, object: &Value) -> anyhow::Result<()> {
+async fn ensure_object_exists(session: &Session, object: &Value) -> anyhow::Result<()> {
     let path = session.kind_of(object, false).await?.path(None);
-    let done = match session.call(Method::POST, &path, Some(object)).await {
+    let done = match session.request_json(Method::POST, &path, Some(object)).await {
         Ok(_) => "created",
         Err(error) if errors::is_conflict(&error) => "unchanged",
         Err(error) => return Err(error),
@@ -70,6 +74,6 @@ async fn ensure(session: &Session, object: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn established(definition: Option<&Value>) -> Option<()> {
-    conditions::is_true(conditions::of(&definition?["status"]), "Established").then_some(())
+fn check_crd_established(crd: Option<&Value>) -> Option<()> {
+    conditions::is_true(conditions::of(&crd?["status"]), "Established").then_some(())
 }

@@ -35,11 +35,13 @@ enum Action {
 
 pub(crate) async fn run(session: &Session, args: MeshArgs) -> anyhow::Result<()> {
     match args.action {
-        Action::Enable(args) => switch::run(session, args, Some(skiff_api::mesh::ENABLED)).await,
-        Action::Disable(args) => switch::run(session, args, None).await,
-        Action::Istio => istio::run(session).await,
-        Action::Stat(args) => stat::stat(session, args).await,
-        Action::Edges(args) => stat::edges(session, args).await,
+        Action::Enable(args) => {
+            switch::set_mesh_label_and_wait(session, args, Some(skiff_api::mesh::ENABLED)).await
+        }
+        Action::Disable(args) => switch::set_mesh_label_and_wait(session, args, None).await,
+        Action::Istio => istio::install_istio_crds(session).await,
+        Action::Stat(args) => stat::print_traffic_stats(session, args).await,
+        Action::Edges(args) => stat::print_traffic_edges(session, args).await,
         Action::Tap(args) => tap::run(session, args).await,
     }
 }

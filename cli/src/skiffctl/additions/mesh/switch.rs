@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::request::check_name;
 use crate::skiffctl::shared::{duration, target};
 
@@ -26,24 +26,30 @@ pub(super) struct SwitchArgs {
 }
 
 /// Gives the namespace's label the value `label`, or removes it.
-pub(super) async fn run(
+pub(super) async fn set_mesh_label_and_wait(
     session: &Session,
     SwitchArgs { name, timeout }: SwitchArgs,
     label: Option<&str>,
 ) -> anyhow::Result<()> {
     check_name(&name)?;
-    let limit = duration::timeout(&timeout)?;
+    let limit = duration::parse_timeout(&timeout)?;
     let patch = json!({"metadata": {"labels": {LABEL: label}}});
-    let path = format!("/api/v1/namespaces/{}", encode(&name));
-    session.call(Method::PATCH, &path, Some(&patch)).await?;
+    let path = format!("/api/v1/namespaces/{}", percent_encode(&name));
+    session.request_json(Method::PATCH, &path, Some(&patch)).await?;
     let done = format!("namespace/{name}: mesh {}", label.unwrap_or(mesh::DISABLED));
     if limit.is_zero() {
         println!("{done}");
         return Ok(());
     }
-    let pods = settle(session, &name, label, skiff_clock::after(Instant::now(), limit)).await?;
+    let pods = wait_until_pods_follow_label(
+        session,
+        &name,
+        label,
+        skiff_clock::after(Instant::now(), limit),
+    )
+    .await?;
     for pod in pods.iter().filter(|pod| mesh::is_member(pod) != label.is_some()) {
-        warn(&format!("pod {} {}", pod.name_any(), exception(pod)));
+        warn(&format!("pod {} {}", pod.name_any(), membership_exception_reason(pod)));
     }
     let members = pods.iter().filter(|pod| mesh::is_member(pod)).count();
     println!("{done}; {members} of {} running pods are members", pods.len());
@@ -51,7 +57,7 @@ pub(super) async fn run(
 }
 
 /// Waits until no pod is on its way in or out. Returns the running pods.
-async fn settle(
+async fn wait_until_pods_follow_label(
     session: &Session,
     namespace: &str,
     label: Option<&str>,
@@ -59,13 +65,17 @@ async fn settle(
 ) -> anyhow::Result<Vec<Pod>> {
     let kind = session.kind_of(&json!({"apiVersion": "v1", "kind": "Pod"}), true).await?;
     let is_settled = |found: Option<&Value>| {
-        found.and_then(running).is_none_or(|pod| obstacle(&pod, label).is_none()).then_some(())
+        found
+            .and_then(decode_if_running)
+            .is_none_or(|pod| reason_to_keep_waiting(&pod, label).is_none())
+            .then_some(())
     };
     loop {
-        let listed = target::items(session.get(&kind.path(Some(namespace))).await?);
-        let pods: Vec<Pod> = listed.iter().filter_map(running).collect();
-        let late = pods.iter().find_map(|pod| Some((pod.name_any(), obstacle(pod, label)?)));
-        let Some((pod, cause)) = late else { return Ok(pods) };
+        let listed = target::into_list_items(session.get(&kind.path(Some(namespace))).await?);
+        let pods: Vec<Pod> = listed.iter().filter_map(decode_if_running).collect();
+        let unsettled =
+            pods.iter().find_map(|pod| Some((pod.name_any(), reason_to_keep_waiting(pod, label)?)));
+        let Some((pod, cause)) = unsettled else { return Ok(pods) };
         if Instant::now() >= deadline {
             bail!(
                 "the label is changed, but pod {namespace}/{pod} has not followed: {cause}; \
@@ -74,29 +84,30 @@ async fn settle(
                 mesh::NAME
             );
         }
-        let watch = wait::watch(session, &kind, namespace, &pod, false, is_settled);
+        let watch = wait::watch_object_until(session, &kind, namespace, &pod, false, is_settled);
         timeout_at(deadline, watch).await.ok().transpose()?;
     }
 }
 
 /// Decodes a pod that has a network. Any other joins before its containers start.
-fn running(pod: &Value) -> Option<Pod> {
+fn decode_if_running(pod: &Value) -> Option<Pod> {
     let has_ended = pod["metadata"]["deletionTimestamp"].is_string()
         || matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
     skiff_codec::decode(pod).ok().filter(|_| pod["status"]["podIP"].is_string() && !has_ended)
 }
 
 /// The reason to go on waiting for a pod.
-fn obstacle(pod: &Pod, label: Option<&str>) -> Option<String> {
+fn reason_to_keep_waiting(pod: &Pod, label: Option<&str>) -> Option<String> {
     let condition = skiff_api::pod::condition(pod, CONDITION);
     let is_settled =
         if mesh::is_wanted(pod, label) { mesh::is_member(pod) } else { condition.is_none() };
-    let message = condition.filter(|it| it.status != "True").and_then(|it| it.message.clone());
+    let unmet_condition = condition.filter(|condition| condition.status != "True");
+    let message = unmet_condition.and_then(|condition| condition.message.clone());
     (!is_settled).then(|| message.unwrap_or("its node's agent is down or too old".into()))
 }
 
 /// Describes a pod that does not follow its namespace.
-fn exception(pod: &Pod) -> String {
+fn membership_exception_reason(pod: &Pod) -> String {
     match pod.labels().get(LABEL).map(String::as_str) {
         Some(mesh::DISABLED) => format!("stays outside by its own label {LABEL}"),
         _ if mesh::is_member(pod) => format!("stays a member by its own label {LABEL}"),
@@ -123,8 +134,8 @@ mod tests {
                 "spec": {"containers": [], "serviceAccountName": "default"},
                 "status": {"podIP": "10.244.0.2", "conditions": conditions},
             });
-            let found = obstacle(&running(&pod).unwrap(), label);
-            assert_eq!(found.is_some(), waits, "{status:?} {label:?}");
+            let reason = reason_to_keep_waiting(&decode_if_running(&pod).unwrap(), label);
+            assert_eq!(reason.is_some(), waits, "{status:?} {label:?}");
         }
     }
 }

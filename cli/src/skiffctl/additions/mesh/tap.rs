@@ -8,13 +8,15 @@ use futures::{AsyncBufReadExt, StreamExt};
 use skiff_observability::mesh::tap::{Event, Line};
 use skiff_observability::mesh::{Name, Side};
 
-use super::stat::{OTHER_VERSION, latency, pattern, qualified};
+use super::stat::{
+    VERSION_MISMATCH, format_latency, qualify_with_namespace, target_with_full_kind,
+};
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors::is_not_found;
 
 /// The server ends a tap from time to time, to check the user's right again.
-const RECONNECT: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub(super) struct TapArgs {
@@ -47,31 +49,40 @@ pub(super) struct TapArgs {
 }
 
 pub(super) async fn run(session: &Session, args: TapArgs) -> anyhow::Result<()> {
-    let asked = if args.all_namespaces { "" } else { &session.namespace };
-    let mut path = format!("/skiff/mesh/tap?namespace={}&errors={}", encode(asked), args.errors);
+    let selected_namespace = if args.all_namespaces { "" } else { &session.namespace };
+    let mut path = format!(
+        "/skiff/mesh/tap?namespace={}&errors={}",
+        percent_encode(selected_namespace),
+        args.errors
+    );
     for (key, value) in [("target", &args.target), ("from", &args.from), ("to", &args.to)] {
-        path += &format!("&{key}={}", encode(&pattern(session, value.as_deref()).await?));
+        path += &format!(
+            "&{key}={}",
+            percent_encode(&target_with_full_kind(session, value.as_deref()).await?)
+        );
     }
     for (key, value) in [("method", &args.method), ("path", &args.path)] {
-        path += &format!("&{key}={}", encode(value.as_deref().unwrap_or_default()));
+        path += &format!("&{key}={}", percent_encode(value.as_deref().unwrap_or_default()));
     }
     // Only a warning: the object may come later, and a route may be another namespace's.
-    if let Some((word, name)) = args.target.as_ref().and_then(|target| target.split_once('/'))
+    if let Some((type_name, name)) = args.target.as_ref().and_then(|target| target.split_once('/'))
         && !args.all_namespaces
-        && let Err(error) =
-            session.get(&session.kinds().await?.find(word)?.object_path(asked, name)).await
+        && let Err(error) = session
+            .get(&session.kinds().await?.find(type_name)?.object_path(selected_namespace, name))
+            .await
         && is_not_found(&error)
     {
-        warn(&format!("namespace {asked} has no {word}/{name}"));
+        warn(&format!("namespace {selected_namespace} has no {type_name}/{name}"));
     }
     let mut printed = 0;
     loop {
-        let mut lines = std::pin::pin!(session.stream(&path, "application/json").await?.lines());
+        let mut lines =
+            std::pin::pin!(session.get_stream(&path, "application/json").await?.lines());
         while let Some(Ok(line)) = lines.next().await {
-            match serde_json::from_slice(line.as_bytes()).context(OTHER_VERSION)? {
+            match serde_json::from_slice(line.as_bytes()).context(VERSION_MISMATCH)? {
                 Line::Warning(text) => warn(&text),
                 Line::Event(event) => {
-                    print(&event, asked, args.output.as_deref())?;
+                    print_event(&event, selected_namespace, args.output.as_deref())?;
                     printed += 1;
                 }
             }
@@ -79,16 +90,20 @@ pub(super) async fn run(session: &Session, args: TapArgs) -> anyhow::Result<()> 
                 return Ok(());
             }
         }
-        tokio::time::sleep(RECONNECT).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-fn print(event: &Event, asked: &str, output: Option<&str>) -> anyhow::Result<()> {
+fn print_event(
+    event: &Event,
+    selected_namespace: &str,
+    output: Option<&str>,
+) -> anyhow::Result<()> {
     if output == Some("json") {
         println!("{}", serde_json::to_string(event)?);
         return Ok(());
     }
-    let mut lines = vec![describe(event, asked)];
+    let mut lines = vec![format_event(event, selected_namespace)];
     if let (Some(http), Some(_)) = (&event.http, output) {
         lines.extend(http.request_headers.iter().map(|header| format!("  > {header}")));
         lines.extend(http.response_headers.iter().map(|header| format!("  < {header}")));
@@ -97,27 +112,36 @@ fn print(event: &Event, asked: &str, output: Option<&str>) -> anyhow::Result<()>
     Ok(())
 }
 
-fn describe(event: &Event, asked: &str) -> String {
+fn format_event(event: &Event, selected_namespace: &str) -> String {
     let labels = &event.labels;
-    let end = |pod: &str, workload: &Name, address: &str| match (pod, workload.kind.as_str()) {
+    let peer_name = |pod: &str, workload: &Name, address: &str| match (pod, workload.kind.as_str())
+    {
         ("", "") => address.to_owned(),
-        ("", _) => qualified(&workload.to_string(), &workload.namespace, asked),
-        _ => qualified(pod, &workload.namespace, asked),
+        ("", _) => {
+            qualify_with_namespace(&workload.to_string(), &workload.namespace, selected_namespace)
+        }
+        _ => qualify_with_namespace(pod, &workload.namespace, selected_namespace),
     };
     let (address, port) = event.destination_address.rsplit_once(':').unwrap_or_default();
-    let stream = if event.error { "TCP refused" } else { "TCP" };
-    let what = event.http.as_ref().map_or(stream.into(), |it| {
-        let grpc = it.grpc_status.map(|status| format!(" grpc={status}")).unwrap_or_default();
-        let time = latency(it.latency_millis);
-        let bytes = it.response_bytes;
-        format!("{} {}{} {}{grpc} {time} {bytes}B", it.method, it.host, it.path, it.status)
-    });
+    let what = match &event.http {
+        Some(http) => {
+            let grpc = http.grpc_status.map(|status| format!(" grpc={status}")).unwrap_or_default();
+            let time = format_latency(http.latency_millis);
+            let bytes = http.response_bytes;
+            format!(
+                "{} {}{} {}{grpc} {time} {bytes}B",
+                http.method, http.host, http.path, http.status
+            )
+        }
+        None if event.error => "TCP refused".to_owned(),
+        None => "TCP".to_owned(),
+    };
     format!(
         "{} {:3} {} -> {}:{port} {} {what}{}",
         event.time.to_zoned(jiff::tz::TimeZone::system()).strftime("%H:%M:%S%.3f"),
         if labels.reporter == Side::Source { "out" } else { "in" },
-        end(&event.source_pod, &labels.source, &event.source_address),
-        end(&event.destination_pod, &labels.destination, address),
+        peer_name(&event.source_pod, &labels.source, &event.source_address),
+        peer_name(&event.destination_pod, &labels.destination, address),
         labels.security.as_str(),
         event.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default(),
     )

@@ -13,7 +13,7 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::errors;
 
 /// Returns `None` without members, or if the user may not read the mesh's objects.
-pub(in crate::skiffctl) async fn read(
+pub(in crate::skiffctl) async fn read_mesh_explainer(
     session: &Session,
     node: &str,
     pods: &[Value],
@@ -25,23 +25,25 @@ pub(in crate::skiffctl) async fn read(
             answer => answer,
         }
     };
-    let unchecked = |error| warn(&format!("the mesh is not checked: {}", errors::explain(&error)));
+    let unchecked =
+        |error| warn(&format!("the mesh is not checked: {}", errors::format_error(&error)));
     Explainer::read(node, pods, get).await.map_err(unchecked).ok()
 }
 
 /// Parses `[METHOD] URL` into its `HOST:PORT` and its request.
-pub(in crate::skiffctl) fn request(
+pub(in crate::skiffctl) fn parse_http_request(
     words: &[String],
     headers: &[String],
 ) -> anyhow::Result<Option<(String, Parts)>> {
-    let Some(question) = routes::question(words, headers)? else { return Ok(None) };
+    let Some(question) = routes::parse_request_question(words, headers)? else { return Ok(None) };
     let url = &question.url;
     ensure!(url.starts_with("http:"), "the mesh cannot read HTTPS; name its HOST:PORT instead");
     let uri: http::Uri = url.parse().with_context(|| format!("{url:?} is no URL"))?;
     let authority = uri.authority().with_context(|| format!("{url:?} has no host"))?;
     let target = format!("{}?{}", uri.path(), uri.query().unwrap_or_default());
     let start = http::Request::builder().method(&*question.method).uri(target);
-    let request = question.headers.iter().fold(start, |it, (name, value)| it.header(name, value));
+    let request =
+        question.headers.iter().fold(start, |builder, (name, value)| builder.header(name, value));
     let (mut head, ()) = request.body(()).context("the request is invalid")?.into_parts();
     head.headers.entry(HOST).or_insert(authority.as_str().parse()?);
     Ok(Some((format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(80)), head)))

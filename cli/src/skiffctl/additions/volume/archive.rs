@@ -19,11 +19,13 @@ use skiff_client::Api;
 use skiff_files::output::Output;
 use skiff_files::room::Thresholds;
 
-use super::mark::{attempt, check_unused, is_running, pods_of, until_ctrl_c, with_mark};
-use super::on_disk::{in_backups, is_missing, living_home};
-use super::preview::{Archive, Preview};
+use super::mark::{
+    attempt, check_volume_unused, is_running, pods_of, run_until_ctrl_c, with_transfer_annotation,
+};
+use super::on_disk::{is_directory_lost, name_in_backups, ready_home_node};
+use super::preview::{Archive, ArchivePreview};
 use super::whole_backup;
-use super::{bound_volume, claim_name, find, volume_name};
+use super::{bound_volume_name, find_volume, resolve_volume_name, strip_claim_prefix};
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
@@ -33,7 +35,7 @@ use crate::volumes::{
 use skiff_files::progress::{Progress, size};
 
 /// Time for a new claim to get its volume.
-const PROVISIONING: Duration = Duration::from_secs(60);
+const PROVISIONING_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(super) struct ExportArgs {
@@ -59,11 +61,11 @@ pub(super) struct ImportArgs {
     node: Option<String>,
 }
 
-pub(super) async fn export(session: &Session, args: ExportArgs) -> anyhow::Result<()> {
+pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow::Result<()> {
     let client = session.client()?;
-    let volume = find(session, &args.claim).await?;
+    let volume = find_volume(session, &args.claim).await?;
     let agent = Agent::new(client, home_among(&volume, &volumes::nodes(client).await?)?, &volume)?;
-    if check_unused(client, &volume).await.is_err() {
+    if check_volume_unused(client, &volume).await.is_err() {
         warn(&format!(
             "{} is in use; files that change meanwhile may not fit together",
             shown(&volume)
@@ -71,33 +73,42 @@ pub(super) async fn export(session: &Session, args: ExportArgs) -> anyhow::Resul
     }
     if args.file == Path::new("-") {
         ensure!(!std::io::stdout().is_terminal(), "name a file, or redirect standard output");
-        return write(&agent, &mut std::io::stdout(), false).await.map(drop);
+        return export_to_writer(&agent, &mut std::io::stdout(), false).await.map(drop);
     }
     // A laptop without a node has no pods to evict.
     let thresholds = match skiff_advice::DATA_DIR.default_path() {
         dir if dir.exists() => skiff_backup::thresholds(client, dir).await,
         _ => Thresholds::default(),
     };
-    let saved = until_ctrl_c(save(&agent, &args.file, &thresholds)).await;
+    let saved = run_until_ctrl_c(export_to_file(&agent, &args.file, &thresholds)).await;
     let bytes = saved.with_context(|| format!("{} was not written", args.file.display()))?;
     eprintln!("{} ({}) exported to {}", shown(&volume), size(bytes), args.file.display());
     Ok(())
 }
 
-async fn save(agent: &Agent, path: &Path, thresholds: &Thresholds) -> anyhow::Result<u64> {
-    let compress = path.extension().is_some_and(|end| end == "gz" || end == "tgz");
+async fn export_to_file(
+    agent: &Agent,
+    path: &Path,
+    thresholds: &Thresholds,
+) -> anyhow::Result<u64> {
+    let compress =
+        path.extension().is_some_and(|extension| extension == "gz" || extension == "tgz");
     let mut output = Output::open(path)?;
     if let Output::Stream(stream) = &mut output {
-        return write(agent, stream, compress).await;
+        return export_to_writer(agent, stream, compress).await;
     }
     let mut part = output.part()?;
     let room = thresholds.room(path)?;
-    let bytes = write(agent, &mut room.guard(part.as_file_mut()), compress).await?;
+    let bytes = export_to_writer(agent, &mut room.guard(part.as_file_mut()), compress).await?;
     output.publish(part)?;
     Ok(bytes)
 }
 
-async fn write(agent: &Agent, out: &mut dyn Write, compress: bool) -> anyhow::Result<u64> {
+async fn export_to_writer(
+    agent: &Agent,
+    out: &mut dyn Write,
+    compress: bool,
+) -> anyhow::Result<u64> {
     // Measuring fails if a pod moves a directory meanwhile; the export does not.
     let progress = Progress::new(agent.usage().await.unwrap_or(0));
     let show = |bytes: u64| progress.show(bytes);
@@ -116,7 +127,7 @@ async fn write(agent: &Agent, out: &mut dyn Write, compress: bool) -> anyhow::Re
     Ok(exported.bytes)
 }
 
-pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Result<()> {
+pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow::Result<()> {
     let (total, mut archive): (u64, Archive) = if args.file == Path::new("-") {
         ensure!(!std::io::stdin().is_terminal(), "name a file, or redirect standard input");
         (0, Box::new(tokio::io::stdin()))
@@ -132,14 +143,14 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
     };
     let client = session.client()?;
     let nodes = volumes::nodes(client).await?;
-    let asked = args.node.as_deref().map(|name| node_named(&nodes, name)).transpose()?;
-    if volume_name(session, &args.claim).await?.is_none() {
-        let name = claim_name(&args.claim);
-        let preview = Preview::read(&mut archive).await?;
-        whole_backup::refuse(&preview, &format!("{}/{name}", session.namespace))?;
-        provision(session, name, asked, &nodes).await?;
+    let requested_node = args.node.as_deref().map(|name| node_named(&nodes, name)).transpose()?;
+    if resolve_volume_name(session, &args.claim).await?.is_none() {
+        let name = strip_claim_prefix(&args.claim);
+        let preview = ArchivePreview::read(&mut archive).await?;
+        whole_backup::reject_cluster_backup(&preview, &format!("{}/{name}", session.namespace))?;
+        provision_claim(session, name, requested_node, &nodes).await?;
     }
-    let volume = find(session, &args.claim).await?;
+    let volume = find_volume(session, &args.claim).await?;
     // This precedes the other checks, because their advice may make the user stop a pod.
     let endangered = Endangered::find(client, &volume).await?;
     let mut facts = Facts {
@@ -153,59 +164,61 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
         let error = endangered.rescue(client).await;
         return Err(error.context(format!("cannot import into {}", shown(&volume))));
     }
-    let home = living_home(client, &volume, &nodes, args.node.as_deref().unwrap_or("NODE")).await?;
+    let home =
+        ready_home_node(client, &volume, &nodes, args.node.as_deref().unwrap_or("NODE")).await?;
     let shown = shown(&volume);
     let node = home.name_any();
-    let is_as_asked = args.node.as_ref().is_none_or(|asked| *asked == node);
-    ensure!(is_as_asked, "{shown} is on node {node}; move it first, or leave out --node");
+    let is_on_requested_node = args.node.as_ref().is_none_or(|requested| *requested == node);
+    ensure!(is_on_requested_node, "{shown} is on node {node}; move it first, or leave out --node");
     let agent = Agent::new(client, home, &volume)?;
     let transfer = Transfer::Import { attempt: attempt() };
     let work = async {
         let overwrite = if args.overwrite { " --overwrite" } else { "" };
-        let preview = Preview::read(&mut archive).await?;
-        whole_backup::refuse(&preview, &(in_backups(&volume) + overwrite))?;
+        let preview = ArchivePreview::read(&mut archive).await?;
+        whole_backup::reject_cluster_backup(&preview, &(name_in_backups(&volume) + overwrite))?;
 
         facts.archive_has_files = preview.has_files();
         // `tar` writes an archive without any member for a mistyped path. That never erases files.
         facts.overwrite &= preview.has_members();
         // An older agent cannot answer this, but it keeps its files unless it may overwrite them.
         facts.volume_has_files = agent.has_files().await.unwrap_or(facts.overwrite);
-        let kept = format!("it has files; {}", facts.advice_about_kept_files("--overwrite"));
+        let files_kept_error =
+            format!("it has files; {}", facts.advice_about_kept_files("--overwrite"));
         match plan_replacement(facts) {
-            Plan::Keep | Plan::Rescue => bail!(kept),
-            plan => plan.warn_if_empty(&shown, messages()).await,
+            Plan::Keep | Plan::Rescue => bail!(files_kept_error),
+            plan => plan.warn_if_empty(&shown, stderr_messages()).await,
         }
 
         check_room(client, home, &volume.name_any(), total).await?;
         // Pods that wait for a lost volume may stay, and start when it is back.
-        if let Err(in_use) = check_unused(client, &volume).await
+        if let Err(in_use) = check_volume_unused(client, &volume).await
             && (pods_of(client, &volume).await?.iter().any(is_running)
-                || !is_missing(client, &volume, &nodes).await)
+                || !is_directory_lost(client, &volume, &nodes).await)
         {
             return Err(in_use);
         }
         let progress = Progress::new(total);
         let show_progress = |bytes| progress.show(bytes);
         let sent = agent.import(&transfer, facts.overwrite, archive, &show_progress).await?;
-        sent.context(kept)?;
-        update(client, &volume.name_any(), |now| unmark(now, &transfer)).await
+        sent.context(files_kept_error)?;
+        update(client, &volume.name_any(), |latest| unmark(latest, &transfer)).await
     };
-    let imported = with_mark(client, &volume, &transfer, work).await;
+    let imported = with_transfer_annotation(client, &volume, &transfer, work).await;
     imported.with_context(|| format!("cannot import into {shown}"))?;
     println!("{shown} imported on node/{node}");
     Ok(())
 }
 
-fn messages() -> Messages {
+fn stderr_messages() -> Messages {
     let shows_progress = std::io::stderr().is_terminal();
     Messages { say: |line| eprintln!("{line}"), warn, shows_progress }
 }
 
 /// Chooses the node of a claim that waits for its first pod, and waits for its volume.
-async fn provision(
+async fn provision_claim(
     session: &Session,
     name: &str,
-    asked: Option<&Node>,
+    requested_node: Option<&Node>,
     nodes: &[Node],
 ) -> anyhow::Result<()> {
     let claims =
@@ -215,13 +228,13 @@ async fn provision(
         let mut claim = claims.get(name).await?;
         let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
         if let Some(class) = class.filter(|class| !class.is_empty()) {
-            let maker = classes.get(class).await?.provisioner;
+            let provisioner = classes.get(class).await?.provisioner;
             ensure!(
-                is_built_in(&maker),
-                "claim {name} gets its volume from {maker}; use `skiffctl cp`"
+                is_built_in(&provisioner),
+                "claim {name} gets its volume from {provisioner}; use `skiffctl cp`"
             );
         }
-        let node = match asked {
+        let node = match requested_node {
             Some(node) => node,
             None => *targets(session.client()?, nodes, class.as_slice(), &[])
                 .await?
@@ -236,8 +249,10 @@ async fn provision(
         }
     }
     let kind = session.kinds().await?.find("persistentvolumeclaims")?;
-    let bound =
-        wait::watch(session, kind, &session.namespace, name, false, |claim| bound_volume(claim?));
-    let late = |_| anyhow!("claim {name} gets no volume; `skiffctl describe pvc {name}` says why");
-    tokio::time::timeout(PROVISIONING, bound).await.map_err(late)?.map(drop)
+    let bound = wait::watch_object_until(session, kind, &session.namespace, name, false, |claim| {
+        bound_volume_name(claim?)
+    });
+    let timed_out =
+        |_| anyhow!("claim {name} gets no volume; `skiffctl describe pvc {name}` says why");
+    tokio::time::timeout(PROVISIONING_TIMEOUT, bound).await.map_err(timed_out)?.map(drop)
 }

@@ -7,9 +7,9 @@ use kube::{Client, ResourceExt};
 use skiff_api::volume::{home, is_home};
 use skiff_api::volume_transfer::{Transfer, copies};
 
-use super::on_disk::{is_missing, warn_of_orphans};
+use super::on_disk::{is_directory_lost, warn_about_orphaned_directories};
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::output::columns;
+use crate::skiffctl::shared::output::align_columns;
 use crate::volumes::{self, Agent, claim, home_among, node_named, shown};
 use skiff_files::progress::size;
 
@@ -25,31 +25,37 @@ pub(super) struct ListArgs {
 
 pub(super) async fn run(session: &Session, args: ListArgs) -> anyhow::Result<()> {
     let client = session.client()?;
-    let mut found = volumes::list(client).await?;
+    let mut listed_volumes = volumes::list(client).await?;
     let nodes = volumes::nodes(client).await?;
     if let Some(name) = &args.node {
         let node = node_named(&nodes, name)?;
-        warn_of_orphans(client, node, &found).await;
-        found.retain(|volume| is_home(volume, node));
+        warn_about_orphaned_directories(client, node, &listed_volumes).await;
+        listed_volumes.retain(|volume| is_home(volume, node));
     } else if args.all_namespaces {
-        let look = |node| warn_of_orphans(client, node, &found);
-        futures::stream::iter(&nodes).for_each_concurrent(8, look).await;
+        let check_node = |node| warn_about_orphaned_directories(client, node, &listed_volumes);
+        futures::stream::iter(&nodes).for_each_concurrent(8, check_node).await;
     } else {
-        found.retain(|volume| claim(volume).is_some_and(|claim| claim.0 == session.namespace));
+        listed_volumes
+            .retain(|volume| claim(volume).is_some_and(|claim| claim.0 == session.namespace));
     }
-    let rows = futures::stream::iter(&found).map(|volume| row(client, volume, &nodes));
+    let rows = futures::stream::iter(&listed_volumes)
+        .map(|volume| volume_table_row(client, volume, &nodes));
     let mut rows: Vec<Vec<String>> = rows.buffered(8).collect().await;
     rows.sort();
     let header = ["NAMESPACE", "CLAIM", "CLASS", "NODE", "CAPACITY", "USED", "VOLUME", "STATUS"];
     rows.insert(0, header.map(str::to_owned).to_vec());
-    print!("{}", columns(&rows));
+    print!("{}", align_columns(&rows));
     Ok(())
 }
 
-async fn row(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> Vec<String> {
+async fn volume_table_row(
+    client: &Client,
+    volume: &PersistentVolume,
+    nodes: &[Node],
+) -> Vec<String> {
     let used = async { Agent::new(client, home_among(volume, nodes)?, volume)?.usage().await };
     let used = used.await;
-    let is_lost = used.is_err() && is_missing(client, volume, nodes).await;
+    let is_lost = used.is_err() && is_directory_lost(client, volume, nodes).await;
     let used = used.map(size).unwrap_or_else(|error| {
         // Its files are on their way.
         if !(is_lost && Transfer::of(volume) == Some(Transfer::Restore)) {
@@ -65,14 +71,14 @@ async fn row(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> Vec<
         name.to_owned(),
         spec.storage_class_name.unwrap_or_default(),
         node.unwrap_or_else(|_| home(volume).unwrap_or_default().to_owned()),
-        spec.capacity.and_then(|mut all| all.remove("storage")).unwrap_or_default().0,
+        spec.capacity.and_then(|mut capacity| capacity.remove("storage")).unwrap_or_default().0,
         used,
         volume.name_any(),
-        status(volume, is_lost),
+        status_column_text(volume, is_lost),
     ]
 }
 
-fn status(volume: &PersistentVolume, is_lost: bool) -> String {
+fn status_column_text(volume: &PersistentVolume, is_lost: bool) -> String {
     let phase = volume.status.clone().and_then(|status| status.phase).unwrap_or_default();
     let phase = if is_lost { "Missing".to_owned() } else { phase };
     match Transfer::of(volume) {

@@ -21,7 +21,7 @@ pub(super) struct Interrupted;
 
 /// Runs `work` until Ctrl-C. After the first call that key does not end the process by itself, so
 /// every long wait needs this.
-pub(super) async fn until_ctrl_c<T>(
+pub(super) async fn run_until_ctrl_c<T>(
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     tokio::select! {
@@ -33,45 +33,46 @@ pub(super) async fn until_ctrl_c<T>(
 /// Marks the volume and runs `work`, whose first step looks for pods and whose last step removes
 /// the mark. Takes over from an earlier move or import. After a failure or Ctrl-C the volume is
 /// as before.
-pub(super) async fn with_mark<T>(
+pub(super) async fn with_transfer_annotation<T>(
     client: &Client,
     volume: &PersistentVolume,
     transfer: &Transfer,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     let name = volume.name_any();
-    let marked = async {
+    let annotate_and_work = async {
         wait_for_removed_pods(client, volume).await?;
-        update(client, &name, |now| mark(now, volume, transfer)).await?;
+        update(client, &name, |latest| set_transfer_annotation(latest, volume, transfer)).await?;
         work.await
     };
-    let result = until_ctrl_c(Box::pin(marked)).await;
-    let give_up = |now: &mut PersistentVolume| unmark(now, transfer).or(Ok(()));
-    if result.is_err() && until_ctrl_c(update(client, &name, give_up)).await.is_err() {
+    let result = run_until_ctrl_c(Box::pin(annotate_and_work)).await;
+    let remove_annotation = |latest: &mut PersistentVolume| unmark(latest, transfer).or(Ok(()));
+    if result.is_err() && run_until_ctrl_c(update(client, &name, remove_annotation)).await.is_err()
+    {
         let fix = format!("repeat the command or run `skiffctl volume cancel pv/{name}`");
         warn(&format!("pods of {} may wait until you {fix}", shown(volume)));
     }
     result
 }
 
-fn mark(
-    now: &mut PersistentVolume,
-    seen: &PersistentVolume,
+fn set_transfer_annotation(
+    latest: &mut PersistentVolume,
+    original: &PersistentVolume,
     transfer: &Transfer,
 ) -> anyhow::Result<()> {
-    ensure!(home(now) == home(seen), "another command has moved the volume meanwhile");
-    if matches!(Transfer::of(now), Some(Transfer::Clone { .. } | Transfer::Restore)) {
-        bail!(blocked(now).unwrap_or_default());
+    ensure!(home(latest) == home(original), "another command has moved the volume meanwhile");
+    if matches!(Transfer::of(latest), Some(Transfer::Clone { .. } | Transfer::Restore)) {
+        bail!(blocked(latest).unwrap_or_default());
     }
     if let Transfer::Move { to, .. } = transfer {
-        note_copy(now, to, true);
+        record_spare_copy(latest, to, true);
     }
-    now.annotations_mut().insert(TRANSFER.to_owned(), transfer.to_string());
+    latest.annotations_mut().insert(TRANSFER.to_owned(), transfer.to_string());
     Ok(())
 }
 
 /// Notes whether `node` may have a spare copy of the volume.
-pub(super) fn note_copy(volume: &mut PersistentVolume, node: &str, has_copy: bool) {
+pub(super) fn record_spare_copy(volume: &mut PersistentVolume, node: &str, has_copy: bool) {
     let others = copies(volume).into_iter().filter(|other| *other != node);
     let listed = others.chain(has_copy.then_some(node)).collect::<Vec<_>>().join(",");
     volume.annotations_mut().remove(COPIES);
@@ -81,7 +82,10 @@ pub(super) fn note_copy(volume: &mut PersistentVolume, node: &str, has_copy: boo
 }
 
 /// Refuses a volume whose pod has a node.
-pub(super) async fn check_unused(client: &Client, volume: &PersistentVolume) -> anyhow::Result<()> {
+pub(super) async fn check_volume_unused(
+    client: &Client,
+    volume: &PersistentVolume,
+) -> anyhow::Result<()> {
     for pod in pods_of(client, volume).await? {
         if let Some(node) = spec(&pod).node_name.as_ref().filter(|node| !node.is_empty()) {
             let pod = pod.name_any();
@@ -109,11 +113,17 @@ mod tests {
         let mut volume = PersistentVolume::default();
         let attempts = [to("a", "1"), to("b", "2"), to("b", "3")];
         for attempt in &attempts {
-            mark(&mut volume, &seen, attempt).unwrap();
+            set_transfer_annotation(&mut volume, &seen, attempt).unwrap();
         }
-        assert_eq!(attempts.map(|one| unmark(&mut volume, &one).is_ok()), [false, false, true]);
+        assert_eq!(
+            attempts.map(|transfer| unmark(&mut volume, &transfer).is_ok()),
+            [false, false, true]
+        );
         assert_eq!(copies(&volume), ["a", "b"]);
-        mark(&mut volume, &seen, &Transfer::Restore).unwrap();
-        assert!(mark(&mut volume, &seen, &to("a", "4")).is_err(), "its data is not there yet");
+        set_transfer_annotation(&mut volume, &seen, &Transfer::Restore).unwrap();
+        assert!(
+            set_transfer_annotation(&mut volume, &seen, &to("a", "4")).is_err(),
+            "its data is not there yet"
+        );
     }
 }

@@ -18,10 +18,10 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use skiff_api::volume::home;
 
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::request::check_name;
 
-pub(crate) use moving::hint;
+pub(crate) use moving::drained_node_advice;
 
 /// `volume`.
 #[derive(Debug, Args)]
@@ -51,47 +51,52 @@ enum Action {
 pub(crate) async fn run(session: &Session, args: VolumeArgs) -> anyhow::Result<()> {
     match args.action {
         Action::Ls(args) => list::run(session, args).await,
-        Action::Export(args) => archive::export(session, args).await,
-        Action::Import(args) => archive::import(session, args).await,
+        Action::Export(args) => archive::export_volume(session, args).await,
+        Action::Import(args) => archive::import_volume(session, args).await,
         Action::Move(args) => moving::run(session, args).await,
         Action::Cancel { claim } => {
-            moving::cancel(session.client()?, &find(session, &claim).await?).await
+            moving::cancel_transfer(session.client()?, &find_volume(session, &claim).await?).await
         }
     }
 }
 
 /// The local or shared volume of `CLAIM`, `pvc/CLAIM` or `pv/NAME`.
-async fn find(session: &Session, named: &str) -> anyhow::Result<PersistentVolume> {
-    let name = volume_name(session, named).await?;
-    let name = name.with_context(|| format!("claim {named} has no volume yet"))?;
+async fn find_volume(session: &Session, reference: &str) -> anyhow::Result<PersistentVolume> {
+    let name = resolve_volume_name(session, reference).await?;
+    let name = name.with_context(|| format!("claim {reference} has no volume yet"))?;
     check_name(&name)?;
-    let found = session.get(&format!("/api/v1/persistentvolumes/{}", encode(&name))).await?;
-    let volume: PersistentVolume = skiff_codec::decode(&found)?;
+    let object =
+        session.get(&format!("/api/v1/persistentvolumes/{}", percent_encode(&name))).await?;
+    let volume: PersistentVolume = skiff_codec::decode(&object)?;
     ensure!(
         home(&volume).is_some(),
-        "Skiff does not keep the data of {named} on a node; use its storage system, or `skiffctl cp`"
+        "Skiff does not keep the data of {reference} on a node; use its storage system, or `skiffctl cp`"
     );
     Ok(volume)
 }
 
 /// The name of the PersistentVolume; `None` for a claim that is not bound.
-async fn volume_name(session: &Session, named: &str) -> anyhow::Result<Option<String>> {
-    if let Some(("pv" | "persistentvolume", name)) = named.split_once('/') {
+async fn resolve_volume_name(session: &Session, reference: &str) -> anyhow::Result<Option<String>> {
+    if let Some(("pv" | "persistentvolume", name)) = reference.split_once('/') {
         return Ok(Some(name.to_owned()));
     }
-    let namespace = encode(&session.namespace);
-    let name = claim_name(named);
+    let namespace = percent_encode(&session.namespace);
+    let name = strip_claim_prefix(reference);
     check_name(name)?;
-    let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{}", encode(name));
-    Ok(bound_volume(&session.get(&path).await?))
+    let path =
+        format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{}", percent_encode(name));
+    Ok(bound_volume_name(&session.get(&path).await?))
 }
 
 /// The volume of a bound claim. Any other claim may name the volume of somebody else.
-fn bound_volume(claim: &serde_json::Value) -> Option<String> {
+fn bound_volume_name(claim: &serde_json::Value) -> Option<String> {
     let name = claim["spec"]["volumeName"].as_str()?;
     (claim["status"]["phase"] == "Bound").then(|| name.to_owned())
 }
 
-fn claim_name(named: &str) -> &str {
-    named.strip_prefix("pvc/").or(named.strip_prefix("persistentvolumeclaim/")).unwrap_or(named)
+fn strip_claim_prefix(reference: &str) -> &str {
+    reference
+        .strip_prefix("pvc/")
+        .or(reference.strip_prefix("persistentvolumeclaim/"))
+        .unwrap_or(reference)
 }

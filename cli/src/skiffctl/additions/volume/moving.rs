@@ -13,10 +13,12 @@ use skiff_api::volume::{CREATED, claim_name, home, is_home, is_shared, size_limi
 use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer, copies};
 
 use super::mark::{
-    Interrupted, attempt, check_unused, note_copy, pods_of, until_ctrl_c, with_mark,
+    Interrupted, attempt, check_volume_unused, pods_of, record_spare_copy, run_until_ctrl_c,
+    with_transfer_annotation,
 };
 use super::on_disk::{
-    adopt_command, holders, in_backups, is_missing, living_home, warn_of_orphans,
+    adopt_command, is_directory_lost, name_in_backups, nodes_with_volume_directory,
+    ready_home_node, warn_about_orphaned_directories,
 };
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::errors::Failures;
@@ -48,45 +50,45 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
     let mut moving = Vec::<PersistentVolume>::new();
     let mut failures = Failures::default();
     for claim in &args.claims {
-        let volume = super::find(session, claim).await?;
+        let volume = super::find_volume(session, claim).await?;
         if !moving.contains(&volume) {
             moving.push(volume);
         }
     }
     if let Some(from) = &args.from {
-        let all = volumes::list(client).await?;
+        let all_volumes = volumes::list(client).await?;
         let node = match node_named(&nodes, from) {
-            Err(_) if all.iter().any(|volume| home(volume) == Some(from)) => None,
+            Err(_) if all_volumes.iter().any(|volume| home(volume) == Some(from)) => None,
             found => Some(found?),
         };
         if let Some(node) = node {
-            warn_of_orphans(client, node, &all).await;
+            warn_about_orphaned_directories(client, node, &all_volumes).await;
         }
-        for volume in all {
+        for volume in all_volumes {
             if node.map_or(home(&volume) == Some(from), |node| is_home(&volume, node)) {
                 moving.push(volume);
             } else if copies(&volume).contains(&from.as_str())
-                && let Err(error) = remove_copies(client, &volume, &nodes).await
+                && let Err(error) = remove_spare_copies(client, &volume, &nodes).await
             {
                 failures.add(error);
             }
         }
         if moving.is_empty() {
             println!("node/{from} has no volumes");
-            return failures.result();
+            return failures.into_result();
         }
     }
     let target = match &args.to {
         Some(name) => node_named(&nodes, name)?,
-        None => choose(client, &moving, &nodes, args.from.as_deref()).await?,
+        None => choose_target_node(client, &moving, &nodes, args.from.as_deref()).await?,
     };
     for volume in &moving {
         if args.adopt {
-            adopt(client, volume, target).await?;
+            adopt_existing_files(client, volume, target).await?;
             continue;
         }
-        let moved = move_one(client, volume, target, &nodes, args.from.is_none()).await;
-        let removed = until_ctrl_c(Box::pin(remove_copies(client, volume, &nodes))).await;
+        let moved = move_volume(client, volume, target, &nodes, args.from.is_none()).await;
+        let removed = run_until_ctrl_c(Box::pin(remove_spare_copies(client, volume, &nodes))).await;
         match (moved, removed) {
             (Err(error), _) | (_, Err(error)) if error.is::<Interrupted>() => return Err(error),
             (Err(error), _) => failures.add(anyhow!("cannot move {}: {error:#}", shown(volume))),
@@ -94,12 +96,12 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
             _ => {}
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// The roomiest node for the volumes of `from`. One that has other local volumes of their pods
 /// comes first, so that those stay together if the command is repeated.
-async fn choose<'a>(
+async fn choose_target_node<'a>(
     client: &Client,
     moving: &[PersistentVolume],
     nodes: &'a [Node],
@@ -109,29 +111,36 @@ async fn choose<'a>(
     for volume in moving.iter().filter(|volume| !is_shared(volume)) {
         pods.extend(pods_of(client, volume).await?);
     }
-    let mut open = targets(client, nodes, &Vec::from_iter(moving.iter().map(class)), &pods).await?;
-    open.retain(|node| node.metadata.name.as_deref() != from);
+    let mut candidates =
+        targets(client, nodes, &Vec::from_iter(moving.iter().map(storage_class_name)), &pods)
+            .await?;
+    candidates.retain(|node| node.metadata.name.as_deref() != from);
     let mut siblings = volumes::list(client).await?;
-    siblings.retain(|volume| !is_shared(volume) && pods.iter().any(|pod| uses(pod, volume)));
-    let begun = open.iter().find(|node| siblings.iter().any(|volume| is_home(volume, node)));
-    begun
-        .or(open.first())
+    siblings
+        .retain(|volume| !is_shared(volume) && pods.iter().any(|pod| pod_uses_volume(pod, volume)));
+    let node_with_sibling =
+        candidates.iter().find(|node| siblings.iter().any(|volume| is_home(volume, node)));
+    node_with_sibling
+        .or(candidates.first())
         .copied()
         .context("no other node is ready and open to the pods and classes; name one with --to")
 }
 
-fn class(volume: &PersistentVolume) -> &str {
+fn storage_class_name(volume: &PersistentVolume) -> &str {
     volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default()
 }
 
-fn uses(pod: &Pod, volume: &PersistentVolume) -> bool {
-    let mut names =
-        spec(pod).volumes.iter().flatten().filter_map(|one| claim_name(&pod.name_any(), one));
+fn pod_uses_volume(pod: &Pod, volume: &PersistentVolume) -> bool {
+    let mut names = spec(pod)
+        .volumes
+        .iter()
+        .flatten()
+        .filter_map(|pod_volume| claim_name(&pod.name_any(), pod_volume));
     names.any(|name| claim(volume) == pod.metadata.namespace.as_deref().zip(Some(&*name)))
 }
 
 /// `is_named` says that the user has chosen this very volume.
-async fn move_one(
+async fn move_volume(
     client: &Client,
     volume: &PersistentVolume,
     target: &Node,
@@ -142,8 +151,10 @@ async fn move_one(
     let to = target.name_any();
     let unfinished = Transfer::of(volume);
     if unfinished == Some(Transfer::Restore) {
-        let newer = holders(client, volume, nodes).await;
-        if let Some(other) = newer.first().filter(|_| !newer.contains(&target)) {
+        let nodes_with_files = nodes_with_volume_directory(client, volume, nodes).await;
+        if let Some(other) =
+            nodes_with_files.first().filter(|_| !nodes_with_files.contains(&target))
+        {
             let other = other.name_any();
             ensure!(
                 is_named,
@@ -158,30 +169,35 @@ async fn move_one(
         return Ok(());
     }
     if is_home(volume, target) {
-        if let Some(away @ Transfer::Move { .. }) = &unfinished {
-            update(client, &name, |now| unmark(now, away)).await?;
+        if let Some(unfinished_move @ Transfer::Move { .. }) = &unfinished {
+            update(client, &name, |latest| unmark(latest, unfinished_move)).await?;
         }
         println!("{} is on node/{to}", shown(volume));
         return Ok(());
     }
-    let home = living_home(client, volume, nodes, &to).await?;
-    let old = Agent::new(client, home, volume)?;
-    let new = Agent::new(client, target, volume)?;
-    let look =
-        futures::future::try_join3(old.has_files(), new.has_files(), check_unused(client, volume));
-    let (has_files, is_there, ()) = until_ctrl_c(Box::pin(look)).await?;
+    let home = ready_home_node(client, volume, nodes, &to).await?;
+    let source_agent = Agent::new(client, home, volume)?;
+    let target_agent = Agent::new(client, target, volume)?;
+    let inspection = futures::future::try_join3(
+        source_agent.has_files(),
+        target_agent.has_files(),
+        check_volume_unused(client, volume),
+    );
+    let (source_has_files, target_has_files, ()) = run_until_ctrl_c(Box::pin(inspection)).await?;
     ensure!(
-        !is_there || copies(volume).contains(&to.as_str()),
+        !target_has_files || copies(volume).contains(&to.as_str()),
         "node {to} has other data in volumes/{name} of its data directory; choose another \
          node, or make that data the volume with --adopt"
     );
-    ensure!(has_files || !is_there, only_copy(&name, &to));
+    ensure!(source_has_files || !target_has_files, only_copy_error_message(&name, &to));
     // Fails for a lost volume.
-    let total = until_ctrl_c(Box::pin(old.usage())).await?;
+    let total = run_until_ctrl_c(Box::pin(source_agent.usage())).await?;
     check_room(client, target, &name, size_limit(volume).unwrap_or(total)).await?;
     let pods = pods_of(client, volume).await?;
-    let only = std::slice::from_ref(target);
-    if !is_shared(volume) && targets(client, only, &[class(volume)], &pods).await?.is_empty() {
+    let only_target = std::slice::from_ref(target);
+    if !is_shared(volume)
+        && targets(client, only_target, &[storage_class_name(volume)], &pods).await?.is_empty()
+    {
         warn(&format!(
             "pods may wait: node {to} is cordoned, tainted, not among their nodes or outside the \
              class's allowedTopologies"
@@ -194,23 +210,23 @@ async fn move_one(
         home.name_any()
     );
     let transfer = Transfer::Move { to: to.clone(), attempt: attempt() };
-    let switch = |now: &mut PersistentVolume| {
-        unmark(now, &transfer)?;
-        note_copy(now, &to, false);
-        note_copy(now, &home.name_any(), true);
-        relocate(now, target)
+    let switch = |latest: &mut PersistentVolume| {
+        unmark(latest, &transfer)?;
+        record_spare_copy(latest, &to, false);
+        record_spare_copy(latest, &home.name_any(), true);
+        relocate(latest, target)
     };
     let work = async {
-        check_unused(client, volume).await?;
+        check_volume_unused(client, volume).await?;
         let progress = Progress::new(total);
-        new.fetch(&transfer, &|bytes| progress.show(bytes)).await?;
+        target_agent.fetch(&transfer, &|bytes| progress.show(bytes)).await?;
         // A pod that the old node got meanwhile has not started, and never would after the switch.
         if !is_shared(volume) {
-            check_unused(client, volume).await?;
+            check_volume_unused(client, volume).await?;
         }
         update(client, &name, switch).await
     };
-    with_mark(client, volume, &transfer, work).await?;
+    with_transfer_annotation(client, volume, &transfer, work).await?;
     println!("{} moved to node/{to}", shown(volume));
     Ok(())
 }
@@ -222,49 +238,56 @@ async fn redirect_restore(
     target: &Node,
     is_named: bool,
 ) -> anyhow::Result<PersistentVolume> {
-    let redirect = |now: &mut PersistentVolume| {
-        let waits = Transfer::of(now) == Some(Transfer::Restore);
-        ensure!(waits, "it was restored meanwhile; try again");
+    let redirect = |latest: &mut PersistentVolume| {
+        let is_waiting_for_restore = Transfer::of(latest) == Some(Transfer::Restore);
+        ensure!(is_waiting_for_restore, "it was restored meanwhile; try again");
         // Only naming the volume or its present node gives up the files of other nodes.
-        if is_named || is_home(now, target) {
-            now.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
+        if is_named || is_home(latest, target) {
+            latest.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
         }
-        note_copy(now, &target.name_any(), false);
-        relocate(now, target)
+        record_spare_copy(latest, &target.name_any(), false);
+        relocate(latest, target)
     };
     update(client, name, redirect).await
 }
 
 /// Switches the object to a node that has the files, as after the restore of an older backup.
-async fn adopt(client: &Client, volume: &PersistentVolume, target: &Node) -> anyhow::Result<()> {
+async fn adopt_existing_files(
+    client: &Client,
+    volume: &PersistentVolume,
+    target: &Node,
+) -> anyhow::Result<()> {
     let name = volume.name_any();
     let to = target.name_any();
     // The mark of a move would list these files as a spare copy.
     let transfer = Transfer::Import { attempt: attempt() };
-    let switch = |now: &mut PersistentVolume| {
-        unmark(now, &transfer)?;
-        note_copy(now, &to, false);
-        relocate(now, target)
+    let switch = |latest: &mut PersistentVolume| {
+        unmark(latest, &transfer)?;
+        record_spare_copy(latest, &to, false);
+        relocate(latest, target)
     };
     let is_restore = Transfer::of(volume) == Some(Transfer::Restore);
     let work = async {
-        check_unused(client, volume).await?;
-        let is_there = Agent::new(client, target, volume)?.has_files().await?;
-        ensure!(is_there, "node {to} has no files of it");
+        check_volume_unused(client, volume).await?;
+        let target_has_files = Agent::new(client, target, volume)?.has_files().await?;
+        ensure!(target_has_files, "node {to} has no files of it");
         match is_restore {
             true => redirect_restore(client, &name, target, true).await,
             false => update(client, &name, switch).await,
         }
     };
-    let adopted =
-        if is_restore { work.await } else { with_mark(client, volume, &transfer, work).await };
+    let adopted = if is_restore {
+        work.await
+    } else {
+        with_transfer_annotation(client, volume, &transfer, work).await
+    };
     adopted.with_context(|| format!("cannot move {}", shown(volume)))?;
     println!("{} uses the files on node/{to}", shown(volume));
     Ok(())
 }
 
 /// The refusal to destroy a copy that has files, while the volume itself has none.
-fn only_copy(name: &str, node: &str) -> String {
+fn only_copy_error_message(name: &str, node: &str) -> String {
     format!(
         "only node {node} has files of it; keep them with `skiffctl volume move pv/{name} --to \
          {node} --adopt`"
@@ -272,32 +295,35 @@ fn only_copy(name: &str, node: &str) -> String {
 }
 
 /// Removes the volume's mark and its spare copies.
-pub(super) async fn cancel(client: &Client, volume: &PersistentVolume) -> anyhow::Result<()> {
-    let release = |now: &mut PersistentVolume| {
-        let is_clone = matches!(Transfer::of(now), Some(Transfer::Clone { .. }));
-        ensure!(!is_clone, "{} is being cloned; to stop that, delete the claim", shown(now));
-        now.annotations_mut().remove(TRANSFER);
-        now.annotations_mut().remove(RESTORE_ON);
+pub(super) async fn cancel_transfer(
+    client: &Client,
+    volume: &PersistentVolume,
+) -> anyhow::Result<()> {
+    let release = |latest: &mut PersistentVolume| {
+        let is_clone = matches!(Transfer::of(latest), Some(Transfer::Clone { .. }));
+        ensure!(!is_clone, "{} is being cloned; to stop that, delete the claim", shown(latest));
+        latest.annotations_mut().remove(TRANSFER);
+        latest.annotations_mut().remove(RESTORE_ON);
         Ok(())
     };
     update(client, &volume.name_any(), release).await?;
     let nodes = volumes::nodes(client).await?;
-    if is_missing(client, volume, &nodes).await {
+    if is_directory_lost(client, volume, &nodes).await {
         warn(&format!(
             "the files of {} are missing, so its pods wait; run `skiff restore BACKUP --volume \
              {}`, import them, or start empty with `skiffctl annotate pv {} {CREATED}-`",
             shown(volume),
-            in_backups(volume),
+            name_in_backups(volume),
             volume.name_any()
         ));
     } else {
         println!("{} is open to pods", shown(volume));
     }
-    remove_copies(client, volume, &nodes).await
+    remove_spare_copies(client, volume, &nodes).await
 }
 
 /// Deletes the copies that no move needs, and forgets those of nodes that have left the cluster.
-async fn remove_copies(
+async fn remove_spare_copies(
     client: &Client,
     volume: &PersistentVolume,
     nodes: &[Node],
@@ -305,20 +331,20 @@ async fn remove_copies(
     let name = volume.name_any();
     let volume = skiff_client::Api::<PersistentVolume>::all(client.clone()).get(&name).await?;
     let mut result = Ok(());
-    for holder in copies(&volume).into_iter().filter(|holder| !is_going_to(&volume, holder)) {
-        let forget = |now: &mut PersistentVolume| {
-            let is_needed = is_going_to(now, holder);
-            note_copy(now, holder, is_needed);
+    for holder in copies(&volume).into_iter().filter(|holder| !is_moving_to(&volume, holder)) {
+        let forget = |latest: &mut PersistentVolume| {
+            let is_needed = is_moving_to(latest, holder);
+            record_spare_copy(latest, holder, is_needed);
             Ok(())
         };
         let removed = async {
             if let Ok(node) = node_named(nodes, holder) {
                 // The volume's node may be lost, or be that of an older backup.
-                let own = Agent::new(client, home_among(&volume, nodes)?, &volume)?;
-                let copy = Agent::new(client, node, &volume)?;
-                let is_spare = own.has_files().await? || !copy.has_files().await?;
-                ensure!(is_spare, only_copy(&name, holder));
-                copy.remove_copy().await?;
+                let home_agent = Agent::new(client, home_among(&volume, nodes)?, &volume)?;
+                let copy_agent = Agent::new(client, node, &volume)?;
+                let is_spare = home_agent.has_files().await? || !copy_agent.has_files().await?;
+                ensure!(is_spare, only_copy_error_message(&name, holder));
+                copy_agent.remove_copy().await?;
             }
             update(client, &name, forget).await
         };
@@ -330,16 +356,16 @@ async fn remove_copies(
     result
 }
 
-fn is_going_to(volume: &PersistentVolume, node: &str) -> bool {
+fn is_moving_to(volume: &PersistentVolume, node: &str) -> bool {
     matches!(Transfer::of(volume), Some(Transfer::Move { to, .. }) if to == node)
 }
 
 /// Advice for a drained node that has volumes. `None` also for users who may not list them.
-pub(crate) async fn hint(session: &Session, name: &str) -> Option<String> {
+pub(crate) async fn drained_node_advice(session: &Session, name: &str) -> Option<String> {
     let client = session.client().ok()?;
     let node = skiff_client::Api::<Node>::all(client.clone()).get(name).await.ok()?;
-    let found = volumes::list(client).await.ok()?;
-    let count = found.iter().filter(|volume| is_home(volume, &node)).count();
+    let all_volumes = volumes::list(client).await.ok()?;
+    let count = all_volumes.iter().filter(|volume| is_home(volume, &node)).count();
     let fix = format!("`skiffctl volume move --from {name}` takes them to another node");
     (count > 0).then(|| format!("node {name} still holds {count} volume(s) that pods need; {fix}"))
 }

@@ -11,25 +11,30 @@ use crate::skiffctl::shared::connect::warn;
 use crate::volumes::{Agent, claim, home_among, names, shown};
 
 /// Whether the volume's node confirms that it has lost the directory.
-pub(super) async fn is_missing(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> bool {
+pub(super) async fn is_directory_lost(
+    client: &Client,
+    volume: &PersistentVolume,
+    nodes: &[Node],
+) -> bool {
     let Ok(home) = home_among(volume, nodes) else { return false };
     was_created(volume)
         && names(client, home).await.is_some_and(|names| !names.contains(&volume.name_any()))
 }
 
 /// The ready nodes that have the volume on their disk.
-pub(super) async fn holders<'a>(
+pub(super) async fn nodes_with_volume_directory<'a>(
     client: &Client,
     volume: &PersistentVolume,
     nodes: &'a [Node],
 ) -> Vec<&'a Node> {
     let lists = futures::future::join_all(nodes.iter().map(|node| names(client, node))).await;
-    let has_it = |list: Option<Vec<String>>| list.unwrap_or_default().contains(&volume.name_any());
-    nodes.iter().zip(lists).filter_map(|(node, list)| has_it(list).then_some(node)).collect()
+    let has_volume =
+        |list: Option<Vec<String>>| list.unwrap_or_default().contains(&volume.name_any());
+    nodes.iter().zip(lists).filter_map(|(node, list)| has_volume(list).then_some(node)).collect()
 }
 
 /// The volume's node. If that is down or gone, the error names a way onto the node `to`.
-pub(super) async fn living_home<'a>(
+pub(super) async fn ready_home_node<'a>(
     client: &Client,
     volume: &PersistentVolume,
     nodes: &'a [Node],
@@ -40,8 +45,9 @@ pub(super) async fn living_home<'a>(
         Ok(_) => "is not ready",
         Err(_) => "has left the cluster",
     };
-    let mut fix = format!("run `skiff restore BACKUP --volume {} --node {to}`", in_backups(volume));
-    for other in holders(client, volume, nodes).await {
+    let mut fix =
+        format!("run `skiff restore BACKUP --volume {} --node {to}`", name_in_backups(volume));
+    for other in nodes_with_volume_directory(client, volume, nodes).await {
         if Agent::new(client, other, volume)?.has_files().await.unwrap_or(false) {
             let adopt = adopt_command(volume, &other.name_any());
             fix = format!("{fix}, or use another node's copy, which may be old, with {adopt}");
@@ -57,17 +63,21 @@ pub(super) fn adopt_command(volume: &PersistentVolume, node: &str) -> String {
 }
 
 /// The volume as `skiff restore --volume` names it.
-pub(super) fn in_backups(volume: &PersistentVolume) -> String {
-    let (first, second) = claim(volume).unwrap_or(("NAMESPACE", "CLAIM"));
-    format!("{first}/{second}")
+pub(super) fn name_in_backups(volume: &PersistentVolume) -> String {
+    let (namespace, claim_name) = claim(volume).unwrap_or(("NAMESPACE", "CLAIM"));
+    format!("{namespace}/{claim_name}")
 }
 
-/// Warns of the volumes on `node` that none of `all` objects names, as after a restore.
-pub(super) async fn warn_of_orphans(client: &Client, node: &Node, all: &[PersistentVolume]) {
+/// Warns of the volumes on `node` that none of `all_volumes` objects names, as after a restore.
+pub(super) async fn warn_about_orphaned_directories(
+    client: &Client,
+    node: &Node,
+    all_volumes: &[PersistentVolume],
+) {
     let Some(dir) = node.annotations().get(LOCAL_VOLUMES_DIR) else { return };
     let node_name = node.name_any();
     for name in names(client, node).await.unwrap_or_default() {
-        let is_known = all.iter().any(|volume| {
+        let is_known = all_volumes.iter().any(|volume| {
             volume.metadata.name.as_ref() == Some(&name)
                 && (is_home(volume, node) || copies(volume).contains(&node_name.as_str()))
         });

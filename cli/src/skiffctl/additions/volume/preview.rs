@@ -15,24 +15,24 @@ use crate::volumes::replacement::tar_has_files;
 pub(super) type Archive = Box<dyn AsyncRead + Unpin>;
 
 /// The number of bytes that a preview has at most. A longer archive never counts as empty.
-const LIMIT: u64 = 256 << 10;
+const MAX_PREVIEW_BYTES: u64 = 256 << 10;
 /// The size of a tar's header, and of each of its blocks.
-const BLOCK: usize = 512;
+const TAR_BLOCK_BYTES: usize = 512;
 /// The first bytes of every file that gzip writes.
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// The first bytes of an archive.
-pub(super) struct Preview(Vec<u8>);
+pub(super) struct ArchivePreview(Vec<u8>);
 
-impl Preview {
+impl ArchivePreview {
     /// Reads the start of the archive. Afterwards, `archive` still yields all its bytes.
     pub(super) async fn read(archive: &mut Archive) -> anyhow::Result<Self> {
         let mut start = Vec::new();
-        let read = (&mut *archive).take(LIMIT).read_to_end(&mut start).await;
+        let read = (&mut *archive).take(MAX_PREVIEW_BYTES).read_to_end(&mut start).await;
         read.context("cannot read the archive")?;
 
-        let rest = std::mem::replace(archive, Box::new(tokio::io::empty()));
-        *archive = Box::new(AsyncReadExt::chain(Cursor::new(start.clone()), rest));
+        let remaining = std::mem::replace(archive, Box::new(tokio::io::empty()));
+        *archive = Box::new(AsyncReadExt::chain(Cursor::new(start.clone()), remaining));
         Ok(Self(start))
     }
 
@@ -44,18 +44,18 @@ impl Preview {
     pub(super) fn first_blocks(&self) -> Vec<u8> {
         let mut blocks = Vec::new();
         // The node reports a damaged archive, so an error only shortens the result here.
-        let _ = self.uncompressed().take(2 * BLOCK as u64).read_to_end(&mut blocks);
+        let _ = self.uncompressed().take(2 * TAR_BLOCK_BYTES as u64).read_to_end(&mut blocks);
         blocks
     }
 
     /// Whether the archive begins with a member, and not with the zeros that end a tar.
     pub(super) fn has_members(&self) -> bool {
-        self.first_blocks().iter().take(BLOCK).any(|byte| *byte != 0)
+        self.first_blocks().iter().take(TAR_BLOCK_BYTES).any(|byte| *byte != 0)
     }
 
     /// Whether the archive contains anything but directories.
     pub(super) fn has_files(&self) -> bool {
-        let is_whole_archive = (self.0.len() as u64) < LIMIT;
+        let is_whole_archive = (self.0.len() as u64) < MAX_PREVIEW_BYTES;
         !is_whole_archive || tar_has_files(self.uncompressed())
     }
 
@@ -99,7 +99,7 @@ mod tests {
 
             for sent in [plain, compressed] {
                 let mut archive: Archive = Box::new(Cursor::new(sent.clone()));
-                let preview = Preview::read(&mut archive).await.unwrap();
+                let preview = ArchivePreview::read(&mut archive).await.unwrap();
                 assert_eq!(preview.has_members(), has_members, "{name}");
                 assert_eq!(preview.has_files(), has_files, "{name}");
 

@@ -2,12 +2,12 @@
 
 use anyhow::ensure;
 
-use super::preview::Preview;
+use super::preview::ArchivePreview;
 
 /// Refuses an archive that is a backup. `flags` are those of the restore to advise.
-pub(super) fn refuse(preview: &Preview, flags: &str) -> anyhow::Result<()> {
+pub(super) fn reject_cluster_backup(preview: &ArchivePreview, flags: &str) -> anyhow::Result<()> {
     ensure!(
-        !is_backup(&preview.first_blocks()),
+        !is_cluster_backup(&preview.first_blocks()),
         "this is the backup of a whole cluster, not the archive of one volume; {}run \
          `skiff restore BACKUP --volume {flags}` on a master",
         if preview.is_compressed() { "decompress it, and " } else { "" }
@@ -16,12 +16,13 @@ pub(super) fn refuse(preview: &Preview, flags: &str) -> anyhow::Result<()> {
 }
 
 /// A user's own `objects` or `volumes/` is none.
-fn is_backup(start: &[u8]) -> bool {
-    let has_objects =
-        |at: usize| start.get(at..).is_some_and(|it| it.starts_with(b"skiff-backup 1\n"));
+fn is_cluster_backup(start: &[u8]) -> bool {
+    let has_backup_header_at = |offset: usize| {
+        start.get(offset..).is_some_and(|bytes| bytes.starts_with(b"skiff-backup 1\n"))
+    };
     let name = start.split(|byte| *byte == 0).next().unwrap_or_default();
-    has_objects(0)
-        || (name == b"objects" && has_objects(512))
+    has_backup_header_at(0)
+        || (name == b"objects" && has_backup_header_at(512))
         || name == b"volumes/removed"
         || (name.starts_with(b"volumes/pvc-") && name.ends_with(b".tar.gz"))
 }
@@ -52,8 +53,8 @@ mod tests {
             GzEncoder::new(plain.as_bytes(), Compression::none()).read_to_end(&mut zipped).unwrap();
             for sent in [plain.into_bytes(), zipped] {
                 let mut archive: Archive = Box::new(Cursor::new(sent));
-                let preview = Preview::read(&mut archive).await.unwrap();
-                assert_eq!(refuse(&preview, "").is_err(), is_refused, "{name}");
+                let preview = ArchivePreview::read(&mut archive).await.unwrap();
+                assert_eq!(reject_cluster_backup(&preview, "").is_err(), is_refused, "{name}");
             }
         }
     }

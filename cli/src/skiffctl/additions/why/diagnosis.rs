@@ -6,26 +6,30 @@ use serde_json::Value;
 use skiff_advice::{complete, complete_remedy};
 use skiff_observability::trace::{Diagnosis, State, Trace};
 
-use crate::skiffctl::additions::trace::sign;
+use crate::skiffctl::additions::trace::state_symbol;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::{Kind, encode};
-use crate::skiffctl::shared::output::{columns, escape_controls};
+use crate::skiffctl::shared::discover::{Kind, percent_encode};
+use crate::skiffctl::shared::output::{align_columns, escape_controls};
 
-pub(crate) async fn trace(session: &Session, kind: &Kind, name: &str) -> anyhow::Result<Diagnosis> {
-    let own = skiff_observability::kind::Kind::of_resource(&kind.group, &kind.plural);
+pub(crate) async fn fetch_diagnosis(
+    session: &Session,
+    kind: &Kind,
+    name: &str,
+) -> anyhow::Result<Diagnosis> {
+    let traced_kind = skiff_observability::kind::Kind::of_resource(&kind.group, &kind.plural);
     anyhow::ensure!(
-        own.is_some_and(|own| own.is_traceable()),
+        traced_kind.is_some_and(|traced_kind| traced_kind.is_traceable()),
         "{} has no diagnosis; ask about a pod or workload that belongs to it",
-        kind.named(name)
+        kind.type_and_name(name)
     );
-    let namespace = encode(&session.namespace);
-    let name = encode(name);
+    let namespace = percent_encode(&session.namespace);
+    let name = percent_encode(name);
     let path = format!("/skiff/trace?kind={}&namespace={namespace}&name={name}", kind.kind);
     Ok(serde_json::from_value(session.get(&path).await?)?)
 }
 
 /// The pod in the worst state, unless the trouble is elsewhere.
-pub(crate) fn pod(trace: &Trace) -> Option<&str> {
+pub(crate) fn most_relevant_pod(trace: &Trace) -> Option<&str> {
     let steps = trace
         .steps
         .iter()
@@ -35,17 +39,18 @@ pub(crate) fn pod(trace: &Trace) -> Option<&str> {
     objects.find_map(|object| object.strip_prefix("pod/"))
 }
 
-pub(crate) fn render(diagnosis: &Diagnosis) -> String {
+pub(crate) fn render_diagnosis(diagnosis: &Diagnosis) -> String {
     let Diagnosis { trace, logs, .. } = diagnosis;
     let mut text = String::new();
     let mut printed = BTreeSet::new();
-    let open = trace.steps.iter().rev().filter(|step| step.state != State::Done && !step.is_idle());
+    let unfinished =
+        trace.steps.iter().rev().filter(|step| step.state != State::Done && !step.is_idle());
     // Replicas share their causes.
-    for step in open.filter(|step| printed.insert(&step.message)) {
+    for step in unfinished.filter(|step| printed.insert(&step.message)) {
         let message = complete(&step.message.replace('\n', " "));
         text += &format!(
             "{} {}: {}\n",
-            sign(step.state),
+            state_symbol(step.state),
             escape_controls(&step.object),
             escape_controls(&message)
         );
@@ -65,12 +70,12 @@ pub(crate) fn render(diagnosis: &Diagnosis) -> String {
 }
 
 /// The conditions of an object that has no trace, such as a node or a namespace.
-pub(crate) fn conditions(object: &Value) -> Option<String> {
+pub(crate) fn render_conditions_table(object: &Value) -> Option<String> {
     let fields = ["type", "status", "reason", "message"];
-    let row = |one: &Value| {
-        fields.map(|field| one[field].as_str().unwrap_or_default().to_owned()).to_vec()
+    let row = |condition: &Value| {
+        fields.map(|field| condition[field].as_str().unwrap_or_default().to_owned()).to_vec()
     };
     let mut rows = vec![fields.map(str::to_uppercase).to_vec()];
     rows.extend(object["status"]["conditions"].as_array()?.iter().map(row));
-    Some(columns(&rows))
+    Some(align_columns(&rows))
 }

@@ -12,11 +12,11 @@ use skiff_observability::trace::State;
 use super::{routes, suggest};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors;
-use crate::skiffctl::shared::output::{columns, escape_controls};
-use crate::skiffctl::shared::target::{self, Purpose};
+use crate::skiffctl::shared::output::{align_columns, escape_controls};
+use crate::skiffctl::shared::target::{self, PodPurpose};
 
 /// Number of nodes that are shown; `-o json` has them all.
-const SHOWN: usize = 50;
+const MAX_SHOWN_NODES: usize = 50;
 
 /// `why`.
 #[derive(Debug, Args)]
@@ -33,68 +33,72 @@ pub(crate) struct WhyArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> {
-    super::paused::note(session).await;
+    super::paused::print_notice(session).await;
     if let [verb, words @ ..] = &args.target[..]
         && verb == "connect"
         && !words.is_empty()
     {
         return connect::run(session, words, &args.header, args.output.as_deref()).await;
     }
-    if let Some(question) = routes::question(&args.target, &args.header)? {
-        return routes::why(session, &question, args.output.as_deref()).await;
+    if let Some(question) = routes::parse_request_question(&args.target, &args.header)? {
+        return routes::print_route_explanation(session, &question, args.output.as_deref()).await;
     }
     let target = args.target.join("/");
-    let (word, name) = target.split_once('/').unwrap_or(("pods", &target));
+    let (type_name, name) = target.split_once('/').unwrap_or(("pods", &target));
     crate::skiffctl::shared::request::check_name(name)?;
-    let kind = session.kinds().await?.find(word)?;
+    let kind = session.kinds().await?.find(type_name)?;
     let object = match session.get(&kind.object_path(&session.namespace, name)).await {
         Ok(object) => object,
-        Err(error) => return Err(suggest::add_hint(session, kind, name, error).await),
+        Err(error) => return Err(suggest::add_not_found_hint(session, kind, name, error).await),
     };
     if let Some(format) = args.output {
-        let answer = scheduling(session, &any_pod(session, &target).await?).await?;
+        let answer =
+            fetch_scheduling_explanation(session, &pod_name_for_target(session, &target).await?)
+                .await?;
         match format.as_str() {
             "yaml" => print!("{}", skiff_yaml::write(&answer)?),
             _ => println!("{}", serde_json::to_string_pretty(&answer)?),
         }
         return Ok(());
     }
-    let trace = diagnosis::trace(session, kind, name).await;
+    let trace = diagnosis::fetch_diagnosis(session, kind, name).await;
     let pod = match &trace {
-        Ok(found) => diagnosis::pod(&found.trace).map(str::to_owned),
+        Ok(found) => diagnosis::most_relevant_pod(&found.trace).map(str::to_owned),
         Err(_) if kind.kind == "Pod" || target::selector_of(&object).is_some() => {
-            Some(any_pod(session, &target).await?)
+            Some(pod_name_for_target(session, &target).await?)
         }
         Err(_) => None,
     };
     if let Some(pod) = &pod {
-        let mut explanation: Explanation = serde_json::from_value(scheduling(session, pod).await?)
-            .context("the server's answer is from another version; try -o json")?;
+        let mut explanation: Explanation =
+            serde_json::from_value(fetch_scheduling_explanation(session, pod).await?)
+                .context("the server's answer is from another version; try -o json")?;
         // Scores would distract from a failure.
         if trace.as_ref().is_ok_and(|found| found.trace.state == State::Failed) {
             explanation.ranking.clear();
         }
-        println!("{}", render(pod, &explanation));
+        println!("{}", render_scheduling_explanation(pod, &explanation));
     }
     match trace {
-        Ok(found) => print!("{}", diagnosis::render(&found)),
-        Err(error) if pod.is_some() => println!(
-            "Nothing else was checked: {}",
-            escape_controls(
-                &errors::status(&error).map_or(error.to_string(), |status| status.message.clone())
-            )
-        ),
-        Err(error) => print!("{}", diagnosis::conditions(&object).ok_or(error)?),
+        Ok(found) => print!("{}", diagnosis::render_diagnosis(&found)),
+        Err(error) if pod.is_some() => {
+            let cause = match errors::api_status_of(&error) {
+                Some(status) => status.message.clone(),
+                None => error.to_string(),
+            };
+            println!("Nothing else was checked: {}", escape_controls(&cause));
+        }
+        Err(error) => print!("{}", diagnosis::render_conditions_table(&object).ok_or(error)?),
     }
     Ok(())
 }
 
-async fn any_pod(session: &Session, target: &str) -> anyhow::Result<String> {
-    let pod = target::pod(session, target, Purpose::Logs).await?;
+async fn pod_name_for_target(session: &Session, target: &str) -> anyhow::Result<String> {
+    let pod = target::find_best_pod(session, target, PodPurpose::Logs).await?;
     Ok(pod["metadata"]["name"].as_str().context("the pod has no name")?.to_owned())
 }
 
-async fn scheduling(session: &Session, pod: &str) -> anyhow::Result<Value> {
+async fn fetch_scheduling_explanation(session: &Session, pod: &str) -> anyhow::Result<Value> {
     let pods = session.kinds().await?.find("pods")?;
     match session.get(&format!("{}/scheduling", pods.object_path(&session.namespace, pod))).await {
         Err(error) if errors::is_unknown_path(&error) => {
@@ -104,46 +108,48 @@ async fn scheduling(session: &Session, pod: &str) -> anyhow::Result<Value> {
     }
 }
 
-fn render(pod: &str, why: &Explanation) -> String {
-    let state = match why.verdict {
+fn render_scheduling_explanation(pod: &str, explanation: &Explanation) -> String {
+    let state = match explanation.verdict {
         Verdict::Scheduled => "is scheduled",
-        Verdict::Unschedulable if why.fitting > 0 => "is pending: a claim gets no volume",
+        Verdict::Unschedulable if explanation.fitting > 0 => "is pending: a claim gets no volume",
         Verdict::Unschedulable => "is pending: no node fits",
         Verdict::Schedulable => "is pending: it is about to be scheduled",
         Verdict::Preempting => "is pending: other pods are ending to make room for it",
         Verdict::Gated => "is pending: it has scheduling gates",
         Verdict::Ignored => "has no node",
     };
-    let mut text = format!("Pod {pod} {state}.\n{}\n", escape_controls(&why.message));
-    if let Some(first) = why.ranking.first() {
+    let mut text = format!("Pod {pod} {state}.\n{}\n", escape_controls(&explanation.message));
+    if let Some(first) = explanation.ranking.first() {
         let mut rows = vec![vec!["NODE".to_owned(), "SCORE".to_owned()]];
         rows[0].extend(first.points.iter().map(|rule| match rule.weight {
             1 => rule.plugin.clone(),
             weight => format!("{weight}×{}", rule.plugin),
         }));
-        for node in &why.ranking {
+        for node in &explanation.ranking {
             let mut row = vec![node.name.clone(), node.score.to_string()];
             row.extend(node.points.iter().map(|rule| rule.points.to_string()));
             rows.push(row);
         }
-        text.push_str(&format!("\n{}", columns(&rows)));
+        text.push_str(&format!("\n{}", align_columns(&rows)));
     }
-    if !why.refused.is_empty() {
+    if !explanation.refused.is_empty() {
         let mut rows = vec![["NODE", "FILTER", "REASON"].map(str::to_owned).to_vec()];
-        for node in why.refused.iter().take(SHOWN) {
-            for (place, reason) in node.reasons.iter().enumerate() {
-                let name = if place == 0 { node.name.clone() } else { String::new() };
+        for node in explanation.refused.iter().take(MAX_SHOWN_NODES) {
+            for (index, reason) in node.reasons.iter().enumerate() {
+                let name = if index == 0 { node.name.clone() } else { String::new() };
                 rows.push(vec![name, reason.plugin.clone(), reason.message.clone()]);
             }
         }
-        text.push_str(&format!("\n{}", columns(&rows)));
-        if let Some(more) = why.refused.len().checked_sub(SHOWN).filter(|more| *more > 0) {
+        text.push_str(&format!("\n{}", align_columns(&rows)));
+        if let Some(more) =
+            explanation.refused.len().checked_sub(MAX_SHOWN_NODES).filter(|more| *more > 0)
+        {
             text.push_str(&format!("… and {more} more nodes; -o json shows all\n"));
         }
     }
-    if !why.changes.is_empty() {
+    if !explanation.changes.is_empty() {
         text.push_str("\nIt could run after one of these changes:\n");
-        for change in &why.changes {
+        for change in &explanation.changes {
             text.push_str(&format!("- {}\n", escape_controls(change)));
         }
     }
@@ -179,7 +185,10 @@ b      NodeUnschedulable   cordoned
 It could run after one of these changes:
 - on b: uncordon it
 ";
-        assert_eq!(render("web", &serde_json::from_value(why).unwrap()), expected);
+        assert_eq!(
+            render_scheduling_explanation("web", &serde_json::from_value(why).unwrap()),
+            expected
+        );
     }
 
     #[test]
@@ -200,6 +209,9 @@ NODE   SCORE   NodeResourcesFit   2×NodeAffinity
 a      90      90                 0
 b      7       7                  0
 ";
-        assert_eq!(render("web", &serde_json::from_value(why).unwrap()), expected);
+        assert_eq!(
+            render_scheduling_explanation("web", &serde_json::from_value(why).unwrap()),
+            expected
+        );
     }
 }

@@ -10,7 +10,7 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Action {
+pub(super) enum ApplySubcommand {
     /// Show the manifest of the last apply
     ViewLastApplied {
         /// TYPE NAME, or TYPE/NAME
@@ -23,15 +23,15 @@ pub(super) enum Action {
     },
 }
 
-pub(super) async fn run(session: &Session, action: &Action) -> anyhow::Result<()> {
-    let Action::ViewLastApplied { targets, select, output } = action;
-    for found in target::find(session, targets, select, false).await? {
+pub(super) async fn run(session: &Session, action: &ApplySubcommand) -> anyhow::Result<()> {
+    let ApplySubcommand::ViewLastApplied { targets, select, output } = action;
+    for found in target::find_objects(session, targets, select, false).await? {
         let text = found.object["metadata"]["annotations"][LAST_APPLIED].as_str();
         let text = text.with_context(|| {
             format!("no last-applied-configuration annotation found on resource: {}", found.name())
         })?;
         let manifest: Value = serde_json::from_str(text)
-            .with_context(|| format!("{LAST_APPLIED} of {} is not JSON", found.shown()))?;
+            .with_context(|| format!("{LAST_APPLIED} of {} is not JSON", found.type_and_name()))?;
         match output.as_str() {
             "json" => println!("{manifest:#}"),
             _ => print!("{}", skiff_yaml::write(&manifest)?),

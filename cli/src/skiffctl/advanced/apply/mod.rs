@@ -17,25 +17,25 @@ use skiff_api::untyped::{Place as _, text};
 
 use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::discover::{Kind, encode};
-use crate::skiffctl::shared::errors::{During, is_conflict, is_not_found, status};
+use crate::skiffctl::shared::discover::{Kind, percent_encode};
+use crate::skiffctl::shared::errors::{FailedOperation, api_status_of, is_conflict, is_not_found};
 use crate::skiffctl::shared::origin::Origin;
-use crate::skiffctl::shared::overwrite::conflict;
+use crate::skiffctl::shared::overwrite::find_conflicting_field;
 use crate::skiffctl::shared::select::Selector;
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{self, ATTEMPTS, Report};
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{self, MAX_WRITE_ATTEMPTS, ResultPrinter};
 use crate::skiffctl::shared::{manifest, recreate};
 
 /// Annotation with the last applied manifest, the same as `kubectl`'s.
 pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Field manager of client-side apply.
-const CLIENT_SIDE: &str = "skiffctl-client-side-apply";
+const CLIENT_SIDE_MANAGER: &str = "skiffctl-client-side-apply";
 
 /// `apply`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ApplyArgs {
     #[command(subcommand)]
-    action: Option<last_applied::Action>,
+    action: Option<last_applied::ApplySubcommand>,
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
@@ -73,14 +73,14 @@ pub(crate) struct ApplyArgs {
 
 impl ApplyArgs {
     /// An apply without flags.
-    pub(crate) fn plain() -> Self {
+    pub(crate) fn without_flags() -> Self {
         Self { overwrite: true, ..Self::default() }
     }
 
     /// A server-side apply that takes over the fields of other managers.
-    pub(crate) fn forced_on_server(manager: &str) -> Self {
+    pub(crate) fn forced_server_side(manager: &str) -> Self {
         let write = WriteArgs { field_manager: Some(manager.into()), ..WriteArgs::default() };
-        Self { write, server_side: true, force_conflicts: true, ..Self::plain() }
+        Self { write, server_side: true, force_conflicts: true, ..Self::without_flags() }
     }
 
     /// Flags of an apply that only shows its result.
@@ -91,19 +91,25 @@ impl ApplyArgs {
     ) -> Self {
         let write =
             WriteArgs { dry_run: DryRun::Server, field_manager: manager, ..WriteArgs::default() };
-        Self { write, server_side, force_conflicts, keeps_annotation: true, ..Self::plain() }
+        Self {
+            write,
+            server_side,
+            force_conflicts,
+            keeps_annotation: true,
+            ..Self::without_flags()
+        }
     }
 
     /// Refuses flags that contradict each other, and warns of those that only `kubectl` refuses.
-    fn check(&self) -> anyhow::Result<()> {
+    fn check_flag_combinations(&self) -> anyhow::Result<()> {
         let dry_run = self.write.dry_run;
         let recreates = self.force && !self.server_side;
-        let pairs = [
+        let contradictions = [
             (self.server_side && dry_run == DryRun::Client, "--server-side and --dry-run=client"),
             (recreates && dry_run == DryRun::Server, "--force and --dry-run=server"),
             (self.force_conflicts && !self.overwrite, "--force-conflicts and --overwrite=false"),
         ];
-        if let Some((_, flags)) = pairs.iter().find(|(both, _)| *both) {
+        if let Some((_, flags)) = contradictions.iter().find(|(are_both_set, _)| *are_both_set) {
             bail!("{flags} cannot go together; leave one out");
         }
         if self.prune && !self.selector.is_given() && !self.all {
@@ -120,7 +126,7 @@ impl ApplyArgs {
             ),
             (self.all && self.selector.is_given(), "--all with --selector; --all has no effect"),
         ];
-        for (_, flags) in tolerated.iter().filter(|(both, _)| *both) {
+        for (_, flags) in tolerated.iter().filter(|(are_both_set, _)| *are_both_set) {
             warn(&format!("Kubernetes' kubectl refuses {flags}"));
         }
         Ok(())
@@ -131,92 +137,102 @@ pub(crate) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
     if let Some(action) = &args.action {
         return last_applied::run(session, action).await;
     }
-    args.check()?;
-    let report = Report::new(&args.write)?;
+    args.check_flag_combinations()?;
+    let report = ResultPrinter::new(&args.write)?;
     // Load and check all objects before the first change.
-    let Loaded { planned, unknown } = load(session, &args).await?;
-    let prunable = if args.prune { prune::kinds(session, &args).await? } else { Vec::new() };
+    let LoadedObjects { planned, unknown_kind_errors } =
+        load_selected_objects(session, &args).await?;
+    let prunable =
+        if args.prune { prune::find_kinds_to_prune(session, &args).await? } else { Vec::new() };
 
     // Apply each of them. One may be the operator that defines an unknown kind for the next run.
-    for error in &unknown {
-        eprintln!("{}", crate::skiffctl::shared::errors::explain(error));
+    for error in &unknown_kind_errors {
+        eprintln!("{}", crate::skiffctl::shared::errors::format_error(error));
     }
-    let mut failed = unknown.len();
+    let mut failed_count = unknown_kind_errors.len();
     let mut applied = Vec::new();
-    for (source, origin, Found { kind, namespace, object }) in planned {
+    for (source, origin, FoundObject { kind, namespace, object }) in planned {
         let name = text(&object["metadata"]["name"]).to_owned();
-        match apply(session, &args, &kind, &namespace, object).await {
-            Ok((done, live)) => {
+        match apply_object(session, &args, &kind, &namespace, object).await {
+            Ok((outcome, live)) => {
                 if live["metadata"]["deletionTimestamp"].is_string() {
                     warn(&format!(
                         "{} is being deleted; apply it again when it is gone",
-                        kind.named(&name)
+                        kind.type_and_name(&name)
                     ));
                 }
                 if !report.prints_objects() {
-                    report.show(&kind, live.clone(), done)?;
+                    report.print_result(&kind, live.clone(), outcome)?;
                 }
-                applied.push(Found { kind, namespace, object: live });
+                applied.push(FoundObject { kind, namespace, object: live });
             }
             // A refused object must not prevent the others.
             Err(error) => {
-                failed += 1;
-                let error = origin.explain(error);
-                let during =
-                    During(format!("error when applying {source:?}, {}", kind.named(&name)));
-                eprintln!("{}", crate::skiffctl::shared::errors::explain(&error.context(during)));
+                failed_count += 1;
+                let error = origin.add_mistake_to_error(error);
+                let during = FailedOperation(format!(
+                    "error when applying {source:?}, {}",
+                    kind.type_and_name(&name)
+                ));
+                eprintln!(
+                    "{}",
+                    crate::skiffctl::shared::errors::format_error(&error.context(during))
+                );
             }
         }
     }
-    report.show_list(&applied)?;
-    if failed > 0 {
-        bail!("{failed} of the objects could not be applied");
+    report.print_list(&applied)?;
+    if failed_count > 0 {
+        bail!("{failed_count} of the objects could not be applied");
     }
 
     // Prune what the files no longer have.
-    prune::run(session, &args, &prunable, &applied, &report).await
+    prune::prune_objects(session, &args, &prunable, &applied, &report).await
 }
 
 /// The selected objects of the files.
-struct Loaded {
+struct LoadedObjects {
     /// Objects in the order to apply them, each with the name of its file and its place there.
-    planned: Vec<(String, Origin, Found)>,
+    planned: Vec<(String, Origin, FoundObject)>,
     /// An error for each object whose kind neither the server nor the files define.
-    unknown: Vec<anyhow::Error>,
+    unknown_kind_errors: Vec<anyhow::Error>,
 }
 
-async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Loaded> {
+async fn load_selected_objects(
+    session: &Session,
+    args: &ApplyArgs,
+) -> anyhow::Result<LoadedObjects> {
     let files = FileArgs { strict: args.prune, ..args.files.clone() };
     let manifests = manifest::load(session, &files).await.map_err(|error| {
-        if error.is::<manifest::NoObjects>() {
+        if error.is::<manifest::NoObjectsError>() {
             error.context("no objects passed to apply")
         } else {
             error
         }
     })?;
-    let selector = args.selector.labels()?;
+    let selector = args.selector.to_label_selector()?;
     session.kinds().await?;
     // An object goes last if its definition may still follow.
-    let mut first = Vec::new();
-    let mut last = Vec::new();
+    let mut of_known_kinds = Vec::new();
+    let mut of_unknown_kinds = Vec::new();
     for manifest in manifests {
-        if manifest.matches(&selector)? {
+        if manifest.matches_selector(&selector)? {
             match session.kind_of(&manifest.object, false).await {
-                Ok(_) => first.push(manifest),
-                Err(_) => last.push(manifest),
+                Ok(_) => of_known_kinds.push(manifest),
+                Err(_) => of_unknown_kinds.push(manifest),
             }
         }
     }
     let mut planned = Vec::new();
-    let mut unknown = Vec::new();
-    for manifest in first.into_iter().chain(last) {
+    let mut unknown_kind_errors = Vec::new();
+    for manifest in of_known_kinds.into_iter().chain(of_unknown_kinds) {
         let kind = manifest.kind(session, false).await;
         let manifest::Manifest { source, object, origin } = manifest;
-        let during = || During(format!("error when applying {source:?}"));
+        let during = || FailedOperation(format!("error when applying {source:?}"));
         let kind = match kind {
             Ok(kind) => kind,
             Err(error) => {
-                unknown.push(error.context(during()));
+                unknown_kind_errors.push(error.context(during()));
                 continue;
             }
         };
@@ -224,97 +240,108 @@ async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Loaded> {
             let generated = object["metadata"]["generateName"].is_string();
             let hint = if generated { "; use `create` for generateName" } else { "" };
             let error = anyhow!("{source}: a {} has no metadata.name{hint}", kind.kind);
-            return Err(origin.explain(error));
+            return Err(origin.add_mistake_to_error(error));
         }
         let namespace = target::namespace_of(session, &kind, &object);
-        let namespace = namespace.map_err(|error| origin.explain(error)).with_context(during)?;
-        planned.push((source, origin, Found { kind, namespace, object }));
+        let namespace =
+            namespace.map_err(|error| origin.add_mistake_to_error(error)).with_context(during)?;
+        planned.push((source, origin, FoundObject { kind, namespace, object }));
     }
-    if planned.is_empty() && unknown.is_empty() {
+    if planned.is_empty() && unknown_kind_errors.is_empty() {
         bail!("no objects passed to apply; the files have none, or none that match -l");
     }
-    Ok(Loaded { planned, unknown })
+    Ok(LoadedObjects { planned, unknown_kind_errors })
 }
 
 /// Applies one object. Returns the action and the resulting object.
-pub(crate) async fn apply(
+pub(crate) async fn apply_object(
     session: &Session,
     args: &ApplyArgs,
     kind: &Kind,
     namespace: &str,
-    mut wanted: Value,
+    mut desired: Value,
 ) -> anyhow::Result<(&'static str, Value)> {
-    let name = text(&wanted["metadata"]["name"]).to_owned();
-    if kind.namespaced && wanted["metadata"]["namespace"].as_str().is_none_or(str::is_empty) {
-        wanted.put(&["metadata", "namespace"], namespace);
+    let name = text(&desired["metadata"]["name"]).to_owned();
+    if kind.namespaced && desired["metadata"]["namespace"].as_str().is_none_or(str::is_empty) {
+        desired.put(&["metadata", "namespace"], namespace);
     }
     let path = kind.object_path(namespace, &name);
     if args.server_side {
-        let applied = server_side::apply(session, args, kind, &path, &wanted).await?;
+        let applied = server_side::apply(session, args, kind, &path, &desired).await?;
         return Ok(("serverside-applied", applied));
     }
-    annotate(&mut wanted)?;
-    let query = options(args, args.write.field_manager.as_deref().unwrap_or(CLIENT_SIDE));
-    let is_local = args.write.dry_run == DryRun::Client;
+    set_last_applied_annotation(&mut desired)?;
+    let query = write_options_query(
+        args,
+        args.write.field_manager.as_deref().unwrap_or(CLIENT_SIDE_MANAGER),
+    );
+    let is_client_dry_run = args.write.dry_run == DryRun::Client;
     for attempt in 1.. {
         // Read the live object, or create it.
         let live = match session.get(&path).await {
             Err(error) if is_not_found(&error) => {
-                write::forget_version(&mut wanted);
-                drop_nulls(&mut wanted);
+                write::remove_resource_version(&mut desired);
+                remove_null_fields(&mut desired);
                 if args.keeps_annotation {
-                    drop_annotation(&mut wanted);
+                    remove_last_applied_annotation(&mut desired);
                 }
-                if !is_local {
+                if !is_client_dry_run {
                     let path = kind.path(Some(namespace)) + &query;
-                    wanted = session.call(Method::POST, &path, Some(&wanted)).await?;
+                    desired = session.request_json(Method::POST, &path, Some(&desired)).await?;
                 }
-                return Ok(("created", wanted));
+                return Ok(("created", desired));
             }
             live => live?,
         };
         // Merge three ways: the last manifest, this one, and the live object.
-        let original = last_applied(args, kind, &live)?;
-        let (mut patch, content_type) = write::merge(kind, &original, &wanted, &live);
+        let original = read_last_applied_manifest(args, kind, &live)?;
+        let (mut patch, content_type) = write::three_way_patch(kind, &original, &desired, &live);
         if args.keeps_annotation {
-            drop_annotation(&mut patch);
+            remove_last_applied_annotation(&mut patch);
         }
         if patch == json!({}) {
             return Ok(("unchanged", live));
         }
         if !args.overwrite {
-            let (of_others, _) = write::difference(kind, &original, &live);
-            if let Some(field) = conflict(&patch, &of_others) {
+            let (changes_by_others, _) = write::patch_between(kind, &original, &live);
+            if let Some(field) = find_conflicting_field(&patch, &changes_by_others) {
                 bail!("{field} has another value in the cluster, and --overwrite is false");
             }
         }
-        if is_local {
-            wanted.put(&["metadata", "uid"], live["metadata"]["uid"].clone());
-            return Ok(("configured", wanted));
+        if is_client_dry_run {
+            desired.put(&["metadata", "uid"], live["metadata"]["uid"].clone());
+            return Ok(("configured", desired));
         }
         // Patch. After a conflict read again; with `--force` replace what cannot be patched.
         let target = format!("{path}{query}");
-        let is_stale = patch["metadata"]["resourceVersion"].is_string();
+        let has_resource_version = patch["metadata"]["resourceVersion"].is_string();
         match session.patch(&target, content_type, &patch).await {
-            Ok(same) if same == live => return Ok(("unchanged", same)),
+            Ok(patched) if patched == live => return Ok(("unchanged", patched)),
             // `kubectl` would delete the object for an old export, and its data with it.
-            Err(error) if args.force && is_stale && is_conflict(&error) => {
-                write::forget_version(&mut patch);
+            Err(error) if args.force && has_resource_version && is_conflict(&error) => {
+                write::remove_resource_version(&mut patch);
                 return Ok(("configured", session.patch(&target, content_type, &patch).await?));
             }
-            Err(error) if attempt < ATTEMPTS && is_conflict(&error) => {}
-            Err(error) if args.force && status(&error).is_some_and(|it| it.code == 422) => {
-                let old = Found { kind: kind.clone(), namespace: namespace.into(), object: live };
-                return Ok(("configured", recreate::one(session, old, wanted, &query).await?));
+            Err(error) if attempt < MAX_WRITE_ATTEMPTS && is_conflict(&error) => {}
+            Err(error)
+                if args.force
+                    && api_status_of(&error).is_some_and(|refusal| refusal.code == 422) =>
+            {
+                let old =
+                    FoundObject { kind: kind.clone(), namespace: namespace.into(), object: live };
+                return Ok((
+                    "configured",
+                    recreate::replace_one(session, old, desired, &query).await?,
+                ));
             }
             changed => return Ok(("configured", changed?)),
         }
     }
-    bail!("others keep changing {}; try again", kind.named(&name))
+    bail!("others keep changing {}; try again", kind.type_and_name(&name))
 }
 
 /// Removes the last applied manifest from an object or a patch, and the mappings that it empties.
-fn drop_annotation(value: &mut Value) {
+fn remove_last_applied_annotation(value: &mut Value) {
     for (parent, key) in
         [("/metadata/annotations", LAST_APPLIED), ("/metadata", "annotations"), ("", "metadata")]
     {
@@ -327,19 +354,23 @@ fn drop_annotation(value: &mut Value) {
 }
 
 /// Removes fields that are null, as the patch of a later apply would.
-fn drop_nulls(value: &mut Value) {
+fn remove_null_fields(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(drop_nulls);
+            fields.values_mut().for_each(remove_null_fields);
         }
-        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        Value::Array(items) => items.iter_mut().for_each(remove_null_fields),
         _ => {}
     }
 }
 
 /// The manifest of the last apply; an empty one, with a warning, if there was none.
-fn last_applied(args: &ApplyArgs, kind: &Kind, live: &Value) -> anyhow::Result<Value> {
+fn read_last_applied_manifest(
+    args: &ApplyArgs,
+    kind: &Kind,
+    live: &Value,
+) -> anyhow::Result<Value> {
     let text = live["metadata"]["annotations"][LAST_APPLIED].as_str();
     if text.is_none() && args.write.dry_run == DryRun::None {
         let plural = &kind.plural;
@@ -353,21 +384,21 @@ fn last_applied(args: &ApplyArgs, kind: &Kind, live: &Value) -> anyhow::Result<V
 }
 
 /// Query with the options of a write.
-fn options(args: &ApplyArgs, manager: &str) -> String {
-    let validation = args.validate.level();
-    format!("?fieldManager={}&fieldValidation={validation}", encode(manager))
+fn write_options_query(args: &ApplyArgs, manager: &str) -> String {
+    let validation = args.validate.field_validation();
+    format!("?fieldManager={}&fieldValidation={validation}", percent_encode(manager))
 }
 
 /// Whether a manifest has the annotation of an apply, which a write has to renew.
-pub(crate) fn is_annotated(object: &Value) -> bool {
+pub(crate) fn has_last_applied_annotation(object: &Value) -> bool {
     object["metadata"]["annotations"][LAST_APPLIED].as_str().is_some_and(|text| !text.is_empty())
 }
 
 /// Adds the manifest as an annotation, exactly as `kubectl` does, so that
 /// applying with the other program changes nothing.
-pub(crate) fn annotate(wanted: &mut Value) -> anyhow::Result<()> {
+pub(crate) fn set_last_applied_annotation(desired: &mut Value) -> anyhow::Result<()> {
     let metadata =
-        wanted.place(&["metadata"]).as_object_mut().context("metadata is not a mapping")?;
+        desired.place(&["metadata"]).as_object_mut().context("metadata is not a mapping")?;
     let annotations = metadata.entry("annotations").or_insert(Value::Null);
     if annotations.is_null() {
         *annotations = json!({});
@@ -375,13 +406,13 @@ pub(crate) fn annotate(wanted: &mut Value) -> anyhow::Result<()> {
     let annotations =
         annotations.as_object_mut().context("metadata.annotations is not a mapping")?;
     annotations.remove(LAST_APPLIED);
-    let text = go_json(wanted)? + "\n";
-    wanted.put(&["metadata", "annotations", LAST_APPLIED], text);
+    let text = encode_json_like_go(desired)? + "\n";
+    desired.put(&["metadata", "annotations", LAST_APPLIED], text);
     Ok(())
 }
 
 /// Encodes JSON like Go: sorted keys, and HTML characters escaped.
-pub(crate) fn go_json(value: &Value) -> anyhow::Result<String> {
+pub(crate) fn encode_json_like_go(value: &Value) -> anyhow::Result<String> {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
     let text = serde_json::to_string(&sorted)?;
@@ -401,7 +432,7 @@ mod tests {
     #[test]
     fn the_annotation_is_written_as_kubectl_writes_it() {
         let mut object = json!({"kind": "A", "apiVersion": "v1", "spec": {"b": "x && y < z", "a": [1]}, "metadata": {"name": "n"}});
-        annotate(&mut object).unwrap();
+        set_last_applied_annotation(&mut object).unwrap();
         let expected = concat!(
             r#"{"apiVersion":"v1","kind":"A","metadata":{"annotations":{},"name":"n"},"#,
             r#""spec":{"a":[1],"b":"x \u0026\u0026 y \u003c z"}}"#,
@@ -409,7 +440,7 @@ mod tests {
         );
         assert_eq!(object["metadata"]["annotations"][LAST_APPLIED], expected);
         // Applying an object with the annotation does not nest it.
-        annotate(&mut object).unwrap();
+        set_last_applied_annotation(&mut object).unwrap();
         assert_eq!(object["metadata"]["annotations"][LAST_APPLIED], expected);
     }
 }

@@ -13,12 +13,12 @@ use crate::skiffctl::args::DryRun;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{self, Report};
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{self, ResultPrinter};
 
 /// Types that are pruned without `--prune-allowlist`, the same as `kubectl`'s.
 /// Cluster-wide ones come last, after the objects that depend on them.
-const KINDS: [&str; 16] = [
+const DEFAULT_PRUNED_KINDS: [&str; 16] = [
     "/v1/ConfigMap",
     "/v1/Endpoints",
     "/v1/PersistentVolumeClaim",
@@ -38,15 +38,18 @@ const KINDS: [&str; 16] = [
 ];
 
 /// Finds the types to prune.
-pub(super) async fn kinds(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<Kind>> {
-    let given: Vec<&str> = args.prune_allowlist.iter().map(String::as_str).collect();
-    if given.is_empty() && session.global.given_namespace().is_some() {
+pub(super) async fn find_kinds_to_prune(
+    session: &Session,
+    args: &ApplyArgs,
+) -> anyhow::Result<Vec<Kind>> {
+    let allowlist: Vec<&str> = args.prune_allowlist.iter().map(String::as_str).collect();
+    if allowlist.is_empty() && session.global.given_namespace().is_some() {
         warn(
             "despite -n, --prune also deletes Namespaces and PersistentVolumes; choose the types with --prune-allowlist",
         );
     }
     let mut kinds = Vec::new();
-    for name in if given.is_empty() { KINDS.to_vec() } else { given } {
+    for name in if allowlist.is_empty() { DEFAULT_PRUNED_KINDS.to_vec() } else { allowlist } {
         let Some((api_version, kind)) = name.trim_start_matches("core/").rsplit_once('/') else {
             bail!("--prune-allowlist {name:?} is not GROUP/VERSION/KIND");
         };
@@ -58,12 +61,12 @@ pub(super) async fn kinds(session: &Session, args: &ApplyArgs) -> anyhow::Result
 
 /// Deletes the objects of earlier applies that are not among `applied`. It looks in the
 /// namespaces of these and in that of `-n`, not in that of the context.
-pub(super) async fn run(
+pub(super) async fn prune_objects(
     session: &Session,
     args: &ApplyArgs,
     kinds: &[Kind],
-    applied: &[Found],
-    report: &Report,
+    applied: &[FoundObject],
+    report: &ResultPrinter,
 ) -> anyhow::Result<()> {
     let namespaces: BTreeSet<&str> = (applied.iter())
         .filter(|found| found.kind.namespaced)
@@ -71,24 +74,24 @@ pub(super) async fn run(
         .chain(session.global.given_namespace())
         .collect();
     let cluster_wide = BTreeSet::from([""]);
-    let select = SelectArgs::of_labels(&args.selector);
+    let select = SelectArgs::from_label_selector(&args.selector);
     for kind in kinds {
         for namespace in if kind.namespaced { &namespaces } else { &cluster_wide } {
-            let listed = target::list(session, kind, namespace, &select).await?;
-            for found in listed.into_iter().filter(|found| is_dropped(found, applied)) {
+            let listed = target::list_selected(session, kind, namespace, &select).await?;
+            for found in listed.into_iter().filter(|found| should_prune(found, applied)) {
                 if args.write.dry_run != DryRun::Client {
                     write::delete(session, &found, None).await?;
                 }
-                report.show(kind, found.object, "pruned")?;
+                report.print_result(kind, found.object, "pruned")?;
             }
         }
     }
     Ok(())
 }
 
-fn is_dropped(found: &Found, applied: &[Found]) -> bool {
+fn should_prune(found: &FoundObject, applied: &[FoundObject]) -> bool {
     let metadata = &found.object["metadata"];
     metadata["annotations"][LAST_APPLIED].is_string()
         && metadata["deletionTimestamp"].is_null()
-        && applied.iter().all(|kept| kept.object["metadata"]["uid"] != metadata["uid"])
+        && applied.iter().all(|current| current.object["metadata"]["uid"] != metadata["uid"])
 }

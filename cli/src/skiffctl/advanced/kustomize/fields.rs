@@ -10,15 +10,19 @@ use skiff_yaml::mistakes::Written;
 const WORKAROUND: &str = "build with the program `kustomize`, and apply its output with -f -";
 
 /// Fields by their type; all others take text.
-const BOOLEANS: &str = "includeSelectors includeTemplates disableNameSuffixHash immutable create";
-const LISTS: &str = "resources bases components images replicas patches patchesStrategicMerge \
+const BOOLEAN_FIELDS: &str =
+    "includeSelectors includeTemplates disableNameSuffixHash immutable create";
+const LIST_FIELDS: &str = "resources bases components images replicas patches patchesStrategicMerge \
                      patchesJson6902 configMapGenerator secretGenerator files literals envs \
                      replacements targets reject fieldPaths";
-const MAPPINGS: &str = "labels annotations commonLabels commonAnnotations pairs";
+const MAPPING_FIELDS: &str = "labels annotations commonLabels commonAnnotations pairs";
 
 /// Refuses a field that the build would not read, or would misread. `content` is the file's text.
-pub(super) fn check(kustomization: &Value, content: &str) -> anyhow::Result<()> {
-    if !matches!(super::given(&kustomization["kind"]), None | Some("Kustomization" | "Component")) {
+pub(super) fn check_kustomization(kustomization: &Value, content: &str) -> anyhow::Result<()> {
+    if !matches!(
+        super::non_empty_string(&kustomization["kind"]),
+        None | Some("Kustomization" | "Component")
+    ) {
         bail!("the kind has to be Kustomization or Component");
     }
     // `--prune` would delete the objects of a base whose file was cut short.
@@ -26,7 +30,7 @@ pub(super) fn check(kustomization: &Value, content: &str) -> anyhow::Result<()> 
     if fields.all(|(field, value)| value.is_null() || field == "apiVersion" || field == "kind") {
         bail!("the kustomization is empty; if that is meant, write `resources: []`");
     }
-    check_below("", "", kustomization, content)
+    check_nested_fields("", "", kustomization, content)
 }
 
 /// Turns each `newTag` that is an integer into text, and returns these tags. Their spelling
@@ -45,9 +49,9 @@ pub(super) fn quote_integer_tags(kustomization: &mut Value, content: &str) -> Ve
         tag.bytes().all(|byte| byte.is_ascii_digit()) || matches!(Scalar::of(tag), Scalar::Int(_))
     };
     let file = skiff_yaml::read_settings(content).ok();
-    let spelled = file.and_then(|file| Spelled::deserialize(&file).ok());
+    let as_written = file.and_then(|file| Spelled::deserialize(&file).ok());
     let mut quoted = Vec::new();
-    for (index, image) in spelled.into_iter().flat_map(|file| file.images).enumerate() {
+    for (index, image) in as_written.into_iter().flat_map(|file| file.images).enumerate() {
         if let Some(value) = kustomization.pointer_mut(&format!("/images/{index}/newTag"))
             && value.is_number()
             && let Some(tag) = image.tag.filter(is_integer)
@@ -60,7 +64,7 @@ pub(super) fn quote_integer_tags(kustomization: &mut Value, content: &str) -> Ve
 }
 
 /// Fields of the mapping at a path; `None` if its keys are the user's.
-fn supported(path: &str) -> Option<&'static str> {
+fn supported_fields_at(path: &str) -> Option<&'static str> {
     Some(match path {
         "" => {
             "apiVersion kind metadata resources bases components namespace namePrefix nameSuffix \
@@ -92,62 +96,73 @@ fn supported(path: &str) -> Option<&'static str> {
     })
 }
 
-/// `place` is the `path` with the indexes of its lists.
-fn check_below(path: &str, place: &str, mapping: &Value, content: &str) -> anyhow::Result<()> {
-    let line = |place: &str| {
+/// `indexed_path` is the `path` with the indexes of its lists.
+fn check_nested_fields(
+    path: &str,
+    indexed_path: &str,
+    mapping: &Value,
+    content: &str,
+) -> anyhow::Result<()> {
+    let line_prefix = |indexed_path: &str| {
         let file = Written::first(content);
-        file.map(|file| format!("line {}: ", file.line(place))).unwrap_or_default()
+        file.map(|file| format!("line {}: ", file.line(indexed_path))).unwrap_or_default()
     };
-    let known = supported(path);
+    let supported_fields = supported_fields_at(path);
     for (field, value) in mapping.as_object().into_iter().flatten() {
-        let is_in = |fields: &str| known.is_some() && fields.split(' ').any(|one| one == field);
+        let is_listed_in = |fields: &str| {
+            supported_fields.is_some() && fields.split(' ').any(|listed| listed == field)
+        };
         let name = format!("{path}{field}");
-        let place = format!("{place}.{field}");
-        if !known.is_none_or(is_in) {
-            if is_default(field, value) {
+        let indexed_path = format!("{indexed_path}.{field}");
+        if !supported_fields.is_none_or(is_listed_in) {
+            if has_default_value(field, value) {
                 continue;
             }
-            bail!("{}the field {name} is not supported; {WORKAROUND}", line(&place));
+            bail!("{}the field {name} is not supported; {WORKAROUND}", line_prefix(&indexed_path));
         }
         if value.is_null() || name == "metadata" {
             continue;
         }
-        let is_list = is_in(LISTS) || name == "labels";
+        let is_list = is_listed_in(LIST_FIELDS) || name == "labels";
         let values = match (value, is_list) {
             (Value::Array(items), true) => items.as_slice(),
-            (_, true) => bail!("{}the field {name} takes a list", line(&place)),
+            (_, true) => bail!("{}the field {name} takes a list", line_prefix(&indexed_path)),
             (_, false) => std::slice::from_ref(value),
         };
-        let below = format!("{name}.");
+        let nested_path = format!("{name}.");
         for (index, value) in values.iter().enumerate() {
-            let place = if is_list { format!("{place}[{index}]") } else { place.clone() };
-            let (wanted, fits) = if is_in(MAPPINGS) || supported(&below).is_some() {
-                ("a mapping", value.is_object())
-            } else if is_in(BOOLEANS) {
-                ("true or false", value.is_boolean())
-            } else if is_in("count index") {
-                ("a whole number", value.is_i64())
-            } else {
-                // Without quotes, the tag 1.10 would arrive as 1.1.
-                ("text", value.is_string())
-            };
-            if !fits {
-                let advice = match (wanted, value.as_str().map(Scalar::of)) {
+            let indexed_path =
+                if is_list { format!("{indexed_path}[{index}]") } else { indexed_path.clone() };
+            let (expected_type, has_expected_type) =
+                if is_listed_in(MAPPING_FIELDS) || supported_fields_at(&nested_path).is_some() {
+                    ("a mapping", value.is_object())
+                } else if is_listed_in(BOOLEAN_FIELDS) {
+                    ("true or false", value.is_boolean())
+                } else if is_listed_in("count index") {
+                    ("a whole number", value.is_i64())
+                } else {
+                    // Without quotes, the tag 1.10 would arrive as 1.1.
+                    ("text", value.is_string())
+                };
+            if !has_expected_type {
+                let advice = match (expected_type, value.as_str().map(Scalar::of)) {
                     ("text", _) => "; put it in quotes",
                     (_, Some(Scalar::Int(_) | Scalar::Bool(_))) => "; remove the quotes",
                     _ => "",
                 };
-                let line = line(&place);
-                bail!("{line}the field {name} takes {wanted}, but is read as {value}{advice}");
+                let line = line_prefix(&indexed_path);
+                bail!(
+                    "{line}the field {name} takes {expected_type}, but is read as {value}{advice}"
+                );
             }
-            check_below(&below, &place, value, content)?;
+            check_nested_fields(&nested_path, &indexed_path, value, content)?;
         }
     }
     Ok(())
 }
 
 /// Whether an unsupported field asks for what happens anyway.
-fn is_default(field: &str, value: &Value) -> bool {
+fn has_default_value(field: &str, value: &Value) -> bool {
     match field {
         "buildMetadata" | "configurations" | "crds" | "openapi" | "options" | "vars"
         | "generators" | "transformers" | "validators" | "helmCharts" => {

@@ -9,49 +9,50 @@ use ring::digest;
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::{Place as _, items, text};
 
-use super::resource::{Resource, find};
-use super::transformers::add_pairs;
-use super::{file_in, given};
-use crate::skiffctl::basic::create::{Sources, config_map, secret};
+use super::resource::{Resource, find_resource_index};
+use super::transformers::add_mapping_entries;
+use super::{non_empty_string, resolve_file_inside};
+use crate::skiffctl::basic::create::{DataSources, build_config_map, build_secret};
 use crate::skiffctl::shared::manifest;
 
 /// Kustomize breaks base64 into lines of this length, and the hash includes the breaks.
-const LINE: usize = 70;
+const BASE64_LINE_LENGTH: usize = 70;
 
 /// Runs the generators of a kustomization.
-pub(super) fn run(
+pub(super) fn run_generators(
     directory: &Path,
     kustomization: &Value,
     resources: &mut Vec<Resource>,
 ) -> anyhow::Result<()> {
     for (field, kind) in [("configMapGenerator", "ConfigMap"), ("secretGenerator", "Secret")] {
         for generator in items(&kustomization[field]) {
-            let name =
-                given(&generator["name"]).with_context(|| format!("a {field} needs a name"))?;
-            generate(directory, generator, kind, &kustomization["generatorOptions"])
-                .and_then(|new| {
-                    add(new, given(&generator["behavior"]).unwrap_or("create"), resources)
-                })
+            let name = non_empty_string(&generator["name"])
+                .with_context(|| format!("a {field} needs a name"))?;
+            let behavior = non_empty_string(&generator["behavior"]).unwrap_or("create");
+            generate_resource(directory, generator, kind, &kustomization["generatorOptions"])
+                .and_then(|generated| add_generated_resource(generated, behavior, resources))
                 .with_context(|| format!("{field} {name}"))?;
         }
     }
     Ok(())
 }
 
-fn generate(
+fn generate_resource(
     directory: &Path,
     generator: &Value,
     kind: &str,
-    common: &Value,
+    common_options: &Value,
 ) -> anyhow::Result<Resource> {
-    let values = sources(directory, generator)?.read(directory)?;
-    let (mut object, encoded) = match kind {
-        "Secret" => (secret(given(&generator["type"]).unwrap_or("Opaque"), values), "data"),
-        _ => (config_map(values), "binaryData"),
+    let values = collect_data_sources(directory, generator)?.read_entries(directory)?;
+    let (mut object, base64_field) = match kind {
+        "Secret" => {
+            (build_secret(non_empty_string(&generator["type"]).unwrap_or("Opaque"), values), "data")
+        }
+        _ => (build_config_map(values), "binaryData"),
     };
-    if let Some(Value::Object(values)) = object.get_mut(encoded) {
-        for value in values.values_mut().filter(|value| text(value).len() >= LINE) {
-            let lines = text(value).as_bytes().chunks(LINE);
+    if let Some(Value::Object(values)) = object.get_mut(base64_field) {
+        for value in values.values_mut().filter(|value| text(value).len() >= BASE64_LINE_LENGTH) {
+            let lines = text(value).as_bytes().chunks(BASE64_LINE_LENGTH);
             *value = lines
                 .map(|line| String::from_utf8_lossy(line).into_owned() + "\n")
                 .collect::<String>()
@@ -61,33 +62,35 @@ fn generate(
         object.put(&["data"], Map::new());
     }
     for field in ["name", "namespace"] {
-        if let Some(value) = given(&generator[field]) {
+        if let Some(value) = non_empty_string(&generator[field]) {
             object.put(&["metadata", field], value);
         }
     }
-    let mut hashed = true;
-    for options in [common, &generator["options"]] {
+    let mut needs_hash_suffix = true;
+    for options in [common_options, &generator["options"]] {
         for field in ["labels", "annotations"] {
-            add_pairs(&mut object, &["metadata", field], &options[field]);
+            add_mapping_entries(&mut object, &["metadata", field], &options[field]);
         }
         if options["immutable"] == true {
             object.put(&["immutable"], true);
         }
-        hashed &= options["disableNameSuffixHash"] != true;
+        needs_hash_suffix &= options["disableNameSuffixHash"] != true;
     }
-    Ok(Resource { hashed, ..Resource::new(object) })
+    Ok(Resource { needs_hash_suffix, ..Resource::new(object) })
 }
 
-fn sources(directory: &Path, generator: &Value) -> anyhow::Result<Sources> {
+fn collect_data_sources(directory: &Path, generator: &Value) -> anyhow::Result<DataSources> {
     let texts = |field: &str| items(&generator[field]).iter().map(text);
-    let from_literal = texts("literals").map(str::to_owned).map(unquote).collect();
-    let mut sources = Sources { from_literal, ..Sources::default() };
+    let from_literal = texts("literals").map(str::to_owned).map(unquote_literal_value).collect();
+    let mut sources = DataSources { from_literal, ..DataSources::default() };
     for source in texts("files") {
-        file_in(directory, source.split_once('=').map_or(source, |(_key, file)| file))?;
+        resolve_file_inside(directory, source.split_once('=').map_or(source, |(_key, file)| file))?;
         sources.from_file.push(source.to_owned());
     }
-    for file in texts("envs").chain(given(&generator["env"])) {
-        for line in manifest::read(&file_in(directory, file)?)?.lines().map(str::trim_start) {
+    for file in texts("envs").chain(non_empty_string(&generator["env"])) {
+        for line in
+            manifest::read(&resolve_file_inside(directory, file)?)?.lines().map(str::trim_start)
+        {
             // Unlike in `create`, a name alone is empty: somebody else's kustomization
             // must not upload the user's environment.
             let (key, value) = line.split_once('=').unwrap_or((line, ""));
@@ -100,24 +103,32 @@ fn sources(directory: &Path, generator: &Value) -> anyhow::Result<Sources> {
 }
 
 /// Adds a generated object, or puts it in the place of the one with its name.
-fn add(mut new: Resource, behavior: &str, resources: &mut Vec<Resource>) -> anyhow::Result<()> {
-    match (behavior, find(resources, &new.object)?) {
+fn add_generated_resource(
+    mut new: Resource,
+    behavior: &str,
+    resources: &mut Vec<Resource>,
+) -> anyhow::Result<()> {
+    match (behavior, find_resource_index(resources, &new.object)?) {
         ("create" | "add", None) => resources.push(new),
         ("create" | "add", Some(_)) => bail!("the object exists; set behavior to merge or replace"),
         ("merge" | "replace", None) => bail!("no object of this namespace is there to {behavior}"),
-        ("merge" | "replace", Some(place)) => {
-            let old = &mut resources[place];
-            let mut kept = json!({"metadata": {"name": old.id().name}});
-            if let Some(namespace) = given(&old.object["metadata"]["namespace"]) {
-                kept.put(&["metadata", "namespace"], namespace);
+        ("merge" | "replace", Some(index)) => {
+            let old = &mut resources[index];
+            let mut combined = json!({"metadata": {"name": old.id().name}});
+            if let Some(namespace) = non_empty_string(&old.object["metadata"]["namespace"]) {
+                combined.put(&["metadata", "namespace"], namespace);
             }
             for source in [&old.object, &new.object] {
                 for field in ["labels", "annotations"] {
-                    add_pairs(&mut kept, &["metadata", field], &source["metadata"][field]);
+                    add_mapping_entries(
+                        &mut combined,
+                        &["metadata", field],
+                        &source["metadata"][field],
+                    );
                 }
                 if behavior == "merge" {
-                    add_pairs(&mut kept, &["data"], &source["data"]);
-                    add_pairs(&mut kept, &["binaryData"], &source["binaryData"]);
+                    add_mapping_entries(&mut combined, &["data"], &source["data"]);
+                    add_mapping_entries(&mut combined, &["binaryData"], &source["binaryData"]);
                 }
             }
             // Empty data would change the hash of a Secret.
@@ -126,9 +137,9 @@ fn add(mut new: Resource, behavior: &str, resources: &mut Vec<Resource>) -> anyh
             {
                 fields.remove("data");
             }
-            add_pairs(&mut new.object, &[], &kept);
+            add_mapping_entries(&mut new.object, &[], &combined);
             old.object = new.object;
-            old.hashed &= new.hashed;
+            old.needs_hash_suffix &= new.needs_hash_suffix;
         }
         _ => bail!("behavior {behavior:?} is not create, merge or replace"),
     }
@@ -136,7 +147,7 @@ fn add(mut new: Resource, behavior: &str, resources: &mut Vec<Resource>) -> anyh
 }
 
 /// Removes the quotes around the value of a literal `KEY="VALUE"`.
-fn unquote(literal: String) -> String {
+fn unquote_literal_value(literal: String) -> String {
     let unquoted = ['"', '\''].into_iter().find_map(|quote| {
         let (key, value) = literal.split_once('=')?;
         Some(format!("{key}={}", value.strip_prefix(quote)?.strip_suffix(quote)?))
@@ -163,11 +174,11 @@ pub(crate) fn append_hash(object: &mut Value, with_name: bool) -> anyhow::Result
     } else if object["binaryData"].is_object() {
         content.insert("binaryData".into(), object["binaryData"].clone());
     }
-    let text = super::super::apply::go_json(&content.into())?;
+    let text = super::super::apply::encode_json_like_go(&content.into())?;
     let sum = digest::digest(&digest::SHA256, text.as_bytes());
     let hex: String = sum.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     // Letters that cannot form bad words.
-    let letter = |c: char| match c {
+    let without_vowel = |c: char| match c {
         '0' => 'g',
         '1' => 'h',
         '3' => 'k',
@@ -175,7 +186,7 @@ pub(crate) fn append_hash(object: &mut Value, with_name: bool) -> anyhow::Result
         'e' => 't',
         other => other,
     };
-    let hash: String = hex.chars().take(10).map(letter).collect();
+    let hash: String = hex.chars().take(10).map(without_vowel).collect();
     let name = self::text(&object["metadata"]["name"]).to_owned();
     object.put(&["metadata", "name"], format!("{name}-{hash}"));
     Ok(())

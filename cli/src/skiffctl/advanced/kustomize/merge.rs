@@ -8,13 +8,13 @@ use serde_json::{Map, Value};
 use skiff_api::shape::{Field, ListType, Merge, Shape, Struct};
 
 /// Merges a patch into a mapping of the type `shape`; `null` if the patch deletes it.
-pub(super) fn merge(
+pub(super) fn strategic_merge(
     old: Value,
     patch: &Value,
     shape: Option<&'static Struct>,
 ) -> anyhow::Result<Value> {
     let Value::Object(changes) = patch else { return Ok(patch.clone()) };
-    let mut fields = match start(old, patch)? {
+    let mut fields = match merge_base_for_directive(old, patch)? {
         None => return Ok(Value::Null),
         Some(Value::Object(fields)) => fields,
         Some(Value::Null) => Map::new(),
@@ -28,7 +28,11 @@ pub(super) fn merge(
         let old = fields.remove(key).unwrap_or_default();
         let merged = match change {
             Value::Array(changes) => merge_list(old, changes, field),
-            _ => merge(old, change, field.map(Field::shape).and_then(struct_of)),
+            _ => strategic_merge(
+                old,
+                change,
+                field.map(Field::shape).and_then(struct_or_item_struct),
+            ),
         };
         let merged = merged.with_context(|| key.clone())?;
         if !merged.is_null() {
@@ -39,7 +43,7 @@ pub(super) fn merge(
 }
 
 /// The value into which a patch is merged, by its directive; `None` if it is deleted.
-fn start(old: Value, patch: &Value) -> anyhow::Result<Option<Value>> {
+fn merge_base_for_directive(old: Value, patch: &Value) -> anyhow::Result<Option<Value>> {
     match patch["$patch"].as_str() {
         None | Some("merge") => Ok(Some(old)),
         Some("replace") => Ok(Some(Value::Null)),
@@ -48,10 +52,10 @@ fn start(old: Value, patch: &Value) -> anyhow::Result<Option<Value>> {
     }
 }
 
-fn struct_of(shape: Shape) -> Option<&'static Struct> {
+fn struct_or_item_struct(shape: Shape) -> Option<&'static Struct> {
     match shape {
         Shape::Struct(shape) => Some(shape),
-        Shape::List(item) => struct_of(item.shape()),
+        Shape::List(item) => struct_or_item_struct(item.shape()),
         _ => None,
     }
 }
@@ -60,20 +64,21 @@ fn merge_list(old: Value, changes: &[Value], field: Option<&Field>) -> anyhow::R
     let (directives, changes): (Vec<&Value>, Vec<&Value>) = changes
         .iter()
         .partition(|item| item.as_object().is_some_and(|fields| fields.keys().eq(["$patch"])));
-    let mut old = match start(old, directives.first().copied().unwrap_or(&Value::Null))? {
-        None => return Ok(Value::Null),
-        Some(Value::Array(old)) => old,
-        Some(_) => Vec::new(),
-    };
+    let mut old =
+        match merge_base_for_directive(old, directives.first().copied().unwrap_or(&Value::Null))? {
+            None => return Ok(Value::Null),
+            Some(Value::Array(old)) => old,
+            Some(_) => Vec::new(),
+        };
     match field.map(|field| (field, field.merge)) {
-        Some((field, Merge::ByKey(key))) => return merge_by_key(old, &changes, field, key),
+        Some((field, Merge::ByKey(key))) => return merge_list_by_key(old, &changes, field, key),
         Some((_, Merge::Values)) => old.retain(|item| !changes.contains(&item)),
         _ => old.clear(),
     }
     Ok(changes.into_iter().cloned().chain(old).collect())
 }
 
-fn merge_by_key(
+fn merge_list_by_key(
     mut old: Vec<Value>,
     changes: &[&Value],
     field: &Field,
@@ -81,31 +86,34 @@ fn merge_by_key(
 ) -> anyhow::Result<Value> {
     // A second key, such as the protocol of a port, counts if an item has it.
     let keys = if let ListType::Map(keys) = field.list_type { keys } else { key };
-    let second = keys.split(',').find(|other| {
+    let second_key = keys.split(',').find(|other| {
         *other != key
             && old.iter().chain(changes.iter().copied()).any(|item| !item[*other].is_null())
     });
-    let second_of = |item: &Value| second.map(|key| item[key].as_str().unwrap_or("TCP").to_owned());
-    let mut front = Vec::new();
+    let second_key_value =
+        |item: &Value| second_key.map(|key| item[key].as_str().unwrap_or("TCP").to_owned());
+    let mut front_items = Vec::new();
     for change in changes {
         if change[key].is_null() {
             bail!("an item of the patch has no {key}; add it");
         }
         let has_key = |item: &Value| item[key] == change[key];
-        let mut places: Vec<_> = (0..old.len())
-            .filter(|at| has_key(&old[*at]) && second_of(&old[*at]) == second_of(change))
+        let mut indexes: Vec<_> = (0..old.len())
+            .filter(|index| {
+                has_key(&old[*index]) && second_key_value(&old[*index]) == second_key_value(change)
+            })
             .collect();
-        if places.is_empty() && second.is_some_and(|second| change[second].is_null()) {
-            places.extend(old.iter().position(has_key));
+        if indexes.is_empty() && second_key.is_some_and(|second_key| change[second_key].is_null()) {
+            indexes.extend(old.iter().position(has_key));
         }
         // Repeated items become one, or a later variable would override the patched one.
-        let before = places.iter().fold(Value::Null, |_, at| old[*at].take());
-        let merged = merge(before, change, struct_of(field.shape()))?;
-        match (places.pop(), second) {
+        let before = indexes.iter().fold(Value::Null, |_, index| old[*index].take());
+        let merged = strategic_merge(before, change, struct_or_item_struct(field.shape()))?;
+        match (indexes.pop(), second_key) {
             // In a list with two keys, patched items keep their place.
-            (Some(place), Some(_)) => old[place] = merged,
-            _ => front.push(merged),
+            (Some(index), Some(_)) => old[index] = merged,
+            _ => front_items.push(merged),
         }
     }
-    Ok(front.into_iter().chain(old).filter(|item| !item.is_null()).collect())
+    Ok(front_items.into_iter().chain(old).filter(|item| !item.is_null()).collect())
 }

@@ -26,15 +26,15 @@ use serde_json::Value;
 use skiff_api::untyped::{items, text};
 
 pub(crate) use self::generators::append_hash;
-use self::resource::{Resource, check_unique, group_and_version};
+use self::resource::{Resource, check_unique_names, group_and_version};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::manifest;
-use crate::skiffctl::shared::origin::{Origin, Source, explain_text};
+use crate::skiffctl::shared::origin::{Origin, Source, explain_with_text_mistake};
 
 /// Names of the file, in the order of preference.
-const FILES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
+const KUSTOMIZATION_FILES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
 /// Limit for directories that refer to each other.
-const DEPTH: usize = 50;
+const MAX_DEPTH: usize = 50;
 
 /// `kustomize`.
 #[derive(Debug, Args)]
@@ -48,7 +48,7 @@ pub(crate) struct KustomizeArgs {
 }
 
 pub(crate) async fn run(_: &Session, args: KustomizeArgs) -> anyhow::Result<()> {
-    let documents = build(&args.directory)?;
+    let documents = build_objects(&args.directory)?;
     let documents = documents.iter().map(skiff_yaml::write).collect::<Result<Vec<_>, _>>()?;
     let text = documents.join("---\n");
     match &args.output {
@@ -63,26 +63,26 @@ pub(crate) async fn run(_: &Session, args: KustomizeArgs) -> anyhow::Result<()> 
 }
 
 /// Builds the objects of a directory.
-fn build(directory: &Path) -> anyhow::Result<Vec<Value>> {
+fn build_objects(directory: &Path) -> anyhow::Result<Vec<Value>> {
     Ok(build_with_origins(directory)?.into_iter().map(|(object, _)| object).collect())
 }
 
 /// The same with the places of each object and its patches.
 pub(crate) fn build_with_origins(directory: &Path) -> anyhow::Result<Vec<(Value, Origin)>> {
     let mut resources = accumulate(directory, None, 0)?;
-    for resource in resources.iter_mut().filter(|resource| resource.hashed) {
-        resource.remember();
+    for resource in resources.iter_mut().filter(|resource| resource.needs_hash_suffix) {
+        resource.record_current_id();
         append_hash(&mut resource.object, false)?;
     }
-    references::follow(&mut resources)?;
+    references::update_references(&mut resources)?;
     let mut objects: Vec<_> = resources.into_iter().filter_map(Resource::into_output).collect();
-    objects.sort_by_key(|(object, _)| order(object));
+    objects.sort_by_key(|(object, _)| output_sort_key(object));
     Ok(objects)
 }
 
 /// Kustomize's order: objects come after those that they need.
-fn order(object: &Value) -> impl Ord + use<> {
-    const FIRST: [&str; 22] = [
+fn output_sort_key(object: &Value) -> impl Ord + use<> {
+    const KIND_ORDER: [&str; 22] = [
         "Namespace",
         "ResourceQuota",
         "StorageClass",
@@ -107,7 +107,7 @@ fn order(object: &Value) -> impl Ord + use<> {
         "PodDisruptionBudget",
     ];
     let kind = text(&object["kind"]);
-    let place = FIRST.iter().position(|known| *known == kind).unwrap_or(FIRST.len());
+    let kind_rank = KIND_ORDER.iter().position(|known| *known == kind).unwrap_or(KIND_ORDER.len());
     let metadata = &object["metadata"];
     // Webhooks would refuse objects before their services run.
     let is_webhook = kind.ends_with("WebhookConfiguration");
@@ -116,11 +116,11 @@ fn order(object: &Value) -> impl Ord + use<> {
     let [group, namespace] =
         [group, text(&metadata["namespace"])].map(|part| if part.is_empty() { "~" } else { part });
     let name = text(&metadata["name"]);
-    (is_webhook, place, format!("{group}_{version}_{kind}"), format!("{namespace}|{name}"))
+    (is_webhook, kind_rank, format!("{group}_{version}_{kind}"), format!("{namespace}|{name}"))
 }
 
 /// A text field, unless it is missing or empty.
-fn given(value: &Value) -> Option<&str> {
+fn non_empty_string(value: &Value) -> Option<&str> {
     value.as_str().filter(|text| !text.is_empty())
 }
 
@@ -130,15 +130,19 @@ fn accumulate(
     parent: Option<Vec<Resource>>,
     depth: usize,
 ) -> anyhow::Result<Vec<Resource>> {
-    let shown = directory.display();
-    if depth > DEPTH {
-        bail!("{shown} refers to itself");
+    let directory_name = directory.display();
+    if depth > MAX_DEPTH {
+        bail!("{directory_name} refers to itself");
     }
-    let mut files = FILES.iter().map(|name| directory.join(name)).filter(|path| path.is_file());
+    let mut files =
+        KUSTOMIZATION_FILES.iter().map(|name| directory.join(name)).filter(|path| path.is_file());
     let file = match (files.next(), files.next()) {
         (Some(file), None) => file,
-        (None, _) => bail!("unable to find one of {} in directory \"{shown}\"", FILES.join(", ")),
-        _ => bail!("{shown} has several of {}; keep one", FILES.join(", ")),
+        (None, _) => bail!(
+            "unable to find one of {} in directory \"{directory_name}\"",
+            KUSTOMIZATION_FILES.join(", ")
+        ),
+        _ => bail!("{directory_name} has several of {}; keep one", KUSTOMIZATION_FILES.join(", ")),
     };
     let content = manifest::read(&file).with_context(|| file.display().to_string())?;
     let build = || {
@@ -150,19 +154,19 @@ fn accumulate(
             let file = file.display();
             warn(&format!("{file}: Kubernetes' kubectl refuses newTag: {tag}; put it in quotes"));
         }
-        fields::check(kustomization, &content)?;
+        fields::check_kustomization(kustomization, &content)?;
         if depth > 0 && parent.is_some() != (kustomization["kind"] == "Component") {
             bail!("list the kind Component under components, and Kustomization under resources");
         }
-        apply_fields(directory, kustomization, parent.unwrap_or_default(), depth)
+        apply_kustomization(directory, kustomization, parent.unwrap_or_default(), depth)
     };
-    let built = build().map_err(|error| explain_text(&content, error));
+    let built = build().map_err(|error| explain_with_text_mistake(&content, error));
     built.with_context(|| file.display().to_string())
 }
 
 /// Path of a file that a kustomization names. As in `kubectl` it has to be inside the
 /// directory, so that somebody else's kustomization cannot upload private files.
-fn file_in(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
+fn resolve_file_inside(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let path =
         directory.join(name).canonicalize().with_context(|| format!("cannot read {name:?}"))?;
     if !path.starts_with(directory.canonicalize()?) || !path.is_file() {
@@ -172,7 +176,7 @@ fn file_in(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Applies the fields in Kustomize's order; each sees the results of those before it.
-fn apply_fields(
+fn apply_kustomization(
     directory: &Path,
     kustomization: &Value,
     mut resources: Vec<Resource>,
@@ -180,39 +184,46 @@ fn apply_fields(
 ) -> anyhow::Result<Vec<Resource>> {
     let list = |field: &str| items(&kustomization[field]);
     for name in list("resources").iter().chain(list("bases")).map(text) {
-        resources.extend(load(directory, name, depth).with_context(|| format!("resource {name}"))?);
+        resources.extend(
+            load_resources_entry(directory, name, depth)
+                .with_context(|| format!("resource {name}"))?,
+        );
     }
-    check_unique(&resources)?;
-    generators::run(directory, kustomization, &mut resources)?;
+    check_unique_names(&resources)?;
+    generators::run_generators(directory, kustomization, &mut resources)?;
     for component in list("components") {
         resources = accumulate(&directory.join(text(component)), Some(resources), depth + 1)?;
     }
-    patches::run(directory, kustomization, "patchesStrategicMerge", &mut resources)?;
-    patches::run(directory, kustomization, "patches", &mut resources)?;
+    patches::apply_patches(directory, kustomization, "patchesStrategicMerge", &mut resources)?;
+    patches::apply_patches(directory, kustomization, "patches", &mut resources)?;
     for resource in &mut resources {
-        if let Some(namespace) = given(&kustomization["namespace"]) {
+        if let Some(namespace) = non_empty_string(&kustomization["namespace"]) {
             transformers::set_namespace(resource, namespace);
         }
-        transformers::rename(resource, kustomization);
-        transformers::label(&mut resource.object, kustomization);
+        transformers::add_name_prefix_and_suffix(resource, kustomization);
+        transformers::add_labels_and_annotations(&mut resource.object, kustomization);
     }
-    patches::run(directory, kustomization, "patchesJson6902", &mut resources)?;
-    for wanted in list("replicas") {
-        transformers::set_replicas(&mut resources, wanted)?;
+    patches::apply_patches(directory, kustomization, "patchesJson6902", &mut resources)?;
+    for entry in list("replicas") {
+        transformers::set_replicas(&mut resources, entry)?;
     }
-    for change in list("images") {
-        transformers::set_images(&mut resources, change)?;
+    for entry in list("images") {
+        transformers::set_images(&mut resources, entry)?;
     }
     for (index, entry) in list("replacements").iter().enumerate() {
-        replacements::run(directory, entry, &mut resources)
+        replacements::apply_entry(directory, entry, &mut resources)
             .with_context(|| format!("replacements[{index}]"))?;
     }
-    check_unique(&resources)?;
+    check_unique_names(&resources)?;
     Ok(resources)
 }
 
 /// Reads an entry of `resources`: a file or a directory.
-fn load(directory: &Path, name: &str, depth: usize) -> anyhow::Result<Vec<Resource>> {
+fn load_resources_entry(
+    directory: &Path,
+    name: &str,
+    depth: usize,
+) -> anyhow::Result<Vec<Resource>> {
     let path = directory.join(name);
     if path.is_dir() {
         return accumulate(&path, None, depth + 1);
@@ -220,15 +231,18 @@ fn load(directory: &Path, name: &str, depth: usize) -> anyhow::Result<Vec<Resour
     if !path.is_file() {
         bail!("it does not exist; remote resources need the program `kustomize`");
     }
-    let content = manifest::read(&file_in(directory, name)?)?;
+    let content = manifest::read(&resolve_file_inside(directory, name)?)?;
     let documents = skiff_yaml::read_all_as_kustomize(&content)
-        .map_err(|error| explain_text(&content, error.into()))?;
-    let is_read = |one: &Value| {
-        let is_empty_list =
-            text(&one["kind"]).ends_with("List") && one.get("items") == Some(&Value::Null);
-        !is_empty_list && one.as_object().is_none_or(|fields| !fields.is_empty())
+        .map_err(|error| explain_with_text_mistake(&content, error.into()))?;
+    let has_content = |document: &Value| {
+        let is_empty_list = text(&document["kind"]).ends_with("List")
+            && document.get("items") == Some(&Value::Null);
+        !is_empty_list && document.as_object().is_none_or(|fields| !fields.is_empty())
     };
-    let source = Source::of_kustomize(&path.display().to_string(), &content);
-    let manifests = manifest::located(&source, documents, &is_read)?.into_iter();
-    Ok(manifests.map(|it| Resource { origin: it.origin, ..Resource::new(it.object) }).collect())
+    let source = Source::for_kustomization(&path.display().to_string(), &content);
+    let manifests =
+        manifest::manifests_from_documents(&source, documents, &has_content)?.into_iter();
+    Ok(manifests
+        .map(|loaded| Resource { origin: loaded.origin, ..Resource::new(loaded.object) })
+        .collect())
 }

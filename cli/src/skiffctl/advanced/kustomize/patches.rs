@@ -13,14 +13,14 @@ use skiff_api::patch::apply_json;
 use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::{Place as _, items, text};
 
-use super::merge::merge;
-use super::resource::{Resource, find, group_and_version, quote_annotations};
-use super::{file_in, given};
+use super::merge::strategic_merge;
+use super::resource::{Resource, find_resource_index, group_and_version, quote_annotations};
+use super::{non_empty_string, resolve_file_inside};
 use crate::skiffctl::shared::manifest;
-use crate::skiffctl::shared::origin::{Source, explain_text};
+use crate::skiffctl::shared::origin::{Source, explain_with_text_mistake};
 
 /// Applies the patches in a field of a kustomization.
-pub(super) fn run(
+pub(super) fn apply_patches(
     directory: &Path,
     kustomization: &Value,
     field: &str,
@@ -33,23 +33,28 @@ pub(super) fn run(
             Some(path) => &json!({"path": path}),
             None => entry,
         };
-        let shown = || given(&entry["path"]).unwrap_or(field).to_owned();
-        let content = content(directory, entry, field).with_context(shown)?;
-        let explain = |error| explain_text(&content, error).context(shown());
+        let entry_name = || non_empty_string(&entry["path"]).unwrap_or(field).to_owned();
+        let content = read_patch_text(directory, entry, field).with_context(entry_name)?;
+        let explain = |error| explain_with_text_mistake(&content, error).context(entry_name());
         // The lines of an inline patch count from its own beginning.
-        let name = match given(&entry["path"]) {
+        let name = match non_empty_string(&entry["path"]) {
             Some(path) => directory.join(path).display().to_string(),
             None => format!("an inline patch in {}", directory.display()),
         };
-        let source = Source::of_kustomize(&name, &content);
-        for (index, patch) in parse(&content, entry).map_err(explain)?.into_iter().enumerate() {
-            for place in targets(&patch, &entry["target"], resources).map_err(explain)? {
-                resources[place].origin.add_patch(source.origin(index, 0));
+        let source = Source::for_kustomization(&name, &content);
+        for (index, patch) in
+            parse_patches(&content, entry).map_err(explain)?.into_iter().enumerate()
+        {
+            for target_index in
+                find_patch_targets(&patch, &entry["target"], resources).map_err(explain)?
+            {
+                resources[target_index].origin.add_patch(source.origin(index, 0));
                 // References do not follow a name that `patchesJson6902` sets.
                 if patch.is_array() && field == "patches" {
-                    resources[place].remember();
+                    resources[target_index].record_current_id();
                 }
-                apply(&mut resources[place].object, &patch).with_context(shown)?;
+                apply_patch(&mut resources[target_index].object, &patch)
+                    .with_context(entry_name)?;
             }
             resources.retain(|resource| !resource.object.is_null());
         }
@@ -58,24 +63,24 @@ pub(super) fn run(
 }
 
 /// Compiles a regular expression that has to match a whole text.
-pub(super) fn pattern(wanted: &str) -> anyhow::Result<Regex> {
-    let whole = format!("^(?:{wanted})$");
-    Regex::new(&whole)
+pub(super) fn compile_anchored_regex(expression: &str) -> anyhow::Result<Regex> {
+    let anchored = format!("^(?:{expression})$");
+    Regex::new(&anchored)
         // In Go, braces without a count are text, as in the placeholder `{{image}}`.
-        .or_else(|_| Regex::new(&whole.replace('{', r"\{")))
-        .with_context(|| format!("{wanted:?} is not a regular expression"))
+        .or_else(|_| Regex::new(&anchored.replace('{', r"\{")))
+        .with_context(|| format!("{expression:?} is not a regular expression"))
 }
 
-fn content(directory: &Path, entry: &Value, field: &str) -> anyhow::Result<String> {
-    Ok(match (given(&entry["path"]), given(&entry["patch"])) {
-        (Some(path), None) => manifest::read(&file_in(directory, path)?)?,
+fn read_patch_text(directory: &Path, entry: &Value, field: &str) -> anyhow::Result<String> {
+    Ok(match (non_empty_string(&entry["path"]), non_empty_string(&entry["patch"])) {
+        (Some(path), None) => manifest::read(&resolve_file_inside(directory, path)?)?,
         (None, Some(patch)) if field == "patches" => patch.trim_end().to_owned(),
         (None, Some(patch)) => patch.to_owned(),
         _ => bail!("an entry takes either path or patch"),
     })
 }
 
-fn parse(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
+fn parse_patches(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
     let mut patches = skiff_yaml::read_all_as_kustomize(content)?;
     // With a target, a blank `labels:` or `annotations:` deletes nothing.
     if !entry["target"].is_null()
@@ -88,7 +93,7 @@ fn parse(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
     match &patches[..] {
         // In operations, `yes` is a boolean.
         [Value::Array(_)] => Ok(vec![skiff_yaml::read(content)?]),
-        [one] if one["op"].is_string() && one["kind"].is_null() => {
+        [operation] if operation["op"].is_string() && operation["kind"].is_null() => {
             bail!("operations have to be a list; put a dash before op")
         }
         [list] if list["kind"] == "List" => Ok(items(&list["items"]).to_vec()),
@@ -100,38 +105,42 @@ fn parse(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Finds the resources that fulfil every field of a target, or the one that the patch names.
-fn targets(patch: &Value, target: &Value, resources: &[Resource]) -> anyhow::Result<Vec<usize>> {
+fn find_patch_targets(
+    patch: &Value,
+    target: &Value,
+    resources: &[Resource],
+) -> anyhow::Result<Vec<usize>> {
     let Some(target) = target.as_object() else {
         if !patch.is_object() {
             bail!("a list of operations needs a target");
         }
         let kind = text(&patch["kind"]);
         let name = text(&patch["metadata"]["name"]);
-        let missing =
+        let no_match_message =
             || format!("no object matches the patch for {kind} {name:?} and its namespace");
-        return Ok(vec![find(resources, patch)?.with_context(missing)?]);
+        return Ok(vec![find_resource_index(resources, patch)?.with_context(no_match_message)?]);
     };
-    let mut places: Vec<usize> = (0..resources.len()).collect();
+    let mut indexes: Vec<usize> = (0..resources.len()).collect();
     for (field, wanted) in target {
-        let Some(wanted) = given(wanted) else { continue };
+        let Some(wanted) = non_empty_string(wanted) else { continue };
         if field.ends_with("Selector") {
             let selector = LabelSelector::parse(wanted)?;
-            let map = field.replace("Selector", "s");
-            places.retain(|place| {
-                let pairs = &resources[*place].object["metadata"][&map];
+            let metadata_field = field.replace("Selector", "s");
+            indexes.retain(|index| {
+                let pairs = &resources[*index].object["metadata"][&metadata_field];
                 selector.matches(|key| pairs[key].as_str())
             });
         } else {
-            let wanted = pattern(wanted)?;
-            places.retain(|place| fulfils(&resources[*place], field, &wanted));
+            let wanted = compile_anchored_regex(wanted)?;
+            indexes.retain(|index| matches_target_field(&resources[*index], field, &wanted));
         }
     }
-    Ok(places)
+    Ok(indexes)
 }
 
-fn fulfils(resource: &Resource, field: &str, wanted: &Regex) -> bool {
+fn matches_target_field(resource: &Resource, field: &str, wanted: &Regex) -> bool {
     let (group, version) = group_and_version(&resource.object);
-    [resource.id(), resource.original()].iter().any(|id| {
+    [resource.id(), resource.original_id()].iter().any(|id| {
         wanted.is_match(match field {
             "group" => group,
             "version" => version,
@@ -143,7 +152,7 @@ fn fulfils(resource: &Resource, field: &str, wanted: &Regex) -> bool {
 }
 
 /// Patches an object. A deleted one becomes `null`.
-fn apply(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
+fn apply_patch(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
     if patch.is_array() {
         // Kustomize keeps its notes in annotations, so operations can count on that mapping.
         if object["metadata"]["annotations"].is_null() {
@@ -166,6 +175,6 @@ fn apply(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
     }
     let (group, version) = group_and_version(object);
     let shape = Outline::find_kind(group, version, text(&object["kind"])).and_then(Outline::shape);
-    *object = merge(object.take(), &patch, shape)?;
+    *object = strategic_merge(object.take(), &patch, shape)?;
     Ok(())
 }

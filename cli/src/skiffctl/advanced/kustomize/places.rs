@@ -9,10 +9,10 @@ use skiff_api::untyped::{Place as _, text};
 use super::resource::group_and_version;
 
 /// Kinds with `spec.replicas`.
-pub(super) const SCALABLE: &str = "Deployment StatefulSet ReplicaSet ReplicationController";
+pub(super) const SCALABLE_KINDS: &str = "Deployment StatefulSet ReplicaSet ReplicationController";
 
 /// References in a pod's spec: the kind that is meant, and the path of its name.
-const IN_PODS: [(&str, &str); 8] = [
+const POD_REFERENCES: [(&str, &str); 8] = [
     ("ServiceAccount", "serviceAccountName"),
     ("PriorityClass", "priorityClassName"),
     ("PersistentVolumeClaim", "volumes/persistentVolumeClaim/claimName"),
@@ -24,7 +24,7 @@ const IN_PODS: [(&str, &str); 8] = [
 ];
 
 /// The same in a container.
-const IN_CONTAINERS: [(&str, &str); 4] = [
+const CONTAINER_REFERENCES: [(&str, &str); 4] = [
     ("ConfigMap", "envFrom/configMapRef/name"),
     ("ConfigMap", "env/valueFrom/configMapKeyRef/name"),
     ("Secret", "envFrom/secretRef/name"),
@@ -33,7 +33,7 @@ const IN_CONTAINERS: [(&str, &str); 4] = [
 
 /// Other references: the kinds that have them, the kind that is meant, and the path.
 #[rustfmt::skip]
-const IN_OBJECTS: [(&str, &str, &str); 27] = [
+const OBJECT_REFERENCES: [(&str, &str, &str); 27] = [
     ("MutatingWebhookConfiguration ValidatingWebhookConfiguration", "Service", "webhooks/clientConfig/service"),
     ("APIService", "Service", "spec/service/name"),
     ("Node", "ConfigMap", "spec/configSource/configMap"),
@@ -65,7 +65,7 @@ const IN_OBJECTS: [(&str, &str, &str); 27] = [
 
 /// Labels that select pods, if they are there: the kinds that have them, and the path.
 #[rustfmt::skip]
-const SELECTORS: [(&str, &str); 10] = [
+const OPTIONAL_SELECTORS: [(&str, &str); 10] = [
     ("batch/Job policy/PodDisruptionBudget", "spec/selector/matchLabels"),
     ("batch/CronJob", "spec/jobTemplate/spec/selector/matchLabels"),
     ("networking.k8s.io/NetworkPolicy", "spec/podSelector/matchLabels"),
@@ -79,15 +79,15 @@ const SELECTORS: [(&str, &str); 10] = [
 ];
 
 /// Calls `edit` with each value at `path`. Adds no missing fields.
-pub(super) fn visit(value: &mut Value, path: &str, edit: &mut dyn FnMut(&mut Value)) {
-    let (field, rest) = path.split_once('/').unwrap_or((path, ""));
+pub(super) fn for_each_at_path(value: &mut Value, path: &str, edit: &mut dyn FnMut(&mut Value)) {
+    let (field, remaining_path) = path.split_once('/').unwrap_or((path, ""));
     match value {
         Value::Null => {}
-        Value::Array(items) => items.iter_mut().for_each(|item| visit(item, path, edit)),
+        Value::Array(items) => items.iter_mut().for_each(|item| for_each_at_path(item, path, edit)),
         _ if path.is_empty() => edit(value),
         _ => {
             if let Some(inner) = value.get_mut(field.replace("~1", "/")) {
-                visit(inner, rest, edit);
+                for_each_at_path(inner, remaining_path, edit);
             }
         }
     }
@@ -97,9 +97,9 @@ pub(super) fn visit(value: &mut Value, path: &str, edit: &mut dyn FnMut(&mut Val
 pub(super) fn for_each_template(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
     let workloads =
         "Deployment ReplicaSet DaemonSet ReplicationController apps/StatefulSet batch/Job";
-    if is_one_of(object, workloads) {
+    if has_kind_in(object, workloads) {
         edit(object.place(&["spec", "template"]));
-    } else if is_one_of(object, "batch/CronJob") {
+    } else if has_kind_in(object, "batch/CronJob") {
         edit(object.place(&["spec", "jobTemplate"]));
         edit(object.place(&["spec", "jobTemplate", "spec", "template"]));
     }
@@ -107,38 +107,40 @@ pub(super) fn for_each_template(object: &mut Value, edit: &mut dyn FnMut(&mut Va
 
 /// Calls `edit` with the labels of each selector of pods. A missing main selector is added.
 pub(super) fn for_each_selector(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
-    if object["apiVersion"] == "v1" && is_one_of(object, "Service ReplicationController") {
+    if object["apiVersion"] == "v1" && has_kind_in(object, "Service ReplicationController") {
         edit(object.place(&["spec", "selector"]));
-    } else if is_one_of(object, "Deployment ReplicaSet apps/StatefulSet DaemonSet") {
+    } else if has_kind_in(object, "Deployment ReplicaSet apps/StatefulSet DaemonSet") {
         edit(object.place(&["spec", "selector", "matchLabels"]));
     }
-    for (kinds, path) in SELECTORS {
-        if is_one_of(object, kinds) {
-            visit(object, path, edit);
+    for (kinds, path) in OPTIONAL_SELECTORS {
+        if has_kind_in(object, kinds) {
+            for_each_at_path(object, path, edit);
         }
     }
 }
 
 /// Calls `edit` with the image of each volume, and of each container at any depth.
 pub(super) fn for_each_image(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
-    fn below(value: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
+    fn for_each_container_image(value: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
         match value {
-            Value::Array(items) => items.iter_mut().for_each(|item| below(item, edit)),
+            Value::Array(items) => {
+                items.iter_mut().for_each(|item| for_each_container_image(item, edit))
+            }
             Value::Object(fields) => {
                 for (field, inner) in fields {
                     if inner.is_array() && (field == "containers" || field == "initContainers") {
-                        visit(inner, "image", edit);
+                        for_each_at_path(inner, "image", edit);
                     }
-                    below(inner, edit);
+                    for_each_container_image(inner, edit);
                 }
             }
             _ => {}
         }
     }
     if object["kind"] != "CustomResourceDefinition" {
-        below(object, edit);
-        visit(object, "spec/volumes/image/reference", edit);
-        visit(object, "spec/template/spec/volumes/image/reference", edit);
+        for_each_container_image(object, edit);
+        for_each_at_path(object, "spec/volumes/image/reference", edit);
+        for_each_at_path(object, "spec/template/spec/volumes/image/reference", edit);
     }
 }
 
@@ -146,36 +148,39 @@ pub(super) fn for_each_image(object: &mut Value, edit: &mut dyn FnMut(&mut Value
 pub(super) fn for_each_reference(object: &mut Value, edit: &mut impl FnMut(&str, &mut Value)) {
     let in_containers = ["containers/", "initContainers/"]
         .into_iter()
-        .flat_map(|list| IN_CONTAINERS.map(|place| (list, place)));
-    for (list, (kind, path)) in in_containers.chain(IN_PODS.map(|place| ("", place))) {
-        if let Some(spec) = pod_spec(object, kind) {
-            visit(object, &format!("{spec}/{list}{path}"), &mut |name| edit(kind, name));
+        .flat_map(|list| CONTAINER_REFERENCES.map(|reference| (list, reference)));
+    for (list, (kind, path)) in in_containers.chain(POD_REFERENCES.map(|reference| ("", reference)))
+    {
+        if let Some(spec) = pod_spec_path(object, kind) {
+            for_each_at_path(object, &format!("{spec}/{list}{path}"), &mut |name| edit(kind, name));
         }
     }
-    for (kinds, kind, path) in IN_OBJECTS {
-        if is_one_of(object, kinds) {
-            visit(object, path, &mut |name| edit(kind, name));
+    for (kinds, kind, path) in OBJECT_REFERENCES {
+        if has_kind_in(object, kinds) {
+            for_each_at_path(object, path, &mut |name| edit(kind, name));
         }
     }
     // These state their kind. A subject is passed whole, as it has a namespace too.
-    for (kinds, meant, path, part) in [
+    for (kinds, referenced_kinds, path, name_path) in [
         ("RoleBinding ClusterRoleBinding", "ServiceAccount", "subjects", ""),
         ("RoleBinding ClusterRoleBinding", "Role ClusterRole", "roleRef", "name"),
-        ("HorizontalPodAutoscaler", SCALABLE, "spec/scaleTargetRef", "name"),
+        ("HorizontalPodAutoscaler", SCALABLE_KINDS, "spec/scaleTargetRef", "name"),
     ] {
-        if is_one_of(object, kinds) {
-            visit(object, path, &mut |reference| {
-                if let Some(kind) = meant.split(' ').find(|kind| reference["kind"] == *kind) {
-                    visit(reference, part, &mut |name| edit(kind, name));
+        if has_kind_in(object, kinds) {
+            for_each_at_path(object, path, &mut |reference| {
+                if let Some(kind) =
+                    referenced_kinds.split(' ').find(|kind| reference["kind"] == *kind)
+                {
+                    for_each_at_path(reference, name_path, &mut |name| edit(kind, name));
                 }
             });
         }
     }
 }
 
-/// Path of the pod's spec, if Kustomize follows references to the kind `meant` there.
-fn pod_spec(object: &Value, meant: &str) -> Option<&'static str> {
-    match (text(&object["kind"]), matches!(meant, "ConfigMap" | "Secret")) {
+/// Path of the pod's spec, if Kustomize follows references to the kind `referenced_kind` there.
+fn pod_spec_path(object: &Value, referenced_kind: &str) -> Option<&'static str> {
+    match (text(&object["kind"]), matches!(referenced_kind, "ConfigMap" | "Secret")) {
         ("Pod", _) => Some("spec"),
         ("PodTemplate", true) => Some("template/spec"),
         ("CronJob", _) => Some("spec/jobTemplate/spec/template/spec"),
@@ -187,7 +192,11 @@ fn pod_spec(object: &Value, meant: &str) -> Option<&'static str> {
 }
 
 /// Whether an object has one of the kinds, which spaces separate.
-pub(super) fn is_one_of(object: &Value, kinds: &str) -> bool {
-    let own = (group_and_version(object).0, text(&object["kind"]));
-    kinds.split(' ').any(|kind| kind.split_once('/').unwrap_or((own.0, kind)) == own)
+pub(super) fn has_kind_in(object: &Value, kinds: &str) -> bool {
+    let (group, _) = group_and_version(object);
+    let kind = text(&object["kind"]);
+    kinds.split(' ').any(|listed| match listed.split_once('/') {
+        Some((listed_group, listed_kind)) => listed_group == group && listed_kind == kind,
+        None => listed == kind,
+    })
 }

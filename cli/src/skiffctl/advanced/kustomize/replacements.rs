@@ -13,41 +13,47 @@ use serde_json::{Value, json};
 use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::{items, text};
 
-use super::resource::{Resource, group_and_version, is_empty};
-use super::{fields, file_in, given};
+use super::resource::{Resource, group_and_version, is_missing_or_empty};
+use super::{fields, non_empty_string, resolve_file_inside};
 use crate::skiffctl::shared::manifest;
 
-const DEFAULT_PATH: &str = "metadata.name";
+const DEFAULT_FIELD_PATH: &str = "metadata.name";
 
 /// Applies an entry of `replacements`: one replacement, or a file of them.
-pub(super) fn run(directory: &Path, entry: &Value, all: &mut [Resource]) -> anyhow::Result<()> {
-    let Some(path) = given(&entry["path"]) else { return replace(entry, all) };
+pub(super) fn apply_entry(
+    directory: &Path,
+    entry: &Value,
+    resources: &mut [Resource],
+) -> anyhow::Result<()> {
+    let Some(path) = non_empty_string(&entry["path"]) else {
+        return apply_replacement(entry, resources);
+    };
     ensure!(entry["source"].is_null() && entry["targets"].is_null(), "path has to stand alone");
-    let content = skiff_yaml::read(&manifest::read(&file_in(directory, path)?)?)?;
+    let content = skiff_yaml::read(&manifest::read(&resolve_file_inside(directory, path)?)?)?;
     let list = if content.is_array() { content } else { json!([content]) };
     // The paths of this list are not those of its file, so errors get no line.
-    fields::check(&json!({"replacements": list}), "")?;
-    items(&list).iter().try_for_each(|one| replace(one, all))
+    fields::check_kustomization(&json!({"replacements": list}), "")?;
+    items(&list).iter().try_for_each(|replacement| apply_replacement(replacement, resources))
 }
 
-fn replace(replacement: &Value, all: &mut [Resource]) -> anyhow::Result<()> {
+fn apply_replacement(replacement: &Value, resources: &mut [Resource]) -> anyhow::Result<()> {
     let value = match (&replacement["source"], &replacement["sourceValue"]) {
         (source @ Value::Object(_), Value::Null) => {
-            read(source, all).with_context(|| format!("source {source}"))?
+            read_source_value(source, resources).with_context(|| format!("source {source}"))?
         }
         (Value::Null, value @ Value::String(_)) => value.clone(),
         _ => bail!("a replacement takes either source or sourceValue"),
     };
-    let default = [json!(DEFAULT_PATH)];
+    let default_paths = [json!(DEFAULT_FIELD_PATH)];
     for target in replacement["targets"].as_array().context("a replacement needs targets")? {
         ensure!(target["select"].is_object(), "a target needs select");
         let paths = items(&target["fieldPaths"]);
-        let paths = if paths.is_empty() { &default[..] } else { paths };
-        for resource in all.iter_mut() {
-            if is_target(resource, target)? {
+        let paths = if paths.is_empty() { &default_paths[..] } else { paths };
+        for resource in resources.iter_mut() {
+            if is_selected_by_target(resource, target)? {
                 let id = resource.id();
                 for path in paths.iter().map(text) {
-                    write(&mut resource.object, path, &value, &target["options"])
+                    write_target_fields(&mut resource.object, path, &value, &target["options"])
                         .with_context(|| format!("{path} of {} {}", id.kind, id.name))?;
                 }
             }
@@ -57,93 +63,123 @@ fn replace(replacement: &Value, all: &mut [Resource]) -> anyhow::Result<()> {
 }
 
 /// Whether a resource ever had the identity in a selector; `None` if that names none.
-fn has_id(resource: &Resource, selector: &Value) -> Option<bool> {
-    let wanted = ["group", "version", "kind", "name", "namespace"].map(|key| given(&selector[key]));
+fn matches_identity(resource: &Resource, selector: &Value) -> Option<bool> {
+    let wanted = ["group", "version", "kind", "name", "namespace"]
+        .map(|key| non_empty_string(&selector[key]));
     let (group, version) = group_and_version(&resource.object);
-    let fits = resource.was_ever(|id| {
-        let own = [group, version, id.kind.as_str(), id.name.as_str(), id.namespace.as_str()];
-        wanted.iter().zip(own).all(|(wanted, own)| wanted.is_none_or(|wanted| wanted == own))
+    let is_match = resource.any_id_matches(|id| {
+        let identity = [group, version, id.kind.as_str(), id.name.as_str(), id.namespace.as_str()];
+        let mut pairs = wanted.iter().zip(identity);
+        pairs.all(|(wanted, actual)| wanted.is_none_or(|wanted| wanted == actual))
     });
-    wanted.iter().any(Option::is_some).then_some(fits)
+    wanted.iter().any(Option::is_some).then_some(is_match)
 }
 
 /// The same for its present labels and annotations.
-fn has_pairs(resource: &Resource, selector: &Value) -> anyhow::Result<Option<bool>> {
-    let mut fits = None;
-    for (field, map) in [("labelSelector", "labels"), ("annotationSelector", "annotations")] {
-        if let Some(wanted) = given(&selector[field]) {
-            let pairs = &resource.object["metadata"][map];
-            *fits.get_or_insert(true) &=
+fn matches_labels_and_annotations(
+    resource: &Resource,
+    selector: &Value,
+) -> anyhow::Result<Option<bool>> {
+    let mut is_match = None;
+    for (field, metadata_field) in
+        [("labelSelector", "labels"), ("annotationSelector", "annotations")]
+    {
+        if let Some(wanted) = non_empty_string(&selector[field]) {
+            let pairs = &resource.object["metadata"][metadata_field];
+            *is_match.get_or_insert(true) &=
                 LabelSelector::parse(wanted)?.matches(|key| pairs[key].as_str());
         }
     }
-    Ok(fits)
+    Ok(is_match)
 }
 
 /// Both halves of `select` have to fit, but either half of `reject` is enough.
-fn is_target(resource: &Resource, target: &Value) -> anyhow::Result<bool> {
-    let halves =
-        |selector: &Value| anyhow::Ok([has_id(resource, selector), has_pairs(resource, selector)?]);
+fn is_selected_by_target(resource: &Resource, target: &Value) -> anyhow::Result<bool> {
+    let match_criteria = |selector: &Value| {
+        anyhow::Ok([
+            matches_identity(resource, selector),
+            matches_labels_and_annotations(resource, selector)?,
+        ])
+    };
     for reject in items(&target["reject"]) {
-        if halves(reject)?.contains(&Some(true)) {
+        if match_criteria(reject)?.contains(&Some(true)) {
             return Ok(false);
         }
     }
-    Ok(!halves(&target["select"])?.contains(&Some(false)))
+    Ok(!match_criteria(&target["select"])?.contains(&Some(false)))
 }
 
-fn read(source: &Value, all: &[Resource]) -> anyhow::Result<Value> {
-    let found: Vec<_> = all.iter().filter(|one| has_id(one, source) != Some(false)).collect();
-    ensure!(found.len() == 1, "{} objects fit; name exactly one", found.len());
-    let mut value = &found[0].object;
-    for step in steps(given(&source["fieldPath"]).unwrap_or(DEFAULT_PATH)) {
-        let next = match (value, condition(&step)) {
+fn read_source_value(source: &Value, resources: &[Resource]) -> anyhow::Result<Value> {
+    let matching: Vec<_> = resources
+        .iter()
+        .filter(|resource| matches_identity(resource, source) != Some(false))
+        .collect();
+    ensure!(matching.len() == 1, "{} objects fit; name exactly one", matching.len());
+    let mut value = &matching[0].object;
+    for segment in
+        split_field_path(non_empty_string(&source["fieldPath"]).unwrap_or(DEFAULT_FIELD_PATH))
+    {
+        let next = match (value, parse_list_filter(&segment)) {
             (Value::Array(list), Some((key, wanted))) => {
-                list.iter().find(|item| key_of(item, key).as_deref() == Some(wanted))
+                list.iter().find(|item| filtered_text(item, key).as_deref() == Some(wanted))
             }
-            (Value::Array(list), None) if step == "-" => list.last(),
-            (Value::Array(list), None) => step.parse().ok().and_then(|at: usize| list.get(at)),
-            _ => value.get(&step),
+            (Value::Array(list), None) if segment == "-" => list.last(),
+            (Value::Array(list), None) => {
+                segment.parse().ok().and_then(|index: usize| list.get(index))
+            }
+            _ => value.get(&segment),
         };
         value = next.unwrap_or(&Value::Null);
     }
-    ensure!(!is_empty(value) && *value != json!([]), "the field is missing or empty");
-    let Some((parts, index)) = split(value, &source["options"])? else { return Ok(value.clone()) };
-    let part = usize::try_from(index).ok().and_then(|at| parts.get(at));
+    ensure!(!is_missing_or_empty(value) && *value != json!([]), "the field is missing or empty");
+    let Some((parts, index)) = split_at_delimiter(value, &source["options"])? else {
+        return Ok(value.clone());
+    };
+    let part = usize::try_from(index).ok().and_then(|position| parts.get(position));
     Ok(part.with_context(|| format!("the value has no part {index}"))?.as_str().into())
 }
 
-fn write(object: &mut Value, path: &str, value: &Value, options: &Value) -> anyhow::Result<()> {
-    let mut places = vec![object];
-    for step in steps(path) {
-        for place in std::mem::take(&mut places) {
-            places.extend(descend(place, &step, options["create"] == true)?);
+fn write_target_fields(
+    object: &mut Value,
+    path: &str,
+    value: &Value,
+    options: &Value,
+) -> anyhow::Result<()> {
+    let mut fields = vec![object];
+    for segment in split_field_path(path) {
+        for parent in std::mem::take(&mut fields) {
+            fields.extend(matching_children(parent, &segment, options["create"] == true)?);
         }
     }
-    ensure!(!places.is_empty(), "the field is missing; correct the path, or set options.create");
-    let is_pair = path.contains("metadata.labels.") || path.contains("metadata.annotations.");
-    for place in places {
-        let parts = split(place, options)?;
-        if parts.is_none()
-            && (scalar(place).is_none() || place.is_null() && scalar(value).is_none())
-        {
-            *place = value.clone();
+    ensure!(!fields.is_empty(), "the field is missing; correct the path, or set options.create");
+    let is_label_or_annotation =
+        path.contains("metadata.labels.") || path.contains("metadata.annotations.");
+    for field in fields {
+        let parts = split_at_delimiter(field, options)?;
+        // A list or a mapping is replaced as a whole. An empty field can also take a list or a
+        // mapping.
+        let is_replaced_whole = parts.is_none()
+            && (scalar_as_text(field).is_none()
+                || field.is_null() && scalar_as_text(value).is_none());
+        if is_replaced_whole {
+            *field = value.clone();
             continue;
         }
-        let mut new = scalar(value).context("a list or mapping cannot replace a single value")?;
+        let mut new =
+            scalar_as_text(value).context("a list or mapping cannot replace a single value")?;
         if let Some((mut parts, index)) = parts {
             match usize::try_from(index) {
                 Err(_) => parts.insert(0, new),
-                Ok(at) if at < parts.len() => parts[at] = new,
+                Ok(position) if position < parts.len() => parts[position] = new,
                 Ok(_) => parts.push(new),
             }
             new = parts.join(text(&options["delimiter"]));
         }
         // A field keeps its type; a new one takes the type that the text looks like.
-        *place = match (&*place, new.parse::<Value>()) {
+        *field = match (&*field, new.parse::<Value>()) {
             (Value::Null | Value::Number(_), Ok(typed @ Value::Number(_)))
             | (Value::Null | Value::Bool(_), Ok(typed @ Value::Bool(_)))
-                if !is_pair && new.trim() == new =>
+                if !is_label_or_annotation && new.trim() == new =>
             {
                 typed
             }
@@ -155,75 +191,80 @@ fn write(object: &mut Value, path: &str, value: &Value, options: &Value) -> anyh
 }
 
 /// The values one step below a target. With `create`, a missing one is added.
-fn descend<'a>(
+fn matching_children<'a>(
     value: &'a mut Value,
-    step: &str,
+    segment: &str,
     create: bool,
 ) -> anyhow::Result<Vec<&'a mut Value>> {
-    let condition = condition(step);
-    let index = step.parse::<usize>().ok();
-    let is_list = condition.is_some() || index.is_some() || step == "*";
+    let list_filter = parse_list_filter(segment);
+    let index = segment.parse::<usize>().ok();
+    let is_list = list_filter.is_some() || index.is_some() || segment == "*";
     if create && value.is_null() {
         *value = if is_list { json!([]) } else { json!({}) };
     }
-    Ok(match (value, condition, index) {
+    Ok(match (value, list_filter, index) {
         (Value::Null, ..) => Vec::new(),
         (Value::Object(fields), ..) if !is_list => {
             if create {
-                fields.entry(step).or_insert(Value::Null);
+                fields.entry(segment).or_insert(Value::Null);
             }
-            fields.get_mut(step).into_iter().collect()
+            fields.get_mut(segment).into_iter().collect()
         }
         (Value::Array(list), Some((key, wanted)), _) => {
             // Unlike in a source, `[name=app]` also fits `app2`.
             let pattern = Regex::new(wanted)?;
-            let fits = |item: &Value| key_of(item, key).is_some_and(|own| pattern.is_match(&own));
-            if create && !list.iter().any(fits) {
+            let is_match = |item: &Value| {
+                filtered_text(item, key).is_some_and(|item_text| pattern.is_match(&item_text))
+            };
+            if create && !list.iter().any(is_match) {
                 let wanted = wanted.parse::<i64>().map_or_else(|_| json!(wanted), Value::from);
                 list.push(if key.is_empty() { wanted } else { json!({key: wanted}) });
             }
-            list.iter_mut().filter(|item| fits(item)).collect()
+            list.iter_mut().filter(|item| is_match(item)).collect()
         }
-        (Value::Array(list), _, Some(at)) => {
-            if create && at == list.len() {
+        (Value::Array(list), _, Some(position)) => {
+            if create && position == list.len() {
                 list.push(Value::Null);
             }
-            vec![list.get_mut(at).with_context(|| format!("the list has no item {at}"))?]
+            vec![
+                list.get_mut(position)
+                    .with_context(|| format!("the list has no item {position}"))?,
+            ]
         }
         (Value::Array(list), ..) if is_list => list.iter_mut().collect(),
-        _ => bail!("the value before {step} is no {}", if is_list { "list" } else { "mapping" }),
+        _ => bail!("the value before {segment} is no {}", if is_list { "list" } else { "mapping" }),
     })
 }
 
 /// Splits a path at its dots, except those in brackets or after a backslash.
-fn steps(path: &str) -> Vec<String> {
-    let mut steps: Vec<String> = Vec::new();
+fn split_field_path(path: &str) -> Vec<String> {
+    let mut segments: Vec<String> = Vec::new();
     for part in path.trim_start_matches('.').split('.') {
-        match steps.last_mut() {
+        match segments.last_mut() {
             Some(last) if last.ends_with('\\') || last.starts_with('[') && !last.ends_with(']') => {
                 *last = format!("{}.{part}", last.trim_end_matches('\\'));
             }
-            _ => steps.push(part.to_owned()),
+            _ => segments.push(part.to_owned()),
         }
     }
-    for step in steps.iter_mut().filter(|step| step.starts_with('[') && !step.contains('=')) {
-        *step = step.trim_matches(['[', ']']).to_owned();
+    for segment in segments.iter_mut().filter(|step| step.starts_with('[') && !step.contains('=')) {
+        *segment = segment.trim_matches(['[', ']']).to_owned();
     }
-    steps
+    segments
 }
 
 /// Key and value of a step `[KEY=VALUE]`.
-fn condition(step: &str) -> Option<(&str, &str)> {
-    step.strip_prefix('[')?.strip_suffix(']')?.split_once('=')
+fn parse_list_filter(segment: &str) -> Option<(&str, &str)> {
+    segment.strip_prefix('[')?.strip_suffix(']')?.split_once('=')
 }
 
 /// The text that a condition looks at. An empty key means the item itself.
-fn key_of(item: &Value, key: &str) -> Option<String> {
-    scalar(if key.is_empty() { item } else { item.get(key)? })
+fn filtered_text(item: &Value, key: &str) -> Option<String> {
+    scalar_as_text(if key.is_empty() { item } else { item.get(key)? })
 }
 
 /// A value as text, unless it is a list or mapping.
-fn scalar(value: &Value) -> Option<String> {
+fn scalar_as_text(value: &Value) -> Option<String> {
     match value {
         Value::Array(_) | Value::Object(_) => None,
         Value::Null | Value::String(_) => Some(text(value).to_owned()),
@@ -232,9 +273,12 @@ fn scalar(value: &Value) -> Option<String> {
 }
 
 /// The parts of a value and the index of the chosen one, if the options have a delimiter.
-fn split(value: &Value, options: &Value) -> anyhow::Result<Option<(Vec<String>, i64)>> {
-    let Some(delimiter) = given(&options["delimiter"]) else { return Ok(None) };
-    let whole = scalar(value).context("a delimiter cannot split a list or mapping")?;
+fn split_at_delimiter(
+    value: &Value,
+    options: &Value,
+) -> anyhow::Result<Option<(Vec<String>, i64)>> {
+    let Some(delimiter) = non_empty_string(&options["delimiter"]) else { return Ok(None) };
+    let whole = scalar_as_text(value).context("a delimiter cannot split a list or mapping")?;
     let parts = whole.split(delimiter).map(str::to_owned).collect();
     Ok(Some((parts, options["index"].as_i64().unwrap_or(0))))
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 
-fn directory(files: &[(&str, &str)]) -> tempfile::TempDir {
+fn directory_with_files(files: &[(&str, &str)]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     for (name, text) in files {
         let path = root.path().join(name);
@@ -31,7 +31,7 @@ spec:
 
 #[test]
 fn overlays_change_their_bases() {
-    let root = directory(&[
+    let root = directory_with_files(&[
         (
             "base/kustomization.yaml",
             "resources: [web.yaml]\nconfigMapGenerator:\n- {name: settings, literals: [a=b]}\n",
@@ -42,7 +42,7 @@ fn overlays_change_their_bases() {
             "resources: [../base]\nnamespace: prod\nnamePrefix: p-\nimages: [{name: nginx, newTag: '2'}]\nreplicas: [{name: web, count: 3}]\nlabels: [{pairs: {env: prod}, includeSelectors: true}]\npatches:\n- patch: |\n    - {op: add, path: /spec/minReadySeconds, value: 5}\n  target: {kind: Deployment}\n",
         ),
     ]);
-    let objects = build(&root.path().join("over")).unwrap();
+    let objects = build_objects(&root.path().join("over")).unwrap();
     let [map, web] = objects.as_slice() else { panic!("{objects:?}") };
     assert_eq!(
         (&web["metadata"]["name"], &web["metadata"]["namespace"]),
@@ -62,8 +62,10 @@ fn overlays_change_their_bases() {
 fn an_integer_tag_keeps_its_spelling() {
     for tag in ["8", "010", "089", "2026_01", "123456789012345678901234"] {
         let text = format!("resources: [a]\nimages: [{{name: b}}, {{name: nginx, newTag: {tag}}}]");
-        let objects =
-            build(directory(&[("kustomization.yaml", &text), ("a", WEB)]).path()).unwrap();
+        let objects = build_objects(
+            directory_with_files(&[("kustomization.yaml", &text), ("a", WEB)]).path(),
+        )
+        .unwrap();
         let container = &objects[0]["spec"]["template"]["spec"]["containers"][0];
         assert_eq!(container["image"], format!("nginx:{tag}"));
     }
@@ -101,11 +103,11 @@ fn mistakes_are_named() {
         ("replicas: [{name: x, count: 1}]\n", "\"x\""),
     ];
     for (text, expected) in cases {
-        let root = directory(&[("kustomization.yaml", text)]);
-        let told = format!("{:#}", build(root.path()).unwrap_err());
-        assert!(told.contains(expected), "{told}");
+        let root = directory_with_files(&[("kustomization.yaml", text)]);
+        let message = format!("{:#}", build_objects(root.path()).unwrap_err());
+        assert!(message.contains(expected), "{message}");
     }
-    assert!(build(Path::new("/no/such")).is_err());
+    assert!(build_objects(Path::new("/no/such")).is_err());
 }
 
 #[test]
@@ -113,13 +115,13 @@ fn builds_equal_those_of_kubectl() {
     for case in skiff_yaml::read_all(include_str!("cases.yaml")).unwrap() {
         let files = case["files"].as_object().unwrap();
         let files: Vec<_> = files.iter().map(|(name, file)| (&**name, text(file))).collect();
-        match build(directory(&files).path()) {
+        match build_objects(directory_with_files(&files).path()) {
             Ok(objects) => assert_eq!(json!(objects), case["objects"], "{}", case["name"]),
             Err(error) => {
-                let told = format!("{error:#}");
+                let message = format!("{error:#}");
                 assert!(
-                    given(&case["error"]).is_some_and(|part| told.contains(part)),
-                    "{}: {told}",
+                    non_empty_string(&case["error"]).is_some_and(|part| message.contains(part)),
+                    "{}: {message}",
                     case["name"]
                 );
             }
@@ -134,6 +136,6 @@ fn a_port_without_a_protocol_means_tcp_first() {
     let udp = json!({"port": 53, "protocol": "UDP"});
     let patch = service(json!([{"port": 53, "$patch": "delete"}]));
     for (old, expected) in [(json!([udp, {"port": 53}]), json!([udp])), (json!([udp]), json!([]))] {
-        assert_eq!(merge::merge(service(old), &patch, shape).unwrap(), service(expected));
+        assert_eq!(merge::strategic_merge(service(old), &patch, shape).unwrap(), service(expected));
     }
 }

@@ -7,15 +7,15 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::{Generator, Named, make};
+use super::{Generator, GeneratorArgs, generate_and_create};
 use crate::skiffctl::advanced::kustomize::append_hash;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::to_base64;
-use crate::skiffctl::shared::write::unset;
+use crate::skiffctl::shared::write::remove_field;
 
 /// Sources of keys and values.
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct Sources {
+pub(crate) struct DataSources {
     /// A file, KEY=FILE, or a directory; the key is the file's name
     #[arg(long, value_name = "[KEY=]FILE")]
     pub(crate) from_file: Vec<String>,
@@ -27,19 +27,19 @@ pub(crate) struct Sources {
     pub(crate) from_env_file: Vec<String>,
 }
 
-impl Sources {
+impl DataSources {
     /// Reads the values of a command line, where one flag may list several files.
-    fn read_flags(&self) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+    fn read_command_line_entries(&self) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let sources = Self {
-            from_file: split_files(&self.from_file),
+            from_file: split_file_lists(&self.from_file),
             from_literal: self.from_literal.clone(),
-            from_env_file: split_files(&self.from_env_file),
+            from_env_file: split_file_lists(&self.from_env_file),
         };
-        sources.read(Path::new(""))
+        sources.read_entries(Path::new(""))
     }
 
     /// Reads all values, in bytes. Relative paths start at `directory`.
-    pub(crate) fn read(&self, directory: &Path) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+    pub(crate) fn read_entries(&self, directory: &Path) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let mut values: Vec<(String, Vec<u8>)> = Vec::new();
         for source in &self.from_file {
             let (key, path) = match source.split_once('=') {
@@ -62,10 +62,10 @@ impl Sources {
                         ));
                         continue;
                     }
-                    values.push((name_of(&file)?, read(&file)?));
+                    values.push((file_name_as_key(&file)?, read(&file)?));
                 }
             } else {
-                let key = key.map_or_else(|| name_of(&path), |key| Ok(key.to_owned()))?;
+                let key = key.map_or_else(|| file_name_as_key(&path), |key| Ok(key.to_owned()))?;
                 values.push((key, read(&path)?));
             }
         }
@@ -91,8 +91,8 @@ impl Sources {
                 values.push((key.to_owned(), value.into_bytes()));
             }
         }
-        for (place, (key, _)) in values.iter().enumerate() {
-            if key.is_empty() || values[..place].iter().any(|(other, _)| other == key) {
+        for (index, (key, _)) in values.iter().enumerate() {
+            if key.is_empty() || values[..index].iter().any(|(other, _)| other == key) {
                 bail!("cannot add key {key:?}, another key by that name already exists");
             }
         }
@@ -101,22 +101,23 @@ impl Sources {
 }
 
 /// Splits each flag at commas, unless it names an existing file as a whole.
-fn split_files(flags: &[String]) -> Vec<String> {
+fn split_file_lists(flags: &[String]) -> Vec<String> {
     let files = flags.iter().flat_map(|flag| {
         let key_and_path = flag.split_once('=').filter(|(key, _)| !key.contains(','));
-        let is_one = Path::new(key_and_path.map_or(flag.as_str(), |(_, path)| path)).exists();
-        flag.split(move |letter: char| letter == ',' && !is_one)
+        let is_single_file =
+            Path::new(key_and_path.map_or(flag.as_str(), |(_, path)| path)).exists();
+        flag.split(move |letter: char| letter == ',' && !is_single_file)
     });
     files.map(str::to_owned).collect()
 }
 
-fn name_of(path: &Path) -> anyhow::Result<String> {
+fn file_name_as_key(path: &Path) -> anyhow::Result<String> {
     let name = path.file_name().with_context(|| format!("{} has no name", path.display()))?;
     Ok(name.to_string_lossy().into_owned())
 }
 
 /// Text stays readable in a ConfigMap, other data is encoded.
-pub(crate) fn config_map(values: Vec<(String, Vec<u8>)>) -> Value {
+pub(crate) fn build_config_map(values: Vec<(String, Vec<u8>)>) -> Value {
     let mut data = Map::new();
     let mut binary = Map::new();
     for (key, value) in values {
@@ -135,10 +136,10 @@ pub(crate) fn config_map(values: Vec<(String, Vec<u8>)>) -> Value {
 }
 
 /// A Secret with encoded values.
-pub(crate) fn secret(kind: &str, values: Vec<(String, Vec<u8>)>) -> Value {
+pub(crate) fn build_secret(secret_type: &str, values: Vec<(String, Vec<u8>)>) -> Value {
     let data: Map<String, Value> =
         values.into_iter().map(|(key, value)| (key, to_base64(&value).into())).collect();
-    let mut secret = json!({"apiVersion": "v1", "kind": "Secret", "type": kind});
+    let mut secret = json!({"apiVersion": "v1", "kind": "Secret", "type": secret_type});
     if !data.is_empty() {
         secret.put(&["data"], data);
     }
@@ -148,23 +149,27 @@ pub(crate) fn secret(kind: &str, values: Vec<(String, Vec<u8>)>) -> Value {
 #[derive(Debug, Args)]
 pub(super) struct ConfigMap {
     #[command(flatten)]
-    sources: Sources,
+    sources: DataSources,
     /// End the name with a hash of the data
     #[arg(long)]
     append_hash: bool,
 }
 
-fn named(mut object: Value, name: &str, hashed: bool) -> anyhow::Result<Value> {
+fn with_object_name(mut object: Value, name: &str, appends_hash: bool) -> anyhow::Result<Value> {
     object.put(&["metadata"], json!({"name": name}));
-    if hashed {
+    if appends_hash {
         append_hash(&mut object, true)?;
     }
     Ok(object)
 }
 
 impl Generator for ConfigMap {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        named(config_map(self.sources.read_flags()?), name, self.append_hash)
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        with_object_name(
+            build_config_map(self.sources.read_command_line_entries()?),
+            name,
+            self.append_hash,
+        )
     }
 }
 
@@ -177,36 +182,38 @@ pub(super) struct SecretArgs {
 #[derive(Debug, Subcommand)]
 enum SecretKind {
     /// A Secret from any files and values
-    Generic(Named<Generic>),
+    Generic(GeneratorArgs<GenericSecret>),
     /// Credentials of an image registry
-    DockerRegistry(Named<DockerRegistry>),
+    DockerRegistry(GeneratorArgs<DockerRegistrySecret>),
     /// A certificate and its key
-    Tls(Named<Tls>),
+    Tls(GeneratorArgs<TlsSecret>),
 }
 
 impl SecretArgs {
-    pub(super) async fn make(&self, session: &Session) -> anyhow::Result<()> {
+    pub(super) async fn generate_and_create(&self, session: &Session) -> anyhow::Result<()> {
         match &self.kind {
-            SecretKind::Generic(named) => make(session, named).await,
-            SecretKind::DockerRegistry(named) => make(session, named).await,
-            SecretKind::Tls(named) => make(session, named).await,
+            SecretKind::Generic(named) => generate_and_create(session, named).await,
+            SecretKind::DockerRegistry(named) => generate_and_create(session, named).await,
+            SecretKind::Tls(named) => generate_and_create(session, named).await,
         }
     }
 
     #[cfg(test)]
-    pub(super) async fn object(&self, session: &Session) -> anyhow::Result<Value> {
+    pub(super) async fn generate_object(&self, session: &Session) -> anyhow::Result<Value> {
         match &self.kind {
-            SecretKind::Generic(named) => named.flags.object(session, &named.name).await,
-            SecretKind::DockerRegistry(named) => named.flags.object(session, &named.name).await,
-            SecretKind::Tls(named) => named.flags.object(session, &named.name).await,
+            SecretKind::Generic(named) => named.flags.generate_object(session, &named.name).await,
+            SecretKind::DockerRegistry(named) => {
+                named.flags.generate_object(session, &named.name).await
+            }
+            SecretKind::Tls(named) => named.flags.generate_object(session, &named.name).await,
         }
     }
 }
 
 #[derive(Debug, Args)]
-struct Generic {
+struct GenericSecret {
     #[command(flatten)]
-    sources: Sources,
+    sources: DataSources,
     /// Type of the secret
     #[arg(long = "type", default_value = "Opaque")]
     kind: String,
@@ -215,19 +222,19 @@ struct Generic {
     append_hash: bool,
 }
 
-impl Generator for Generic {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        let mut object = secret(&self.kind, self.sources.read_flags()?);
+impl Generator for GenericSecret {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        let mut object = build_secret(&self.kind, self.sources.read_command_line_entries()?);
         // `kubectl` leaves the default to the server.
         if self.kind == "Opaque" {
-            unset(&mut object, "type");
+            remove_field(&mut object, "type");
         }
-        named(object, name, self.append_hash)
+        with_object_name(object, name, self.append_hash)
     }
 }
 
 #[derive(Debug, Args)]
-struct DockerRegistry {
+struct DockerRegistrySecret {
     /// The registry
     #[arg(long, default_value = "https://index.docker.io/v1/", value_name = "URL")]
     docker_server: String,
@@ -248,8 +255,8 @@ struct DockerRegistry {
     append_hash: bool,
 }
 
-impl Generator for DockerRegistry {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+impl Generator for DockerRegistrySecret {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         const KEY: &str = ".dockerconfigjson";
         let text = match (&self.from_file, &self.docker_username, &self.docker_password) {
             (Some(file), None, None) => {
@@ -268,13 +275,13 @@ impl Generator for DockerRegistry {
                 "either --from-file or the combination of --docker-username, --docker-password and --docker-server is required"
             ),
         };
-        let object = secret("kubernetes.io/dockerconfigjson", vec![(KEY.into(), text)]);
-        named(object, name, self.append_hash)
+        let object = build_secret("kubernetes.io/dockerconfigjson", vec![(KEY.into(), text)]);
+        with_object_name(object, name, self.append_hash)
     }
 }
 
 #[derive(Debug, Args)]
-struct Tls {
+struct TlsSecret {
     /// File with the certificate
     #[arg(long)]
     cert: String,
@@ -286,8 +293,8 @@ struct Tls {
     append_hash: bool,
 }
 
-impl Generator for Tls {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+impl Generator for TlsSecret {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let read =
             |file: &str| std::fs::read(file).with_context(|| format!("error reading {file}"));
         let values =
@@ -306,7 +313,7 @@ impl Generator for Tls {
                 self.key
             );
         }
-        named(secret("kubernetes.io/tls", values), name, self.append_hash)
+        with_object_name(build_secret("kubernetes.io/tls", values), name, self.append_hash)
     }
 }
 
@@ -317,7 +324,7 @@ mod tests {
         let file = tempfile::NamedTempFile::with_prefix("a,b").unwrap();
         let whole = format!("key={}", file.path().display());
         assert_eq!(
-            super::split_files(&[whole.clone(), "c,d=/".into()]),
+            super::split_file_lists(&[whole.clone(), "c,d=/".into()]),
             [whole.as_str(), "c", "d=/"]
         );
     }

@@ -17,19 +17,19 @@ use skiff_api::untyped::{Place as _, text};
 use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
-use crate::skiffctl::shared::errors::{During, Failures};
-use crate::skiffctl::shared::write::{self, Report};
+use crate::skiffctl::shared::errors::{FailedOperation, Failures};
+use crate::skiffctl::shared::write::{self, ResultPrinter};
 use crate::skiffctl::shared::{manifest, target};
 
-pub(crate) use config::{Sources, config_map, secret};
-pub(crate) use rbac::subjects;
+pub(crate) use config::{DataSources, build_config_map, build_secret};
+pub(crate) use rbac::build_subjects;
 
 /// `create`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct CreateArgs {
     #[command(subcommand)]
-    generator: Option<Resource>,
+    generator: Option<CreateSubcommand>,
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
@@ -42,18 +42,18 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Debug, Subcommand)]
-enum Resource {
+enum CreateSubcommand {
     /// A Deployment: replicas of a pod
     #[command(visible_alias = "deploy")]
-    Deployment(Named<workload::Deployment>),
+    Deployment(GeneratorArgs<workload::Deployment>),
     /// A Job: a pod that ends
-    Job(Named<workload::Job>),
+    Job(GeneratorArgs<workload::Job>),
     /// A CronJob: a Job at certain times
     #[command(name = "cronjob", visible_alias = "cj")]
-    CronJob(Named<workload::CronJob>),
+    CronJob(GeneratorArgs<workload::CronJob>),
     /// A ConfigMap from files and values
     #[command(name = "configmap", visible_alias = "cm")]
-    ConfigMap(Named<config::ConfigMap>),
+    ConfigMap(GeneratorArgs<config::ConfigMap>),
     /// A Secret from files and values
     Secret(config::SecretArgs),
     /// A Service: one address for a set of pods
@@ -61,40 +61,40 @@ enum Resource {
     Service(network::ServiceArgs),
     /// An Ingress: HTTP rules to services
     #[command(visible_alias = "ing")]
-    Ingress(Named<network::Ingress>),
+    Ingress(GeneratorArgs<network::Ingress>),
     /// A Namespace
     #[command(visible_alias = "ns")]
-    Namespace(Named<policy::Namespace>),
+    Namespace(GeneratorArgs<policy::Namespace>),
     /// A ServiceAccount: an identity for pods
     #[command(name = "serviceaccount", visible_alias = "sa")]
-    ServiceAccount(Named<policy::ServiceAccount>),
+    ServiceAccount(GeneratorArgs<policy::ServiceAccount>),
     /// A token of a ServiceAccount
     Token(policy::TokenArgs),
     /// A ResourceQuota: limits of a namespace
     #[command(visible_alias = "resourcequota")]
-    Quota(Named<policy::Quota>),
+    Quota(GeneratorArgs<policy::Quota>),
     /// A PodDisruptionBudget: how many pods have to stay
     #[command(name = "poddisruptionbudget", visible_alias = "pdb")]
-    DisruptionBudget(Named<policy::DisruptionBudget>),
+    DisruptionBudget(GeneratorArgs<policy::DisruptionBudget>),
     /// A PriorityClass for pods
     #[command(name = "priorityclass", visible_alias = "pc")]
-    PriorityClass(Named<policy::PriorityClass>),
+    PriorityClass(GeneratorArgs<policy::PriorityClass>),
     /// A Role: permissions in a namespace
-    Role(Named<rbac::Role>),
+    Role(GeneratorArgs<rbac::Role>),
     /// A ClusterRole: permissions to grant anywhere
     #[command(name = "clusterrole")]
-    ClusterRole(Named<rbac::ClusterRole>),
+    ClusterRole(GeneratorArgs<rbac::ClusterRole>),
     /// A RoleBinding: grants a role in a namespace
     #[command(name = "rolebinding")]
-    RoleBinding(Named<rbac::RoleBinding>),
+    RoleBinding(GeneratorArgs<rbac::RoleBinding>),
     /// A ClusterRoleBinding: grants a role everywhere
     #[command(name = "clusterrolebinding")]
-    ClusterRoleBinding(Named<rbac::ClusterRoleBinding>),
+    ClusterRoleBinding(GeneratorArgs<rbac::ClusterRoleBinding>),
 }
 
 /// A generator with the name of its object.
 #[derive(Debug, Args)]
-struct Named<T: Args> {
+struct GeneratorArgs<T: Args> {
     /// Name of the object
     name: String,
     #[command(flatten)]
@@ -108,35 +108,42 @@ struct Named<T: Args> {
 
 /// Turns flags into an object.
 trait Generator {
-    async fn object(&self, session: &Session, name: &str) -> anyhow::Result<Value>;
+    async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value>;
 }
 
 pub(crate) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<()> {
     match &args.generator {
-        None => from_files(session, &args).await,
-        Some(Resource::Deployment(named)) => make(session, named).await,
-        Some(Resource::Job(named)) => make(session, named).await,
-        Some(Resource::CronJob(named)) => make(session, named).await,
-        Some(Resource::ConfigMap(named)) => make(session, named).await,
-        Some(Resource::Secret(secret)) => secret.make(session).await,
-        Some(Resource::Service(service)) => service.make(session).await,
-        Some(Resource::Ingress(named)) => make(session, named).await,
-        Some(Resource::Namespace(named)) => make(session, named).await,
-        Some(Resource::ServiceAccount(named)) => make(session, named).await,
-        Some(Resource::Token(token)) => token.make(session).await,
-        Some(Resource::Quota(named)) => make(session, named).await,
-        Some(Resource::DisruptionBudget(named)) => make(session, named).await,
-        Some(Resource::PriorityClass(named)) => make(session, named).await,
-        Some(Resource::Role(named)) => make(session, named).await,
-        Some(Resource::ClusterRole(named)) => make(session, named).await,
-        Some(Resource::RoleBinding(named)) => make(session, named).await,
-        Some(Resource::ClusterRoleBinding(named)) => make(session, named).await,
+        None => create_from_files(session, &args).await,
+        Some(CreateSubcommand::Deployment(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::Job(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::CronJob(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::ConfigMap(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::Secret(secret)) => secret.generate_and_create(session).await,
+        Some(CreateSubcommand::Service(service)) => service.generate_and_create(session).await,
+        Some(CreateSubcommand::Ingress(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::Namespace(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::ServiceAccount(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::Token(token)) => token.request_and_print_token(session).await,
+        Some(CreateSubcommand::Quota(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::DisruptionBudget(named)) => {
+            generate_and_create(session, named).await
+        }
+        Some(CreateSubcommand::PriorityClass(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::Role(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::ClusterRole(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::RoleBinding(named)) => generate_and_create(session, named).await,
+        Some(CreateSubcommand::ClusterRoleBinding(named)) => {
+            generate_and_create(session, named).await
+        }
     }
 }
 
 /// Generates an object, and creates or shows it.
-async fn make<T: Args + Generator>(session: &Session, named: &Named<T>) -> anyhow::Result<()> {
-    let object = named.flags.object(session, &named.name).await?;
+async fn generate_and_create<T: Args + Generator>(
+    session: &Session,
+    named: &GeneratorArgs<T>,
+) -> anyhow::Result<()> {
+    let object = named.flags.generate_object(session, &named.name).await?;
     create_generated(session, &named.write, named.save_config, object).await
 }
 
@@ -152,53 +159,58 @@ async fn create_generated(
         object.put(&["metadata", "namespace"], namespace);
     }
     if save_config {
-        crate::skiffctl::advanced::apply::annotate(&mut object)?;
+        crate::skiffctl::advanced::apply::set_last_applied_annotation(&mut object)?;
     }
-    let report = Report::new(args)?;
+    let report = ResultPrinter::new(args)?;
     let created = write::create(session, args, "create", &kind, &session.namespace, object).await;
-    let during = || During(format!("failed to create {}", kind.singular));
-    report.show(&kind, created.with_context(during)?, "created")
+    let during = || FailedOperation(format!("failed to create {}", kind.singular));
+    report.print_result(&kind, created.with_context(during)?, "created")
 }
 
-async fn from_files(session: &Session, args: &CreateArgs) -> anyhow::Result<()> {
-    let report = Report::new(&args.write)?;
+async fn create_from_files(session: &Session, args: &CreateArgs) -> anyhow::Result<()> {
+    let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
     for manifest in manifest::load(session, &args.files).await? {
         let object = &manifest.object;
-        let local = args.write.dry_run == DryRun::Client;
+        let is_client_dry_run = args.write.dry_run == DryRun::Client;
         let kind = match Kind::built_in(text(&object["apiVersion"]), text(&object["kind"])) {
-            Some(kind) if local => kind,
+            Some(kind) if is_client_dry_run => kind,
             _ => manifest.kind(session, false).await?,
         };
         let mut object = manifest.object;
-        let explain = |error| manifest.origin.explain(error);
+        let explain = |error| manifest.origin.add_mistake_to_error(error);
         let namespace = target::namespace_of(session, &kind, &object).map_err(explain)?;
         if kind.namespaced {
             object.put(&["metadata", "namespace"], namespace.clone());
         }
-        write::forget_version(&mut object);
-        if args.save_config || crate::skiffctl::advanced::apply::is_annotated(&object) {
-            crate::skiffctl::advanced::apply::annotate(&mut object)?;
+        write::remove_resource_version(&mut object);
+        if args.save_config
+            || crate::skiffctl::advanced::apply::has_last_applied_annotation(&object)
+        {
+            crate::skiffctl::advanced::apply::set_last_applied_annotation(&mut object)?;
         }
-        let created = if local {
+        let created = if is_client_dry_run {
             Ok(object)
         } else {
-            let query = write::query(&args.write, "create");
-            let path =
-                kind.path(Some(&namespace)) + &query + "&fieldValidation=" + args.validate.level();
-            session.call(Method::POST, &path, Some(&object)).await.map_err(explain)
+            let query = write::field_manager_query(&args.write, "create");
+            let path = kind.path(Some(&namespace))
+                + &query
+                + "&fieldValidation="
+                + args.validate.field_validation();
+            session.request_json(Method::POST, &path, Some(&object)).await.map_err(explain)
         };
-        match created.with_context(|| During(format!("error when creating {:?}", manifest.source)))
+        match created
+            .with_context(|| FailedOperation(format!("error when creating {:?}", manifest.source)))
         {
-            Ok(object) => report.show(&kind, object, "created")?,
+            Ok(object) => report.print_result(&kind, object, "created")?,
             Err(error) => failures.add(error),
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// Parses `key=value` words into a mapping.
-fn pairs(words: &[String]) -> anyhow::Result<Map<String, Value>> {
+fn parse_unique_key_values(words: &[String]) -> anyhow::Result<Map<String, Value>> {
     let mut map = Map::new();
     for word in words {
         let (key, value) =
@@ -220,35 +232,53 @@ mod tests {
     use crate::skiffctl::verbs::Command;
 
     /// Generates the object of a command line, without a server.
-    async fn generate(line: &str) -> Result<Value, String> {
+    async fn generate_from_command_line(line: &str) -> Result<Value, String> {
         let words = line.split_whitespace().map(|word| word.replace('_', " "));
         let cli =
             Cli::parse_from(["skiffctl".to_owned(), "create".to_owned()].into_iter().chain(words));
         let session = Session::open(&cli.global, DryRun::Client).await;
         let Command::Create(args) = cli.command else { panic!("not create") };
         let object = match args.generator.unwrap() {
-            Resource::Deployment(named) => named.flags.object(&session, &named.name).await,
-            Resource::Job(named) => named.flags.object(&session, &named.name).await,
-            Resource::CronJob(named) => named.flags.object(&session, &named.name).await,
-            Resource::ConfigMap(named) => named.flags.object(&session, &named.name).await,
-            Resource::Ingress(named) => named.flags.object(&session, &named.name).await,
-            Resource::Quota(named) => named.flags.object(&session, &named.name).await,
-            Resource::DisruptionBudget(named) => named.flags.object(&session, &named.name).await,
-            Resource::PriorityClass(named) => named.flags.object(&session, &named.name).await,
-            Resource::RoleBinding(named) => named.flags.object(&session, &named.name).await,
-            Resource::Secret(secret) => secret.object(&session).await,
-            Resource::Service(service) => service.object(&session).await,
+            CreateSubcommand::Deployment(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::Job(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::CronJob(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::ConfigMap(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::Ingress(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::Quota(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::DisruptionBudget(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::PriorityClass(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::RoleBinding(named) => {
+                named.flags.generate_object(&session, &named.name).await
+            }
+            CreateSubcommand::Secret(secret) => secret.generate_object(&session).await,
+            CreateSubcommand::Service(service) => service.generate_object(&session).await,
             _ => panic!("not in this test"),
         };
         object.map_err(|error| format!("{error:#}"))
     }
 
     /// Returns the part of an object that a case is about.
-    type Part = fn(&Value) -> Value;
+    type ExtractCheckedPart = fn(&Value) -> Value;
 
     #[tokio::test]
     async fn flags_become_objects() {
-        let cases: [(&str, Part, Value); 17] = [
+        let cases: [(&str, ExtractCheckedPart, Value); 17] = [
             (
                 "deployment web --image=a/b/nginx:1",
                 |o| o["spec"]["template"]["spec"].clone(),
@@ -320,7 +350,7 @@ mod tests {
             ),
         ];
         for (line, part, expected) in cases {
-            assert_eq!(part(&generate(line).await.unwrap()), expected, "{line}");
+            assert_eq!(part(&generate_from_command_line(line).await.unwrap()), expected, "{line}");
         }
     }
 
@@ -338,7 +368,7 @@ mod tests {
             "rolebinding b --clusterrole=view --serviceaccount=sa",
             "rolebinding b --subject-user=jane",
         ] {
-            assert!(generate(line).await.is_err(), "{line}");
+            assert!(generate_from_command_line(line).await.is_err(), "{line}");
         }
     }
 }

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::{Generator, Named, make, pairs};
+use super::{Generator, GeneratorArgs, generate_and_create, parse_unique_key_values};
 use crate::skiffctl::shared::connect::Session;
 
 #[derive(Debug, Args)]
@@ -18,43 +18,49 @@ pub(super) struct ServiceArgs {
 enum ServiceKind {
     /// An address inside the cluster
     #[command(name = "clusterip")]
-    ClusterIp(Named<ClusterIp>),
+    ClusterIp(GeneratorArgs<ClusterIpService>),
     /// An address inside the cluster, and a port on every node
     #[command(name = "nodeport")]
-    NodePort(Named<NodePort>),
+    NodePort(GeneratorArgs<NodePortService>),
     /// An address inside the cluster, and one of a load balancer
     #[command(name = "loadbalancer")]
-    LoadBalancer(Named<LoadBalancer>),
+    LoadBalancer(GeneratorArgs<LoadBalancerService>),
     /// Another name for a host outside
     #[command(name = "externalname")]
-    ExternalName(Named<ExternalName>),
+    ExternalName(GeneratorArgs<ExternalNameService>),
 }
 
 impl ServiceArgs {
-    pub(super) async fn make(&self, session: &Session) -> anyhow::Result<()> {
+    pub(super) async fn generate_and_create(&self, session: &Session) -> anyhow::Result<()> {
         match &self.kind {
-            ServiceKind::ClusterIp(named) => make(session, named).await,
-            ServiceKind::NodePort(named) => make(session, named).await,
-            ServiceKind::LoadBalancer(named) => make(session, named).await,
-            ServiceKind::ExternalName(named) => make(session, named).await,
+            ServiceKind::ClusterIp(named) => generate_and_create(session, named).await,
+            ServiceKind::NodePort(named) => generate_and_create(session, named).await,
+            ServiceKind::LoadBalancer(named) => generate_and_create(session, named).await,
+            ServiceKind::ExternalName(named) => generate_and_create(session, named).await,
         }
     }
 
     #[cfg(test)]
-    pub(super) async fn object(&self, session: &Session) -> anyhow::Result<Value> {
+    pub(super) async fn generate_object(&self, session: &Session) -> anyhow::Result<Value> {
         match &self.kind {
-            ServiceKind::ClusterIp(named) => named.flags.object(session, &named.name).await,
-            ServiceKind::NodePort(named) => named.flags.object(session, &named.name).await,
-            ServiceKind::LoadBalancer(named) => named.flags.object(session, &named.name).await,
-            ServiceKind::ExternalName(named) => named.flags.object(session, &named.name).await,
+            ServiceKind::ClusterIp(named) => {
+                named.flags.generate_object(session, &named.name).await
+            }
+            ServiceKind::NodePort(named) => named.flags.generate_object(session, &named.name).await,
+            ServiceKind::LoadBalancer(named) => {
+                named.flags.generate_object(session, &named.name).await
+            }
+            ServiceKind::ExternalName(named) => {
+                named.flags.generate_object(session, &named.name).await
+            }
         }
     }
 }
 
 /// A Service for the pods with the label `app=NAME`.
-fn service(name: &str, kind: &str, tcp: &[String]) -> anyhow::Result<Value> {
+fn build_service(name: &str, service_type: &str, tcp_ports: &[String]) -> anyhow::Result<Value> {
     let labels = json!({"app": name});
-    let ports = tcp
+    let ports = tcp_ports
         .iter()
         .map(|text| {
             let (port, target) = text.split_once(':').unwrap_or((text, text));
@@ -68,7 +74,7 @@ fn service(name: &str, kind: &str, tcp: &[String]) -> anyhow::Result<Value> {
         .collect::<anyhow::Result<Vec<Value>>>()?;
     let mut service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "labels": labels},
-        "spec": {"type": kind, "selector": labels}
+        "spec": {"type": service_type, "selector": labels}
     });
     if !ports.is_empty() {
         service.put(&["spec", "ports"], ports);
@@ -77,7 +83,7 @@ fn service(name: &str, kind: &str, tcp: &[String]) -> anyhow::Result<Value> {
 }
 
 #[derive(Debug, Args)]
-struct ClusterIp {
+struct ClusterIpService {
     /// Port of the Service and of its pods, as PORT[:TARGET]
     #[arg(long, value_delimiter = ',')]
     tcp: Vec<String>,
@@ -86,12 +92,12 @@ struct ClusterIp {
     cluster_ip: Option<String>,
 }
 
-impl Generator for ClusterIp {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+impl Generator for ClusterIpService {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         if self.tcp.is_empty() && self.cluster_ip.as_deref() != Some("None") {
             bail!("at least one tcp port specifier must be provided, as --tcp=PORT[:TARGET]");
         }
-        let mut service = service(name, "ClusterIP", &self.tcp)?;
+        let mut service = build_service(name, "ClusterIP", &self.tcp)?;
         if let Some(address) = &self.cluster_ip {
             service.put(&["spec", "clusterIP"], address.clone());
         }
@@ -100,7 +106,7 @@ impl Generator for ClusterIp {
 }
 
 #[derive(Debug, Args)]
-struct NodePort {
+struct NodePortService {
     /// Port of the Service and of its pods, as PORT[:TARGET]
     #[arg(long, required = true, value_delimiter = ',')]
     tcp: Vec<String>,
@@ -109,9 +115,9 @@ struct NodePort {
     node_port: Option<u16>,
 }
 
-impl Generator for NodePort {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        let mut service = service(name, "NodePort", &self.tcp)?;
+impl Generator for NodePortService {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        let mut service = build_service(name, "NodePort", &self.tcp)?;
         if let Some(port) = self.node_port
             && let Some(first) = service.pointer_mut("/spec/ports/0")
         {
@@ -122,20 +128,20 @@ impl Generator for NodePort {
 }
 
 #[derive(Debug, Args)]
-struct LoadBalancer {
+struct LoadBalancerService {
     /// Port of the Service and of its pods, as PORT[:TARGET]
     #[arg(long, required = true, value_delimiter = ',')]
     tcp: Vec<String>,
 }
 
-impl Generator for LoadBalancer {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        service(name, "LoadBalancer", &self.tcp)
+impl Generator for LoadBalancerService {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        build_service(name, "LoadBalancer", &self.tcp)
     }
 }
 
 #[derive(Debug, Args)]
-struct ExternalName {
+struct ExternalNameService {
     /// The host
     #[arg(long, value_name = "HOST")]
     external_name: String,
@@ -144,9 +150,9 @@ struct ExternalName {
     tcp: Vec<String>,
 }
 
-impl Generator for ExternalName {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        let mut service = service(name, "ExternalName", &self.tcp)?;
+impl Generator for ExternalNameService {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        let mut service = build_service(name, "ExternalName", &self.tcp)?;
         service.put(&["spec", "externalName"], self.external_name.clone());
         Ok(service)
     }
@@ -169,7 +175,7 @@ pub(super) struct Ingress {
 }
 
 impl Generator for Ingress {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         if self.rule.is_empty() && self.default_backend.is_none() {
             bail!(
                 "not enough information provided: every ingress has to either specify a default-backend (which catches all traffic) or a list of rules (which catch specific paths)"
@@ -178,7 +184,7 @@ impl Generator for Ingress {
         let mut rules: Vec<Value> = Vec::new();
         let mut certificates: Vec<Value> = Vec::new();
         for text in &self.rule {
-            let wrong = || {
+            let invalid_rule_message = || {
                 format!(
                     "rule {text} is invalid and should be in format host/path=svcname:svcport[,tls[=secret]]"
                 )
@@ -187,20 +193,19 @@ impl Generator for Ingress {
                 Some((rule, tls)) => (rule, Some(tls)),
                 None => (text.as_str(), None),
             };
-            let (place, target) = rule.split_once('=').with_context(wrong)?;
-            let (host, path) = place.split_once('/').with_context(wrong)?;
-            let (path, kind) = match path.strip_suffix('*') {
+            let (host_and_path, target) =
+                rule.split_once('=').with_context(invalid_rule_message)?;
+            let (host, path) = host_and_path.split_once('/').with_context(invalid_rule_message)?;
+            let (path, path_type) = match path.strip_suffix('*') {
                 Some(path) => (path, "Prefix"),
                 None => (path, "Exact"),
             };
-            let path =
-                json!({"path": format!("/{path}"), "pathType": kind, "backend": backend(target)?});
-            let same = |rule: &&mut Value| rule["host"].as_str().unwrap_or_default() == host;
-            match rules
-                .iter_mut()
-                .find(same)
-                .and_then(|rule| rule.place(&["http", "paths"]).as_array_mut())
-            {
+            let path = json!({"path": format!("/{path}"), "pathType": path_type, "backend": parse_ingress_backend(target)?});
+            // Paths of the same host share one rule.
+            let has_same_host =
+                |rule: &&mut Value| rule["host"].as_str().unwrap_or_default() == host;
+            let existing_rule = rules.iter_mut().find(has_same_host);
+            match existing_rule.and_then(|rule| rule.place(&["http", "paths"]).as_array_mut()) {
                 Some(paths) => paths.push(path),
                 None => {
                     let mut rule = json!({"http": {"paths": [path]}});
@@ -218,7 +223,7 @@ impl Generator for Ingress {
                 match tls.split_once('=') {
                     Some(("tls", secret)) => entry.put(&["secretName"], secret),
                     None if tls == "tls" => {}
-                    _ => bail!(wrong()),
+                    _ => bail!(invalid_rule_message()),
                 }
                 if entry != json!({}) && !certificates.contains(&entry) {
                     certificates.push(entry);
@@ -227,14 +232,14 @@ impl Generator for Ingress {
         }
         let mut ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": name}, "spec": {}});
         if !self.annotation.is_empty() {
-            ingress.put(&["metadata", "annotations"], pairs(&self.annotation)?);
+            ingress.put(&["metadata", "annotations"], parse_unique_key_values(&self.annotation)?);
         }
         let spec = ingress.place(&["spec"]);
         if let Some(class) = &self.class {
             spec.put(&["ingressClassName"], class.clone());
         }
         if let Some(target) = &self.default_backend {
-            spec.put(&["defaultBackend"], backend(target)?);
+            spec.put(&["defaultBackend"], parse_ingress_backend(target)?);
         }
         for (field, list) in [("rules", rules), ("tls", certificates)] {
             if !list.is_empty() {
@@ -245,7 +250,7 @@ impl Generator for Ingress {
     }
 }
 
-fn backend(text: &str) -> anyhow::Result<Value> {
+fn parse_ingress_backend(text: &str) -> anyhow::Result<Value> {
     let (service, port) =
         text.split_once(':').with_context(|| format!("{text:?} is not SERVICE:PORT"))?;
     let port = match port.parse::<u16>() {

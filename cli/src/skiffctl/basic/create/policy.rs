@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use skiff_api::selector::{LabelSelector, Operator, Requirement};
 use skiff_api::untyped::Place as _;
 
-use super::{Generator, pairs};
+use super::{Generator, parse_unique_key_values};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::duration;
 use crate::skiffctl::shared::output::Format;
@@ -18,7 +18,7 @@ use crate::skiffctl::shared::output::Format;
 pub(super) struct Namespace {}
 
 impl Generator for Namespace {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         Ok(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}))
     }
 }
@@ -27,7 +27,7 @@ impl Generator for Namespace {
 pub(super) struct ServiceAccount {}
 
 impl Generator for ServiceAccount {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         Ok(json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}}))
     }
 }
@@ -57,10 +57,10 @@ pub(super) struct TokenArgs {
 }
 
 impl TokenArgs {
-    pub(super) async fn make(&self, session: &Session) -> anyhow::Result<()> {
+    pub(super) async fn request_and_print_token(&self, session: &Session) -> anyhow::Result<()> {
         let mut spec = json!({});
-        if let Some(life) = &self.duration {
-            let seconds = duration::seconds(life)?;
+        if let Some(lifetime) = &self.duration {
+            let seconds = duration::parse_seconds(lifetime)?;
             if seconds > 0 {
                 spec.put(&["expirationSeconds"], seconds);
             }
@@ -80,11 +80,11 @@ impl TokenArgs {
         let path = format!("{}/token", accounts.object_path(&session.namespace, &self.account));
         let request =
             json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec});
-        let answer = session.call(Method::POST, &path, Some(&request)).await?;
+        let response = session.request_json(Method::POST, &path, Some(&request)).await?;
         if let Some(output) = &self.output {
-            return Format::parse(output)?.print(vec![(accounts.clone(), answer)], true);
+            return Format::parse(output)?.print(vec![(accounts.clone(), response)], true);
         }
-        let token = answer["status"]["token"].as_str().context("the server returned no token")?;
+        let token = response["status"]["token"].as_str().context("the server returned no token")?;
         // In a file the line break would become part of the token.
         print!("{token}{}", if std::io::stdout().is_terminal() { "\n" } else { "" });
         Ok(())
@@ -102,8 +102,8 @@ pub(super) struct Quota {
 }
 
 impl Generator for Quota {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        let mut quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": name}, "spec": {"hard": pairs(&self.hard)?}});
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        let mut quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": name}, "spec": {"hard": parse_unique_key_values(&self.hard)?}});
         if !self.scopes.is_empty() {
             quota.put(&["spec", "scopes"], json!(self.scopes));
         }
@@ -125,7 +125,7 @@ pub(super) struct DisruptionBudget {
 }
 
 /// The object form of a label selector.
-fn selector(text: &str) -> anyhow::Result<Value> {
+fn parse_label_selector(text: &str) -> anyhow::Result<Value> {
     let mut selector = json!({});
     let mut expressions = Vec::new();
     for Requirement { key, operator } in LabelSelector::parse(text)?.requirements {
@@ -154,14 +154,14 @@ fn selector(text: &str) -> anyhow::Result<Value> {
 }
 
 impl Generator for DisruptionBudget {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        let selector = selector(&self.selector)?;
-        let number = |text: &String| {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        let selector = parse_label_selector(&self.selector)?;
+        let number_or_percentage = |text: &String| {
             text.parse::<u32>().map_or_else(|_| json!(text), |number| json!(number))
         };
         let (field, value) = match (&self.min_available, &self.max_unavailable) {
-            (Some(value), None) => ("minAvailable", number(value)),
-            (None, Some(value)) => ("maxUnavailable", number(value)),
+            (Some(value), None) => ("minAvailable", number_or_percentage(value)),
+            (None, Some(value)) => ("maxUnavailable", number_or_percentage(value)),
             _ => bail!("one of min-available or max-unavailable must be specified"),
         };
         Ok(json!({
@@ -188,7 +188,7 @@ pub(super) struct PriorityClass {
 }
 
 impl Generator for PriorityClass {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut class = json!({
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name},
             "value": self.value, "preemptionPolicy": self.preemption_policy

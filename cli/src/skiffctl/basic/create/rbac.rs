@@ -5,13 +5,14 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::{Generator, pairs};
+use super::{Generator, parse_unique_key_values};
 use crate::skiffctl::shared::connect::{Session, warn};
 
-const GROUP: &str = "rbac.authorization.k8s.io";
-const VERSION: &str = "rbac.authorization.k8s.io/v1";
-const UNSERVED: [&str; 5] = ["users", "groups", "uids", "userextras", "signers"];
-const VERBS: &str =
+const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
+const RBAC_API_VERSION: &str = "rbac.authorization.k8s.io/v1";
+const AUTHORIZATION_ONLY_RESOURCES: [&str; 5] =
+    ["users", "groups", "uids", "userextras", "signers"];
+const STANDARD_VERBS: &str =
     "* get list watch create update patch delete deletecollection proxy use bind escalate";
 const SPECIAL_VERBS: [&str; 4] = ["impersonate", "approve", "sign", "attest"];
 
@@ -29,7 +30,7 @@ pub(super) struct Role {
 }
 
 /// Rules for the resources, one for each API group.
-async fn rules(
+async fn build_policy_rules(
     session: &Session,
     verbs: &[String],
     resources: &[String],
@@ -37,26 +38,26 @@ async fn rules(
 ) -> anyhow::Result<Vec<Value>> {
     let kinds = session.kinds().await?;
     for verb in verbs {
-        if !VERBS.split(' ').chain(SPECIAL_VERBS).any(|known| known == verb) {
+        if !STANDARD_VERBS.split(' ').chain(SPECIAL_VERBS).any(|known| known == verb) {
             warn(&format!("'{verb}' is not a standard resource verb"));
         }
     }
     let mut groups: Vec<(String, Vec<String>)> = Vec::new();
     for word in resources {
-        let (resource, below) = word.split_once('/').unwrap_or((word, ""));
+        let (resource, subresource) = word.split_once('/').unwrap_or((word, ""));
         let (name, group) = resource.split_once('.').unwrap_or((resource, ""));
-        // These exist for authorization only.
-        let (group, mut plural) = if name == "*"
-            || (UNSERVED.contains(&name)
-                && verbs.iter().all(|verb| SPECIAL_VERBS.contains(&verb.as_str())))
-        {
+        // Resources such as `users` exist only in authorization rules. The server does not list
+        // them, so they cannot be looked up. The same is true for the wildcard `*`.
+        let is_authorization_only = AUTHORIZATION_ONLY_RESOURCES.contains(&name)
+            && verbs.iter().all(|verb| SPECIAL_VERBS.contains(&verb.as_str()));
+        let (group, mut plural) = if name == "*" || is_authorization_only {
             (group.to_owned(), name.to_owned())
         } else {
             let kind = kinds.find(resource)?;
             (kind.group.clone(), kind.plural.clone())
         };
-        if !below.is_empty() {
-            plural = format!("{plural}/{below}");
+        if !subresource.is_empty() {
+            plural = format!("{plural}/{subresource}");
         }
         match groups.iter_mut().find(|(known, _)| *known == group) {
             Some((_, resources)) => resources.push(plural),
@@ -75,10 +76,11 @@ async fn rules(
 }
 
 impl Generator for Role {
-    async fn object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
-        let rules = rules(session, &self.verb, &self.resource, &self.resource_name).await?;
+    async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
+        let rules =
+            build_policy_rules(session, &self.verb, &self.resource, &self.resource_name).await?;
         Ok(
-            json!({"apiVersion": VERSION, "kind": "Role", "metadata": {"name": name}, "rules": rules}),
+            json!({"apiVersion": RBAC_API_VERSION, "kind": "Role", "metadata": {"name": name}, "rules": rules}),
         )
     }
 }
@@ -103,14 +105,13 @@ pub(super) struct ClusterRole {
 }
 
 impl Generator for ClusterRole {
-    async fn object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
-        let mut role =
-            json!({"apiVersion": VERSION, "kind": "ClusterRole", "metadata": {"name": name}});
+    async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
+        let mut role = json!({"apiVersion": RBAC_API_VERSION, "kind": "ClusterRole", "metadata": {"name": name}});
         if !self.resource_name.is_empty() && self.resource.is_empty() {
             bail!("--resource-name needs --resource");
         }
         if !self.aggregation_rule.is_empty() {
-            let labels: Map<String, Value> = pairs(&self.aggregation_rule)?;
+            let labels: Map<String, Value> = parse_unique_key_values(&self.aggregation_rule)?;
             role.put(
                 &["aggregationRule"],
                 json!({"clusterRoleSelectors": [{"matchLabels": labels}]}),
@@ -123,21 +124,23 @@ impl Generator for ClusterRole {
                 "at least one --verb, and one --resource or --non-resource-url, must be specified"
             );
         }
-        let mut all = Vec::new();
+        let mut role_rules = Vec::new();
         if !self.resource.is_empty() {
-            all = rules(session, &self.verb, &self.resource, &self.resource_name).await?;
+            role_rules =
+                build_policy_rules(session, &self.verb, &self.resource, &self.resource_name)
+                    .await?;
         }
         if !self.url.is_empty() {
-            all.push(json!({"nonResourceURLs": self.url, "verbs": self.verb}));
+            role_rules.push(json!({"nonResourceURLs": self.url, "verbs": self.verb}));
         }
-        role.put(&["rules"], all);
+        role.put(&["rules"], role_rules);
         Ok(role)
     }
 }
 
 /// Subjects that get a role.
 #[derive(Debug, Args)]
-struct Subjects {
+struct SubjectFlags {
     /// Users that get the role; --user is the same
     #[arg(long, value_name = "USER")]
     subject_user: Vec<String>,
@@ -150,7 +153,7 @@ struct Subjects {
 }
 
 /// Formats users, groups and accounts as subjects of a binding.
-pub(crate) fn subjects(
+pub(crate) fn build_subjects(
     users: &[String],
     groups: &[String],
     accounts: &[String],
@@ -159,9 +162,10 @@ pub(crate) fn subjects(
     for (kind, values) in [("User", users), ("Group", groups)] {
         for value in values {
             // The commas of a distinguished name, such as `cn=ops,ou=staff`, are part of it.
-            let names = value.split(|one: char| one == ',' && !value.contains('='));
-            subjects
-                .extend(names.map(|name| json!({"kind": kind, "name": name, "apiGroup": GROUP})));
+            let names = value.split(|character: char| character == ',' && !value.contains('='));
+            subjects.extend(
+                names.map(|name| json!({"kind": kind, "name": name, "apiGroup": RBAC_GROUP})),
+            );
         }
     }
     for account in accounts {
@@ -176,17 +180,17 @@ pub(crate) fn subjects(
     Ok(subjects)
 }
 
-fn binding(
+fn build_binding(
     kind: &str,
     name: &str,
     role: (&str, &str),
-    subjects_of: &Subjects,
+    subject_flags: &SubjectFlags,
 ) -> anyhow::Result<Value> {
     let (role_kind, role_name) = role;
     Ok(json!({
-        "apiVersion": VERSION, "kind": kind, "metadata": {"name": name},
-        "roleRef": {"apiGroup": GROUP, "kind": role_kind, "name": role_name},
-        "subjects": subjects(&subjects_of.subject_user, &subjects_of.group, &subjects_of.account)?
+        "apiVersion": RBAC_API_VERSION, "kind": kind, "metadata": {"name": name},
+        "roleRef": {"apiGroup": RBAC_GROUP, "kind": role_kind, "name": role_name},
+        "subjects": build_subjects(&subject_flags.subject_user, &subject_flags.group, &subject_flags.account)?
     }))
 }
 
@@ -199,17 +203,17 @@ pub(super) struct RoleBinding {
     #[arg(long, value_name = "NAME")]
     role: Option<String>,
     #[command(flatten)]
-    subjects: Subjects,
+    subjects: SubjectFlags,
 }
 
 impl Generator for RoleBinding {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let role = match (&self.cluster_role, &self.role) {
             (Some(role), None) => ("ClusterRole", role.as_str()),
             (None, Some(role)) => ("Role", role.as_str()),
             _ => bail!("exactly one of clusterrole or role must be specified"),
         };
-        binding("RoleBinding", name, role, &self.subjects)
+        build_binding("RoleBinding", name, role, &self.subjects)
     }
 }
 
@@ -219,11 +223,16 @@ pub(super) struct ClusterRoleBinding {
     #[arg(long = "clusterrole", value_name = "NAME")]
     cluster_role: String,
     #[command(flatten)]
-    subjects: Subjects,
+    subjects: SubjectFlags,
 }
 
 impl Generator for ClusterRoleBinding {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        binding("ClusterRoleBinding", name, ("ClusterRole", &self.cluster_role), &self.subjects)
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        build_binding(
+            "ClusterRoleBinding",
+            name,
+            ("ClusterRole", &self.cluster_role),
+            &self.subjects,
+        )
     }
 }

@@ -25,17 +25,17 @@ pub(super) struct Deployment {
 }
 
 impl Generator for Deployment {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         if self.image.len() > 1 && !self.command.is_empty() {
             bail!("cannot specify multiple --image options and command");
         }
         let mut containers: Vec<Value> = Vec::new();
         for image in &self.image {
-            let mut name = container_name(image);
+            let mut name = container_name_from_image(image);
             if containers.iter().any(|container| container["name"] == *name) {
                 name = format!("{name}-{}", containers.len() + 1);
             }
-            containers.push(container(&name, image, &self.command));
+            containers.push(build_container(&name, image, &self.command));
         }
         if let Some(port) = self.port {
             containers[0].put(&["ports"], json!([{"containerPort": port}]));
@@ -53,14 +53,14 @@ impl Generator for Deployment {
 }
 
 /// Name of an image without registry, tag and digest.
-fn container_name(image: &str) -> String {
+fn container_name_from_image(image: &str) -> String {
     let name = image.rsplit('/').next().unwrap_or(image);
     let name = name.split([':', '@']).next().unwrap_or(name).to_lowercase();
     let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     name.trim_matches('-').to_owned()
 }
 
-fn container(name: &str, image: &str, command: &[String]) -> Value {
+fn build_container(name: &str, image: &str, command: &[String]) -> Value {
     let mut container = json!({"name": name, "image": image});
     if !command.is_empty() {
         container.put(&["command"], json!(command));
@@ -82,20 +82,24 @@ pub(super) struct Job {
 }
 
 impl Generator for Job {
-    async fn object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
+    async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
         if let Some(from) = &self.from {
-            return job_of_cron_job(session, from, name).await;
+            return build_job_from_cron_job(session, from, name).await;
         }
         let image = self.image.as_deref().context("either --image or --from must be specified")?;
         Ok(json!({
             "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name},
             "spec": {"template": {"spec": {
-                "restartPolicy": "Never", "containers": [container(name, image, &self.command)]}}}
+                "restartPolicy": "Never", "containers": [build_container(name, image, &self.command)]}}}
         }))
     }
 }
 
-async fn job_of_cron_job(session: &Session, from: &str, name: &str) -> anyhow::Result<Value> {
+async fn build_job_from_cron_job(
+    session: &Session,
+    from: &str,
+    name: &str,
+) -> anyhow::Result<Value> {
     let (kind, source) = from.split_once('/').context("--from must be cronjob/NAME")?;
     let kind = session.kinds().await?.find(kind)?;
     if kind.kind != "CronJob" {
@@ -140,8 +144,8 @@ pub(super) struct CronJob {
 }
 
 impl Generator for CronJob {
-    async fn object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
-        let spec = json!({"restartPolicy": self.restart, "containers": [container(name, &self.image, &self.command)]});
+    async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
+        let spec = json!({"restartPolicy": self.restart, "containers": [build_container(name, &self.image, &self.command)]});
         Ok(json!({
             "apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": name},
             "spec": {"schedule": self.schedule,

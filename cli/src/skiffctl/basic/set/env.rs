@@ -5,16 +5,16 @@ use clap::Args;
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, text};
 
-use super::{Common, change, containers, pod_spec};
+use super::{CommonSetArgs, edit_and_update_objects, matching_containers, pod_spec_mut};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::target;
-use crate::skiffctl::shared::write::unset;
+use crate::skiffctl::shared::write::remove_field;
 
 /// `set env`.
 #[derive(Debug, Args)]
 pub(super) struct EnvArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonSetArgs,
     /// Only containers with this name; `*` stands for anything
     #[arg(short, long, default_value = "*")]
     containers: String,
@@ -40,7 +40,7 @@ pub(super) struct EnvArgs {
 
 /// Variables to set and to remove.
 #[derive(Debug, Default, PartialEq)]
-struct Changes {
+struct EnvChanges {
     set: Vec<Value>,
     removed: Vec<String>,
 }
@@ -49,39 +49,41 @@ pub(super) async fn run(session: &Session, args: EnvArgs) -> anyhow::Result<()> 
     let is_change = |word: &String| word.contains('=') || word.ends_with('-');
     let (words, targets): (Vec<String>, Vec<String>) =
         args.common.words.iter().cloned().partition(is_change);
-    let mut changes = parse(&words, &args.env)?;
+    let mut changes = parse_env_changes(&words, &args.env)?;
     if let Some(from) = &args.from {
-        changes.set.extend(references(session, &args, from).await?);
+        changes.set.extend(variables_from_object_keys(session, &args, from).await?);
     }
     if args.list {
-        return list(session, &args, &targets, &changes).await;
+        return print_variables(session, &args, &targets, &changes).await;
     }
-    if changes == Changes::default() {
+    if changes == EnvChanges::default() {
         bail!("at least one environment variable must be provided");
     }
-    change(session, &args.common, &targets, "env updated", |object| {
-        edit(object, &args.containers, &changes, args.overwrite)
+    edit_and_update_objects(session, &args.common, &targets, "env updated", |object| {
+        apply_env_changes(object, &args.containers, &changes, args.overwrite)
     })
     .await
 }
 
 /// Prints the variables as the changes would leave them.
-async fn list(
+async fn print_variables(
     session: &Session,
     args: &EnvArgs,
     targets: &[String],
-    changes: &Changes,
+    changes: &EnvChanges,
 ) -> anyhow::Result<()> {
     if args.common.write.output.is_some() {
         bail!("--list and --output cannot go together; leave one out");
     }
-    for mut found in target::find(session, targets, &args.common.select, args.common.local).await? {
-        if *changes != Changes::default() {
-            edit(&mut found.object, &args.containers, changes, args.overwrite)?;
+    for mut found in
+        target::find_objects(session, targets, &args.common.select, args.common.local).await?
+    {
+        if *changes != EnvChanges::default() {
+            apply_env_changes(&mut found.object, &args.containers, changes, args.overwrite)?;
         }
         let kind = found.kind.kind.clone();
         let name = found.name().to_owned();
-        for container in containers(pod_spec(&mut found.object)?, &args.containers) {
+        for container in matching_containers(pod_spec_mut(&mut found.object)?, &args.containers) {
             println!("# {kind} {name}, container {}", text(&container["name"]));
             for variable in container["env"].as_array().into_iter().flatten() {
                 let name = text(&variable["name"]);
@@ -95,16 +97,20 @@ async fn list(
     Ok(())
 }
 
-fn parse(words: &[String], more: &[String]) -> anyhow::Result<Changes> {
-    let mut changes = Changes::default();
-    let mut read = String::new();
-    if more.iter().chain(words).any(|word| word == "-") {
-        read = crate::skiffctl::shared::manifest::read("-".as_ref())?;
+fn parse_env_changes(words: &[String], env_flags: &[String]) -> anyhow::Result<EnvChanges> {
+    let mut changes = EnvChanges::default();
+    // The argument `-` means that standard input contains more changes, one on each line.
+    let mut stdin_text = String::new();
+    if env_flags.iter().chain(words).any(|word| word == "-") {
+        stdin_text = crate::skiffctl::shared::manifest::read("-".as_ref())?;
     }
-    let all = words.iter().chain(more).map(String::as_str).filter(|word| *word != "-");
-    for word in all.chain(
-        read.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')),
-    ) {
+    let from_arguments =
+        words.iter().chain(env_flags).map(String::as_str).filter(|word| *word != "-");
+    let from_stdin = stdin_text
+        .lines()
+        .map(str::trim_start)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    for word in from_arguments.chain(from_stdin) {
         match (word.split_once('='), word.strip_suffix('-')) {
             (Some((name, value)), _) if !name.is_empty() => {
                 changes.set.push(json!({"name": name, "value": value}));
@@ -121,7 +127,11 @@ fn parse(words: &[String], more: &[String]) -> anyhow::Result<Changes> {
 }
 
 /// Variables that refer to the keys of a ConfigMap or Secret.
-async fn references(session: &Session, args: &EnvArgs, from: &str) -> anyhow::Result<Vec<Value>> {
+async fn variables_from_object_keys(
+    session: &Session,
+    args: &EnvArgs,
+    from: &str,
+) -> anyhow::Result<Vec<Value>> {
     let (kind, name) = from.split_once('/').context("--from must be TYPE/NAME")?;
     let kind = session.kinds().await?.find(kind)?;
     let reference = match kind.kind.as_str() {
@@ -133,38 +143,39 @@ async fn references(session: &Session, args: &EnvArgs, from: &str) -> anyhow::Re
     let keys = object["data"].as_object().into_iter().flatten().map(|(key, _)| key);
     let wanted = keys.filter(|key| args.keys.is_empty() || args.keys.contains(key));
     let variable = |key: &String| {
-        let plain = key.to_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-        let name_of = format!("{}{plain}", args.prefix.as_deref().unwrap_or_default());
-        json!({"name": name_of, "valueFrom": {reference: {"name": name, "key": key}}})
+        let normalized_key = key.to_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        let variable_name =
+            format!("{}{normalized_key}", args.prefix.as_deref().unwrap_or_default());
+        json!({"name": variable_name, "valueFrom": {reference: {"name": name, "key": key}}})
     };
     Ok(wanted.map(variable).collect())
 }
 
-fn edit(
+fn apply_env_changes(
     object: &mut Value,
     pattern: &str,
-    changes: &Changes,
+    changes: &EnvChanges,
     overwrite: bool,
 ) -> anyhow::Result<()> {
     let mut found = false;
-    for container in containers(pod_spec(object)?, pattern) {
+    for container in matching_containers(pod_spec_mut(object)?, pattern) {
         found = true;
         let mut variables = container["env"].as_array().cloned().unwrap_or_default();
-        for wanted in &changes.set {
-            if variables.iter().all(|variable| variable["name"] != wanted["name"]) {
-                variables.push(wanted.clone());
+        for desired in &changes.set {
+            if variables.iter().all(|variable| variable["name"] != desired["name"]) {
+                variables.push(desired.clone());
             }
             // A name may occur twice, and then the last one counts.
-            for existing in variables.iter_mut().filter(|known| known["name"] == wanted["name"]) {
-                if !overwrite && existing != wanted {
+            for existing in variables.iter_mut().filter(|known| known["name"] == desired["name"]) {
+                if !overwrite && existing != desired {
                     bail!("{} already has a value, and --overwrite is false", existing["name"]);
                 }
-                *existing = wanted.clone();
+                *existing = desired.clone();
             }
         }
         variables.retain(|variable| !changes.removed.iter().any(|name| variable["name"] == **name));
         if variables.is_empty() {
-            unset(container, "env");
+            remove_field(container, "env");
         } else {
             container.put(&["env"], variables);
         }
@@ -199,13 +210,14 @@ mod tests {
         ];
         for (pattern, word, overwrite, expected) in cases {
             let mut object = pod.clone();
-            let changes = parse(&[word.to_owned()], &[]).unwrap();
-            let edited = edit(&mut object, pattern, &changes, overwrite).ok().map(|()| {
-                let env = |place: usize| object["spec"]["containers"][place]["env"].clone();
-                (env(0), env(1))
-            });
+            let changes = parse_env_changes(&[word.to_owned()], &[]).unwrap();
+            let edited =
+                apply_env_changes(&mut object, pattern, &changes, overwrite).ok().map(|()| {
+                    let env = |index: usize| object["spec"]["containers"][index]["env"].clone();
+                    (env(0), env(1))
+                });
             assert_eq!(edited, expected, "{pattern} {word}");
         }
-        assert!(parse(&["=x".into()], &[]).is_err());
+        assert!(parse_env_changes(&["=x".into()], &[]).is_err());
     }
 }

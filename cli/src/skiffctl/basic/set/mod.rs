@@ -14,36 +14,36 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
-use crate::skiffctl::shared::write::{Report, unset, update};
+use crate::skiffctl::shared::write::{ResultPrinter, remove_field, update};
 
 /// `set`.
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
     #[command(subcommand)]
-    part: Part,
+    part: SetSubcommand,
 }
 
 /// The parts that `set` changes.
 #[derive(Debug, Subcommand)]
-enum Part {
+enum SetSubcommand {
     /// Set images: TYPE/NAME CONTAINER=IMAGE…; `*` means every container
-    Image(Common),
+    Image(CommonSetArgs),
     /// Set and remove variables: TYPE/NAME NAME=VALUE… NAME-…
     Env(env::EnvArgs),
     /// Set requests and limits
     Resources(resources::ResourcesArgs),
     /// Set the pods of a service: TYPE/NAME KEY=VALUE,…
-    Selector(Common),
+    Selector(CommonSetArgs),
     /// Set the identity of the pods: TYPE/NAME ACCOUNT
     #[command(name = "serviceaccount", visible_alias = "sa")]
-    ServiceAccount(Common),
+    ServiceAccount(CommonSetArgs),
     /// Add users to a role's binding
     Subject(simple::SubjectArgs),
 }
 
 /// Flags of all parts.
 #[derive(Debug, Args)]
-struct Common {
+struct CommonSetArgs {
     /// TYPE NAME or TYPE/NAME, then any changes that are not flags
     words: Vec<String>,
     #[command(flatten)]
@@ -57,62 +57,63 @@ struct Common {
 
 pub(crate) async fn run(session: &Session, args: SetArgs) -> anyhow::Result<()> {
     match args.part {
-        Part::Image(common) => {
-            let (targets, images) = split(&common.words);
-            let images = simple::images(&images)?;
-            change(session, &common, &targets, "image updated", |object| {
+        SetSubcommand::Image(common) => {
+            let (targets, images) = split_targets_and_assignments(&common.words);
+            let images = simple::parse_image_assignments(&images)?;
+            edit_and_update_objects(session, &common, &targets, "image updated", |object| {
                 simple::set_images(object, &images)
             })
             .await
         }
-        Part::Env(args) => env::run(session, args).await,
-        Part::Resources(args) => resources::run(session, args).await,
-        Part::Selector(common) => {
-            let (targets, terms) = split(&common.words);
-            let labels = simple::labels(&terms)?;
-            change(session, &common, &targets, "selector updated", |object| {
+        SetSubcommand::Env(args) => env::run(session, args).await,
+        SetSubcommand::Resources(args) => resources::run(session, args).await,
+        SetSubcommand::Selector(common) => {
+            let (targets, terms) = split_targets_and_assignments(&common.words);
+            let labels = simple::parse_selector_labels(&terms)?;
+            edit_and_update_objects(session, &common, &targets, "selector updated", |object| {
                 simple::set_selector(object, &labels)
             })
             .await
         }
-        Part::ServiceAccount(common) => {
+        SetSubcommand::ServiceAccount(common) => {
             let words = common.words.split_last().filter(|(account, _)| !account.is_empty());
             let Some((account, targets)) = words else {
                 bail!("name the objects, then the service account");
             };
-            change(session, &common, targets, "serviceaccount updated", |object| {
-                pod_spec(object)?.put(&["serviceAccountName"], account.clone());
+            edit_and_update_objects(session, &common, targets, "serviceaccount updated", |object| {
+                pod_spec_mut(object)?.put(&["serviceAccountName"], account.clone());
                 // The older name of the field would win.
-                unset(pod_spec(object)?, "serviceAccount");
+                remove_field(pod_spec_mut(object)?, "serviceAccount");
                 Ok(())
             })
             .await
         }
-        Part::Subject(args) => simple::run(session, args).await,
+        SetSubcommand::Subject(args) => simple::run(session, args).await,
     }
 }
 
 /// Separates the objects from words with `=`.
-fn split(words: &[String]) -> (Vec<String>, Vec<String>) {
+fn split_targets_and_assignments(words: &[String]) -> (Vec<String>, Vec<String>) {
     words.iter().cloned().partition(|word| !word.contains('='))
 }
 
 /// Changes each object with `edit`, and reports those that differ.
-async fn change(
+async fn edit_and_update_objects(
     session: &Session,
-    common: &Common,
+    common: &CommonSetArgs,
     targets: &[String],
-    done: &str,
+    outcome: &str,
     edit: impl Fn(&mut Value) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let report = Report::new(&common.write)?;
+    let report = ResultPrinter::new(&common.write)?;
     let mut failures = Failures::default();
-    for found in target::find(session, targets, &common.select, common.local).await? {
+    for found in target::find_objects(session, targets, &common.select, common.local).await? {
         let mut after = found.object.clone();
         if let Err(error) = edit(&mut after) {
-            let is_partial = error.is::<simple::MissingContainers>() && after != found.object;
-            failures.add(error.context(found.shown()));
-            if !is_partial {
+            let is_partly_changed =
+                error.is::<simple::MissingContainers>() && after != found.object;
+            failures.add(error.context(found.type_and_name()));
+            if !is_partly_changed {
                 continue;
             }
         }
@@ -125,15 +126,15 @@ async fn change(
             update(session, &common.write, "set", &found, &after).await
         };
         match sent {
-            Ok(object) => report.show(&found.kind, object, done)?,
+            Ok(object) => report.print_result(&found.kind, object, outcome)?,
             Err(error) => failures.add(error),
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// The pod spec of a pod, a workload, or a CronJob.
-fn pod_spec(object: &mut Value) -> anyhow::Result<&mut Value> {
+fn pod_spec_mut(object: &mut Value) -> anyhow::Result<&mut Value> {
     let paths = ["/spec/jobTemplate/spec/template/spec", "/spec/template/spec", "/spec"];
     let path = paths
         .into_iter()
@@ -143,23 +144,31 @@ fn pod_spec(object: &mut Value) -> anyhow::Result<&mut Value> {
 }
 
 /// Tests a name against a pattern in which each `*` stands for anything.
-fn matches(pattern: &str, name: &str) -> bool {
-    let Some((start, rest)) = pattern.split_once('*') else { return name == pattern };
-    let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
+fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
+    let Some((start, after_first_star)) = pattern.split_once('*') else { return name == pattern };
+    let (middle, end) = after_first_star.rsplit_once('*').unwrap_or(("", after_first_star));
     let Some(inner) = name.strip_prefix(start).and_then(|name| name.strip_suffix(end)) else {
         return false;
     };
-    middle.split('*').try_fold(inner, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+    // The parts between the stars must occur in this order.
+    let mut unmatched = inner;
+    for part in middle.split('*') {
+        let Some((_, after_part)) = unmatched.split_once(part) else { return false };
+        unmatched = after_part;
+    }
+    true
 }
 
 /// Containers whose name [`matches()`] the pattern.
-fn containers<'a>(spec: &'a mut Value, pattern: &'a str) -> impl Iterator<Item = &'a mut Value> {
+fn matching_containers<'a>(
+    spec: &'a mut Value,
+    pattern: &'a str,
+) -> impl Iterator<Item = &'a mut Value> {
     let fields = spec.as_object_mut().into_iter().flatten();
     let lists = fields.filter(|(key, _)| *key == "containers" || *key == "initContainers");
-    lists
-        .filter_map(|(_, list)| list.as_array_mut())
-        .flatten()
-        .filter(move |container| container["name"].as_str().is_some_and(|it| matches(pattern, it)))
+    lists.filter_map(|(_, list)| list.as_array_mut()).flatten().filter(move |container| {
+        container["name"].as_str().is_some_and(|name| matches_wildcard_pattern(pattern, name))
+    })
 }
 
 #[cfg(test)]
@@ -167,10 +176,10 @@ mod tests {
     #[test]
     fn each_star_stands_for_anything() {
         for pattern in ["my-db-1", "*", "my*", "*1", "my*1", "*db*", "m*-*-*", "**my-db-1**"] {
-            assert!(super::matches(pattern, "my-db-1"), "{pattern}");
+            assert!(super::matches_wildcard_pattern(pattern, "my-db-1"), "{pattern}");
         }
         for pattern in ["", "db", "*db", "db*", "*db*my*", "my-db*db-1", "*-*-*-*"] {
-            assert!(!super::matches(pattern, "my-db-1"), "{pattern}");
+            assert!(!super::matches_wildcard_pattern(pattern, "my-db-1"), "{pattern}");
         }
     }
 }

@@ -5,14 +5,14 @@ use clap::Args;
 use serde_json::Value;
 use skiff_api::untyped::Place as _;
 
-use super::{Common, change, containers, pod_spec};
+use super::{CommonSetArgs, edit_and_update_objects, matching_containers, pod_spec_mut};
 use crate::skiffctl::shared::connect::Session;
 
 /// `set resources`.
 #[derive(Debug, Args)]
 pub(super) struct ResourcesArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonSetArgs,
     /// Only containers with this name; `*` stands for anything
     #[arg(short, long, default_value = "*")]
     containers: String,
@@ -30,21 +30,30 @@ pub(super) async fn run(session: &Session, args: ResourcesArgs) -> anyhow::Resul
             "you must specify an update to requests or limits (in the form of --requests/--limits)"
         );
     }
-    let lists = [("requests", parse(&args.requests)?), ("limits", parse(&args.limits)?)];
-    change(session, &args.common, &args.common.words, "resource requirements updated", |object| {
-        let mut found = false;
-        for container in containers(pod_spec(object)?, &args.containers) {
-            found = true;
-            for (list, amounts) in &lists {
-                edit(container, list, amounts);
+    let lists = [
+        ("requests", parse_resource_amounts(&args.requests)?),
+        ("limits", parse_resource_amounts(&args.limits)?),
+    ];
+    edit_and_update_objects(
+        session,
+        &args.common,
+        &args.common.words,
+        "resource requirements updated",
+        |object| {
+            let mut found = false;
+            for container in matching_containers(pod_spec_mut(object)?, &args.containers) {
+                found = true;
+                for (list, amounts) in &lists {
+                    set_resource_amounts(container, list, amounts);
+                }
             }
-        }
-        if found { Ok(()) } else { bail!("no container matches {:?}", args.containers) }
-    })
+            if found { Ok(()) } else { bail!("no container matches {:?}", args.containers) }
+        },
+    )
     .await
 }
 
-fn parse(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
+fn parse_resource_amounts(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     let pair = |word: &String| {
         let (resource, amount) =
             word.split_once('=').with_context(|| format!("{word:?} is not RESOURCE=AMOUNT"))?;
@@ -55,7 +64,7 @@ fn parse(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     words.iter().map(pair).collect()
 }
 
-fn edit(container: &mut Value, list: &str, amounts: &[(String, String)]) {
+fn set_resource_amounts(container: &mut Value, list: &str, amounts: &[(String, String)]) {
     for (resource, amount) in amounts {
         if amount == "0" {
             let list = container.pointer_mut(&format!("/resources/{list}"));

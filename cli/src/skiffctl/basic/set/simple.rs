@@ -5,8 +5,8 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::super::create::subjects;
-use super::{Common, change, containers, pod_spec};
+use super::super::create::build_subjects;
+use super::{CommonSetArgs, edit_and_update_objects, matching_containers, pod_spec_mut};
 use crate::skiffctl::shared::connect::Session;
 
 /// Containers that a workload lacks. Its other containers still get their images.
@@ -15,7 +15,7 @@ use crate::skiffctl::shared::connect::Session;
 pub(super) struct MissingContainers(Vec<String>);
 
 /// Parses `CONTAINER=IMAGE` words.
-pub(super) fn images(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
+pub(super) fn parse_image_assignments(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     if words.is_empty() {
         bail!("say which image, as CONTAINER=IMAGE");
     }
@@ -30,11 +30,11 @@ pub(super) fn images(words: &[String]) -> anyhow::Result<Vec<(String, String)>> 
 }
 
 pub(super) fn set_images(object: &mut Value, images: &[(String, String)]) -> anyhow::Result<()> {
-    let spec = pod_spec(object)?;
+    let spec = pod_spec_mut(object)?;
     let mut missing = Vec::new();
     for (container, image) in images {
         let mut found = false;
-        for existing in containers(spec, container) {
+        for existing in matching_containers(spec, container) {
             existing.put(&["image"], image.clone());
             found = true;
         }
@@ -49,7 +49,7 @@ pub(super) fn set_images(object: &mut Value, images: &[(String, String)]) -> any
 }
 
 /// Parses `key=value,…`.
-pub(super) fn labels(words: &[String]) -> anyhow::Result<Map<String, Value>> {
+pub(super) fn parse_selector_labels(words: &[String]) -> anyhow::Result<Map<String, Value>> {
     let mut labels = Map::new();
     for term in words.iter().flat_map(|word| word.split(',')) {
         let (key, value) = term
@@ -76,7 +76,7 @@ pub(super) fn set_selector(object: &mut Value, labels: &Map<String, Value>) -> a
 #[derive(Debug, Args)]
 pub(super) struct SubjectArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonSetArgs,
     /// Users to add; --user is the same
     #[arg(long, value_name = "USER")]
     subject_user: Vec<String>,
@@ -89,13 +89,17 @@ pub(super) struct SubjectArgs {
 }
 
 pub(super) async fn run(session: &Session, args: SubjectArgs) -> anyhow::Result<()> {
-    let added = subjects(&args.subject_user, &args.group, &args.account)?;
+    let added = build_subjects(&args.subject_user, &args.group, &args.account)?;
     if added.is_empty() {
         bail!("you must specify at least one value of user, group or serviceaccount");
     }
-    change(session, &args.common, &args.common.words, "subjects updated", |object| {
-        add_subjects(object, &added)
-    })
+    edit_and_update_objects(
+        session,
+        &args.common,
+        &args.common.words,
+        "subjects updated",
+        |object| add_subjects(object, &added),
+    )
     .await
 }
 
@@ -105,10 +109,10 @@ fn add_subjects(object: &mut Value, added: &[Value]) -> anyhow::Result<()> {
     }
     let mut subjects = object["subjects"].as_array().cloned().unwrap_or_default();
     for subject in added {
-        let same = |known: &Value| {
+        let is_same_subject = |known: &Value| {
             ["kind", "name", "namespace"].iter().all(|field| known[*field] == subject[*field])
         };
-        if !subjects.iter().any(same) {
+        if !subjects.iter().any(is_same_subject) {
             subjects.push(subject.clone());
         }
     }
@@ -126,10 +130,13 @@ mod tests {
         let set = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
             let mut object = json!({"spec": {"template": pod}});
-            let set = images(&words).and_then(|images| set_images(&mut object, &images));
+            let set =
+                parse_image_assignments(&words).and_then(|images| set_images(&mut object, &images));
             let images = |list: &str| {
                 let list = object["spec"]["template"]["spec"][list].as_array().unwrap().clone();
-                list.iter().map(|one| one["image"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+                list.iter()
+                    .map(|container| container["image"].as_str().unwrap().to_owned())
+                    .collect::<Vec<_>>()
             };
             set.map(|()| [images("containers"), images("initContainers")].concat().join(" "))
                 .map_err(|error| error.to_string())
@@ -147,7 +154,7 @@ mod tests {
 
     #[test]
     fn subjects_are_added_once() {
-        let added = subjects(&["jane".into()], &[], &["ns:sa".into()]).unwrap();
+        let added = build_subjects(&["jane".into()], &[], &["ns:sa".into()]).unwrap();
         let mut binding = json!({"roleRef": {}, "subjects": [{"kind": "User", "name": "jane"}]});
         add_subjects(&mut binding, &added).unwrap();
         assert_eq!(binding["subjects"].as_array().unwrap().len(), 2);

@@ -7,28 +7,30 @@ use anyhow::{Context, bail};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::Workload;
+use super::WorkloadKind;
 use crate::skiffctl::advanced::apply::LAST_APPLIED;
 use crate::skiffctl::args::{DryRun, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::tabs;
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{JSON_PATCH, Report, STRATEGIC, query, unset};
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{
+    JSON_PATCH, ResultPrinter, STRATEGIC_MERGE_PATCH, field_manager_query, remove_field,
+};
 use crate::skiffctl::troubleshooting::describe;
 
 /// Annotation with the revision, on deployments and replica sets.
-const REVISION: &str = "deployment.kubernetes.io/revision";
+const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 /// Annotation with the reason for a revision.
-const CAUSE: &str = "kubernetes.io/change-cause";
+const CHANGE_CAUSE_ANNOTATION: &str = "kubernetes.io/change-cause";
 /// Label that distinguishes replica sets. It is not part of the user's
 /// template.
 const TEMPLATE_HASH: &str = "pod-template-hash";
 
 /// Annotations that controllers and `apply` maintain. A rollback leaves them alone.
-const MAINTAINED: [&str; 6] = [
+const MAINTAINED_ANNOTATIONS: [&str; 6] = [
     LAST_APPLIED,
-    REVISION,
+    REVISION_ANNOTATION,
     "deployment.kubernetes.io/revision-history",
     "deployment.kubernetes.io/desired-replicas",
     "deployment.kubernetes.io/max-replicas",
@@ -39,58 +41,62 @@ const MAINTAINED: [&str; 6] = [
 type Revision = (i64, Value);
 
 /// Returns the revisions of a workload, oldest first.
-async fn revisions(session: &Session, found: &Found) -> anyhow::Result<Vec<Revision>> {
-    let workload = Workload::of(&found.kind)?;
-    let of_deployment = workload == Workload::Deployment;
-    let resource = if of_deployment { "replicasets.apps" } else { "controllerrevisions.apps" };
+async fn fetch_revisions(session: &Session, found: &FoundObject) -> anyhow::Result<Vec<Revision>> {
+    let workload = WorkloadKind::from_kind(&found.kind)?;
+    let is_deployment = workload == WorkloadKind::Deployment;
+    let resource = if is_deployment { "replicasets.apps" } else { "controllerrevisions.apps" };
     let selector = target::selector_of(&found.object).unwrap_or_default();
     let kind = session.kinds().await?.find(resource)?;
     let list = session.get(&kind.selector_path(&found.namespace, &selector)).await?;
-    let owned = |object: &Value| {
+    let is_owned = |object: &Value| {
         let owners = object["metadata"]["ownerReferences"].as_array();
         owners.into_iter().flatten().any(|owner| owner["uid"] == found.object["metadata"]["uid"])
     };
     let number = |object: &Value| {
-        if of_deployment { revision_of(object) } else { object["revision"].as_i64() }
+        if is_deployment { annotated_revision(object) } else { object["revision"].as_i64() }
     };
-    let mut revisions: Vec<Revision> = target::items(list)
+    let mut revisions: Vec<Revision> = target::into_list_items(list)
         .into_iter()
-        .filter(owned)
+        .filter(is_owned)
         .filter_map(|object| Some((number(&object)?, object)))
         .collect();
     revisions.sort_by_key(|(revision, _)| *revision);
     Ok(revisions)
 }
 
-pub(super) fn revision_of(object: &Value) -> Option<i64> {
-    object["metadata"]["annotations"][REVISION].as_str()?.parse().ok()
+pub(super) fn annotated_revision(object: &Value) -> Option<i64> {
+    object["metadata"]["annotations"][REVISION_ANNOTATION].as_str()?.parse().ok()
 }
 
-fn template(revision: &Value) -> Value {
+fn pod_template_of(revision: &Value) -> Value {
     let source = if revision["data"].is_object() { &revision["data"] } else { revision };
     let mut template = source["spec"]["template"].clone();
-    unset(&mut template, "$patch");
+    remove_field(&mut template, "$patch");
     template
 }
 
-pub(super) async fn run(session: &Session, objects: &[Found], revision: i64) -> anyhow::Result<()> {
+pub(super) async fn run(
+    session: &Session,
+    objects: &[FoundObject],
+    revision: i64,
+) -> anyhow::Result<()> {
     for found in objects {
-        let revisions = revisions(session, found).await?;
+        let revisions = fetch_revisions(session, found).await?;
         if revision != 0 {
             let wanted = revisions.into_iter().find(|(number, _)| *number == revision);
             let (_, wanted) = wanted
                 .with_context(|| format!("unable to find the specified revision {revision}"))?;
-            println!("{} with revision #{revision}", found.shown());
-            print!("{}", describe::template(&template(&wanted)));
+            println!("{} with revision #{revision}", found.type_and_name());
+            print!("{}", describe::describe_pod_template(&pod_template_of(&wanted)));
             continue;
         }
         if revisions.is_empty() {
-            println!("{}\nNo rollout history found.", found.shown());
+            println!("{}\nNo rollout history found.", found.type_and_name());
             continue;
         }
-        let mut table = format!("{} \nREVISION\tCHANGE-CAUSE\n", found.shown());
+        let mut table = format!("{} \nREVISION\tCHANGE-CAUSE\n", found.type_and_name());
         for (number, object) in revisions {
-            let cause = object["metadata"]["annotations"][CAUSE].as_str();
+            let cause = object["metadata"]["annotations"][CHANGE_CAUSE_ANNOTATION].as_str();
             table.push_str(&format!("{number}\t{}\n", cause.unwrap_or("<none>")));
         }
         println!("{}", tabs::align(&table));
@@ -100,25 +106,25 @@ pub(super) async fn run(session: &Session, objects: &[Found], revision: i64) -> 
 
 pub(super) async fn undo(
     session: &Session,
-    objects: &[Found],
+    objects: &[FoundObject],
     write: &WriteArgs,
     to_revision: i64,
 ) -> anyhow::Result<()> {
-    let report = Report::new(write)?;
+    let report = ResultPrinter::new(write)?;
     let mut failures = Failures::default();
     for found in objects {
-        match undo_one(session, found, write, to_revision).await {
-            Ok((object, done)) => report.show(&found.kind, object, &done)?,
+        match roll_back_workload(session, found, write, to_revision).await {
+            Ok((object, done)) => report.print_result(&found.kind, object, &done)?,
             Err(error) => failures.add(error),
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// Returns the workload after its rollback, and the words for what happened.
-pub(crate) async fn undo_one(
+pub(crate) async fn roll_back_workload(
     session: &Session,
-    found: &Found,
+    found: &FoundObject,
     write: &WriteArgs,
     to_revision: i64,
 ) -> anyhow::Result<(Value, String)> {
@@ -128,34 +134,34 @@ pub(crate) async fn undo_one(
             "you cannot rollback a paused deployment; resume it first with 'skiffctl rollout resume' and try again"
         );
     }
-    let revisions = revisions(session, found).await?;
+    let revisions = fetch_revisions(session, found).await?;
     let current = revisions.last().map_or(0, |(number, _)| *number);
     let (number, wanted) = plan_undo(current, &revisions, to_revision)?;
     if write.dry_run == DryRun::Client {
         if write.output.is_none() {
-            print!("{}", describe::template(&template(wanted)));
+            print!("{}", describe::describe_pod_template(&pod_template_of(wanted)));
         }
         return Ok((object.clone(), "rolled back".into()));
     }
-    let path = found.path() + &query(write, "rollout");
+    let path = found.path() + &field_manager_query(write, "rollout");
     let changed = if wanted["data"].is_object() {
-        session.patch(&path, STRATEGIC, &wanted["data"]).await?
+        session.patch(&path, STRATEGIC_MERGE_PATCH, &wanted["data"]).await?
     } else {
-        let mut template = template(wanted);
-        unset(template.place(&["metadata", "labels"]), TEMPLATE_HASH);
+        let mut template = pod_template_of(wanted);
+        remove_field(template.place(&["metadata", "labels"]), TEMPLATE_HASH);
         if template == object["spec"]["template"] {
             object.clone()
         } else {
             // The whole template is replaced, to remove fields that the old one lacks.
             let patch = json!([
                 {"op": "replace", "path": "/spec/template", "value": template},
-                {"op": "add", "path": "/metadata/annotations", "value": annotations(object, wanted)},
+                {"op": "add", "path": "/metadata/annotations", "value": annotations_after_rollback(object, wanted)},
             ]);
             session.patch(&path, JSON_PATCH, &patch).await?
         }
     };
-    let same = changed["metadata"]["generation"] == object["metadata"]["generation"];
-    let done = if same {
+    let is_unchanged = changed["metadata"]["generation"] == object["metadata"]["generation"];
+    let done = if is_unchanged {
         format!("skipped rollback (current template already matches revision {number})")
     } else {
         "rolled back".into()
@@ -164,12 +170,15 @@ pub(crate) async fn undo_one(
 }
 
 /// Annotations of a deployment after its rollback to a replica set.
-fn annotations(deployment: &Value, replica_set: &Value) -> Value {
-    let of = |object: &Value, maintained: bool| {
+fn annotations_after_rollback(deployment: &Value, replica_set: &Value) -> Value {
+    let select = |object: &Value, maintained: bool| {
         let all = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-        all.into_iter().filter(move |(key, _)| MAINTAINED.contains(&key.as_str()) == maintained)
+        all.into_iter()
+            .filter(move |(key, _)| MAINTAINED_ANNOTATIONS.contains(&key.as_str()) == maintained)
     };
-    Value::Object(of(deployment, true).chain(of(replica_set, false)).collect())
+    let from_deployment = select(deployment, true);
+    let from_replica_set = select(replica_set, false);
+    Value::Object(from_deployment.chain(from_replica_set).collect())
 }
 
 /// Finds `to_revision`, or for 0 the one before the current.
@@ -201,8 +210,8 @@ mod tests {
 
     #[test]
     fn templates_come_from_both_kinds_of_revisions() {
-        let set = json!({"spec": {"template": {"a": 1}}});
+        let replica_set = json!({"spec": {"template": {"a": 1}}});
         let revision = json!({"data": {"spec": {"template": {"a": 1, "$patch": "replace"}}}});
-        assert_eq!(template(&set), template(&revision));
+        assert_eq!(pod_template_of(&replica_set), pod_template_of(&revision));
     }
 }

@@ -14,24 +14,24 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, Found};
-use crate::skiffctl::shared::write::{Report, unset, update};
-pub(crate) use history::undo_one;
+use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::{ResultPrinter, remove_field, update};
+pub(crate) use history::roll_back_workload;
 
 /// `rollout`.
 #[derive(Debug, Args)]
 pub(crate) struct RolloutArgs {
     #[command(subcommand)]
-    command: Action,
+    command: RolloutCommand,
 }
 
 /// The verbs of `rollout`.
 #[derive(Debug, Subcommand)]
-enum Action {
+enum RolloutCommand {
     /// Wait until a rollout is complete
     Status {
         #[command(flatten)]
-        objects: Objects,
+        objects: WorkloadArgs,
         /// Longest time to wait, such as 60s; 0s means no limit
         #[arg(long, default_value = "0s")]
         timeout: String,
@@ -45,7 +45,7 @@ enum Action {
     /// List revisions
     History {
         #[command(flatten)]
-        objects: Objects,
+        objects: WorkloadArgs,
         /// Show this revision's pod template
         #[arg(long, default_value_t = 0)]
         revision: i64,
@@ -53,7 +53,7 @@ enum Action {
     /// Go back to an earlier revision
     Undo {
         #[command(flatten)]
-        objects: Objects,
+        objects: WorkloadArgs,
         #[command(flatten)]
         write: WriteArgs,
         /// Revision to return to; 0 means the previous one
@@ -61,15 +61,15 @@ enum Action {
         to_revision: i64,
     },
     /// Replace the pods in a new rollout
-    Restart(Change),
+    Restart(ChangeWorkloadArgs),
     /// Pause a Deployment's rollout
-    Pause(Change),
+    Pause(ChangeWorkloadArgs),
     /// Continue a paused rollout
-    Resume(Change),
+    Resume(ChangeWorkloadArgs),
 }
 
 #[derive(Debug, Args)]
-struct Objects {
+struct WorkloadArgs {
     /// TYPE NAME or TYPE/NAME
     targets: Vec<String>,
     #[command(flatten)]
@@ -77,35 +77,56 @@ struct Objects {
 }
 
 #[derive(Debug, Args)]
-struct Change {
+struct ChangeWorkloadArgs {
     #[command(flatten)]
-    objects: Objects,
+    objects: WorkloadArgs,
     #[command(flatten)]
     write: WriteArgs,
 }
 
 pub(crate) async fn run(session: &Session, args: RolloutArgs) -> anyhow::Result<()> {
     match args.command {
-        Action::Status { objects, timeout, watch, revision } => {
-            status::run(session, &find(session, &objects).await?, &timeout, watch, revision).await
+        RolloutCommand::Status { objects, timeout, watch, revision } => {
+            status::run(
+                session,
+                &find_workloads(session, &objects).await?,
+                &timeout,
+                watch,
+                revision,
+            )
+            .await
         }
-        Action::History { objects, revision } => {
-            history::run(session, &find(session, &objects).await?, revision).await
+        RolloutCommand::History { objects, revision } => {
+            history::run(session, &find_workloads(session, &objects).await?, revision).await
         }
-        Action::Undo { objects, write, to_revision } => {
-            history::undo(session, &find(session, &objects).await?, &write, to_revision).await
+        RolloutCommand::Undo { objects, write, to_revision } => {
+            history::undo(session, &find_workloads(session, &objects).await?, &write, to_revision)
+                .await
         }
-        Action::Restart(change) => each(session, &change, "restarted", restart).await,
-        Action::Pause(change) => each(session, &change, "paused", |found| pause(found, true)).await,
-        Action::Resume(change) => {
-            each(session, &change, "resumed", |found| pause(found, false)).await
+        RolloutCommand::Restart(change) => {
+            update_each_workload(session, &change, "restarted", plan_restart).await
+        }
+        RolloutCommand::Pause(change) => {
+            update_each_workload(session, &change, "paused", |found| {
+                plan_pause_or_resume(found, true)
+            })
+            .await
+        }
+        RolloutCommand::Resume(change) => {
+            update_each_workload(session, &change, "resumed", |found| {
+                plan_pause_or_resume(found, false)
+            })
+            .await
         }
     }
 }
 
-async fn find(session: &Session, objects: &Objects) -> anyhow::Result<Vec<Found>> {
+async fn find_workloads(
+    session: &Session,
+    objects: &WorkloadArgs,
+) -> anyhow::Result<Vec<FoundObject>> {
     let select = objects.select.all_by_default();
-    let found = target::find(session, &objects.targets, &select, false).await?;
+    let found = target::find_objects(session, &objects.targets, &select, false).await?;
     if found.is_empty() {
         eprintln!("No resources found in {} namespace.", session.namespace);
     }
@@ -113,37 +134,37 @@ async fn find(session: &Session, objects: &Objects) -> anyhow::Result<Vec<Found>
 }
 
 /// Changes each object, and goes on after failures.
-async fn each(
+async fn update_each_workload(
     session: &Session,
-    change: &Change,
+    change: &ChangeWorkloadArgs,
     done: &str,
-    edit: impl Fn(&Found) -> anyhow::Result<Value>,
+    edit: impl Fn(&FoundObject) -> anyhow::Result<Value>,
 ) -> anyhow::Result<()> {
-    let report = Report::new(&change.write)?;
+    let report = ResultPrinter::new(&change.write)?;
     let mut failures = Failures::default();
-    for found in find(session, &change.objects).await? {
+    for found in find_workloads(session, &change.objects).await? {
         let changed = match edit(&found) {
             Ok(after) => update(session, &change.write, "rollout", &found, &after).await,
             Err(error) => Err(error),
         };
         match changed {
-            Ok(object) => report.show(&found.kind, object, done)?,
+            Ok(object) => report.print_result(&found.kind, object, done)?,
             Err(error) => failures.add(error),
         }
     }
-    failures.result()
+    failures.into_result()
 }
 
 /// Kinds with rollouts.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Workload {
+enum WorkloadKind {
     Deployment,
     DaemonSet,
     StatefulSet,
 }
 
-impl Workload {
-    fn of(kind: &Kind) -> anyhow::Result<Self> {
+impl WorkloadKind {
+    fn from_kind(kind: &Kind) -> anyhow::Result<Self> {
         match (kind.group.as_str(), kind.kind.as_str()) {
             ("apps", "Deployment") => Ok(Self::Deployment),
             ("apps", "DaemonSet") => Ok(Self::DaemonSet),
@@ -156,12 +177,12 @@ impl Workload {
     }
 }
 
-fn restart(found: &Found) -> anyhow::Result<Value> {
-    Workload::of(&found.kind)?;
+fn plan_restart(found: &FoundObject) -> anyhow::Result<Value> {
+    WorkloadKind::from_kind(&found.kind)?;
     if found.object["spec"]["paused"] == true {
         bail!(
             "{} {:?} can't restart paused deployment (run rollout resume first)",
-            found.kind.full_plural(),
+            found.kind.plural_with_group(),
             found.name()
         );
     }
@@ -173,24 +194,24 @@ fn restart(found: &Found) -> anyhow::Result<Value> {
     }
     metadata.put(&["annotations", "kubectl.kubernetes.io/restartedAt"], now);
     if after == found.object {
-        bail!("{} was restarted within this second; try again", found.shown());
+        bail!("{} was restarted within this second; try again", found.type_and_name());
     }
     Ok(after)
 }
 
-fn pause(found: &Found, wanted: bool) -> anyhow::Result<Value> {
-    if Workload::of(&found.kind)? != Workload::Deployment {
+fn plan_pause_or_resume(found: &FoundObject, should_pause: bool) -> anyhow::Result<Value> {
+    if WorkloadKind::from_kind(&found.kind)? != WorkloadKind::Deployment {
         bail!("{} cannot be paused; only deployments can", found.kind.plural);
     }
-    if (found.object["spec"]["paused"] == true) == wanted {
-        let state = if wanted { "already paused" } else { "not paused" };
-        bail!("{} {:?} is {state}", found.kind.full_plural(), found.name());
+    if (found.object["spec"]["paused"] == true) == should_pause {
+        let state = if should_pause { "already paused" } else { "not paused" };
+        bail!("{} {:?} is {state}", found.kind.plural_with_group(), found.name());
     }
     let mut after = found.object.clone();
-    if wanted {
+    if should_pause {
         after.put(&["spec", "paused"], true);
     } else {
-        unset(after.place(&["spec"]), "paused");
+        remove_field(after.place(&["spec"]), "paused");
     }
     Ok(after)
 }

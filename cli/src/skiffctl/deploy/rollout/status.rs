@@ -5,51 +5,51 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 use skiff_api::untyped::text;
 
-use super::Workload;
-use super::history::revision_of;
+use super::WorkloadKind;
+use super::history::annotated_revision;
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::duration;
-use crate::skiffctl::shared::target::Found;
+use crate::skiffctl::shared::target::FoundObject;
 
 pub(super) async fn run(
     session: &Session,
-    objects: &[Found],
+    objects: &[FoundObject],
     timeout: &str,
     watch: bool,
     revision: i64,
 ) -> anyhow::Result<()> {
     let limit = duration::parse(timeout)?;
     let limit = if limit.is_zero() { duration::FOREVER } else { limit };
-    let waited = async {
+    let follow_all = async {
         for found in objects {
-            follow(session, found, watch, revision).await?;
+            follow_rollout(session, found, watch, revision).await?;
         }
         Ok(())
     };
-    tokio::time::timeout(limit, waited).await.context("timed out waiting for the condition")?
+    tokio::time::timeout(limit, follow_all).await.context("timed out waiting for the condition")?
 }
 
-async fn follow(
+async fn follow_rollout(
     session: &Session,
-    found: &Found,
+    found: &FoundObject,
     watch: bool,
     revision: i64,
 ) -> anyhow::Result<()> {
-    let workload = Workload::of(&found.kind)?;
+    let workload = WorkloadKind::from_kind(&found.kind)?;
     let mut last_printed = String::new();
     let decide = |object: Option<&Value>| {
         let Some(object) = object else {
             let name = found.name();
             return Some(Err(anyhow::anyhow!("object has been deleted: {name}")));
         };
-        let now = revision_of(object).unwrap_or(0);
-        if workload == Workload::Deployment && revision > 0 && now != revision {
+        let current_revision = annotated_revision(object).unwrap_or(0);
+        if workload == WorkloadKind::Deployment && revision > 0 && current_revision != revision {
             return Some(Err(anyhow::anyhow!(
-                "desired revision ({revision}) is different from the running revision ({now})"
+                "desired revision ({revision}) is different from the running revision ({current_revision})"
             )));
         }
-        match progress(workload, object) {
+        match rollout_progress(workload, object) {
             Ok((message, done)) => {
                 if message != last_printed {
                     println!("{message}");
@@ -60,67 +60,74 @@ async fn follow(
             Err(error) => Some(Err(error)),
         }
     };
-    let decided = wait::watch(session, &found.kind, &found.namespace, found.name(), false, decide);
+    let decided = wait::watch_object_until(
+        session,
+        &found.kind,
+        &found.namespace,
+        found.name(),
+        false,
+        decide,
+    );
     decided.await?.unwrap_or(Ok(()))
 }
 
 /// Describes the progress of a rollout, and whether it is complete.
-fn progress(workload: Workload, object: &Value) -> anyhow::Result<(String, bool)> {
+fn rollout_progress(workload: WorkloadKind, object: &Value) -> anyhow::Result<(String, bool)> {
     let spec = &object["spec"];
     let status = &object["status"];
     let number = |value: &Value| value.as_i64().unwrap_or(0);
     let strategy = &spec["updateStrategy"];
-    if workload != Workload::Deployment && strategy["type"] == "OnDelete" {
+    if workload != WorkloadKind::Deployment && strategy["type"] == "OnDelete" {
         bail!("rollout status is only available for RollingUpdate strategy type");
     }
-    let is_seen =
+    let is_spec_observed =
         number(&object["metadata"]["generation"]) <= number(&status["observedGeneration"]);
     let name = text(&object["metadata"]["name"]);
-    if !is_seen {
+    if !is_spec_observed {
         let kind = match workload {
-            Workload::Deployment => "deployment",
-            Workload::DaemonSet => "daemon set",
-            Workload::StatefulSet => "statefulset",
+            WorkloadKind::Deployment => "deployment",
+            WorkloadKind::DaemonSet => "daemon set",
+            WorkloadKind::StatefulSet => "statefulset",
         };
         return Ok((format!("Waiting for {kind} spec update to be observed..."), false));
     }
     Ok(match workload {
-        Workload::Deployment => return deployment(name, spec, status),
-        Workload::DaemonSet => {
+        WorkloadKind::Deployment => return deployment_progress(name, spec, status),
+        WorkloadKind::DaemonSet => {
             let waiting = format!("Waiting for daemon set {name:?} rollout to finish:");
-            let wanted = number(&status["desiredNumberScheduled"]);
+            let desired = number(&status["desiredNumberScheduled"]);
             let updated = number(&status["updatedNumberScheduled"]);
             let available = number(&status["numberAvailable"]);
-            if updated < wanted {
+            if updated < desired {
                 (
-                    format!("{waiting} {updated} out of {wanted} new pods have been updated..."),
+                    format!("{waiting} {updated} out of {desired} new pods have been updated..."),
                     false,
                 )
-            } else if available < wanted {
-                (format!("{waiting} {available} of {wanted} updated pods are available..."), false)
+            } else if available < desired {
+                (format!("{waiting} {available} of {desired} updated pods are available..."), false)
             } else {
                 (format!("daemon set {name:?} successfully rolled out"), true)
             }
         }
-        Workload::StatefulSet => {
-            let wanted = spec["replicas"].as_i64().unwrap_or(1);
+        WorkloadKind::StatefulSet => {
+            let desired = spec["replicas"].as_i64().unwrap_or(1);
             let ready = number(&status["readyReplicas"]);
             let updated = number(&status["updatedReplicas"]);
             let partition = strategy["rollingUpdate"]["partition"].as_i64();
-            if ready < wanted {
-                (format!("Waiting for {} pods to be ready...", wanted - ready), false)
+            if ready < desired {
+                (format!("Waiting for {} pods to be ready...", desired - ready), false)
             } else if let Some(partition) = partition {
-                let wanted = wanted - partition;
-                let message = if updated < wanted {
+                let desired = desired - partition;
+                let message = if updated < desired {
                     format!(
-                        "Waiting for partitioned roll out to finish: {updated} out of {wanted} new pods have been updated..."
+                        "Waiting for partitioned roll out to finish: {updated} out of {desired} new pods have been updated..."
                     )
                 } else {
                     format!(
                         "partitioned roll out complete: {updated} new pods have been updated..."
                     )
                 };
-                (message, updated >= wanted)
+                (message, updated >= desired)
             } else {
                 let current = text(&status["currentRevision"]);
                 let next = text(&status["updateRevision"]);
@@ -140,19 +147,19 @@ fn progress(workload: Workload, object: &Value) -> anyhow::Result<(String, bool)
     })
 }
 
-fn deployment(name: &str, spec: &Value, status: &Value) -> anyhow::Result<(String, bool)> {
+fn deployment_progress(name: &str, spec: &Value, status: &Value) -> anyhow::Result<(String, bool)> {
     let number = |value: &Value| value.as_i64().unwrap_or(0);
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
     if conditions.any(|condition| condition["reason"] == "ProgressDeadlineExceeded") {
         bail!("deployment {name:?} exceeded its progress deadline");
     }
-    let wanted = spec["replicas"].as_i64().unwrap_or(1);
+    let desired = spec["replicas"].as_i64().unwrap_or(1);
     let updated = number(&status["updatedReplicas"]);
     let total = number(&status["replicas"]);
     let available = number(&status["availableReplicas"]);
     let waiting = format!("Waiting for deployment {name:?} rollout to finish:");
-    Ok(if updated < wanted {
-        (format!("{waiting} {updated} out of {wanted} new replicas have been updated..."), false)
+    Ok(if updated < desired {
+        (format!("{waiting} {updated} out of {desired} new replicas have been updated..."), false)
     } else if total > updated {
         (format!("{waiting} {} old replicas are pending termination...", total - updated), false)
     } else if available < updated {
@@ -183,7 +190,7 @@ mod tests {
                 "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}},
                 "status": {"observedGeneration": 1, "readyReplicas": ready, "updatedReplicas": updated}})
         };
-        use Workload::{DaemonSet, Deployment, StatefulSet};
+        use WorkloadKind::{DaemonSet, Deployment, StatefulSet};
         let waiting = "Waiting for deployment \"web\" rollout to finish:";
         let cases = [
             (Deployment, deployment(1, 3, 3, 3), "Waiting for deployment spec update to be observed...".into(), false),
@@ -199,11 +206,11 @@ mod tests {
             (StatefulSet, stateful(2, 2), "partitioned roll out complete: 2 new pods have been updated...".into(), true),
         ];
         for (workload, object, message, done) in cases {
-            assert_eq!(progress(workload, &object).unwrap(), (message, done));
+            assert_eq!(rollout_progress(workload, &object).unwrap(), (message, done));
         }
         let mut late = deployment(2, 1, 4, 3);
         late["status"]["conditions"] =
             json!([{"type": "Progressing", "reason": "ProgressDeadlineExceeded"}]);
-        assert!(progress(Deployment, &late).is_err());
+        assert!(rollout_progress(Deployment, &late).is_err());
     }
 }

@@ -19,8 +19,8 @@ use crate::skiffctl::args::GlobalArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::kubeconfig::kubeconfig_paths;
 use crate::skiffctl::shared::manifest;
-use crate::skiffctl::shared::output::{Format, columns, json_text, to_base64};
-use crate::skiffctl::shared::write::unset;
+use crate::skiffctl::shared::output::{Format, align_columns, json_text, to_base64};
+use crate::skiffctl::shared::write::remove_field;
 
 /// `config`.
 #[derive(Debug, Args)]
@@ -130,14 +130,14 @@ enum Action {
 }
 
 /// The files of a kubeconfig.
-struct Files(Vec<(PathBuf, Value)>);
+struct KubeconfigFiles(Vec<(PathBuf, Value)>);
 
-impl Files {
+impl KubeconfigFiles {
     fn read(session: &Session) -> anyhow::Result<Self> {
         let read = |path: PathBuf| {
             let mut file = kubeconfig::empty();
             if path.exists() {
-                let text = manifest::read(&path).and_then(|text| manifest::documents(&text));
+                let text = manifest::read(&path).and_then(|text| manifest::parse_documents(&text));
                 let text = text.with_context(|| format!("cannot read {}", path.display()))?;
                 if let Some(document) = text.into_iter().next() {
                     file = document;
@@ -150,43 +150,47 @@ impl Files {
     }
 
     /// All entries of a list. The first file with a name wins.
-    fn list(&self, list: List) -> Vec<&Value> {
-        let mut found: Vec<&Value> = Vec::new();
+    fn merged_entries(&self, list: List) -> Vec<&Value> {
+        let mut entries: Vec<&Value> = Vec::new();
         for (_, file) in &self.0 {
             for entry in list.entries(file) {
-                if !found.iter().any(|known| known["name"] == entry["name"]) {
-                    found.push(entry);
+                if !entries.iter().any(|known| known["name"] == entry["name"]) {
+                    entries.push(entry);
                 }
             }
         }
-        found.sort_by_key(|entry| entry["name"].as_str());
-        found
+        entries.sort_by_key(|entry| entry["name"].as_str());
+        entries
     }
 
-    fn entry(&self, list: List, name: &str) -> Option<&Value> {
-        self.list(list).into_iter().find(|entry| entry["name"] == name)
+    fn find_entry(&self, list: List, name: &str) -> Option<&Value> {
+        self.merged_entries(list).into_iter().find(|entry| entry["name"] == name)
     }
 
-    fn current(&self) -> Option<String> {
+    fn current_context(&self) -> Option<String> {
         let currents = self.0.iter().filter_map(|(_, file)| file["current-context"].as_str());
         currents.into_iter().find(|name| !name.is_empty()).map(str::to_owned)
     }
 
     /// Place of the file for new entries: the first that exists, or the last.
-    fn default_place(&self) -> usize {
+    fn default_file_index(&self) -> usize {
         self.0.iter().position(|(path, _)| path.exists()).unwrap_or(self.0.len().saturating_sub(1))
     }
 
     /// The file with an entry, or the default one.
-    fn place(&mut self, list: List, name: &str) -> anyhow::Result<&mut (PathBuf, Value)> {
-        let has = |file: &Value| list.get(file, name).is_some();
-        let place = self.0.iter().position(|(_, file)| has(file)).unwrap_or(self.default_place());
-        self.0.get_mut(place).context("there is no kubeconfig; name one with --kubeconfig")
+    fn file_for_entry(&mut self, list: List, name: &str) -> anyhow::Result<&mut (PathBuf, Value)> {
+        let has_entry = |file: &Value| list.get(file, name).is_some();
+        let index = self
+            .0
+            .iter()
+            .position(|(_, file)| has_entry(file))
+            .unwrap_or(self.default_file_index());
+        self.0.get_mut(index).context("there is no kubeconfig; name one with --kubeconfig")
     }
 
     /// Changes the content of an entry, which is created if it is missing. A field
     /// that becomes null, empty or false is removed.
-    fn set(
+    fn set_entry_fields(
         &mut self,
         list: List,
         name: &str,
@@ -195,7 +199,7 @@ impl Files {
         if name.is_empty() {
             bail!("the name of a {} may not be empty", list.kind);
         }
-        let (path, file) = self.place(list, name)?;
+        let (path, file) = self.file_for_entry(list, name)?;
         if !file[list.name].is_array() {
             file.put(&[list.name], json!([]));
         }
@@ -204,42 +208,42 @@ impl Files {
             for (field, value) in fields {
                 match value {
                     Some(value) if value.is_null() || *value == "" || *value == false => {
-                        unset(entry.place(&[list.kind]), field);
+                        remove_field(entry.place(&[list.kind]), field);
                     }
                     Some(value) => entry.put(&[list.kind, *field], value.clone()),
                     None => {}
                 }
             }
         }
-        save(path, file)?;
+        save_kubeconfig_file(path, file)?;
         Ok(exists)
     }
 
-    fn remove(&mut self, list: List, name: &str) -> anyhow::Result<PathBuf> {
-        if self.entry(list, name).is_none() {
+    fn remove_entry(&mut self, list: List, name: &str) -> anyhow::Result<PathBuf> {
+        if self.find_entry(list, name).is_none() {
             bail!(
                 "cannot delete {} {name}, not in {}",
                 list.kind,
                 self.0.first().map(|(path, _)| path.display().to_string()).unwrap_or_default()
             );
         }
-        let (path, file) = self.place(list, name)?;
+        let (path, file) = self.file_for_entry(list, name)?;
         list.retain(file, |other| other != name);
-        save(path, file)?;
+        save_kubeconfig_file(path, file)?;
         Ok(path.clone())
     }
 
     /// Sets the current context in the default file. Other shells may share the later ones.
-    fn choose(&mut self, name: &str) -> anyhow::Result<()> {
-        let place = self.default_place();
-        let (path, file) = self.0.get_mut(place).context("there is no kubeconfig")?;
+    fn set_current_context(&mut self, name: &str) -> anyhow::Result<()> {
+        let index = self.default_file_index();
+        let (path, file) = self.0.get_mut(index).context("there is no kubeconfig")?;
         file.put(&["current-context"], name);
-        save(path, file)
+        save_kubeconfig_file(path, file)
     }
 }
 
 /// Keeps other `skiffctl` commands from changing a file, if it exists and can be locked.
-fn lock(path: &Path) -> Option<File> {
+fn lock_kubeconfig_file(path: &Path) -> Option<File> {
     loop {
         let file = path.is_file().then(|| File::open(path))?.ok()?;
         file.lock().ok()?;
@@ -251,7 +255,7 @@ fn lock(path: &Path) -> Option<File> {
 }
 
 /// Writes a file that only its owner can read.
-fn save(path: &Path, file: &Value) -> anyhow::Result<()> {
+fn save_kubeconfig_file(path: &Path, file: &Value) -> anyhow::Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;
     }
@@ -277,52 +281,56 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
     let _lock = match args.action {
         // A pager would hold the lock.
         Action::View { .. } => None,
-        _ => kubeconfig_paths(global).iter().find_map(|path| lock(path)),
+        _ => kubeconfig_paths(global).iter().find_map(|path| lock_kubeconfig_file(path)),
     };
-    let mut files = Files::read(session)?;
+    let mut files = KubeconfigFiles::read(session)?;
     let text = |value: &Option<String>| value.clone().map(Value::from);
     match args.action {
         Action::View { minify, flatten, raw, output } => {
-            view(session, &mut files, minify, flatten, raw || flatten, &output)?;
+            print_merged_kubeconfig(session, &mut files, minify, flatten, raw || flatten, &output)?;
         }
         Action::GetContexts { name, output, no_headers } => {
-            contexts(&files, name, output.is_some(), no_headers)?;
+            print_contexts(&files, name, output.is_some(), no_headers)?;
         }
-        Action::GetClusters => names(&files.list(CLUSTERS)),
-        Action::GetUsers => names(&files.list(USERS)),
+        Action::GetClusters => print_entry_names(&files.merged_entries(CLUSTERS)),
+        Action::GetUsers => print_entry_names(&files.merged_entries(USERS)),
         Action::CurrentContext => {
-            println!("{}", files.current().context("current-context is not set")?);
+            println!("{}", files.current_context().context("current-context is not set")?);
         }
         Action::UseContext { name } => {
-            if files.entry(CONTEXTS, &name).is_none() {
+            if files.find_entry(CONTEXTS, &name).is_none() {
                 bail!(
                     "no context exists with the name: {name:?}; `skiffctl config get-contexts` lists them"
                 );
             }
-            files.choose(&name)?;
+            files.set_current_context(&name)?;
             println!("Switched to context {name:?}.");
         }
         Action::SetContext { name, current } => {
-            let name = if current { files.current() } else { name };
+            let name = if current { files.current_context() } else { name };
             let name = name.context("you must specify a non-empty context name or --current")?;
             let fields = [
                 ("cluster", text(&global.cluster)),
                 ("user", text(&global.user)),
                 ("namespace", text(&global.namespace)),
             ];
-            let existed = files.set(CONTEXTS, &name, &fields)?;
+            let existed = files.set_entry_fields(CONTEXTS, &name, &fields)?;
             println!("Context {name:?} {}.", if existed { "modified" } else { "created" });
         }
         Action::SetCluster { name, embed_certs } => {
-            files.set(CLUSTERS, &name, &cluster_fields(global, embed_certs)?)?;
+            files.set_entry_fields(
+                CLUSTERS,
+                &name,
+                &changed_cluster_fields(global, embed_certs)?,
+            )?;
             println!("Cluster {name:?} set.");
         }
         Action::SetCredentials { name, embed_certs } => {
             if embed_certs && global.client_certificate.is_none() && global.client_key.is_none() {
                 bail!("--embed-certs needs --client-certificate or --client-key");
             }
-            let certificate_of = certificate(&global.client_certificate, embed_certs)?;
-            let key = certificate(&global.client_key, embed_certs)?;
+            let client_certificate = path_and_data_fields(&global.client_certificate, embed_certs)?;
+            let key = path_and_data_fields(&global.client_key, embed_certs)?;
             // A password would win over the new token.
             let basic =
                 global.token.as_ref().filter(|token| !token.is_empty()).map(|_| Value::Null);
@@ -330,32 +338,34 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
                 ("token", text(&global.token)),
                 ("username", basic.clone()),
                 ("password", basic),
-                ("client-certificate", certificate_of.0),
-                ("client-certificate-data", certificate_of.1),
+                ("client-certificate", client_certificate.0),
+                ("client-certificate-data", client_certificate.1),
                 ("client-key", key.0),
                 ("client-key-data", key.1),
             ];
-            files.set(USERS, &name, &fields)?;
+            files.set_entry_fields(USERS, &name, &fields)?;
             println!("User {name:?} set.");
         }
-        Action::Set { property, value } => property::set(&mut files, &property, Some(&value))?,
-        Action::Unset { property } => property::set(&mut files, &property, None)?,
-        Action::RenameContext { from, to } => rename(&mut files, &from, &to)?,
+        Action::Set { property, value } => {
+            property::set_or_unset_property(&mut files, &property, Some(&value))?
+        }
+        Action::Unset { property } => property::set_or_unset_property(&mut files, &property, None)?,
+        Action::RenameContext { from, to } => rename_context(&mut files, &from, &to)?,
         Action::DeleteContext { name } => {
-            if files.current().as_deref() == Some(&name) {
+            if files.current_context().as_deref() == Some(&name) {
                 eprintln!(
                     "warning: this removed your active context, use \"skiffctl config use-context\" to select a different one"
                 );
             }
-            let path = files.remove(CONTEXTS, &name)?;
+            let path = files.remove_entry(CONTEXTS, &name)?;
             println!("deleted context {name} from {}", path.display());
         }
         Action::DeleteCluster { name } => {
-            let path = files.remove(CLUSTERS, &name)?;
+            let path = files.remove_entry(CLUSTERS, &name)?;
             println!("deleted cluster {name} from {}", path.display());
         }
         Action::DeleteUser { name } => {
-            let path = files.remove(USERS, &name)?;
+            let path = files.remove_entry(USERS, &name)?;
             println!("deleted user {name} from {}", path.display());
         }
     }
@@ -363,7 +373,7 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
 }
 
 /// Changes of `set-cluster`. An authority and skipping its check replace each other.
-fn cluster_fields(
+fn changed_cluster_fields(
     global: &GlobalArgs,
     embeds: bool,
 ) -> anyhow::Result<[(&'static str, Option<Value>); 5]> {
@@ -372,7 +382,7 @@ fn cluster_fields(
         (Some(_), Some(true)) => {
             bail!("--certificate-authority and --insecure-skip-tls-verify cannot go together")
         }
-        (Some(_), _) => (certificate(authority, embeds)?, Some(false)),
+        (Some(_), _) => (path_and_data_fields(authority, embeds)?, Some(false)),
         (None, _) if embeds => bail!("--embed-certs needs --certificate-authority"),
         (None, Some(true)) => ((Some(Value::Null), Some(Value::Null)), Some(true)),
         (None, insecure) => ((None, None), insecure),
@@ -388,30 +398,30 @@ fn cluster_fields(
     ])
 }
 
-fn rename(files: &mut Files, from: &str, to: &str) -> anyhow::Result<()> {
-    if files.entry(CONTEXTS, from).is_none() {
+fn rename_context(files: &mut KubeconfigFiles, from: &str, to: &str) -> anyhow::Result<()> {
+    if files.find_entry(CONTEXTS, from).is_none() {
         bail!("cannot rename the context {from:?}, it's not in the kubeconfig");
     }
-    if files.entry(CONTEXTS, to).is_some() {
+    if files.find_entry(CONTEXTS, to).is_some() {
         bail!("cannot rename the context {from:?}, the context {to:?} already exists");
     }
-    let is_current = files.current().as_deref() == Some(from);
-    let (path, file) = files.place(CONTEXTS, from)?;
+    let is_current = files.current_context().as_deref() == Some(from);
+    let (path, file) = files.file_for_entry(CONTEXTS, from)?;
     for entry in file.place(&[CONTEXTS.name]).as_array_mut().into_iter().flatten() {
         if entry["name"] == from {
             entry.put(&["name"], to);
         }
     }
-    save(path, file)?;
+    save_kubeconfig_file(path, file)?;
     if is_current {
-        files.choose(to)?;
+        files.set_current_context(to)?;
     }
     println!("Context {from:?} renamed to {to:?}.");
     Ok(())
 }
 
 /// Path and embedded content of a file: one of both is set, the other removed.
-fn certificate(
+fn path_and_data_fields(
     path: &Option<PathBuf>,
     embeds: bool,
 ) -> anyhow::Result<(Option<Value>, Option<Value>)> {
@@ -425,22 +435,22 @@ fn certificate(
     Ok((Some(path.display().to_string().into()), Some(Value::Null)))
 }
 
-fn names(entries: &[&Value]) {
+fn print_entry_names(entries: &[&Value]) {
     println!("NAME");
     entries.iter().for_each(|entry| println!("{}", text(&entry["name"])));
 }
 
-fn contexts(
-    files: &Files,
+fn print_contexts(
+    files: &KubeconfigFiles,
     wanted: Option<String>,
     only_names: bool,
     no_headers: bool,
 ) -> anyhow::Result<()> {
-    let current = files.current();
-    let mut found = files.list(CONTEXTS);
+    let current = files.current_context();
+    let mut entries = files.merged_entries(CONTEXTS);
     if let Some(wanted) = &wanted {
-        found.retain(|entry| entry["name"] == **wanted);
-        if found.is_empty() {
+        entries.retain(|entry| entry["name"] == **wanted);
+        if entries.is_empty() {
             bail!("context {wanted} not found");
         }
     }
@@ -450,50 +460,51 @@ fn contexts(
             ["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"].map(str::to_owned).to_vec(),
         );
     }
-    for entry in found {
+    for entry in entries {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let name = text(&entry["name"]);
         if only_names {
             rows.push(vec![name]);
             continue;
         }
-        let mark = if current.as_ref() == Some(&name) { "*" } else { "" };
+        let current_marker = if current.as_ref() == Some(&name) { "*" } else { "" };
         let context = &entry["context"];
         let fields = ["cluster", "user", "namespace"].map(|field| text(&context[field]));
-        rows.push([mark.to_owned(), name].into_iter().chain(fields).collect());
+        rows.push([current_marker.to_owned(), name].into_iter().chain(fields).collect());
     }
-    print!("{}", columns(&rows));
+    print!("{}", align_columns(&rows));
     Ok(())
 }
 
-fn view(
+fn print_merged_kubeconfig(
     session: &Session,
-    files: &mut Files,
+    files: &mut KubeconfigFiles,
     minify: bool,
     flatten: bool,
     raw: bool,
     output: &str,
 ) -> anyhow::Result<()> {
     let current =
-        session.global.context.clone().filter(|name| !name.is_empty()).or(files.current());
+        session.global.context.clone().filter(|name| !name.is_empty()).or(files.current_context());
     let mut merged = json!({"apiVersion": "v1", "kind": "Config", "preferences": {}, "current-context": current.clone().unwrap_or_default()});
     for list in [CONTEXTS, CLUSTERS, USERS] {
-        merged.put(&[list.name], files.list(list).into_iter().cloned().collect::<Vec<_>>());
+        merged
+            .put(&[list.name], files.merged_entries(list).into_iter().cloned().collect::<Vec<_>>());
     }
-    let extensions = files.list(List { name: "extensions", kind: "extension" });
+    let extensions = files.merged_entries(List { name: "extensions", kind: "extension" });
     if !extensions.is_empty() {
         merged.put(&["extensions"], json!(extensions));
     }
     if minify {
         let current = current.context("current-context must exist in order to minify")?;
-        let context = files.entry(CONTEXTS, &current).context("cannot locate context")?;
+        let context = files.find_entry(CONTEXTS, &current).context("cannot locate context")?;
         let context = context["context"].clone();
-        let keep = [
+        let used_entries = [
             (CONTEXTS, Value::from(current)),
             (CLUSTERS, context["cluster"].clone()),
             (USERS, context["user"].clone()),
         ];
-        for (list, name) in keep {
+        for (list, name) in used_entries {
             list.retain(&mut merged, |other| *other == name);
             let name = name.as_str().unwrap_or_default();
             let kind = list.kind;
@@ -502,7 +513,7 @@ fn view(
             }
         }
     }
-    let hidden = [
+    let secret_fields = [
         "client-certificate-data",
         "client-key-data",
         "certificate-authority-data",
@@ -511,12 +522,12 @@ fn view(
     ];
     for list in [CLUSTERS, USERS] {
         for entry in merged.place(&[list.name]).as_array_mut().into_iter().flatten() {
-            let (file, _) = files.place(list, text(&entry["name"]))?;
+            let (file, _) = files.file_for_entry(list, text(&entry["name"]))?;
             let Some(content) = entry.place(&[list.kind]).as_object_mut() else { continue };
             if flatten {
-                embed(content, file)?;
+                embed_certificate_files(content, file)?;
             }
-            for field in hidden.iter().filter(|_| !raw) {
+            for field in secret_fields.iter().filter(|_| !raw) {
                 if let Some(value) = content.get_mut(*field) {
                     let is_data = field.ends_with("-data");
                     *value = if is_data { "DATA+OMITTED" } else { "REDACTED" }.into();
@@ -541,7 +552,10 @@ fn view(
 }
 
 /// Replaces the paths of files by their content. Relative ones start beside `kubeconfig`.
-fn embed(content: &mut serde_json::Map<String, Value>, kubeconfig: &Path) -> anyhow::Result<()> {
+fn embed_certificate_files(
+    content: &mut serde_json::Map<String, Value>,
+    kubeconfig: &Path,
+) -> anyhow::Result<()> {
     for field in ["certificate-authority", "client-certificate", "client-key"] {
         if let Some(path) = content.remove(field) {
             let path = kubeconfig.with_file_name(path.as_str().unwrap_or_default());
@@ -562,7 +576,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");
         let _socket = std::os::unix::net::UnixListener::bind(&path).unwrap();
-        assert!(save(&path, &json!({})).is_err());
+        assert!(save_kubeconfig_file(&path, &json!({})).is_err());
         assert!(!path.is_file());
     }
 }

@@ -5,10 +5,10 @@ use serde_json::Value;
 use skiff_api::kubeconfig::{CLUSTERS, CONTEXTS, List, USERS};
 use skiff_api::untyped::Place as _;
 
-use super::{Files, save};
+use super::{KubeconfigFiles, save_kubeconfig_file};
 
 /// The simple fields of each list. They tell where a name with dots ends.
-const FIELDS: [(List, &str); 3] = [
+const SETTABLE_FIELDS: [(List, &str); 3] = [
     (CONTEXTS, "cluster user namespace"),
     (
         CLUSTERS,
@@ -23,28 +23,41 @@ const FIELDS: [(List, &str); 3] = [
 ];
 
 /// Sets a property, or removes it without a value.
-pub(super) fn set(files: &mut Files, property: &str, value: Option<&str>) -> anyhow::Result<()> {
+pub(super) fn set_or_unset_property(
+    files: &mut KubeconfigFiles,
+    property: &str,
+    value: Option<&str>,
+) -> anyhow::Result<()> {
     match (property, value) {
-        ("current-context", Some(name)) => files.choose(name)?,
+        ("current-context", Some(name)) => files.set_current_context(name)?,
         ("current-context", None) => {
-            let has = |file: &Value| file[property].as_str().is_some_and(|name| !name.is_empty());
-            if let Some((path, file)) = files.0.iter_mut().find(|(_, file)| has(file)) {
+            let has_current_context =
+                |file: &Value| file[property].as_str().is_some_and(|name| !name.is_empty());
+            if let Some((path, file)) =
+                files.0.iter_mut().find(|(_, file)| has_current_context(file))
+            {
                 file.put(&[property], "");
-                save(path, file)?;
+                save_kubeconfig_file(path, file)?;
             }
         }
-        _ => set_in_list(files, property, value)?,
+        _ => set_or_unset_in_list(files, property, value)?,
     }
     println!("Property {property:?} {}.", if value.is_some() { "set" } else { "unset" });
     Ok(())
 }
 
-fn set_in_list(files: &mut Files, property: &str, value: Option<&str>) -> anyhow::Result<()> {
-    let (list, rest) = property.split_once('.').unwrap_or_default();
-    let known = FIELDS.into_iter().find(|(known, _)| known.name == list);
+fn set_or_unset_in_list(
+    files: &mut KubeconfigFiles,
+    property: &str,
+    value: Option<&str>,
+) -> anyhow::Result<()> {
+    let (list, name_and_field) = property.split_once('.').unwrap_or_default();
+    let known = SETTABLE_FIELDS.into_iter().find(|(known, _)| known.name == list);
     let (list, fields) =
         known.with_context(|| format!("{property:?} is not in contexts, clusters or users"))?;
-    let split = rest.rsplit_once('.').filter(|(_, last)| fields.split(' ').any(|one| one == *last));
+    let split = name_and_field
+        .rsplit_once('.')
+        .filter(|(_, last)| fields.split(' ').any(|field| field == *last));
     let Some((name, field)) = split else {
         if value.is_some() {
             bail!("{property:?} has to end with one of: {fields}");
@@ -53,19 +66,19 @@ fn set_in_list(files: &mut Files, property: &str, value: Option<&str>) -> anyhow
         let is_named = |entry: &&Value| {
             entry["name"]
                 .as_str()
-                .is_some_and(|name| format!("{rest}.").starts_with(&format!("{name}.")))
+                .is_some_and(|name| format!("{name_and_field}.").starts_with(&format!("{name}.")))
         };
-        if files.list(list).iter().any(is_named) {
-            files.remove(list, rest)?;
+        if files.merged_entries(list).iter().any(is_named) {
+            files.remove_entry(list, name_and_field)?;
         }
         return Ok(());
     };
     let value: Value = match value {
-        None if files.entry(list, name).is_none() => {
+        None if files.find_entry(list, name).is_none() => {
             bail!("the kubeconfig has no {} {name}", list.kind)
         }
         Some(text) if field == "insecure-skip-tls-verify" => text.parse::<bool>()?.into(),
         text => text.into(),
     };
-    files.set(list, name, &[(field, Some(value))]).map(drop)
+    files.set_entry_fields(list, name, &[(field, Some(value))]).map(drop)
 }

@@ -6,16 +6,17 @@ use std::cmp::Ordering;
 use anyhow::{Context, bail};
 use serde_json::{Number, Value};
 
-pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
-    let text = || -> String { arguments.iter().map(|value| show(value, false)).collect() };
+pub(super) fn call_function(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
+    let text =
+        || -> String { arguments.iter().map(|value| format_like_go(value, false)).collect() };
     Ok(match (name, arguments) {
         ("and" | "or", [.., last]) => last.clone(),
-        ("not", [value]) => (!truth(value)).into(),
+        ("not", [value]) => (!is_truthy(value)).into(),
         ("len", [value]) => match value {
             Value::Array(items) => items.len().into(),
             Value::Object(fields) => fields.len().into(),
             Value::String(text) => text.len().into(),
-            _ => bail!("template: len of {}", show(value, true)),
+            _ => bail!("template: len of {}", format_like_go(value, true)),
         },
         ("index", [value, keys @ ..]) => {
             let mut value = value;
@@ -26,19 +27,19 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
                     }
                     (Value::Array(items), key) => key
                         .as_u64()
-                        .and_then(|place| items.get(usize::try_from(place).ok()?))
+                        .and_then(|index| items.get(usize::try_from(index).ok()?))
                         .with_context(|| format!("template: index out of range: {key}"))?,
-                    _ => bail!("template: can't index {}", show(value, true)),
+                    _ => bail!("template: can't index {}", format_like_go(value, true)),
                 };
             }
             value.clone()
         }
         ("slice", [Value::String(text), range @ ..]) => {
-            let (from, to) = bounds(range, text.len());
+            let (from, to) = slice_bounds(range, text.len());
             text.get(from..to).context("template: slice out of range")?.into()
         }
         ("slice", [Value::Array(items), range @ ..]) => {
-            let (from, to) = bounds(range, items.len());
+            let (from, to) = slice_bounds(range, items.len());
             items.get(from..to).context("template: slice out of range")?.to_vec().into()
         }
         ("exists", [value, keys @ ..]) => {
@@ -47,7 +48,7 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
                 value = match (value, key) {
                     (Some(Value::Object(fields)), Value::String(key)) => fields.get(key),
                     (Some(Value::Array(items)), key) => {
-                        key.as_u64().and_then(|place| items.get(usize::try_from(place).ok()?))
+                        key.as_u64().and_then(|index| items.get(usize::try_from(index).ok()?))
                     }
                     _ => None,
                 };
@@ -55,21 +56,22 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
             value.is_some().into()
         }
         ("eq", [first, others @ ..]) if !others.is_empty() => {
-            others.iter().any(|other| order(first, other) == Some(Ordering::Equal)).into()
+            others.iter().any(|other| compare_values(first, other) == Some(Ordering::Equal)).into()
         }
-        ("ne", [one, other]) => (order(one, other) != Some(Ordering::Equal)).into(),
-        ("lt" | "le" | "gt" | "ge", [one, other]) => {
-            let order = order(one, other).context("template: incompatible types for comparison")?;
+        ("ne", [left, right]) => (compare_values(left, right) != Some(Ordering::Equal)).into(),
+        ("lt" | "le" | "gt" | "ge", [left, right]) => {
+            let ordering = compare_values(left, right)
+                .context("template: incompatible types for comparison")?;
             match name {
-                "lt" => order.is_lt(),
-                "le" => order.is_le(),
-                "gt" => order.is_gt(),
-                _ => order.is_ge(),
+                "lt" => ordering.is_lt(),
+                "le" => ordering.is_le(),
+                "gt" => ordering.is_gt(),
+                _ => ordering.is_ge(),
             }
             .into()
         }
-        ("print", values) => join(values, false).into(),
-        ("println", values) => (join(values, true) + "\n").into(),
+        ("print", values) => join_operands(values, false).into(),
+        ("println", values) => (join_operands(values, true) + "\n").into(),
         ("printf", [Value::String(format), values @ ..]) => printf(format, values).into(),
         ("html", _) => text()
             .replace('&', "&amp;")
@@ -99,22 +101,22 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
     })
 }
 
-fn bounds(range: &[Value], length: usize) -> (usize, usize) {
-    let at = |place: usize| {
-        range.get(place).and_then(Value::as_u64).and_then(|place| usize::try_from(place).ok())
+fn slice_bounds(range: &[Value], length: usize) -> (usize, usize) {
+    let bound = |position: usize| {
+        range.get(position).and_then(Value::as_u64).and_then(|index| usize::try_from(index).ok())
     };
-    (at(0).unwrap_or(0), at(1).unwrap_or(length))
+    (bound(0).unwrap_or(0), bound(1).unwrap_or(length))
 }
 
 /// Operands, with spaces between those that are no text, or between all.
-fn join(values: &[Value], spaces: bool) -> String {
+fn join_operands(values: &[Value], always_space: bool) -> String {
     let mut text = String::new();
-    for (place, value) in values.iter().enumerate() {
-        let apart = place > 0 && !value.is_string() && !values[place - 1].is_string();
-        if place > 0 && (spaces || apart) {
+    for (index, value) in values.iter().enumerate() {
+        let neither_is_string = index > 0 && !value.is_string() && !values[index - 1].is_string();
+        if index > 0 && (always_space || neither_is_string) {
             text.push(' ');
         }
-        text.push_str(&show(value, false));
+        text.push_str(&format_like_go(value, false));
     }
     text
 }
@@ -148,36 +150,38 @@ fn printf(format: &str, values: &[Value]) -> String {
             ('f', Some(number)) => format!("{number:.*}", precision.unwrap_or(6).min(100)),
             ('d', Some(number)) => format!("{number:.0}"),
             ('x', Some(number)) => format!("{:x}", number as i64),
-            ('q', _) => Value::from(show(value, false)).to_string(),
+            ('q', _) => Value::from(format_like_go(value, false)).to_string(),
             _ => {
-                let shown = show(value, false).into_owned();
+                let shown = format_like_go(value, false).into_owned();
                 precision.map_or(shown.clone(), |length| shown.chars().take(length).collect())
             }
         };
         let digits = width.trim_start_matches(['-', '+', ' ', '#', '0']);
         // A longer line than any terminal's is a mistake.
         let width = digits.parse::<usize>().unwrap_or(0).min(10_000);
-        let zeros = options.starts_with('0') && value.is_number();
-        text.push_str(&match () {
-            () if options.starts_with('-') => format!("{shown:<width$}"),
-            () if zeros => format!("{shown:0>width$}"),
-            () => format!("{shown:>width$}"),
-        });
+        let padded = if options.starts_with('-') {
+            format!("{shown:<width$}")
+        } else if options.starts_with('0') && value.is_number() {
+            format!("{shown:0>width$}")
+        } else {
+            format!("{shown:>width$}")
+        };
+        text.push_str(&padded);
     }
     text.push_str(rest);
     text
 }
 
-fn order(one: &Value, other: &Value) -> Option<Ordering> {
-    match (one, other) {
-        (Value::Number(_), Value::Number(_)) => one.as_f64()?.partial_cmp(&other.as_f64()?),
-        (Value::String(one), Value::String(other)) => Some(one.cmp(other)),
-        (Value::Bool(one), Value::Bool(other)) => Some(one.cmp(other)),
-        _ => (one == other).then_some(Ordering::Equal),
+fn compare_values(left: &Value, right: &Value) -> Option<Ordering> {
+    match (left, right) {
+        (Value::Number(_), Value::Number(_)) => left.as_f64()?.partial_cmp(&right.as_f64()?),
+        (Value::String(left), Value::String(right)) => Some(left.cmp(right)),
+        (Value::Bool(left), Value::Bool(right)) => Some(left.cmp(right)),
+        _ => (left == right).then_some(Ordering::Equal),
     }
 }
 
-pub(super) fn truth(value: &Value) -> bool {
+pub(super) fn is_truthy(value: &Value) -> bool {
     match value {
         Value::Null => false,
         Value::Bool(value) => *value,
@@ -189,22 +193,24 @@ pub(super) fn truth(value: &Value) -> bool {
 }
 
 /// Formats a value like Go. The missing value has another name outside of lists.
-pub(super) fn show(value: &Value, alone: bool) -> Cow<'_, str> {
+pub(super) fn format_like_go(value: &Value, is_top_level: bool) -> Cow<'_, str> {
     match value {
         Value::String(text) => text.into(),
-        Value::Null if alone => "<no value>".into(),
+        Value::Null if is_top_level => "<no value>".into(),
         Value::Null => "<nil>".into(),
         Value::Bool(value) => value.to_string().into(),
-        Value::Number(number) => go_number(number).into(),
+        Value::Number(number) => format_go_number(number).into(),
         Value::Array(items) => {
-            let items: Vec<_> = items.iter().map(|item| show(item, false)).collect();
+            let items: Vec<_> = items.iter().map(|item| format_like_go(item, false)).collect();
             format!("[{}]", items.join(" ")).into()
         }
         Value::Object(fields) => {
             let mut fields: Vec<_> = fields.iter().collect();
             fields.sort_by_key(|(key, _)| *key);
-            let fields: Vec<_> =
-                fields.iter().map(|(key, value)| format!("{key}:{}", show(value, false))).collect();
+            let fields: Vec<_> = fields
+                .iter()
+                .map(|(key, value)| format!("{key}:{}", format_like_go(value, false)))
+                .collect();
             format!("map[{}]", fields.join(" ")).into()
         }
     }
@@ -212,7 +218,7 @@ pub(super) fn show(value: &Value, alone: bool) -> Cow<'_, str> {
 
 /// Numbers of objects are floating-point numbers for Go's templates, so a million
 /// is `1e+06`.
-fn go_number(number: &Number) -> String {
+fn format_go_number(number: &Number) -> String {
     match number.as_f64() {
         Some(float) if float.abs() >= 1e21 || (float != 0.0 && float.abs() < 1e-4) => {
             let text = format!("{float:e}");

@@ -15,58 +15,61 @@ pub(super) enum Token {
 }
 
 /// Text or the tokens of an action.
-pub(super) enum Piece {
+pub(super) enum TemplatePiece {
     Text(String),
     Action(Vec<Token>),
 }
 
 /// Splits a template into text and actions, and applies trim markers.
-pub(super) fn actions(text: &str) -> anyhow::Result<Vec<Piece>> {
+pub(super) fn split_into_pieces(text: &str) -> anyhow::Result<Vec<TemplatePiece>> {
     let mut pieces = Vec::new();
     let mut rest = text;
-    let mut trims = false;
+    let mut trim_next_text = false;
     loop {
         let (before, after) = match rest.split_once("{{") {
             Some((before, after)) => (before, Some(after)),
             None => (rest, None),
         };
-        let before = if trims { before.trim_start() } else { before };
+        let before = if trim_next_text { before.trim_start() } else { before };
         let Some(mut inside) = after else {
-            pieces.push(Piece::Text(before.to_owned()));
+            pieces.push(TemplatePiece::Text(before.to_owned()));
             return Ok(pieces);
         };
         let mut before = before;
         if let Some(trimmed) =
             inside.strip_prefix('-').filter(|rest| rest.starts_with(char::is_whitespace))
         {
-            (before, inside) = (before.trim_end(), trimmed);
+            before = before.trim_end();
+            inside = trimmed;
         }
-        pieces.push(Piece::Text(before.to_owned()));
+        pieces.push(TemplatePiece::Text(before.to_owned()));
         if inside.trim_start().starts_with("/*") {
             let (_, after) = inside.split_once("*/").context("template: unclosed comment")?;
             let (marker, after) = after.split_once("}}").context("template: unclosed comment")?;
-            (rest, trims) = (after, marker.contains('-'));
+            rest = after;
+            trim_next_text = marker.contains('-');
             continue;
         }
-        let (tokens, after, trim) = tokens(inside)?;
-        pieces.push(Piece::Action(tokens));
-        (rest, trims) = (after, trim);
+        let (tokens, after, has_trim_marker) = tokenize_action(inside)?;
+        pieces.push(TemplatePiece::Action(tokens));
+        rest = after;
+        trim_next_text = has_trim_marker;
     }
 }
 
 /// Splits an action into tokens. Returns what follows, and whether spaces after
 /// the action are removed.
-fn tokens(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
+fn tokenize_action(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
     const SIGNS: [&str; 6] = [":=", "=", "|", "(", ")", ","];
     let mut tokens = Vec::new();
     let mut rest = text;
     loop {
-        let spaced = rest.starts_with(char::is_whitespace);
+        let follows_space = rest.starts_with(char::is_whitespace);
         rest = rest.trim_start();
         if let Some(after) = rest.strip_prefix("}}") {
             return Ok((tokens, after, false));
         }
-        if spaced && let Some(after) = rest.strip_prefix("-}}") {
+        if follows_space && let Some(after) = rest.strip_prefix("-}}") {
             return Ok((tokens, after, true));
         }
         if let Some(sign) = SIGNS.into_iter().find(|sign| rest.starts_with(sign)) {
@@ -74,14 +77,17 @@ fn tokens(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
             rest = &rest[sign.len()..];
             continue;
         }
-        let name = |text: &str| {
+        let name_length = |text: &str| {
             text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len())
         };
         let Some(first) = rest.chars().next() else { bail!("template: unclosed action") };
         match first {
             '.' if rest[1..].starts_with(|c: char| c.is_alphabetic() || c == '_') => {
-                let end = 1 + name(&rest[1..]);
-                tokens.push(Token::Field(rest[1..end].to_owned(), spaced || tokens.is_empty()));
+                let end = 1 + name_length(&rest[1..]);
+                tokens.push(Token::Field(
+                    rest[1..end].to_owned(),
+                    follows_space || tokens.is_empty(),
+                ));
                 rest = &rest[end..];
             }
             '.' => {
@@ -89,7 +95,7 @@ fn tokens(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
                 rest = &rest[1..];
             }
             '$' => {
-                let end = 1 + name(&rest[1..]);
+                let end = 1 + name_length(&rest[1..]);
                 tokens.push(Token::Variable(rest[1..end].to_owned()));
                 rest = &rest[end..];
             }
@@ -116,7 +122,7 @@ fn tokens(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
                 rest = &rest[end..];
             }
             c if c.is_alphabetic() || c == '_' => {
-                let end = name(rest);
+                let end = name_length(rest);
                 tokens.push(match &rest[..end] {
                     "true" => Token::Literal(true.into()),
                     "false" => Token::Literal(false.into()),

@@ -14,15 +14,15 @@ use serde_json::Value;
 
 /// A parsed template.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Template(Vec<Node>);
+pub(crate) struct Template(Vec<TemplateNode>);
 
 #[derive(Debug, Clone, PartialEq)]
-enum Node {
+enum TemplateNode {
     Text(String),
     Print(Pipeline),
-    If(Pipeline, Vec<Node>, Vec<Node>),
-    With(Pipeline, Vec<Node>, Vec<Node>),
-    Range(Pipeline, Vec<Node>, Vec<Node>),
+    If(Pipeline, Vec<TemplateNode>, Vec<TemplateNode>),
+    With(Pipeline, Vec<TemplateNode>, Vec<TemplateNode>),
+    Range(Pipeline, Vec<TemplateNode>, Vec<TemplateNode>),
     Break,
     Continue,
 }
@@ -33,7 +33,7 @@ struct Pipeline {
     /// Variables that get the value.
     variables: Vec<String>,
     /// Whether the variables exist already (`=` instead of `:=`).
-    assigns: bool,
+    is_assignment: bool,
     commands: Vec<Vec<Expression>>,
 }
 

@@ -2,151 +2,153 @@
 
 use anyhow::bail;
 
-use super::lexer::{Piece, Token, actions};
-use super::{Expression, Node, Pipeline};
+use super::lexer::{TemplatePiece, Token, split_into_pieces};
+use super::{Expression, Pipeline, TemplateNode};
 
 /// Limit for nested expressions and blocks.
-const DEPTH: usize = 100;
+const MAX_NESTING_DEPTH: usize = 100;
 
-pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Node>> {
-    let mut parser = Parser { actions: actions(text)?.into_iter() };
-    match parser.nodes(0)? {
-        (nodes, End::Text) => Ok(nodes),
+pub(super) fn parse(text: &str) -> anyhow::Result<Vec<TemplateNode>> {
+    let mut parser = Parser { pieces: split_into_pieces(text)?.into_iter() };
+    match parser.parse_nodes(0)? {
+        (nodes, NodeListEnd::EndOfTemplate) => Ok(nodes),
         _ => bail!("template: unexpected {{{{end}}}} or {{{{else}}}}"),
     }
 }
 
 /// The token that ended a list of nodes.
-enum End {
-    Text,
-    Closed,
+enum NodeListEnd {
+    EndOfTemplate,
+    EndAction,
     /// The rest of `{{else …}}`.
     Else(Vec<Token>),
 }
 
 struct Parser {
-    actions: std::vec::IntoIter<Piece>,
+    pieces: std::vec::IntoIter<TemplatePiece>,
 }
 
 impl Parser {
-    fn nodes(&mut self, depth: usize) -> anyhow::Result<(Vec<Node>, End)> {
-        if depth > DEPTH {
+    fn parse_nodes(&mut self, depth: usize) -> anyhow::Result<(Vec<TemplateNode>, NodeListEnd)> {
+        if depth > MAX_NESTING_DEPTH {
             bail!("template: too many nested blocks");
         }
         let mut nodes = Vec::new();
-        while let Some(piece) = self.actions.next() {
+        while let Some(piece) = self.pieces.next() {
             let tokens = match piece {
-                Piece::Text(text) if text.is_empty() => continue,
-                Piece::Text(text) => {
-                    nodes.push(Node::Text(text));
+                TemplatePiece::Text(text) if text.is_empty() => continue,
+                TemplatePiece::Text(text) => {
+                    nodes.push(TemplateNode::Text(text));
                     continue;
                 }
-                Piece::Action(tokens) => tokens,
+                TemplatePiece::Action(tokens) => tokens,
             };
             let word = match tokens.first() {
                 Some(Token::Word(word)) => word.as_str(),
                 _ => "",
             };
             match word {
-                "end" => return Ok((nodes, End::Closed)),
-                "else" => return Ok((nodes, End::Else(tokens[1..].to_vec()))),
-                "if" | "with" | "range" => nodes.push(self.block(&tokens, depth)?),
-                "break" => nodes.push(Node::Break),
-                "continue" => nodes.push(Node::Continue),
+                "end" => return Ok((nodes, NodeListEnd::EndAction)),
+                "else" => return Ok((nodes, NodeListEnd::Else(tokens[1..].to_vec()))),
+                "if" | "with" | "range" => nodes.push(self.parse_block(&tokens, depth)?),
+                "break" => nodes.push(TemplateNode::Break),
+                "continue" => nodes.push(TemplateNode::Continue),
                 "define" | "template" | "block" => bail!("template: {word} is not supported"),
-                _ => nodes.push(Node::Print(pipeline(&tokens)?)),
+                _ => nodes.push(TemplateNode::Print(parse_whole_pipeline(&tokens)?)),
             }
         }
-        Ok((nodes, End::Text))
+        Ok((nodes, NodeListEnd::EndOfTemplate))
     }
 
-    fn block(&mut self, tokens: &[Token], depth: usize) -> anyhow::Result<Node> {
+    fn parse_block(&mut self, tokens: &[Token], depth: usize) -> anyhow::Result<TemplateNode> {
         let Some((Token::Word(word), rest)) = tokens.split_first() else {
             bail!("template: expected a block")
         };
-        let pipe = pipeline(rest)?;
-        let (body, end) = self.nodes(depth + 1)?;
+        let pipe = parse_whole_pipeline(rest)?;
+        let (body, end) = self.parse_nodes(depth + 1)?;
         let otherwise = match end {
-            End::Closed => Vec::new(),
-            End::Text => bail!("template: {{{{{word}}}}} without {{{{end}}}}"),
-            End::Else(rest) if rest.is_empty() => match self.nodes(depth + 1)? {
-                (nodes, End::Closed) => nodes,
+            NodeListEnd::EndAction => Vec::new(),
+            NodeListEnd::EndOfTemplate => bail!("template: {{{{{word}}}}} without {{{{end}}}}"),
+            NodeListEnd::Else(rest) if rest.is_empty() => match self.parse_nodes(depth + 1)? {
+                (nodes, NodeListEnd::EndAction) => nodes,
                 _ => bail!("template: {{{{else}}}} without {{{{end}}}}"),
             },
             // `{{else if …}}` shares the end of its block.
-            End::Else(rest) => vec![self.block(&rest, depth + 1)?],
+            NodeListEnd::Else(rest) => vec![self.parse_block(&rest, depth + 1)?],
         };
         Ok(match word.as_str() {
-            "if" => Node::If(pipe, body, otherwise),
-            "with" => Node::With(pipe, body, otherwise),
-            "range" => Node::Range(pipe, body, otherwise),
+            "if" => TemplateNode::If(pipe, body, otherwise),
+            "with" => TemplateNode::With(pipe, body, otherwise),
+            "range" => TemplateNode::Range(pipe, body, otherwise),
             _ => bail!("template: unexpected {word} after else"),
         })
     }
 }
 
-fn pipeline(tokens: &[Token]) -> anyhow::Result<Pipeline> {
-    let mut reader = Reader { tokens, place: 0, depth: 0 };
-    let pipeline = reader.pipeline()?;
-    if reader.place < tokens.len() {
-        bail!("template: unexpected {:?}", tokens[reader.place]);
+fn parse_whole_pipeline(tokens: &[Token]) -> anyhow::Result<Pipeline> {
+    let mut reader = PipelineParser { tokens, position: 0, depth: 0 };
+    let pipeline = reader.parse_pipeline()?;
+    if reader.position < tokens.len() {
+        bail!("template: unexpected {:?}", tokens[reader.position]);
     }
     Ok(pipeline)
 }
 
-struct Reader<'a> {
+struct PipelineParser<'a> {
     tokens: &'a [Token],
-    place: usize,
+    position: usize,
     depth: usize,
 }
 
-impl Reader<'_> {
-    fn pipeline(&mut self) -> anyhow::Result<Pipeline> {
+impl PipelineParser<'_> {
+    fn parse_pipeline(&mut self) -> anyhow::Result<Pipeline> {
         self.depth += 1;
-        if self.depth > DEPTH {
+        if self.depth > MAX_NESTING_DEPTH {
             bail!("template: too many nested parentheses");
         }
-        let (variables, assigns) = self.declaration();
+        let (variables, assigns) = self.parse_declaration();
         let mut commands = Vec::new();
         loop {
             let mut command = Vec::new();
-            while let Some(expression) = self.operand()? {
+            while let Some(expression) = self.parse_operand()? {
                 command.push(expression);
             }
             if command.is_empty() {
                 bail!("template: missing value for command");
             }
             commands.push(command);
-            match self.tokens.get(self.place) {
-                Some(Token::Sign("|")) => self.place += 1,
+            match self.tokens.get(self.position) {
+                Some(Token::Sign("|")) => self.position += 1,
                 _ => break,
             }
         }
         self.depth -= 1;
-        Ok(Pipeline { variables, assigns, commands })
+        Ok(Pipeline { variables, is_assignment: assigns, commands })
     }
 
     /// `$x := `, `$x = ` or `$i, $x := `.
-    fn declaration(&mut self) -> (Vec<String>, bool) {
+    fn parse_declaration(&mut self) -> (Vec<String>, bool) {
         use Token::{Sign, Variable};
-        let (variables, assigns, length) = match &self.tokens[self.place..] {
-            [Variable(one), Sign(sign @ (":=" | "=")), ..] => (vec![one.clone()], *sign == "=", 2),
-            [Variable(one), Sign(","), Variable(two), Sign(sign @ (":=" | "=")), ..] => {
-                (vec![one.clone(), two.clone()], *sign == "=", 4)
+        let (variables, assigns, length) = match &self.tokens[self.position..] {
+            [Variable(name), Sign(sign @ (":=" | "=")), ..] => {
+                (vec![name.clone()], *sign == "=", 2)
+            }
+            [Variable(first), Sign(","), Variable(second), Sign(sign @ (":=" | "=")), ..] => {
+                (vec![first.clone(), second.clone()], *sign == "=", 4)
             }
             _ => (Vec::new(), false, 0),
         };
-        self.place += length;
+        self.position += length;
         (variables, assigns)
     }
 
-    fn operand(&mut self) -> anyhow::Result<Option<Expression>> {
-        let Some(token) = self.tokens.get(self.place) else { return Ok(None) };
+    fn parse_operand(&mut self) -> anyhow::Result<Option<Expression>> {
+        let Some(token) = self.tokens.get(self.position) else { return Ok(None) };
         let mut expression = match token {
             Token::Sign("(") => {
-                self.place += 1;
-                let inner = self.pipeline()?;
-                if self.tokens.get(self.place) != Some(&Token::Sign(")")) {
+                self.position += 1;
+                let inner = self.parse_pipeline()?;
+                if self.tokens.get(self.position) != Some(&Token::Sign(")")) {
                     bail!("template: unclosed (");
                 }
                 Expression::Group(Box::new(inner))
@@ -158,10 +160,10 @@ impl Reader<'_> {
             Token::Variable(name) => Expression::Variable(name.clone()),
             Token::Literal(value) => Expression::Literal(value.clone()),
         };
-        self.place += 1;
-        while let Some(Token::Field(name, false)) = self.tokens.get(self.place) {
+        self.position += 1;
+        while let Some(Token::Field(name, false)) = self.tokens.get(self.position) {
             expression = Expression::Field(Box::new(expression), name.clone());
-            self.place += 1;
+            self.position += 1;
         }
         Ok(Some(expression))
     }

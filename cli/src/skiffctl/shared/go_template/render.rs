@@ -3,103 +3,104 @@
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use super::functions::{call, show, truth};
-use super::{Expression, Node, Pipeline};
+use super::functions::{call_function, format_like_go, is_truthy};
+use super::{Expression, Pipeline, TemplateNode};
 
-pub(super) fn render(nodes: &[Node], root: &Value) -> anyhow::Result<String> {
-    let mut scope = Scope { variables: vec![(String::new(), root.clone())], text: String::new() };
-    scope.run(nodes, root)?;
-    Ok(scope.text)
+pub(super) fn render(nodes: &[TemplateNode], root: &Value) -> anyhow::Result<String> {
+    let mut scope =
+        Renderer { variables: vec![(String::new(), root.clone())], output: String::new() };
+    scope.render_nodes(nodes, root)?;
+    Ok(scope.output)
 }
 
 /// The way to continue after a list of nodes.
 #[derive(PartialEq)]
-enum Flow {
-    On,
+enum LoopControl {
+    Normal,
     Break,
     Continue,
 }
 
-struct Scope {
+struct Renderer {
     variables: Vec<(String, Value)>,
-    text: String,
+    output: String,
 }
 
-impl Scope {
-    fn run(&mut self, nodes: &[Node], dot: &Value) -> anyhow::Result<Flow> {
-        let outer = self.variables.len();
-        let mut flow = Flow::On;
+impl Renderer {
+    fn render_nodes(&mut self, nodes: &[TemplateNode], dot: &Value) -> anyhow::Result<LoopControl> {
+        let outer_variable_count = self.variables.len();
+        let mut flow = LoopControl::Normal;
         for node in nodes {
             flow = match node {
-                Node::Text(text) => {
-                    self.text.push_str(text);
-                    Flow::On
+                TemplateNode::Text(text) => {
+                    self.output.push_str(text);
+                    LoopControl::Normal
                 }
-                Node::Print(pipeline) => {
-                    let value = self.value(pipeline, dot)?;
+                TemplateNode::Print(pipeline) => {
+                    let value = self.evaluate_pipeline(pipeline, dot)?;
                     if pipeline.variables.is_empty() {
-                        self.text.push_str(&show(&value, true));
+                        self.output.push_str(&format_like_go(&value, true));
                     }
-                    Flow::On
+                    LoopControl::Normal
                 }
-                Node::If(pipeline, body, otherwise) => {
-                    let inner = self.variables.len();
-                    let holds = truth(&self.value(pipeline, dot)?);
-                    let flow = self.run(if holds { body } else { otherwise }, dot)?;
-                    self.variables.truncate(inner);
+                TemplateNode::If(pipeline, body, otherwise) => {
+                    let variable_count = self.variables.len();
+                    let is_true = is_truthy(&self.evaluate_pipeline(pipeline, dot)?);
+                    let flow = self.render_nodes(if is_true { body } else { otherwise }, dot)?;
+                    self.variables.truncate(variable_count);
                     flow
                 }
-                Node::With(pipeline, body, otherwise) => {
-                    let inner = self.variables.len();
-                    let value = self.value(pipeline, dot)?;
-                    let flow = if truth(&value) {
-                        self.run(body, &value)?
+                TemplateNode::With(pipeline, body, otherwise) => {
+                    let variable_count = self.variables.len();
+                    let value = self.evaluate_pipeline(pipeline, dot)?;
+                    let flow = if is_truthy(&value) {
+                        self.render_nodes(body, &value)?
                     } else {
-                        self.run(otherwise, dot)?
+                        self.render_nodes(otherwise, dot)?
                     };
-                    self.variables.truncate(inner);
+                    self.variables.truncate(variable_count);
                     flow
                 }
-                Node::Range(pipeline, body, otherwise) => {
-                    self.range(pipeline, body, otherwise, dot)?
+                TemplateNode::Range(pipeline, body, otherwise) => {
+                    self.render_range(pipeline, body, otherwise, dot)?
                 }
-                Node::Break => Flow::Break,
-                Node::Continue => Flow::Continue,
+                TemplateNode::Break => LoopControl::Break,
+                TemplateNode::Continue => LoopControl::Continue,
             };
-            if flow != Flow::On {
+            if flow != LoopControl::Normal {
                 break;
             }
         }
-        self.variables.truncate(outer);
+        self.variables.truncate(outer_variable_count);
         Ok(flow)
     }
 
-    fn range(
+    fn render_range(
         &mut self,
         pipeline: &Pipeline,
-        body: &[Node],
-        otherwise: &[Node],
+        body: &[TemplateNode],
+        otherwise: &[TemplateNode],
         dot: &Value,
-    ) -> anyhow::Result<Flow> {
-        let plain = Pipeline { variables: Vec::new(), ..pipeline.clone() };
-        let items: Vec<(Value, Value)> = match self.value(&plain, dot)? {
+    ) -> anyhow::Result<LoopControl> {
+        let without_variables = Pipeline { variables: Vec::new(), ..pipeline.clone() };
+        let items: Vec<(Value, Value)> = match self.evaluate_pipeline(&without_variables, dot)? {
             Value::Array(items) => {
-                items.into_iter().enumerate().map(|(place, item)| (place.into(), item)).collect()
+                items.into_iter().enumerate().map(|(index, item)| (index.into(), item)).collect()
             }
             Value::Object(fields) => {
                 let mut fields: Vec<_> =
                     fields.into_iter().map(|(key, value)| (Value::from(key), value)).collect();
-                fields.sort_by(|one, other| one.0.as_str().cmp(&other.0.as_str()));
+                fields.sort_by(|left, right| left.0.as_str().cmp(&right.0.as_str()));
                 fields
             }
             Value::Null => Vec::new(),
-            other => bail!("template: range can't iterate over {}", show(&other, true)),
+            other => bail!("template: range can't iterate over {}", format_like_go(&other, true)),
         };
         if items.is_empty() {
-            return self.run(otherwise, dot);
+            return self.render_nodes(otherwise, dot);
         }
         for (key, item) in items {
-            let inner = self.variables.len();
+            let variable_count = self.variables.len();
             match pipeline.variables.as_slice() {
                 [] => {}
                 [value] => self.variables.push((value.clone(), item.clone())),
@@ -108,26 +109,27 @@ impl Scope {
                     self.variables.push((value.clone(), item.clone()));
                 }
             }
-            let flow = self.run(body, &item)?;
-            self.variables.truncate(inner);
-            if flow == Flow::Break {
+            let flow = self.render_nodes(body, &item)?;
+            self.variables.truncate(variable_count);
+            if flow == LoopControl::Break {
                 break;
             }
         }
-        Ok(Flow::On)
+        Ok(LoopControl::Normal)
     }
 
-    fn value(&mut self, pipeline: &Pipeline, dot: &Value) -> anyhow::Result<Value> {
+    fn evaluate_pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> anyhow::Result<Value> {
         let mut piped: Option<Value> = None;
         for command in &pipeline.commands {
-            piped = Some(self.command(command, piped, dot)?);
+            piped = Some(self.evaluate_command(command, piped, dot)?);
         }
         let value = piped.unwrap_or_default();
         if let Some(name) = pipeline.variables.first() {
-            if pipeline.assigns {
+            if pipeline.is_assignment {
                 let existing = self.variables.iter_mut().rev().find(|(known, _)| known == name);
-                existing.with_context(|| format!("template: undefined variable ${name}"))?.1 =
-                    value.clone();
+                let (_, stored) =
+                    existing.with_context(|| format!("template: undefined variable ${name}"))?;
+                *stored = value.clone();
             } else {
                 self.variables.push((name.clone(), value.clone()));
             }
@@ -135,7 +137,7 @@ impl Scope {
         Ok(value)
     }
 
-    fn command(
+    fn evaluate_command(
         &mut self,
         command: &[Expression],
         piped: Option<Value>,
@@ -146,23 +148,28 @@ impl Scope {
             if !rest.is_empty() || piped.is_some() {
                 bail!("template: can't give argument to non-function");
             }
-            return self.evaluate(first, dot);
+            return self.evaluate_expression(first, dot);
         };
         let mut arguments = Vec::new();
         for argument in rest {
-            let value = self.evaluate(argument, dot)?;
+            let value = self.evaluate_expression(argument, dot)?;
             // `and` and `or` stop at the argument that decides.
-            let decided = (name == "and" && !truth(&value)) || (name == "or" && truth(&value));
+            let decided =
+                (name == "and" && !is_truthy(&value)) || (name == "or" && is_truthy(&value));
             arguments.push(value);
             if decided {
                 return Ok(arguments.pop().unwrap_or_default());
             }
         }
         arguments.extend(piped);
-        call(name, &arguments)
+        call_function(name, &arguments)
     }
 
-    fn evaluate(&mut self, expression: &Expression, dot: &Value) -> anyhow::Result<Value> {
+    fn evaluate_expression(
+        &mut self,
+        expression: &Expression,
+        dot: &Value,
+    ) -> anyhow::Result<Value> {
         Ok(match expression {
             Expression::Dot => dot.clone(),
             Expression::Literal(value) => value.clone(),
@@ -170,15 +177,15 @@ impl Scope {
                 let found = self.variables.iter().rev().find(|(known, _)| known == name);
                 found.with_context(|| format!("template: undefined variable ${name}"))?.1.clone()
             }
-            Expression::Function(name) => call(name, &[])?,
-            Expression::Group(pipeline) => self.value(pipeline, dot)?,
+            Expression::Function(name) => call_function(name, &[])?,
+            Expression::Group(pipeline) => self.evaluate_pipeline(pipeline, dot)?,
             Expression::Field(base, name) => {
                 // The usual path from the dot is walked without copies.
                 let owned;
                 let base = match base.as_ref() {
                     Expression::Dot => dot,
                     other => {
-                        owned = self.evaluate(other, dot)?;
+                        owned = self.evaluate_expression(other, dot)?;
                         &owned
                     }
                 };

@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use super::page::{Page, fields, put, text};
+use super::page::{Page, put, sorted_fields, value_text};
 
 /// Fields that the head of the page has, or that nobody reads.
-const SKIPPED: [&str; 5] = [
+const SKIPPED_FIELDS: [&str; 5] = [
     ".metadata.managedFields",
     ".metadata.name",
     ".metadata.namespace",
@@ -16,56 +16,56 @@ const SKIPPED: [&str; 5] = [
 /// Words that are written in capitals.
 const ACRONYMS: [&str; 5] = ["API", "URL", "UID", "OSB", "GUID"];
 
-pub(super) fn object(page: &mut Page, object: &Value) {
-    put!(page, 0, "Name:\t{}", text(&object["metadata"]["name"]));
-    put!(page, 0, "Namespace:\t{}", text(&object["metadata"]["namespace"]));
-    page.metadata(object);
-    content(page, 0, object, "");
+pub(super) fn describe_any_object(page: &mut Page, object: &Value) {
+    put!(page, 0, "Name:\t{}", value_text(&object["metadata"]["name"]));
+    put!(page, 0, "Namespace:\t{}", value_text(&object["metadata"]["namespace"]));
+    page.write_labels_and_annotations(object);
+    write_fields(page, 0, object, "");
 }
 
-fn content(page: &mut Page, level: usize, value: &Value, path: &str) {
-    for (field, value) in fields(value) {
+fn write_fields(page: &mut Page, level: usize, value: &Value, path: &str) {
+    for (field, value) in sorted_fields(value) {
         let path = format!("{path}.{field}");
-        if SKIPPED.contains(&path.as_str()) {
+        if SKIPPED_FIELDS.contains(&path.as_str()) {
             continue;
         }
-        let title = title(field);
+        let title = field_title(field);
         match value {
             Value::Object(_) => {
                 put!(page, level, "{title}:");
-                content(page, level + 1, value, &path);
+                write_fields(page, level + 1, value, &path);
             }
             Value::Array(items) => {
                 put!(page, level, "{title}:");
                 for item in items {
                     if item.is_object() {
-                        content(page, level + 1, item, &path);
+                        write_fields(page, level + 1, item, &path);
                     } else {
-                        put!(page, level + 1, "{}", text(item));
+                        put!(page, level + 1, "{}", value_text(item));
                     }
                 }
             }
             Value::Null => put!(page, level, "{title}:\t<nil>"),
-            plain => put!(page, level, "{title}:\t{}", text(plain)),
+            plain => put!(page, level, "{title}:\t{}", value_text(plain)),
         }
     }
 }
 
 /// `podIP` becomes `Pod IP`.
-fn title(field: &str) -> String {
+fn field_title(field: &str) -> String {
     if !field.chars().all(|c| c.is_alphabetic() || c == '-') {
         return field.to_owned();
     }
     let characters: Vec<char> = field.chars().collect();
     let mut words = vec![String::new()];
-    for (place, character) in characters.iter().enumerate() {
-        let before = place.checked_sub(1).map(|place| characters[place]);
-        let after = characters.get(place + 1);
-        let starts = before.is_some_and(|before| {
+    for (index, character) in characters.iter().enumerate() {
+        let before = index.checked_sub(1).map(|previous_index| characters[previous_index]);
+        let after = characters.get(index + 1);
+        let starts_word = before.is_some_and(|before| {
             character.is_uppercase()
                 && (before.is_lowercase() || after.is_some_and(|after| after.is_lowercase()))
         });
-        if starts {
+        if starts_word {
             words.push(String::new());
         }
         if let Some(word) = words.last_mut() {
@@ -102,14 +102,14 @@ mod tests {
             ("app.kubernetes.io/name", "app.kubernetes.io/name"),
         ];
         for (field, expected) in cases {
-            assert_eq!(title(field), expected);
+            assert_eq!(field_title(field), expected);
         }
     }
 
     #[test]
     fn every_field_is_shown() {
         let mut page = Page::default();
-        object(
+        describe_any_object(
             &mut page,
             &json!({"kind": "Widget", "metadata": {"name": "a", "uid": "u", "managedFields": [{}]},
                 "spec": {"sizes": [1, 2], "parts": [{"id": "x"}]}}),

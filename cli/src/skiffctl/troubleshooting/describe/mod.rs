@@ -23,13 +23,13 @@ use skiff_api::untyped::items;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::{Failures, is_not_found};
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, Found};
-pub(crate) use cluster::rules;
+use crate::skiffctl::shared::target::{self, FoundObject};
+pub(crate) use cluster::policy_rule_rows;
 use page::Page;
-use related::Related;
+use related::RelatedObjects;
 
 /// Kinds to which nothing ever happens.
-const WITHOUT_EVENTS: [&str; 9] = [
+const KINDS_WITHOUT_EVENTS: [&str; 9] = [
     "NetworkPolicy",
     "Secret",
     "Role",
@@ -58,49 +58,49 @@ pub(crate) struct DescribeArgs {
 
 pub(crate) async fn run(session: &Session, args: DescribeArgs) -> anyhow::Result<()> {
     let mut failures = Failures::default();
-    let found = objects(session, &args, &mut failures).await?;
+    let found = find_objects_to_describe(session, &args, &mut failures).await?;
     if found.is_empty() {
         let scope = if args.select.all_namespaces() {
             String::new()
         } else {
             format!(" in {} namespace.", session.namespace)
         };
-        failures.result()?;
+        failures.into_result()?;
         eprintln!("No resources found{scope}");
         return Ok(());
     }
-    for (place, found) in found.iter().enumerate() {
-        if place > 0 {
+    for (index, found) in found.iter().enumerate() {
+        if index > 0 {
             println!("\n");
         }
         let mut page = Page::default();
-        let related = Related { session, found };
-        describe(&mut page, &related).await;
-        if args.show_events && !WITHOUT_EVENTS.contains(&found.kind.kind.as_str()) {
-            page.events(&related.events().await);
+        let related = RelatedObjects { session, found };
+        describe_by_kind(&mut page, &related).await;
+        if args.show_events && !KINDS_WITHOUT_EVENTS.contains(&found.kind.kind.as_str()) {
+            page.write_events(&related.list_events().await);
         }
         print!("{}", page.finish());
     }
-    failures.result()
+    failures.into_result()
 }
 
-async fn objects(
+async fn find_objects_to_describe(
     session: &Session,
     args: &DescribeArgs,
     failures: &mut Failures,
-) -> anyhow::Result<Vec<Found>> {
+) -> anyhow::Result<Vec<FoundObject>> {
     let select = args.select.all_by_default().by_file_labels();
     let mut found = Vec::new();
     for target::Target { kind, namespace, name } in select.targets(session, &args.targets).await? {
         let Some(name) = name else {
-            found.extend(target::list(session, &kind, &namespace, &select).await?);
+            found.extend(target::list_selected(session, &kind, &namespace, &select).await?);
             continue;
         };
         match session.get(&kind.object_path(&namespace, &name)).await {
-            Ok(object) => found.push(Found { kind, namespace, object }),
+            Ok(object) => found.push(FoundObject { kind, namespace, object }),
             // The beginning of a name is enough.
             Err(error) if is_not_found(&error) && !select.has_files() => {
-                let mut all = target::list(session, &kind, &namespace, &select).await?;
+                let mut all = target::list_selected(session, &kind, &namespace, &select).await?;
                 all.retain(|found| found.name().starts_with(&name));
                 if all.is_empty() {
                     failures.add(error);
@@ -114,52 +114,56 @@ async fn objects(
 }
 
 /// Writes the page of an object.
-async fn describe(page: &mut Page, related: &Related<'_>) {
-    let Found { kind, object, .. } = related.found;
+async fn describe_by_kind(page: &mut Page, related: &RelatedObjects<'_>) {
+    let FoundObject { kind, object, .. } = related.found;
     match (kind.group.as_str(), kind.kind.as_str()) {
-        ("", "Pod") => pod::pod(page, object),
-        ("", "Node") => node::node(page, object, related).await,
-        ("", "Service") => network::service(page, object, related).await,
-        ("", "Endpoints") => network::endpoints(page, object),
-        ("networking.k8s.io", "Ingress") => network::ingress(page, object, related).await,
-        ("networking.k8s.io", "NetworkPolicy") => network_policy::policy(page, object),
-        ("apps", "Deployment") => workload::deployment(page, object, related).await,
+        ("", "Pod") => pod::describe_pod(page, object),
+        ("", "Node") => node::describe_node(page, object, related).await,
+        ("", "Service") => network::describe_service(page, object, related).await,
+        ("", "Endpoints") => network::describe_endpoints(page, object),
+        ("networking.k8s.io", "Ingress") => network::describe_ingress(page, object, related).await,
+        ("networking.k8s.io", "NetworkPolicy") => {
+            network_policy::describe_network_policy(page, object)
+        }
+        ("apps", "Deployment") => workload::describe_deployment(page, object, related).await,
         ("apps", "ReplicaSet") | ("", "ReplicationController") => {
-            workload::replica_set(page, object, related).await;
+            workload::describe_replica_set(page, object, related).await;
         }
-        ("apps", "StatefulSet") => workload::stateful_set(page, object, related).await,
-        ("apps", "DaemonSet") => workload::daemon_set(page, object, related).await,
-        ("batch", "Job") => workload::job(page, object),
-        ("batch", "CronJob") => workload::cron_job(page, object),
-        ("autoscaling", "HorizontalPodAutoscaler") => workload::autoscaler(page, object),
-        ("policy", "PodDisruptionBudget") => workload::disruption_budget(page, object),
-        ("", "PersistentVolumeClaim") => storage::claim(page, object, related).await,
-        ("", "PersistentVolume") => storage::volume(page, object),
-        ("storage.k8s.io", "StorageClass") => storage::class(page, object),
-        ("", "ConfigMap") => cluster::config_map(page, object),
-        ("", "Secret") => cluster::secret(page, object),
-        ("", "Namespace") => cluster::namespace(page, object, related).await,
-        ("", "ServiceAccount") => cluster::service_account(page, object, related).await,
-        ("", "ResourceQuota") => cluster::quota(page, object),
-        ("", "LimitRange") => cluster::limit_range(page, object),
-        ("rbac.authorization.k8s.io", "Role" | "ClusterRole") => cluster::role(page, object),
+        ("apps", "StatefulSet") => workload::describe_stateful_set(page, object, related).await,
+        ("apps", "DaemonSet") => workload::describe_daemon_set(page, object, related).await,
+        ("batch", "Job") => workload::describe_job(page, object),
+        ("batch", "CronJob") => workload::describe_cron_job(page, object),
+        ("autoscaling", "HorizontalPodAutoscaler") => workload::describe_autoscaler(page, object),
+        ("policy", "PodDisruptionBudget") => workload::describe_disruption_budget(page, object),
+        ("", "PersistentVolumeClaim") => storage::describe_claim(page, object, related).await,
+        ("", "PersistentVolume") => storage::describe_persistent_volume(page, object),
+        ("storage.k8s.io", "StorageClass") => storage::describe_storage_class(page, object),
+        ("", "ConfigMap") => cluster::describe_config_map(page, object),
+        ("", "Secret") => cluster::describe_secret(page, object),
+        ("", "Namespace") => cluster::describe_namespace(page, object, related).await,
+        ("", "ServiceAccount") => cluster::describe_service_account(page, object, related).await,
+        ("", "ResourceQuota") => cluster::describe_quota(page, object),
+        ("", "LimitRange") => cluster::describe_limit_range(page, object),
+        ("rbac.authorization.k8s.io", "Role" | "ClusterRole") => {
+            cluster::describe_role(page, object)
+        }
         ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => {
-            cluster::binding(page, object);
+            cluster::describe_role_binding(page, object);
         }
-        _ => generic::object(page, object),
+        _ => generic::describe_any_object(page, object),
     }
 }
 
 /// A container of a pod by its name; null if there is none.
-pub(crate) fn container_of<'a>(pod: &'a Value, name: &str) -> &'a Value {
+pub(crate) fn find_container_spec<'a>(pod: &'a Value, name: &str) -> &'a Value {
     let lists = ["containers", "initContainers", "ephemeralContainers"];
     let mut containers = lists.iter().flat_map(|field| items(&pod["spec"][*field]));
     containers.find(|container| container["name"] == *name).unwrap_or(&Value::Null)
 }
 
 /// The page of a pod template alone.
-pub(crate) fn template(template: &Value) -> String {
+pub(crate) fn describe_pod_template(template: &Value) -> String {
     let mut page = Page::default();
-    pod_spec::template(&mut page, template);
+    pod_spec::write_pod_template(&mut page, template);
     page.finish()
 }

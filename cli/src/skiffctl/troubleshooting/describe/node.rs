@@ -4,44 +4,47 @@ use serde_json::Value;
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::items;
 
-use super::page::{Page, age, fields, join, join_or_none, put, text, text_or, time};
-use super::related::Related;
-use crate::skiffctl::shared::discover::encode;
+use super::page::{
+    Page, format_age, format_local_time, join_array_or_none, join_or_none, put, sorted_fields,
+    value_text, value_text_or,
+};
+use super::related::RelatedObjects;
+use crate::skiffctl::shared::discover::percent_encode;
 
 /// Beginning of the labels that name a node's roles.
-const ROLE: &str = "node-role.kubernetes.io/";
+const ROLE_LABEL_PREFIX: &str = "node-role.kubernetes.io/";
 /// Label that names one role.
 const ROLE_LABEL: &str = "kubernetes.io/role";
 
-pub(super) async fn node(page: &mut Page, node: &Value, related: &Related<'_>) {
+pub(super) async fn describe_node(page: &mut Page, node: &Value, related: &RelatedObjects<'_>) {
     let metadata = &node["metadata"];
     let spec = &node["spec"];
     let status = &node["status"];
-    page.name(node);
-    let mut roles: Vec<String> = fields(&metadata["labels"])
+    page.write_name_and_namespace(node);
+    let mut roles: Vec<String> = sorted_fields(&metadata["labels"])
         .into_iter()
-        .filter_map(|(key, value)| match key.strip_prefix(ROLE) {
+        .filter_map(|(key, value)| match key.strip_prefix(ROLE_LABEL_PREFIX) {
             Some(role) if !role.is_empty() => Some(role.to_owned()),
-            _ => (key == ROLE_LABEL).then(|| text(value)),
+            _ => (key == ROLE_LABEL).then(|| value_text(value)),
         })
         .collect();
     roles.sort();
     put!(page, 0, "Roles:\t{}", join_or_none(&roles, ","));
-    page.metadata(node);
-    page.created(node);
-    let taints: Vec<String> = items(&spec["taints"]).iter().map(taint).collect();
-    page.lines_or_none("", "Taints", &taints);
+    page.write_labels_and_annotations(node);
+    page.write_creation_time(node);
+    let taints: Vec<String> = items(&spec["taints"]).iter().map(format_taint).collect();
+    page.write_list_or_none("", "Taints", &taints);
     put!(page, 0, "Unschedulable:\t{}", spec["unschedulable"] == true);
-    lease(page, node, related).await;
+    write_node_lease(page, node, related).await;
     let columns =
         ["type", "status", "lastHeartbeatTime", "lastTransitionTime", "reason", "message"];
-    page.conditions(node, &columns);
+    page.write_conditions(node, &columns);
     put!(page, 0, "Addresses:");
     for address in items(&status["addresses"]) {
-        put!(page, 1, "{}:\t{}", text(&address["type"]), text(&address["address"]));
+        put!(page, 1, "{}:\t{}", value_text(&address["type"]), value_text(&address["address"]));
     }
-    page.resources(0, "Capacity", &status["capacity"]);
-    page.resources(0, "Allocatable", &status["allocatable"]);
+    page.write_resources(0, "Capacity", &status["capacity"]);
+    page.write_resources(0, "Allocatable", &status["allocatable"]);
     put!(page, 0, "System Info:");
     let info = [
         ("Machine ID", "machineID"),
@@ -56,45 +59,47 @@ pub(super) async fn node(page: &mut Page, node: &Value, related: &Related<'_>) {
         ("Kube-Proxy Version", "kubeProxyVersion"),
     ];
     for (title, field) in info {
-        put!(page, 1, "{title}:\t{}", text(&status["nodeInfo"][field]));
+        put!(page, 1, "{title}:\t{}", value_text(&status["nodeInfo"][field]));
     }
     if let Some(range) = spec["podCIDR"].as_str() {
         put!(page, 0, "PodCIDR:\t{range}");
-        put!(page, 0, "PodCIDRs:\t{}", join(&spec["podCIDRs"], ","));
+        put!(page, 0, "PodCIDRs:\t{}", join_array_or_none(&spec["podCIDRs"], ","));
     }
-    page.optional(0, "ProviderID", spec["providerID"].as_str());
+    page.write_if_some(0, "ProviderID", spec["providerID"].as_str());
     let selector = format!(
         "spec.nodeName={},status.phase!=Succeeded,status.phase!=Failed",
-        text(&metadata["name"])
+        value_text(&metadata["name"])
     );
-    match related.list("pods", &format!("?fieldSelector={}", encode(&selector))).await {
-        Some(pods) => resources(page, node, &pods),
+    match related.list("pods", &format!("?fieldSelector={}", percent_encode(&selector))).await {
+        Some(pods) => write_pods_and_allocated_resources(page, node, &pods),
         None => put!(page, 0, "Pods:\tnot authorized"),
     }
 }
 
 /// `key=value:Effect`.
-pub(super) fn taint(taint: &Value) -> String {
-    let value = text(&taint["value"]);
+pub(super) fn format_taint(taint: &Value) -> String {
+    let value = value_text(&taint["value"]);
     let value = if value.is_empty() { value } else { format!("={value}") };
-    format!("{}{value}:{}", text(&taint["key"]), text(&taint["effect"]))
+    format!("{}{value}:{}", value_text(&taint["key"]), value_text(&taint["effect"]))
 }
 
-async fn lease(page: &mut Page, node: &Value, related: &Related<'_>) {
-    let name = text(&node["metadata"]["name"]);
-    let path =
-        format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{}", encode(&name));
+async fn write_node_lease(page: &mut Page, node: &Value, related: &RelatedObjects<'_>) {
+    let name = value_text(&node["metadata"]["name"]);
+    let path = format!(
+        "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{}",
+        percent_encode(&name)
+    );
     match related.session.get(&path).await {
         Ok(lease) => {
             put!(page, 0, "Lease:");
             let spec = &lease["spec"];
-            put!(page, 1, "HolderIdentity:\t{}", text_or(&spec["holderIdentity"], "<unset>"));
-            put!(page, 1, "AcquireTime:\t{}", time(&spec["acquireTime"]));
-            put!(page, 1, "RenewTime:\t{}", time(&spec["renewTime"]));
+            put!(page, 1, "HolderIdentity:\t{}", value_text_or(&spec["holderIdentity"], "<unset>"));
+            put!(page, 1, "AcquireTime:\t{}", format_local_time(&spec["acquireTime"]));
+            put!(page, 1, "RenewTime:\t{}", format_local_time(&spec["renewTime"]));
         }
         Err(error) => {
-            let why = crate::skiffctl::shared::errors::explain(&error);
-            put!(page, 0, "Lease:\tFailed to get lease: {why}");
+            let reason = crate::skiffctl::shared::errors::format_error(&error);
+            put!(page, 0, "Lease:\tFailed to get lease: {reason}");
         }
     }
 }
@@ -103,71 +108,81 @@ async fn lease(page: &mut Page, node: &Value, related: &Related<'_>) {
 ///
 /// Init containers run before the others, so the larger of both sums counts;
 /// sidecars run all the time.
-fn demand(pod: &Value, list_name: &str, resource: &str) -> Quantity {
+fn pod_resource_total(pod: &Value, list_name: &str, resource: &str) -> Quantity {
     let spec = &pod["spec"];
-    let of = |container: &Value| quantity(&container["resources"][list_name][resource]);
-    if let Some(whole) = spec["resources"][list_name].get(resource) {
-        return quantity(whole);
+    let amount_of =
+        |container: &Value| quantity_or_zero(&container["resources"][list_name][resource]);
+    if let Some(pod_level) = spec["resources"][list_name].get(resource) {
+        return quantity_or_zero(pod_level);
     }
-    let mut running: Quantity =
-        items(&spec["containers"]).iter().map(of).fold(Quantity::ZERO, |sum, one| sum + one);
+    let mut running: Quantity = items(&spec["containers"])
+        .iter()
+        .map(amount_of)
+        .fold(Quantity::ZERO, |sum, amount| sum + amount);
     let mut sidecars = Quantity::ZERO;
     let mut starting = Quantity::ZERO;
     for container in items(&spec["initContainers"]) {
         if container["restartPolicy"] == "Always" {
-            sidecars += of(container);
+            sidecars += amount_of(container);
             starting = starting.max(sidecars);
         } else {
-            starting = starting.max(sidecars + of(container));
+            starting = starting.max(sidecars + amount_of(container));
         }
     }
     running += sidecars;
-    running.max(starting) + quantity(&spec["overhead"][resource])
+    running.max(starting) + quantity_or_zero(&spec["overhead"][resource])
 }
 
-fn quantity(value: &Value) -> Quantity {
-    text(value).parse().unwrap_or(Quantity::ZERO)
+fn quantity_or_zero(value: &Value) -> Quantity {
+    value_text(value).parse().unwrap_or(Quantity::ZERO)
 }
 
-fn resources(page: &mut Page, node: &Value, pods: &[Value]) {
+fn write_pods_and_allocated_resources(page: &mut Page, node: &Value, pods: &[Value]) {
     let allocatable = &node["status"]["allocatable"];
-    let part = |amount: Quantity, resource: &str| {
-        let whole = quantity(&allocatable[resource]).as_f64();
+    let with_percentage = |amount: Quantity, resource: &str| {
+        let whole = quantity_or_zero(&allocatable[resource]).as_f64();
         let percent = if whole > 0.0 { amount.as_f64() / whole * 100.0 } else { 0.0 };
         format!("{amount} ({percent:.0}%)", percent = percent.trunc())
     };
     put!(page, 0, "Non-terminated Pods:\t({} in total)", pods.len());
-    page.header(
+    page.write_table_header(
         1,
         "Namespace\tName\t\tCPU Requests\tCPU Limits\tMemory Requests\tMemory Limits\tAge",
     );
     for pod in pods {
         let metadata = &pod["metadata"];
-        let mut cells = vec![text(&metadata["namespace"]), text(&metadata["name"]), String::new()];
+        let mut cells =
+            vec![value_text(&metadata["namespace"]), value_text(&metadata["name"]), String::new()];
         for resource in ["cpu", "memory"] {
             for list in ["requests", "limits"] {
-                cells.push(part(demand(pod, list, resource), resource));
+                cells.push(with_percentage(pod_resource_total(pod, list, resource), resource));
             }
         }
-        cells.push(age(&metadata["creationTimestamp"]));
+        cells.push(format_age(&metadata["creationTimestamp"]));
         put!(page, 1, "{}", cells.join("\t"));
     }
     put!(page, 0, "Allocated resources:");
     put!(page, 1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
-    page.header(1, "Resource\tRequests\tLimits");
+    page.write_table_header(1, "Resource\tRequests\tLimits");
     let always = ["cpu", "memory", "ephemeral-storage"];
-    let others = fields(allocatable).into_iter().map(|(name, _)| name.as_str());
+    let others = sorted_fields(allocatable).into_iter().map(|(name, _)| name.as_str());
     let others = others.filter(|name| !always.contains(name) && *name != "pods");
     for resource in always.into_iter().chain(others) {
         let sum = |list: &str| {
             pods.iter()
-                .map(|pod| demand(pod, list, resource))
-                .fold(Quantity::ZERO, |sum, one| sum + one)
+                .map(|pod| pod_resource_total(pod, list, resource))
+                .fold(Quantity::ZERO, |sum, amount| sum + amount)
         };
         let requests = sum("requests");
         let limits = sum("limits");
         if always.contains(&resource) || resource.starts_with("hugepages-") {
-            put!(page, 1, "{resource}\t{}\t{}", part(requests, resource), part(limits, resource));
+            put!(
+                page,
+                1,
+                "{resource}\t{}\t{}",
+                with_percentage(requests, resource),
+                with_percentage(limits, resource)
+            );
         } else {
             put!(page, 1, "{resource}\t{requests}\t{limits}");
         }
@@ -198,7 +213,10 @@ mod tests {
             (json!({"containers": [container("1")], "overhead": {"cpu": "250m"}}), "1250m"),
         ];
         for (spec, expected) in cases {
-            assert_eq!(demand(&json!({"spec": spec}), "requests", "cpu").to_string(), expected);
+            assert_eq!(
+                pod_resource_total(&json!({"spec": spec}), "requests", "cpu").to_string(),
+                expected
+            );
         }
     }
 }

@@ -3,14 +3,17 @@
 use serde_json::Value;
 use skiff_api::untyped::items;
 
-use super::page::{Page, put, text, time};
-use super::pod_spec::{containers, reason, seccomp, spread, tolerations, volumes};
+use super::page::{Page, format_local_time, put, value_text};
+use super::pod_spec::{
+    write_containers, write_reason_and_message, write_seccomp_profile, write_tolerations,
+    write_topology_spread, write_volumes,
+};
 
-pub(super) fn pod(page: &mut Page, pod: &Value) {
+pub(super) fn describe_pod(page: &mut Page, pod: &Value) {
     let metadata = &pod["metadata"];
     let spec = &pod["spec"];
     let status = &pod["status"];
-    page.name(pod);
+    page.write_name_and_namespace(pod);
     let optional = [
         ("Priority", "priority"),
         ("Priority Class Name", "priorityClassName"),
@@ -18,53 +21,53 @@ pub(super) fn pod(page: &mut Page, pod: &Value) {
         ("Service Account", "serviceAccountName"),
     ];
     for (title, field) in optional {
-        page.unless_null(0, title, &spec[field]);
+        page.write_unless_null(0, title, &spec[field]);
     }
     match spec["nodeName"].as_str() {
-        Some(node) => put!(page, 0, "Node:\t{node}/{}", text(&status["hostIP"])),
+        Some(node) => put!(page, 0, "Node:\t{node}/{}", value_text(&status["hostIP"])),
         None => put!(page, 0, "Node:\t<none>"),
     }
     if !status["startTime"].is_null() {
-        put!(page, 0, "Start Time:\t{}", time(&status["startTime"]));
+        put!(page, 0, "Start Time:\t{}", format_local_time(&status["startTime"]));
     }
-    page.metadata(pod);
-    page.status(pod);
+    page.write_labels_and_annotations(pod);
+    page.write_status(pod);
     if !metadata["deletionTimestamp"].is_null() {
-        let grace = text(&metadata["deletionGracePeriodSeconds"]);
+        let grace = value_text(&metadata["deletionGracePeriodSeconds"]);
         put!(page, 0, "Termination Grace Period:\t{grace}s");
     }
-    reason(page, 0, status);
-    seccomp(page, 0, &spec["securityContext"]);
-    put!(page, 0, "IP:\t{}", text(&status["podIP"]));
+    write_reason_and_message(page, 0, status);
+    write_seccomp_profile(page, 0, &spec["securityContext"]);
+    put!(page, 0, "IP:\t{}", value_text(&status["podIP"]));
     let addresses = items(&status["podIPs"]);
     put!(page, 0, "IPs:{}", if addresses.is_empty() { "\t<none>" } else { "" });
     for address in addresses {
-        put!(page, 1, "IP:\t{}", text(&address["ip"]));
+        put!(page, 1, "IP:\t{}", value_text(&address["ip"]));
     }
-    page.controller(pod);
+    page.write_controlling_owner(pod);
     if let Some(node) = status["nominatedNodeName"].as_str().filter(|node| !node.is_empty()) {
         put!(page, 0, "NominatedNodeName:\t{node}");
     }
-    page.resources(0, "Limits", &spec["resources"]["limits"]);
-    page.resources(0, "Requests", &spec["resources"]["requests"]);
+    page.write_resources(0, "Limits", &spec["resources"]["limits"]);
+    page.write_resources(0, "Requests", &spec["resources"]["requests"]);
     if !items(&spec["initContainers"]).is_empty() {
         let states = Some((pod, "initContainerStatuses"));
-        containers(page, "", "Init Containers", &spec["initContainers"], states);
+        write_containers(page, "", "Init Containers", &spec["initContainers"], states);
     }
-    containers(page, "", "Containers", &spec["containers"], Some((pod, "containerStatuses")));
+    write_containers(page, "", "Containers", &spec["containers"], Some((pod, "containerStatuses")));
     if !items(&spec["ephemeralContainers"]).is_empty() {
         let states = Some((pod, "ephemeralContainerStatuses"));
-        containers(page, "", "Ephemeral Containers", &spec["ephemeralContainers"], states);
+        write_containers(page, "", "Ephemeral Containers", &spec["ephemeralContainers"], states);
     }
-    conditions(page, pod);
-    volumes(page, "", spec);
-    put!(page, 0, "QoS Class:\t{}", text(&status["qosClass"]));
-    page.labels("", "Node-Selectors", &spec["nodeSelector"]);
-    tolerations(page, "", spec);
-    spread(page, "", spec);
+    write_readiness_gates_and_conditions(page, pod);
+    write_volumes(page, "", spec);
+    put!(page, 0, "QoS Class:\t{}", value_text(&status["qosClass"]));
+    page.write_labels("", "Node-Selectors", &spec["nodeSelector"]);
+    write_tolerations(page, "", spec);
+    write_topology_spread(page, "", spec);
 }
 
-fn conditions(page: &mut Page, pod: &Value) {
+fn write_readiness_gates_and_conditions(page: &mut Page, pod: &Value) {
     let conditions = items(&pod["status"]["conditions"]);
     let gates = items(&pod["spec"]["readinessGates"]);
     if !gates.is_empty() {
@@ -73,15 +76,22 @@ fn conditions(page: &mut Page, pod: &Value) {
         for gate in gates {
             let kind = &gate["conditionType"];
             let condition = conditions.iter().find(|condition| condition["type"] == *kind);
-            let status = condition.map_or("<none>".into(), |condition| text(&condition["status"]));
-            put!(page, 1, "{} \t{status} ", text(kind));
+            let status =
+                condition.map_or("<none>".into(), |condition| value_text(&condition["status"]));
+            put!(page, 1, "{} \t{status} ", value_text(kind));
         }
     }
     if !conditions.is_empty() {
         put!(page, 0, "Conditions:");
         put!(page, 1, "Type\tStatus");
         for condition in conditions {
-            put!(page, 1, "{} \t{} ", text(&condition["type"]), text(&condition["status"]));
+            put!(
+                page,
+                1,
+                "{} \t{} ",
+                value_text(&condition["type"]),
+                value_text(&condition["status"])
+            );
         }
     }
 }

@@ -4,31 +4,34 @@
 use serde_json::Value;
 use skiff_api::untyped::items;
 
-use super::page::{Page, fields, join, put, text, text_or, time, truth};
+use super::page::{
+    Page, format_bool, format_local_time, join_array_or_none, put, sorted_fields, value_text,
+    value_text_or,
+};
 
 /// The pod template of a workload.
-pub(super) fn template(page: &mut Page, template: &Value) {
+pub(super) fn write_pod_template(page: &mut Page, template: &Value) {
     let metadata = &template["metadata"];
     let spec = &template["spec"];
     put!(page, 0, "Pod Template:");
-    page.labels("  ", "Labels", &metadata["labels"]);
-    if !fields(&metadata["annotations"]).is_empty() {
-        page.annotations("  ", "Annotations", &metadata["annotations"]);
+    page.write_labels("  ", "Labels", &metadata["labels"]);
+    if !sorted_fields(&metadata["annotations"]).is_empty() {
+        page.write_annotations("  ", "Annotations", &metadata["annotations"]);
     }
-    page.optional(1, "Service Account", spec["serviceAccountName"].as_str());
+    page.write_if_some(1, "Service Account", spec["serviceAccountName"].as_str());
     if !items(&spec["initContainers"]).is_empty() {
-        containers(page, "  ", "Init Containers", &spec["initContainers"], None);
+        write_containers(page, "  ", "Init Containers", &spec["initContainers"], None);
     }
-    containers(page, "  ", "Containers", &spec["containers"], None);
-    volumes(page, "  ", spec);
-    spread(page, "  ", spec);
-    page.optional(1, "Priority Class Name", spec["priorityClassName"].as_str());
-    page.labels("  ", "Node-Selectors", &spec["nodeSelector"]);
-    tolerations(page, "  ", spec);
+    write_containers(page, "  ", "Containers", &spec["containers"], None);
+    write_volumes(page, "  ", spec);
+    write_topology_spread(page, "  ", spec);
+    page.write_if_some(1, "Priority Class Name", spec["priorityClassName"].as_str());
+    page.write_labels("  ", "Node-Selectors", &spec["nodeSelector"]);
+    write_tolerations(page, "  ", spec);
 }
 
 /// Containers with their states, if there is a pod.
-pub(super) fn containers(
+pub(super) fn write_containers(
     page: &mut Page,
     indent: &str,
     title: &str,
@@ -39,42 +42,42 @@ pub(super) fn containers(
     let none = if containers.is_empty() { " <none>" } else { "" };
     put!(page, 0, "{indent}{title}:{none}");
     for container in containers {
-        let name = text(&container["name"]);
+        let name = value_text(&container["name"]);
         let offset = if indent.is_empty() { "" } else { " " };
         put!(page, 1, "{offset}{name}:");
         let status = pod.and_then(|(pod, statuses)| {
             items(&pod["status"][statuses]).iter().find(|status| status["name"] == *name)
         });
         if let Some(status) = status {
-            put!(page, 2, "Container ID:\t{}", text(&status["containerID"]));
+            put!(page, 2, "Container ID:\t{}", value_text(&status["containerID"]));
         }
-        put!(page, 2, "Image:\t{}", text(&container["image"]));
+        put!(page, 2, "Image:\t{}", value_text(&container["image"]));
         if let Some(status) = status {
-            put!(page, 2, "Image ID:\t{}", text(&status["imageID"]));
+            put!(page, 2, "Image ID:\t{}", value_text(&status["imageID"]));
         }
-        ports(page, container);
-        seccomp(page, 2, &container["securityContext"]);
+        write_container_ports(page, container);
+        write_seccomp_profile(page, 2, &container["securityContext"]);
         for (title, field) in [("Command", "command"), ("Args", "args")] {
             let words = items(&container[field]);
             if !words.is_empty() {
                 put!(page, 2, "{title}:");
-                words
-                    .iter()
-                    .flat_map(|word| word.as_str())
-                    .flat_map(|word| word.split('\n'))
-                    .for_each(|line| put!(page, 3, "{line}"));
+                for word in words.iter().filter_map(Value::as_str) {
+                    for line in word.split('\n') {
+                        put!(page, 3, "{line}");
+                    }
+                }
             }
         }
         if let Some(status) = status {
-            state(page, "State", &status["state"]);
+            write_container_state(page, "State", &status["state"]);
             if status["lastState"]["terminated"].is_object() {
-                state(page, "Last State", &status["lastState"]);
+                write_container_state(page, "Last State", &status["lastState"]);
             }
-            put!(page, 2, "Ready:\t{}", truth(&status["ready"]));
+            put!(page, 2, "Ready:\t{}", format_bool(&status["ready"]));
             put!(page, 2, "Restart Count:\t{}", status["restartCount"].as_i64().unwrap_or(0));
         }
-        page.resources(2, "Limits", &container["resources"]["limits"]);
-        page.resources(2, "Requests", &container["resources"]["requests"]);
+        page.write_resources(2, "Limits", &container["resources"]["limits"]);
+        page.write_resources(2, "Requests", &container["resources"]["requests"]);
         let probes = [
             ("Liveness", "livenessProbe"),
             ("Readiness", "readinessProbe"),
@@ -82,61 +85,61 @@ pub(super) fn containers(
         ];
         for (title, field) in probes {
             if container[field].is_object() {
-                put!(page, 2, "{title}:\t{}", probe(&container[field]));
+                put!(page, 2, "{title}:\t{}", format_probe(&container[field]));
             }
         }
-        environment(page, container, pod.map(|(pod, _)| pod));
-        mounts(page, container);
+        write_environment(page, container, pod.map(|(pod, _)| pod));
+        write_mounts_and_devices(page, container);
     }
 }
 
 /// Seccomp profile of a pod or container.
-pub(super) fn seccomp(page: &mut Page, level: usize, context: &Value) {
+pub(super) fn write_seccomp_profile(page: &mut Page, level: usize, context: &Value) {
     let profile = &context["seccompProfile"];
     if let Some(kind) = profile["type"].as_str() {
         put!(page, level, "SeccompProfile:\t{kind}");
-        page.optional(level, "LocalhostProfile", profile["localhostProfile"].as_str());
+        page.write_if_some(level, "LocalhostProfile", profile["localhostProfile"].as_str());
     }
 }
 
-fn ports(page: &mut Page, container: &Value) {
+fn write_container_ports(page: &mut Page, container: &Value) {
     for (title, field) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
         let ports: Vec<String> = items(&container["ports"])
             .iter()
             .map(|port| {
-                let protocol = text_or(&port["protocol"], "TCP");
+                let protocol = value_text_or(&port["protocol"], "TCP");
                 format!("{}/{protocol}", port[field].as_i64().unwrap_or(0))
             })
             .collect();
         match ports.as_slice() {
             [] => put!(page, 2, "{title}:\t<none>"),
-            [one] => put!(page, 2, "{title}:\t{one}"),
+            [only_port] => put!(page, 2, "{title}:\t{only_port}"),
             several => put!(page, 2, "{title}s:\t{}", several.join(", ")),
         }
     }
 }
 
-fn state(page: &mut Page, title: &str, state: &Value) {
+fn write_container_state(page: &mut Page, title: &str, state: &Value) {
     if state["running"].is_object() {
         put!(page, 2, "{title}:\tRunning");
-        put!(page, 3, "Started:\t{}", time(&state["running"]["startedAt"]));
-    } else if let Some(ended) = state.get("terminated").filter(|ended| ended.is_object()) {
+        put!(page, 3, "Started:\t{}", format_local_time(&state["running"]["startedAt"]));
+    } else if let Some(terminated) = state.get("terminated").filter(|ended| ended.is_object()) {
         put!(page, 2, "{title}:\tTerminated");
-        reason(page, 3, ended);
-        put!(page, 3, "Exit Code:\t{}", ended["exitCode"].as_i64().unwrap_or(0));
-        if let Some(signal @ 1..) = ended["signal"].as_i64() {
+        write_reason_and_message(page, 3, terminated);
+        put!(page, 3, "Exit Code:\t{}", terminated["exitCode"].as_i64().unwrap_or(0));
+        if let Some(signal @ 1..) = terminated["signal"].as_i64() {
             put!(page, 3, "Signal:\t{signal}");
         }
-        put!(page, 3, "Started:\t{}", time(&ended["startedAt"]));
-        put!(page, 3, "Finished:\t{}", time(&ended["finishedAt"]));
+        put!(page, 3, "Started:\t{}", format_local_time(&terminated["startedAt"]));
+        put!(page, 3, "Finished:\t{}", format_local_time(&terminated["finishedAt"]));
     } else {
         put!(page, 2, "{title}:\tWaiting");
-        page.optional(3, "Reason", state["waiting"]["reason"].as_str());
+        page.write_if_some(3, "Reason", state["waiting"]["reason"].as_str());
     }
 }
 
 /// Reason and message, if there are any.
-pub(super) fn reason(page: &mut Page, level: usize, status: &Value) {
+pub(super) fn write_reason_and_message(page: &mut Page, level: usize, status: &Value) {
     for (title, field) in [("Reason", "reason"), ("Message", "message")] {
         if let Some(text) = status[field].as_str().filter(|text| !text.is_empty()) {
             put!(page, level, "{title}:\t{}", text.trim_end().replace('\n', " "));
@@ -144,19 +147,19 @@ pub(super) fn reason(page: &mut Page, level: usize, status: &Value) {
     }
 }
 
-fn probe(probe: &Value) -> String {
+fn format_probe(probe: &Value) -> String {
     let number = |field: &str, default: i64| probe[field].as_i64().unwrap_or(default);
     let action = if probe["exec"].is_object() {
-        format!("exec {}", text(&probe["exec"]["command"]))
+        format!("exec {}", value_text(&probe["exec"]["command"]))
     } else if let Some(get) = probe.get("httpGet") {
-        let host = text(&get["host"]);
-        let port = text(&get["port"]);
-        let scheme = text_or(&get["scheme"], "HTTP").to_lowercase();
-        format!("http-get {scheme}://{host}:{port}{}", text(&get["path"]))
+        let host = value_text(&get["host"]);
+        let port = value_text(&get["port"]);
+        let scheme = value_text_or(&get["scheme"], "HTTP").to_lowercase();
+        format!("http-get {scheme}://{host}:{port}{}", value_text(&get["path"]))
     } else if let Some(tcp) = probe.get("tcpSocket") {
-        format!("tcp-socket {}:{}", text(&tcp["host"]), text(&tcp["port"]))
+        format!("tcp-socket {}:{}", value_text(&tcp["host"]), value_text(&tcp["port"]))
     } else if let Some(grpc) = probe.get("grpc") {
-        format!("grpc <pod>:{} {}", text(&grpc["port"]), text(&grpc["service"]))
+        format!("grpc <pod>:{} {}", value_text(&grpc["port"]), value_text(&grpc["service"]))
     } else {
         "unknown".into()
     };
@@ -170,7 +173,7 @@ fn probe(probe: &Value) -> String {
     )
 }
 
-fn environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
+fn write_environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
     let sources = items(&container["envFrom"]);
     if !sources.is_empty() {
         put!(page, 2, "Environment Variables from:");
@@ -180,48 +183,48 @@ fn environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
             Some(reference) => ("ConfigMap", reference),
             None => ("Secret", &source["secretRef"]),
         };
-        let prefix = text(&source["prefix"]);
+        let prefix = value_text(&source["prefix"]);
         let prefix =
             if prefix.is_empty() { String::new() } else { format!(" with prefix '{prefix}'") };
         let optional = reference["optional"] == true;
-        put!(page, 3, "{}\t{kind}{prefix}\tOptional: {optional}", text(&reference["name"]));
+        put!(page, 3, "{}\t{kind}{prefix}\tOptional: {optional}", value_text(&reference["name"]));
     }
     let variables = items(&container["env"]);
     put!(page, 2, "Environment:{}", if variables.is_empty() { "\t<none>" } else { "" });
     for variable in variables {
-        let name = text(&variable["name"]);
+        let name = value_text(&variable["name"]);
         let from = &variable["valueFrom"];
         if let Some(field) = from.get("fieldRef") {
-            let path = text(&field["fieldPath"]);
-            let value = pod.map_or(String::new(), |pod| pod_field(pod, &path));
-            let version = text_or(&field["apiVersion"], "v1");
+            let path = value_text(&field["fieldPath"]);
+            let value = pod.map_or(String::new(), |pod| field_ref_value(pod, &path));
+            let version = value_text_or(&field["apiVersion"], "v1");
             put!(page, 3, "{name}:\t{value} ({version}:{path})");
         } else if let Some(field) = from.get("resourceFieldRef") {
-            let resource = text(&field["resource"]);
+            let resource = value_text(&field["resource"]);
             let (list, key) = resource.split_once('.').unwrap_or((&resource, ""));
-            let value = text_or(&container["resources"][list][key], "node allocatable");
+            let value = value_text_or(&container["resources"][list][key], "node allocatable");
             put!(page, 3, "{name}:\t{value} ({resource})");
         } else if let Some(key) = from.get("secretKeyRef") {
-            let of = text(&key["key"]);
-            let in_ = text(&key["name"]);
+            let key_name = value_text(&key["key"]);
+            let secret_name = value_text(&key["name"]);
             let optional = key["optional"] == true;
             put!(
                 page,
                 3,
-                "{name}:\t<set to the key '{of}' in secret '{in_}'>\tOptional: {optional}"
+                "{name}:\t<set to the key '{key_name}' in secret '{secret_name}'>\tOptional: {optional}"
             );
         } else if let Some(key) = from.get("configMapKeyRef") {
-            let of = text(&key["key"]);
-            let in_ = text(&key["name"]);
+            let key_name = value_text(&key["key"]);
+            let config_map_name = value_text(&key["name"]);
             let optional = key["optional"] == true;
             put!(
                 page,
                 3,
-                "{name}:\t<set to the key '{of}' of config map '{in_}'>\tOptional: {optional}"
+                "{name}:\t<set to the key '{key_name}' of config map '{config_map_name}'>\tOptional: {optional}"
             );
         } else {
-            for (place, line) in text(&variable["value"]).split('\n').enumerate() {
-                let name = if place == 0 { format!("{name}:") } else { String::new() };
+            for (index, line) in value_text(&variable["value"]).split('\n').enumerate() {
+                let name = if index == 0 { format!("{name}:") } else { String::new() };
                 put!(page, 3, "{name}\t{line}");
             }
         }
@@ -229,14 +232,14 @@ fn environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
 }
 
 /// Value of a field that a variable refers to.
-fn pod_field(pod: &Value, path: &str) -> String {
+fn field_ref_value(pod: &Value, path: &str) -> String {
     if let Some((map, key)) = path.strip_suffix("']").and_then(|path| path.split_once("['")) {
-        return text(&pod["metadata"][map.trim_start_matches("metadata.")][key]);
+        return value_text(&pod["metadata"][map.trim_start_matches("metadata.")][key]);
     }
-    text(pod.pointer(&format!("/{}", path.replace('.', "/"))).unwrap_or(&Value::Null))
+    value_text(pod.pointer(&format!("/{}", path.replace('.', "/"))).unwrap_or(&Value::Null))
 }
 
-fn mounts(page: &mut Page, container: &Value) {
+fn write_mounts_and_devices(page: &mut Page, container: &Value) {
     let mut mounts: Vec<&Value> = items(&container["volumeMounts"]).iter().collect();
     put!(page, 2, "Mounts:{}", if mounts.is_empty() { "\t<none>" } else { "" });
     mounts.sort_by_key(|mount| mount["mountPath"].as_str());
@@ -245,8 +248,8 @@ fn mounts(page: &mut Page, container: &Value) {
         if let Some(path) = mount["subPath"].as_str() {
             flags.push(format!("path={path:?}"));
         }
-        let path = text(&mount["mountPath"]);
-        let name = text(&mount["name"]);
+        let path = value_text(&mount["mountPath"]);
+        let name = value_text(&mount["name"]);
         put!(page, 3, "{path} from {name} ({})", flags.join(","));
     }
     let devices = items(&container["volumeDevices"]);
@@ -254,12 +257,12 @@ fn mounts(page: &mut Page, container: &Value) {
         put!(page, 2, "Devices:");
     }
     for device in devices {
-        put!(page, 3, "{} from {}", text(&device["devicePath"]), text(&device["name"]));
+        put!(page, 3, "{} from {}", value_text(&device["devicePath"]), value_text(&device["name"]));
     }
 }
 
 /// Volumes with their sources.
-pub(super) fn volumes(page: &mut Page, indent: &str, spec: &Value) {
+pub(super) fn write_volumes(page: &mut Page, indent: &str, spec: &Value) {
     let volumes = items(&spec["volumes"]);
     if volumes.is_empty() {
         put!(page, 0, "{indent}Volumes:\t<none>");
@@ -268,18 +271,18 @@ pub(super) fn volumes(page: &mut Page, indent: &str, spec: &Value) {
     put!(page, 0, "{indent}Volumes:");
     for volume in volumes {
         let offset = if indent.is_empty() { "" } else { " " };
-        put!(page, 1, "{offset}{}:", text(&volume["name"]));
-        source(page, volume);
+        put!(page, 1, "{offset}{}:", value_text(&volume["name"]));
+        write_volume_source(page, volume);
     }
 }
 
 /// Title and field of a source, and the text if it is missing.
-type Detail = (&'static str, &'static str, &'static str);
+type VolumeSourceLine = (&'static str, &'static str, &'static str);
 
 /// The source of a volume, also of a PersistentVolume.
-pub(super) fn source(page: &mut Page, volume: &Value) {
+pub(super) fn write_volume_source(page: &mut Page, volume: &Value) {
     let optional = |source: &Value| source["optional"] == true;
-    let known: [(&str, &str, &[Detail]); 6] = [
+    let known: [(&str, &str, &[VolumeSourceLine]); 6] = [
         (
             "hostPath",
             "HostPath (bare host directory volume)",
@@ -315,28 +318,28 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
         if let Some(source) = volume.get(field).filter(|source| source.is_object()) {
             put!(page, 2, "Type:\t{title}");
             for (title, field, missing) in details {
-                put!(page, 2, "{title}:\t{}", text_or(&source[*field], missing));
+                put!(page, 2, "{title}:\t{}", value_text_or(&source[*field], missing));
             }
             return;
         }
     }
     if let Some(secret) = volume.get("secret") {
         put!(page, 2, "Type:\tSecret (a volume populated by a Secret)");
-        put!(page, 2, "SecretName:\t{}", text(&secret["secretName"]));
+        put!(page, 2, "SecretName:\t{}", value_text(&secret["secretName"]));
         put!(page, 2, "Optional:\t{}", optional(secret));
     } else if let Some(map) = volume.get("configMap") {
         put!(page, 2, "Type:\tConfigMap (a volume populated by a ConfigMap)");
-        put!(page, 2, "Name:\t{}", text(&map["name"]));
+        put!(page, 2, "Name:\t{}", value_text(&map["name"]));
         put!(page, 2, "Optional:\t{}", optional(map));
     } else if let Some(fields) = volume.get("downwardAPI") {
         put!(page, 2, "Type:\tDownwardAPI (a volume populated by information about the pod)");
         put!(page, 2, "Items:");
         for item in items(&fields["items"]) {
-            let field = text_or(
+            let field = value_text_or(
                 &item["fieldRef"]["fieldPath"],
-                &text(&item["resourceFieldRef"]["resource"]),
+                &value_text(&item["resourceFieldRef"]["resource"]),
             );
-            put!(page, 3, "{field} -> {}", text(&item["path"]));
+            put!(page, 3, "{field} -> {}", value_text(&item["path"]));
         }
     } else if let Some(projected) = volume.get("projected") {
         put!(
@@ -346,10 +349,10 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
         );
         for source in items(&projected["sources"]) {
             if let Some(secret) = source.get("secret") {
-                put!(page, 2, "SecretName:\t{}", text(&secret["name"]));
+                put!(page, 2, "SecretName:\t{}", value_text(&secret["name"]));
                 put!(page, 2, "Optional:\t{}", secret["optional"] == true);
             } else if let Some(map) = source.get("configMap") {
-                put!(page, 2, "ConfigMapName:\t{}", text(&map["name"]));
+                put!(page, 2, "ConfigMapName:\t{}", value_text(&map["name"]));
                 put!(page, 2, "Optional:\t{}", map["optional"] == true);
             } else if source.get("downwardAPI").is_some() {
                 put!(page, 2, "DownwardAPI:\ttrue");
@@ -358,12 +361,12 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
                     page,
                     2,
                     "TokenExpirationSeconds:\t{}",
-                    text_or(&token["expirationSeconds"], "3600")
+                    value_text_or(&token["expirationSeconds"], "3600")
                 );
             }
         }
     } else if let Some(csi) = volume.get("csi") {
-        csi_source(page, csi);
+        write_csi_source(page, csi);
     } else if let Some(ephemeral) = volume.get("ephemeral") {
         put!(
             page,
@@ -371,53 +374,53 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
             "Type:\tEphemeralVolume (an inline specification for a volume that gets created and deleted with the pod)"
         );
         let spec = &ephemeral["volumeClaimTemplate"]["spec"];
-        put!(page, 2, "StorageClass:\t{}", text(&spec["storageClassName"]));
-        put!(page, 2, "Capacity:\t{}", text(&spec["resources"]["requests"]["storage"]));
-        put!(page, 2, "Access Modes:\t{}", join(&spec["accessModes"], ","));
+        put!(page, 2, "StorageClass:\t{}", value_text(&spec["storageClassName"]));
+        put!(page, 2, "Capacity:\t{}", value_text(&spec["resources"]["requests"]["storage"]));
+        put!(page, 2, "Access Modes:\t{}", join_array_or_none(&spec["accessModes"], ","));
     } else {
         put!(page, 1, "<unknown>");
     }
 }
 
-fn csi_source(page: &mut Page, csi: &Value) {
+fn write_csi_source(page: &mut Page, csi: &Value) {
     put!(page, 2, "Type:\tCSI (a Container Storage Interface (CSI) volume source)");
-    put!(page, 2, "Driver:\t{}", text(&csi["driver"]));
-    put!(page, 2, "FSType:\t{}", text(&csi["fsType"]));
+    put!(page, 2, "Driver:\t{}", value_text(&csi["driver"]));
+    put!(page, 2, "FSType:\t{}", value_text(&csi["fsType"]));
     if let Some(handle) = csi.get("volumeHandle") {
-        put!(page, 2, "VolumeHandle:\t{}", text(handle));
+        put!(page, 2, "VolumeHandle:\t{}", value_text(handle));
     }
-    put!(page, 2, "ReadOnly:\t{}", text_or(&csi["readOnly"], "false"));
-    page.labels("    ", "VolumeAttributes", &csi["volumeAttributes"]);
+    put!(page, 2, "ReadOnly:\t{}", value_text_or(&csi["readOnly"], "false"));
+    page.write_labels("    ", "VolumeAttributes", &csi["volumeAttributes"]);
 }
 
 /// Topology spread constraints, if there are any.
-pub(super) fn spread(page: &mut Page, indent: &str, spec: &Value) {
+pub(super) fn write_topology_spread(page: &mut Page, indent: &str, spec: &Value) {
     let lines: Vec<String> = items(&spec["topologySpreadConstraints"])
         .iter()
         .map(|rule| {
-            let key = text(&rule["topologyKey"]);
-            let unsatisfiable = text(&rule["whenUnsatisfiable"]);
-            let selector = super::page::selector(&rule["labelSelector"]);
-            let skew = text(&rule["maxSkew"]);
+            let key = value_text(&rule["topologyKey"]);
+            let unsatisfiable = value_text(&rule["whenUnsatisfiable"]);
+            let selector = super::page::format_selector(&rule["labelSelector"]);
+            let skew = value_text(&rule["maxSkew"]);
             format!(
                 "{key}:{unsatisfiable} when max skew {skew} is exceeded for selector {selector}"
             )
         })
         .collect();
-    page.lines(indent, "Topology Spread Constraints", &lines);
+    page.write_list(indent, "Topology Spread Constraints", &lines);
 }
 
 /// Tolerations, one a line.
-pub(super) fn tolerations(page: &mut Page, indent: &str, spec: &Value) {
+pub(super) fn write_tolerations(page: &mut Page, indent: &str, spec: &Value) {
     let mut tolerations: Vec<&Value> = items(&spec["tolerations"]).iter().collect();
     tolerations.sort_by_key(|toleration| toleration["key"].as_str());
-    let lines: Vec<String> = tolerations.into_iter().map(toleration).collect();
-    page.lines_or_none(indent, "Tolerations", &lines);
+    let lines: Vec<String> = tolerations.into_iter().map(format_toleration).collect();
+    page.write_list_or_none(indent, "Tolerations", &lines);
 }
 
-fn toleration(toleration: &Value) -> String {
-    let mut line = text(&toleration["key"]);
-    let value = text(&toleration["value"]);
+fn format_toleration(toleration: &Value) -> String {
+    let mut line = value_text(&toleration["key"]);
+    let value = value_text(&toleration["value"]);
     if !value.is_empty() {
         line.push_str(&format!("={value}"));
     }
@@ -443,7 +446,7 @@ mod tests {
     fn a_csi_volume_shows_its_driver() {
         let mut page = Page::default();
         let csi = json!({"driver": "d", "volumeHandle": "h", "volumeAttributes": {"a": "b"}});
-        source(&mut page, &json!({"csi": csi}));
+        write_volume_source(&mut page, &json!({"csi": csi}));
         let words = Vec::from_iter(page.finish().split_whitespace()).join(" ");
         let end = "Driver: d FSType: VolumeHandle: h ReadOnly: false VolumeAttributes: a=b";
         assert!(words.ends_with(end), "{words}");

@@ -5,33 +5,33 @@ use serde_json::Value;
 
 use super::super::events::last_seen;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::encode;
-use crate::skiffctl::shared::target::{self, Found};
+use crate::skiffctl::shared::discover::percent_encode;
+use crate::skiffctl::shared::target::{self, FoundObject};
 
 /// The described object, and access to others.
-pub(super) struct Related<'a> {
+pub(super) struct RelatedObjects<'a> {
     pub(super) session: &'a Session,
-    pub(super) found: &'a Found,
+    pub(super) found: &'a FoundObject,
 }
 
-impl Related<'_> {
+impl RelatedObjects<'_> {
     /// Objects of a type in the object's namespace, or in all for objects without
     /// one.
     pub(super) async fn list(&self, resource: &str, query: &str) -> Option<Vec<Value>> {
         let kind = self.session.kinds().await.ok()?.find(resource).ok()?;
         let namespace = self.found.object["metadata"]["namespace"].as_str();
         let list = self.session.get(&(kind.path(namespace) + query)).await.ok()?;
-        Some(target::items(list))
+        Some(target::into_list_items(list))
     }
 
     /// Pods that a selector matches.
-    pub(super) async fn pods(&self, selector: &Value) -> Option<Vec<Value>> {
+    pub(super) async fn list_matching_pods(&self, selector: &Value) -> Option<Vec<Value>> {
         let selector = target::selector_text(selector)?;
-        self.list("pods", &format!("?labelSelector={}", encode(&selector))).await
+        self.list("pods", &format!("?labelSelector={}", percent_encode(&selector))).await
     }
 
     /// Events of the object, oldest first.
-    pub(super) async fn events(&self) -> Option<Vec<Value>> {
+    pub(super) async fn list_events(&self) -> Option<Vec<Value>> {
         let metadata = &self.found.object["metadata"];
         let name = metadata["name"].as_str()?;
         let uid = metadata["uid"].as_str()?;
@@ -40,12 +40,15 @@ impl Related<'_> {
         let namespace = metadata["namespace"].as_str().unwrap_or("default");
         let selector =
             format!("involvedObject.name={name},involvedObject.kind={}", self.found.kind.kind);
-        let path = format!("{}?fieldSelector={}", kind.path(Some(namespace)), encode(&selector));
-        let mut events = target::items(self.session.get(&path).await.ok()?);
+        let path =
+            format!("{}?fieldSelector={}", kind.path(Some(namespace)), percent_encode(&selector));
+        let mut events = target::into_list_items(self.session.get(&path).await.ok()?);
         // Kubelets name a node by its name instead of its UID.
         events.retain(|event| {
-            let about = event["involvedObject"]["uid"].as_str().unwrap_or_default();
-            about.is_empty() || about == uid || (self.found.kind.kind == "Node" && about == name)
+            let involved_uid = event["involvedObject"]["uid"].as_str().unwrap_or_default();
+            involved_uid.is_empty()
+                || involved_uid == uid
+                || (self.found.kind.kind == "Node" && involved_uid == name)
         });
         events.sort_by_key(last_seen);
         Some(events)

@@ -5,52 +5,58 @@
 
 use skiff_pod_network::firewall::{Obstacle, Tool};
 
-use super::distinct;
-use super::flows::{Flow, Opening};
+use super::flows::{AcceptRule, Flow};
+use super::without_duplicates;
 
-const FIREWALLD: &str = "firewall-cmd -q --permanent";
+const FIREWALLD_COMMAND: &str = "firewall-cmd -q --permanent";
 
 /// A flow, and one chain that stops it.
-pub(super) struct Blocked<'a> {
+pub(super) struct BlockedFlow<'a> {
     pub(super) flow: &'a Flow,
-    pub(super) by: Obstacle,
-    pub(super) opening: Opening,
+    pub(super) obstacle: Obstacle,
+    pub(super) opening: AcceptRule,
 }
 
 /// One line for a shell, and whether its effect outlasts a reboot. `read` gives a file's text.
-pub(super) fn plan(blocked: &[Blocked<'_>], read: &dyn Fn(&str) -> String) -> (String, bool) {
+pub(super) fn plan_fix_command(
+    blocked: &[BlockedFlow<'_>],
+    read: &dyn Fn(&str) -> String,
+) -> (String, bool) {
     let mut commands = Vec::new();
     // firewalld comes first, because its reload may flush the rules of iptables.
-    let (firewalld, others): (Vec<_>, Vec<_>) = blocked.iter().partition(|one| one.is_firewalld());
+    let (firewalld, others): (Vec<_>, Vec<_>) =
+        blocked.iter().partition(|entry| entry.is_firewalld());
     if !firewalld.is_empty() {
-        commands = join_ports(distinct(firewalld.into_iter().flat_map(Blocked::for_firewalld)));
+        commands = merge_add_port_commands(without_duplicates(
+            firewalld.into_iter().flat_map(BlockedFlow::firewalld_commands),
+        ));
         commands.push("firewall-cmd -q --reload".to_owned());
     }
-    let mut lasts = true;
-    for one in others {
-        if let Some(command) = one.for_ufw() {
+    let mut survives_reboot = true;
+    for entry in others {
+        if let Some(command) = entry.ufw_command() {
             commands.push(command);
             continue;
         }
-        let (now, at_boot) = match one.by.tool {
-            Tool::Nft => one.for_nft(read),
-            Tool::Iptables => one.for_iptables("nft", read),
-            Tool::IptablesLegacy => one.for_iptables("legacy", read),
+        let (now, at_boot) = match entry.obstacle.tool {
+            Tool::Nft => entry.nft_commands(read),
+            Tool::Iptables => entry.iptables_commands("nft", read),
+            Tool::IptablesLegacy => entry.iptables_commands("legacy", read),
             Tool::Owner => {
-                let table = quote(&one.by.table);
-                (format!("nft list table {} {table} | grep progname", one.by.family), None)
+                let table = shell_quote(&entry.obstacle.table);
+                (format!("nft list table {} {table} | grep progname", entry.obstacle.family), None)
             }
         };
-        lasts &= at_boot.is_some() || one.by.tool == Tool::Owner;
+        survives_reboot &= at_boot.is_some() || entry.obstacle.tool == Tool::Owner;
         commands.extend([now].into_iter().chain(at_boot));
     }
-    (distinct(commands).join(" && "), lasts)
+    (without_duplicates(commands).join(" && "), survives_reboot)
 }
 
-impl Blocked<'_> {
+impl BlockedFlow<'_> {
     /// The firewall's name for a message.
-    pub(super) fn firewall(&self) -> String {
-        let Obstacle { tool, family, table, chain, .. } = &self.by;
+    pub(super) fn firewall_name(&self) -> String {
+        let Obstacle { tool, family, table, chain, .. } = &self.obstacle;
         match tool {
             _ if self.is_firewalld() => "firewalld".to_owned(),
             _ if self.is_ufw() => "ufw".to_owned(),
@@ -63,17 +69,17 @@ impl Blocked<'_> {
     fn is_firewalld(&self) -> bool {
         // The back end iptables has no table of its own.
         let dispatches = |chain: &String| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES");
-        self.by.table == "firewalld"
-            || (self.by.tool != Tool::Nft && self.by.trail.iter().any(dispatches))
+        self.obstacle.table == "firewalld"
+            || (self.obstacle.tool != Tool::Nft && self.obstacle.trail.iter().any(dispatches))
     }
 
     /// Whether the packet came as far as the rules of the command `ufw`.
     fn is_ufw(&self) -> bool {
-        self.by.trail.iter().any(|chain| is_of_ufw_user(chain))
+        self.obstacle.trail.iter().any(|chain| is_ufw_user_chain(chain))
     }
 
     /// Chooses by the packet's way.
-    fn pick<T>(&self, incoming: T, forwarded: T, outgoing: T) -> T {
+    fn pick_by_direction<T>(&self, incoming: T, forwarded: T, outgoing: T) -> T {
         match (&self.flow.packet.input, &self.flow.packet.output) {
             (_, None) => incoming,
             (None, _) => outgoing,
@@ -81,54 +87,57 @@ impl Blocked<'_> {
         }
     }
 
-    fn for_firewalld(&self) -> Vec<String> {
-        let chain = &self.by.dropped_in;
+    fn firewalld_commands(&self) -> Vec<String> {
+        let chain = &self.obstacle.dropped_in;
         if chain.ends_with("_dnat") {
             let edit = "s/^StrictForwardPorts=.*/StrictForwardPorts=no/";
             return vec![format!(
                 "sed -i --follow-symlinks '{edit}' /etc/firewalld/firewalld.conf"
             )];
         }
-        let zone = self.by.trail.iter().rev().find_map(|chain| {
+        let zone = self.obstacle.trail.iter().rev().find_map(|chain| {
             chain.trim_start_matches("filter_").strip_prefix("IN_")?.strip_suffix("_allow")
         });
         // Only an earlier policy overrides a rich rule or another policy.
-        let is_default = !["_deny", "_pre", "_policy_"].iter().any(|part| chain.contains(part));
+        let is_dropped_by_default =
+            !["_deny", "_pre", "_policy_"].iter().any(|part| chain.contains(part));
         let family = self.flow.packet.family().pick("ipv4", "ipv6");
-        let rich = |side, net: &dyn std::fmt::Display| {
+        let rich_rule = |side, net: &dyn std::fmt::Display| {
             format!("--add-rich-rule='rule family={family} {side} address={net} accept'")
         };
         let mut commands = Vec::new();
         // A policy needs this too: it does not see packets within one zone.
-        if let Opening::From(net) | Opening::To(net) | Opening::Between(net, _) = self.opening {
-            commands.push(format!("{FIREWALLD} --zone=trusted --add-source={net}"));
+        if let AcceptRule::From(net) | AcceptRule::To(net) | AcceptRule::Between(net, _) =
+            self.opening
+        {
+            commands.push(format!("{FIREWALLD_COMMAND} --zone=trusted --add-source={net}"));
         }
-        let setting = match (self.opening, is_default) {
-            (Opening::From(_) | Opening::Between(..), true) => return commands,
-            (Opening::Port(port, protocol), _) => format!("--add-port={port}/{protocol}"),
-            (Opening::PortFrom(port, protocol, ip), _) => {
-                rich("source", &format!("{ip} port port={port} protocol={protocol}"))
+        let setting = match (self.opening, is_dropped_by_default) {
+            (AcceptRule::From(_) | AcceptRule::Between(..), true) => return commands,
+            (AcceptRule::Port(port, protocol), _) => format!("--add-port={port}/{protocol}"),
+            (AcceptRule::PortFrom(port, protocol, ip), _) => {
+                rich_rule("source", &format!("{ip} port port={port} protocol={protocol}"))
             }
-            (Opening::From(net) | Opening::Between(net, _), _) => rich("source", &net),
-            (Opening::To(net), _) => rich("destination", &net),
-            (Opening::Discovery(_), _) => "--add-protocol=ipv6-icmp".to_owned(),
+            (AcceptRule::From(net) | AcceptRule::Between(net, _), _) => rich_rule("source", &net),
+            (AcceptRule::To(net), _) => rich_rule("destination", &net),
+            (AcceptRule::Discovery(_), _) => "--add-protocol=ipv6-icmp".to_owned(),
             // firewalld accepts them, unless its rules are damaged. The reload repairs that.
-            (Opening::Loopback | Opening::Replies, _) => return Vec::new(),
+            (AcceptRule::Loopback | AcceptRule::Replies, _) => return Vec::new(),
         };
-        if let (Opening::Port(..) | Opening::PortFrom(..), Some(zone)) = (self.opening, zone)
-            && is_default
+        if let (AcceptRule::Port(..) | AcceptRule::PortFrom(..), Some(zone)) = (self.opening, zone)
+            && is_dropped_by_default
             && !zone.starts_with("policy_")
         {
-            return vec![format!("{FIREWALLD} --zone={} {setting}", quote(zone))];
+            return vec![format!("{FIREWALLD_COMMAND} --zone={} {setting}", shell_quote(zone))];
         }
-        let (name, from, to) = self.pick(
+        let (name, from, to) = self.pick_by_direction(
             ("skiff-in", "ANY", "HOST"),
             ("skiff", "ANY", "ANY"),
             ("skiff-out", "HOST", "ANY"),
         );
-        let policy = format!("{FIREWALLD} --policy={name}");
+        let policy = format!("{FIREWALLD_COMMAND} --policy={name}");
         commands.extend([
-            format!("({FIREWALLD} --new-policy={name} || true)"),
+            format!("({FIREWALLD_COMMAND} --new-policy={name} || true)"),
             format!("{policy} --set-priority=-20000"),
             format!("{policy} --add-ingress-zone={from}"),
             format!("{policy} --add-egress-zone={to}"),
@@ -137,18 +146,20 @@ impl Blocked<'_> {
         commands
     }
 
-    fn for_ufw(&self) -> Option<String> {
+    fn ufw_command(&self) -> Option<String> {
         let packets = match self.opening {
-            Opening::Port(port, protocol) => format!("{port}/{protocol}"),
-            Opening::PortFrom(port, l4, ip) => format!("from {ip} to any port {port} proto {l4}"),
-            Opening::From(net) => format!("from {net}"),
-            Opening::To(net) => format!("to {net}"),
-            Opening::Between(from, to) => format!("from {from} to {to}"),
-            Opening::Discovery(_) | Opening::Loopback | Opening::Replies => return None,
+            AcceptRule::Port(port, protocol) => format!("{port}/{protocol}"),
+            AcceptRule::PortFrom(port, l4, ip) => {
+                format!("from {ip} to any port {port} proto {l4}")
+            }
+            AcceptRule::From(net) => format!("from {net}"),
+            AcceptRule::To(net) => format!("to {net}"),
+            AcceptRule::Between(from, to) => format!("from {from} to {to}"),
+            AcceptRule::Discovery(_) | AcceptRule::Loopback | AcceptRule::Replies => return None,
         };
-        let ufw = self.pick("ufw", "ufw route", "ufw");
-        let rule = format!("{} {packets}", self.pick("allow", "allow", "allow out"));
-        self.is_ufw().then(|| match is_of_ufw_user(&self.by.dropped_in) {
+        let ufw = self.pick_by_direction("ufw", "ufw route", "ufw");
+        let rule = format!("{} {packets}", self.pick_by_direction("allow", "allow", "allow out"));
+        self.is_ufw().then(|| match is_ufw_user_chain(&self.obstacle.dropped_in) {
             // `prepend` does nothing while a rule for the same packets exists.
             true => format!("{ufw} {rule} && {ufw} delete {rule} && {ufw} prepend {rule}"),
             false => format!("{ufw} {rule}"),
@@ -156,22 +167,24 @@ impl Blocked<'_> {
     }
 
     /// The command for now, and that for the file which is loaded at boot.
-    fn for_nft(&self, read: &dyn Fn(&str) -> String) -> (String, Option<String>) {
-        let Obstacle { family, table, chain, .. } = &self.by;
+    fn nft_commands(&self, read: &dyn Fn(&str) -> String) -> (String, Option<String>) {
+        let Obstacle { family, table, chain, .. } = &self.obstacle;
         let ip = self.flow.packet.family().nft();
         let packets = match self.opening {
-            Opening::Port(port, protocol) => format!("{protocol} dport {port}"),
-            Opening::PortFrom(port, l4, from) => format!("{ip} saddr {from} {l4} dport {port}"),
-            Opening::From(net) => format!("{ip} saddr {net}"),
-            Opening::To(net) => format!("{ip} daddr {net}"),
-            Opening::Loopback => format!("{} lo", self.pick("iifname", "iifname", "oifname")),
-            Opening::Between(from, to) => format!("{ip} saddr {from} {ip} daddr {to}"),
-            Opening::Discovery(kind) => format!("icmpv6 type {kind}"),
-            Opening::Replies => "ct state established,related".to_owned(),
+            AcceptRule::Port(port, protocol) => format!("{protocol} dport {port}"),
+            AcceptRule::PortFrom(port, l4, from) => format!("{ip} saddr {from} {l4} dport {port}"),
+            AcceptRule::From(net) => format!("{ip} saddr {net}"),
+            AcceptRule::To(net) => format!("{ip} daddr {net}"),
+            AcceptRule::Loopback => {
+                format!("{} lo", self.pick_by_direction("iifname", "iifname", "oifname"))
+            }
+            AcceptRule::Between(from, to) => format!("{ip} saddr {from} {ip} daddr {to}"),
+            AcceptRule::Discovery(kind) => format!("icmpv6 type {kind}"),
+            AcceptRule::Replies => "ct state established,related".to_owned(),
         };
-        let rule = quote(&format!("insert rule {family} {table} {chain} {packets} accept"));
+        let rule = shell_quote(&format!("insert rule {family} {table} {chain} {packets} accept"));
         // A line for a chain that the file lacks would keep the whole file from loading.
-        let defines = |file: &&str| {
+        let defines_chain = |file: &&str| {
             let text = read(file);
             let code = text.lines().filter_map(|line| line.split('#').next());
             let code = code.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
@@ -183,26 +196,26 @@ impl Blocked<'_> {
         };
         let files =
             ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables/main.nft"];
-        let file = files.into_iter().find(defines);
+        let file = files.into_iter().find(defines_chain);
         (format!("nft {rule}"), file.map(|file| format!(r"printf '\n%s\n' {rule} >> {file}")))
     }
 
     /// The command for now, and that for the file which is loaded at boot.
-    fn for_iptables(
+    fn iptables_commands(
         &self,
         back_end: &str,
         read: &dyn Fn(&str) -> String,
     ) -> (String, Option<String>) {
-        let Obstacle { family, table, chain, .. } = &self.by;
+        let Obstacle { family, table, chain, .. } = &self.obstacle;
         let packets = match self.opening {
-            Opening::Port(port, protocol) => format!("-p {protocol} --dport {port}"),
-            Opening::PortFrom(port, l4, ip) => format!("-s {ip} -p {l4} --dport {port}"),
-            Opening::From(net) => format!("-s {net}"),
-            Opening::To(net) => format!("-d {net}"),
-            Opening::Loopback => format!("{} lo", self.pick("-i", "-i", "-o")),
-            Opening::Between(from, to) => format!("-s {from} -d {to}"),
-            Opening::Discovery(kind) => format!("-p icmpv6 --icmpv6-type {kind}"),
-            Opening::Replies => "-m conntrack --ctstate ESTABLISHED,RELATED".to_owned(),
+            AcceptRule::Port(port, protocol) => format!("-p {protocol} --dport {port}"),
+            AcceptRule::PortFrom(port, l4, ip) => format!("-s {ip} -p {l4} --dport {port}"),
+            AcceptRule::From(net) => format!("-s {net}"),
+            AcceptRule::To(net) => format!("-d {net}"),
+            AcceptRule::Loopback => format!("{} lo", self.pick_by_direction("-i", "-i", "-o")),
+            AcceptRule::Between(from, to) => format!("-s {from} -d {to}"),
+            AcceptRule::Discovery(kind) => format!("-p icmpv6 --icmpv6-type {kind}"),
+            AcceptRule::Replies => "-m conntrack --ctstate ESTABLISHED,RELATED".to_owned(),
         };
         let rule = format!("-I {chain} {packets} -j ACCEPT");
         let files = [
@@ -218,12 +231,12 @@ impl Blocked<'_> {
     }
 }
 
-fn is_of_ufw_user(chain: &str) -> bool {
+fn is_ufw_user_chain(chain: &str) -> bool {
     chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-")
 }
 
 /// Joins neighbouring commands that differ only in their port.
-fn join_ports(mut commands: Vec<String>) -> Vec<String> {
+fn merge_add_port_commands(mut commands: Vec<String>) -> Vec<String> {
     commands.dedup_by(|next, first| match next.split_once("--add-port") {
         Some((start, port)) if first.starts_with(&format!("{start}--add-port")) => {
             first.push_str(&format!(" --add-port{port}"));
@@ -235,7 +248,7 @@ fn join_ports(mut commands: Vec<String>) -> Vec<String> {
 }
 
 /// A text as one word of a shell.
-fn quote(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     match text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter)) {
         true => text.to_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),

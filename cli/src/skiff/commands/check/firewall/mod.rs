@@ -10,81 +10,93 @@ use skiff_api::gateway::ADMIN_PORT;
 use skiff_pod_network::firewall::Firewall;
 
 use super::finding::{Finding, Level};
-use fix::Blocked;
-use flows::Opening;
-pub(super) use flows::Site;
+use fix::BlockedFlow;
+use flows::AcceptRule;
+pub(super) use flows::MachineNetwork;
 
 /// One finding for all firewalls of the machine, so that one command fixes it.
-pub(super) async fn finding(site: &Site) -> Finding {
+pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
     let firewall = match Firewall::observe(site.cluster).await {
         Ok(firewall) => firewall,
         Err(error) => {
-            let fix = super::gather::installer().to_owned() + " nftables iptables";
+            let fix = super::gather::install_command().to_owned() + " nftables iptables";
             return Finding::warning("firewall", format!("cannot be read: {error}"), fix);
         }
     };
-    let flows = flows::plan(site);
+    let flows = flows::plan_required_flows(site);
     let mut blocked = Vec::new();
     for flow in &flows {
         for by in firewall.obstacles(&flow.packet) {
             let opening = match firewall.is_of_vpn(&by) {
-                true => flows::within_cluster(site, flow),
+                true => flows::rule_limited_to_cluster(site, flow),
                 false => Some(flow.opening),
             };
-            blocked.extend(opening.map(|opening| Blocked { flow, by, opening }));
+            blocked.extend(opening.map(|opening| BlockedFlow { flow, obstacle: by, opening }));
         }
     }
-    let mut found = judge(&blocked, site.peers.is_empty(), &super::gather::read);
-    let outside = flows::to_the_web(site).map(|packet| firewall.obstacles(&packet));
-    if let Some(by) = outside.iter().flatten().find(|by| firewall.is_of_vpn(by)) {
-        found.level = found.level.max(Level::Warning);
-        found.message += &format!(
+    let mut finding =
+        finding_for_blocked_flows(&blocked, site.peers.is_empty(), &super::gather::read_or_empty);
+    let internet_obstacles =
+        flows::pod_to_internet_packet(site).map(|packet| firewall.obstacles(&packet));
+    if let Some(by) = internet_obstacles.iter().flatten().find(|by| firewall.is_of_vpn(by)) {
+        finding.level = finding.level.max(Level::Warning);
+        finding.message += &format!(
             "; Skiff leaves the kill switch in table {} {} alone, which keeps pods from the internet outside the VPN",
             by.family, by.table
         );
         let advice = "# connect the VPN, and allow local networks in its client";
-        found.cure = Some(found.cure.map_or(advice.into(), |fix| format!("{fix}  {advice}")));
+        finding.cure = Some(finding.cure.map_or(advice.into(), |fix| format!("{fix}  {advice}")));
     }
-    found
+    finding
 }
 
-fn judge(blocked: &[Blocked<'_>], is_alone: bool, read: &dyn Fn(&str) -> String) -> Finding {
+fn finding_for_blocked_flows(
+    blocked: &[BlockedFlow<'_>],
+    is_alone: bool,
+    read: &dyn Fn(&str) -> String,
+) -> Finding {
     if blocked.is_empty() {
         return Finding::ok("firewall", "lets the cluster's packets pass");
     }
-    let describe = |one: &Blocked<'_>| (one.firewall(), one.by.is_certain);
+    let firewall_and_certainty =
+        |entry: &BlockedFlow<'_>| (entry.firewall_name(), entry.obstacle.is_certain);
     let mut parts = Vec::new();
-    for group in distinct(blocked.iter().map(describe)) {
-        let stopped = blocked.iter().filter(|one| describe(one) == group);
-        let names = distinct(stopped.map(|one| one.flow.name.as_str())).join(", ");
+    for group in without_duplicates(blocked.iter().map(firewall_and_certainty)) {
+        let stopped = blocked.iter().filter(|entry| firewall_and_certainty(entry) == group);
+        let names = without_duplicates(stopped.map(|entry| entry.flow.name.as_str())).join(", ");
+        let (firewall, is_certain) = group;
         let verb =
-            if group.1 { "stops" } else { "has rules that Skiff cannot judge, and may stop" };
-        parts.push(format!("{} {verb} {names}", group.0));
+            if is_certain { "stops" } else { "has rules that Skiff cannot judge, and may stop" };
+        parts.push(format!("{firewall} {verb} {names}"));
     }
-    let (command, lasts) = fix::plan(blocked, read);
-    if !lasts {
+    let (command, survives_reboot) = fix::plan_fix_command(blocked, read);
+    if !survives_reboot {
         parts.push("put the fix also where these rules are loaded at boot".to_owned());
     }
-    if is_alone && !blocked.iter().any(|one| one.flow.is_local) {
+    if is_alone && !blocked.iter().any(|entry| entry.flow.is_needed_alone) {
         parts.push("only other machines need that".to_owned());
     }
-    let mut incoming = blocked.iter().filter(|one| one.flow.packet.output.is_none());
-    if incoming.clone().any(|one| one.opening == Opening::Port(ADMIN_PORT, "tcp")) {
+    let mut incoming = blocked.iter().filter(|entry| entry.flow.packet.output.is_none());
+    if incoming.clone().any(|entry| entry.opening == AcceptRule::Port(ADMIN_PORT, "tcp")) {
         parts.push(format!("on a public network, limit {ADMIN_PORT} to the cluster's machines"));
     }
-    if incoming.any(|one| matches!(one.opening, Opening::Port(..) | Opening::PortFrom(..))) {
+    if incoming
+        .any(|entry| matches!(entry.opening, AcceptRule::Port(..) | AcceptRule::PortFrom(..)))
+    {
         parts.push(
             "the fix opens the tunnel only to known machines, so check again after each join"
                 .into(),
         );
     }
-    let fails = blocked.iter().any(|one| one.by.is_certain && (one.flow.is_local || !is_alone));
+    let fails = blocked
+        .iter()
+        .any(|entry| entry.obstacle.is_certain && (entry.flow.is_needed_alone || !is_alone));
     let level = if fails { Level::Error } else { Level::Warning };
     Finding { level, ..Finding::warning("firewall", parts.join("; "), command) }
 }
 
 /// The items without repetitions, in their order.
-fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+fn without_duplicates<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut seen = Vec::new();
     for item in items {
         if !seen.contains(&item) {
@@ -102,7 +114,7 @@ mod tests {
 
     #[test]
     fn the_cure_fits_the_firewall() {
-        let flows = flows::plan(&Site {
+        let flows = flows::plan_required_flows(&MachineNetwork {
             cluster: "10.244.0.0/16".parse().unwrap(),
             addresses: vec![("eth1".into(), [192, 0, 2, 7].into())],
             peers: vec![[192, 0, 2, 8].into()],
@@ -163,8 +175,11 @@ mod tests {
                 is_certain: true,
             };
             let flow = flows.iter().find(|flow| flow.name == name).unwrap();
-            let found =
-                judge(&[Blocked { flow, by, opening: flow.opening }], false, &|_| String::new());
+            let found = finding_for_blocked_flows(
+                &[BlockedFlow { flow, obstacle: by, opening: flow.opening }],
+                false,
+                &|_| String::new(),
+            );
             assert_eq!(found.level, Level::Error);
             assert!(found.cure.as_ref().unwrap().contains(expected), "{found:?}");
         }

@@ -27,36 +27,36 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::masters::balancer;
-use crate::ports::{Answer, Front, Request, TIMEOUT, Target};
+use super::masters::master_load_balancer;
+use crate::ports::{FRONT_PROXY_TIMEOUT, FrontProxyClient, FrontProxyResponse, Request, Target};
 use crate::published;
-use dial::Dialler;
+use dial::ServiceDialler;
 
 /// The open ports, in the lab's directory.
-pub(super) const FILE: &str = "ports.json";
+pub(super) const PORTS_FILE: &str = "ports.json";
 /// Leaves most of the usual 1,024 file descriptors to connections.
 const MAX_PORTS: usize = 400;
 /// Buffer for each direction of a connection.
-const BUFFER: usize = 32 << 10;
+const BUFFER_BYTES: usize = 32 << 10;
 
 pub(super) fn run(lab: &Lab) -> anyhow::Result<()> {
     let host = File::open("/proc/thread-self/ns/net")?;
     let served = lab.serve_front(|api, masters| async {
-        let masters = balancer(lab.plan.dir.clone(), masters);
+        let masters = master_load_balancer(lab.plan.dir.clone(), masters);
         serve(lab, host, api, masters).await.map_err(std::io::Error::other)
     });
     Ok(served?)
 }
 
 /// Starts the front proxy, or tells it the lab's masters. One of an older release is replaced.
-pub(super) async fn ensure(lab: &Lab) -> anyhow::Result<Front> {
-    let front = Front(lab.plan.port);
-    if front.ask(&Request::Reload).await.is_err() {
+pub(super) async fn ensure_running(lab: &Lab) -> anyhow::Result<FrontProxyClient> {
+    let front = FrontProxyClient(lab.plan.port);
+    if front.send_request(&Request::Reload).await.is_err() {
         lab.stop_on_host("front")?;
         lab.ensure_front()?;
-        while front.ask(&Request::Reload).await.is_err() {
+        while front.send_request(&Request::Reload).await.is_err() {
             let dir = lab.plan.dir.display();
-            ensure!(runs(lab), "the front proxy ended; its log is {dir}/front.log");
+            ensure!(is_running(lab), "the front proxy ended; its log is {dir}/front.log");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -66,14 +66,16 @@ pub(super) async fn ensure(lab: &Lab) -> anyhow::Result<Front> {
 /// Gives a lab the `wanted` port for its API. Otherwise a lab whose front proxy is down gets
 /// another port, if its own is taken or the host of Skiff's container cannot reach it. Clients
 /// find the proxy by that port, so a taken one could lead them to another lab.
-pub(super) fn ensure_port(lab: &mut Lab, wanted: Option<u16>) -> anyhow::Result<()> {
+pub(super) fn ensure_api_port(lab: &mut Lab, wanted: Option<u16>) -> anyhow::Result<()> {
     let former = lab.plan.port;
-    let is_usable =
-        || published::is_reachable(former) && published::listen("127.0.0.1", former).is_ok();
-    if wanted.is_none_or(|wanted| wanted == former) && (runs(lab) || is_usable()) {
+    let is_usable = || {
+        published::is_reachable_from_host(former) && published::listen("127.0.0.1", former).is_ok()
+    };
+    if wanted.is_none_or(|wanted| wanted == former) && (is_running(lab) || is_usable()) {
         return Ok(());
     }
-    let free = || free_port(&lab.plan.dir).ok().filter(|port| published::is_reachable(*port));
+    let free =
+        || free_port(&lab.plan.dir).ok().filter(|port| published::is_reachable_from_host(*port));
     let port = wanted.or_else(free).unwrap_or(0);
     let listener = published::listen("127.0.0.1", port).with_context(|| match wanted {
         Some(port) => format!("cannot listen on 127.0.0.1:{port}; try another --api-port"),
@@ -82,16 +84,16 @@ pub(super) fn ensure_port(lab: &mut Lab, wanted: Option<u16>) -> anyhow::Result<
     let port = listener.local_addr()?.port();
     ["dashboard", "front"].into_iter().try_for_each(|name| lab.stop_on_host(name))?;
     if lab.kubeconfig().exists() && port != former {
-        let ways = format!(
+        let advice = format!(
             "renew copies of its kubeconfig and those of users, or run `skiff lab up --api-port {former}` when that port is free"
         );
-        eprintln!("skiff: the lab's API moves from port {former} to {port}; {ways}");
+        eprintln!("skiff: the lab's API moves from port {former} to {port}; {advice}");
     }
     lab.plan.port = port;
     Ok(lab.save()?)
 }
 
-pub(super) fn runs(lab: &Lab) -> bool {
+pub(super) fn is_running(lab: &Lab) -> bool {
     skiff_lab::process::running(&lab.plan.dir.join("front.pid")).is_some()
 }
 
@@ -101,7 +103,7 @@ async fn serve(
     api: TcpListener,
     masters: LoadBalancer,
 ) -> anyhow::Result<()> {
-    let socket = Front(lab.plan.port).socket();
+    let socket = FrontProxyClient(lab.plan.port).socket_name();
     let runtime = tokio::runtime::Handle::current();
     let control = netns::socket_in(host.try_clone()?, move || {
         let _entered = runtime.enter();
@@ -109,16 +111,19 @@ async fn serve(
     })?;
     let outer = masters.listen_on(api)?;
     let inner = masters.listen().await?;
-    let dialler = Arc::new(Dialler::new(lab.clone(), inner.address));
-    let ports = Arc::new(Ports { host, masters, dialler, open: Mutex::default() });
-    let kept = std::fs::read(lab.plan.dir.join(FILE)).unwrap_or_default();
-    for (target, number) in serde_json::from_slice::<Vec<_>>(&kept).unwrap_or_default() {
+    let dialler = Arc::new(ServiceDialler::new(lab.clone(), inner.address));
+    let ports = Arc::new(ForwardedPorts { host, masters, dialler, open: Mutex::default() });
+    let saved_ports = std::fs::read(lab.plan.dir.join(PORTS_FILE)).unwrap_or_default();
+    for (target, number) in serde_json::from_slice::<Vec<_>>(&saved_ports).unwrap_or_default() {
         match ports.listen(&target, number) {
             Ok(port) => drop(ports.open.lock().await.insert(target, port)),
             Err(error) => eprintln!("{error:#}"),
         }
     }
-    let requests = serve_each(|| control.accept(), |stream| Arc::clone(&ports).answer(stream));
+    let requests = serve_connections(
+        || control.accept(),
+        |stream| Arc::clone(&ports).serve_control_connection(stream),
+    );
     tokio::select! {
         () = outer.serve(CancellationToken::new()) => Ok(()),
         () = inner.serve(CancellationToken::new()) => Ok(()),
@@ -127,7 +132,7 @@ async fn serve(
 }
 
 /// Serves connections side by side. They end when this future is dropped.
-async fn serve_each<S, P, A, F>(accept: impl Fn() -> A, serve: impl Fn(S) -> F)
+async fn serve_connections<S, P, A, F>(accept: impl Fn() -> A, serve: impl Fn(S) -> F)
 where
     A: Future<Output = std::io::Result<(S, P)>>,
     F: Future<Output: Send> + Send + 'static,
@@ -144,50 +149,55 @@ where
 }
 
 /// The number of a port, and the task that serves it.
-type Port = (u16, AbortOnDropHandle<()>);
+type OpenPort = (u16, AbortOnDropHandle<()>);
 
-struct Ports {
+struct ForwardedPorts {
     /// The host's network namespace. This process is in that of the switch.
     host: File,
     masters: LoadBalancer,
-    dialler: Arc<Dialler>,
-    open: Mutex<BTreeMap<Target, Port>>,
+    dialler: Arc<ServiceDialler>,
+    open: Mutex<BTreeMap<Target, OpenPort>>,
 }
 
-impl Ports {
-    async fn answer(self: Arc<Self>, mut stream: UnixStream) -> anyhow::Result<()> {
+impl ForwardedPorts {
+    async fn serve_control_connection(
+        self: Arc<Self>,
+        mut stream: UnixStream,
+    ) -> anyhow::Result<()> {
         let mut text = Vec::new();
         let is_root = stream.peer_cred()?.uid() == 0;
-        tokio::time::timeout(TIMEOUT, (&mut stream).take(4096).read_to_end(&mut text)).await??;
-        let done = self.apply(serde_json::from_slice(&text)?, is_root).await;
-        let answer: Answer = done.map_err(|error| format!("{error:#}"));
+        tokio::time::timeout(FRONT_PROXY_TIMEOUT, (&mut stream).take(4096).read_to_end(&mut text))
+            .await??;
+        let done = self.apply_request(serde_json::from_slice(&text)?, is_root).await;
+        let answer: FrontProxyResponse = done.map_err(|error| format!("{error:#}"));
         Ok(stream.write_all(&serde_json::to_vec(&answer)?).await?)
     }
 
-    async fn apply(&self, request: Request, is_root: bool) -> anyhow::Result<u16> {
-        let is_for_all = matches!(request, Request::Open(Target { site: None, .. }, None));
-        ensure!(is_root || is_for_all, "this request needs root");
+    async fn apply_request(&self, request: Request, is_root: bool) -> anyhow::Result<u16> {
+        let is_allowed_for_any_user =
+            matches!(request, Request::Open(Target { site: None, .. }, None));
+        ensure!(is_root || is_allowed_for_any_user, "this request needs root");
         match request {
-            Request::Open(target, wanted) => return self.open(target, wanted).await,
-            Request::Reload => self.masters.follow(&self.dialler.lab()?.servers()),
+            Request::Open(target, wanted) => return self.open_port(target, wanted).await,
+            Request::Reload => self.masters.follow(&self.dialler.reload_lab()?.servers()),
             Request::Close => {
                 let mut open = self.open.lock().await;
                 open.clear();
-                self.keep(&open)?;
+                self.save_open_ports(&open)?;
             }
         }
         Ok(0)
     }
 
-    async fn open(&self, target: Target, wanted: Option<u16>) -> anyhow::Result<u16> {
-        self.dialler.find(&target).await?;
+    async fn open_port(&self, target: Target, wanted: Option<u16>) -> anyhow::Result<u16> {
+        self.dialler.resolve_target(&target).await?;
         let mut open = self.open.lock().await;
         if let Some(&(number, _)) = open.get(&target)
             && wanted.is_none_or(|wanted| wanted == number)
         {
             return Ok(number);
         }
-        let listen = |open: &BTreeMap<Target, Port>| -> anyhow::Result<Port> {
+        let listen = |open: &BTreeMap<Target, OpenPort>| -> anyhow::Result<OpenPort> {
             ensure!(
                 open.len() < MAX_PORTS,
                 "{MAX_PORTS} ports are open; delete Services, or close all ports with `skiff lab close`"
@@ -202,14 +212,15 @@ impl Ports {
             }
         };
         open.insert(target, (number, task));
-        self.keep(&open).map(|()| number)
+        self.save_open_ports(&open).map(|()| number)
     }
 
     /// Closes the ports of deleted Services. That waits until a port is needed, so that a Service
     /// which is created again keeps its address.
-    async fn close_unused(&self, open: &mut BTreeMap<Target, Port>) -> anyhow::Result<()> {
-        let existing = self.dialler.targets().await?;
-        let is_unused = |it: &&Target| !existing.contains(&Target { site: None, ..(*it).clone() });
+    async fn close_unused(&self, open: &mut BTreeMap<Target, OpenPort>) -> anyhow::Result<()> {
+        let existing = self.dialler.list_all_targets().await?;
+        let is_unused =
+            |target: &&Target| !existing.contains(&Target { site: None, ..(*target).clone() });
         let unused = Vec::from_iter(open.keys().filter(is_unused).cloned());
         for target in unused {
             if let Some((_, task)) = open.remove(&target) {
@@ -218,17 +229,17 @@ impl Ports {
                 let _ = task.await;
             }
         }
-        self.keep(open)
+        self.save_open_ports(open)
     }
 
-    fn keep(&self, open: &BTreeMap<Target, Port>) -> anyhow::Result<()> {
+    fn save_open_ports(&self, open: &BTreeMap<Target, OpenPort>) -> anyhow::Result<()> {
         let ports = Vec::from_iter(open.iter().map(|(target, (number, _))| (target, number)));
-        let file = self.dialler.lab()?.plan.dir.join(FILE);
+        let file = self.dialler.reload_lab()?.plan.dir.join(PORTS_FILE);
         skiff_files::replace(&file, &serde_json::to_vec(&ports)?, skiff_files::Access::Private)
             .with_context(|| format!("cannot write {}", file.display()))
     }
 
-    fn listen(&self, target: &Target, number: u16) -> anyhow::Result<Port> {
+    fn listen(&self, target: &Target, number: u16) -> anyhow::Result<OpenPort> {
         let bind = move || published::listen("127.0.0.1", number);
         let listener = netns::socket_in(self.host.try_clone()?, bind)
             .with_context(|| format!("cannot listen on 127.0.0.1:{number}; try another --port"))?;
@@ -237,19 +248,20 @@ impl Ports {
         let dialler = Arc::clone(&self.dialler);
         let target = target.clone();
         let serve = move |client| forward(client, Arc::clone(&dialler), target.clone());
-        let task =
-            tokio::spawn(async move { serve_each(|| listener.accept(), serve).await }.boxed());
+        let task = tokio::spawn(
+            async move { serve_connections(|| listener.accept(), serve).await }.boxed(),
+        );
         Ok((number, AbortOnDropHandle::new(task)))
     }
 }
 
-async fn forward(client: tokio::net::TcpStream, dialler: Arc<Dialler>, target: Target) {
+async fn forward(client: tokio::net::TcpStream, dialler: Arc<ServiceDialler>, target: Target) {
     let _ = client.set_nodelay(true);
     if let Some(site) = &target.site {
         return site::serve(client, &dialler, &target, site).await;
     }
     match dialler.connect(&target).await {
-        Ok(server) => skiff_client::tunnel(client, server, BUFFER).await,
+        Ok(server) => skiff_client::tunnel(client, server, BUFFER_BYTES).await,
         // A reset comes closest to a refusal, now that the connection is accepted.
         Err(_) => drop(socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO))),
     }

@@ -14,13 +14,18 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use skiff_http::{Stream, connect_tls, send_once, server_name, unchecked};
 use tokio::net::TcpStream;
 
-use super::BUFFER;
-use super::dial::Dialler;
+use super::BUFFER_BYTES;
+use super::dial::ServiceDialler;
 use crate::ports::{Site, Target};
 
-pub(super) async fn serve(client: TcpStream, dialler: &Dialler, target: &Target, site: &Site) {
+pub(super) async fn serve(
+    client: TcpStream,
+    dialler: &ServiceDialler,
+    target: &Target,
+    site: &Site,
+) {
     let answer = |request| async move {
-        Ok::<_, Infallible>(match relay(request, dialler, target, site).await {
+        Ok::<_, Infallible>(match relay_request(request, dialler, target, site).await {
             Ok(response) => response.map(Either::Left),
             Err(error) => {
                 let mut response = Response::new(Either::Right(format!("skiff lab: {error:#}\n")));
@@ -37,19 +42,19 @@ pub(super) async fn serve(client: TcpStream, dialler: &Dialler, target: &Target,
         .await;
 }
 
-async fn relay(
+async fn relay_request(
     mut request: Request<Incoming>,
-    dialler: &Dialler,
+    dialler: &ServiceDialler,
     target: &Target,
     site: &Site,
 ) -> anyhow::Result<Response<Incoming>> {
     let sent = request.headers().get(HOST).map_or(Ok("127.0.0.1"), |host| host.to_str())?;
-    let host = host_for(sent, &site.host).to_owned();
+    let host = host_to_forward(sent, &site.host).to_owned();
     let outside = format!("http://{sent}");
     let inside = format!("{}://{host}", if site.tls { "https" } else { "http" });
     request.headers_mut().insert(HOST, host.parse()?);
     for name in [ORIGIN, REFERER] {
-        move_url(request.headers_mut(), name, &outside, &inside);
+        replace_url_origin(request.headers_mut(), name, &outside, &inside);
     }
     let stream = dialler.connect(target).await?;
     let stream: Box<dyn Stream> = match site.tls {
@@ -59,14 +64,14 @@ async fn relay(
     };
     let client = hyper::upgrade::on(&mut request);
     let mut response = send_once(stream, request).await?;
-    for own in [format!("{inside}:{}", target.port), inside, format!("http://{host}")] {
-        move_url(response.headers_mut(), LOCATION, &own, &outside);
+    for site_origin in [format!("{inside}:{}", target.port), inside, format!("http://{host}")] {
+        replace_url_origin(response.headers_mut(), LOCATION, &site_origin, &outside);
     }
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let both = futures::future::try_join(client, hyper::upgrade::on(&mut response));
         let tunnel = async move {
             let Ok((client, server)) = both.await else { return };
-            skiff_client::tunnel(TokioIo::new(client), TokioIo::new(server), BUFFER).await;
+            skiff_client::tunnel(TokioIo::new(client), TokioIo::new(server), BUFFER_BYTES).await;
         };
         tokio::spawn(tunnel.boxed());
     } else {
@@ -76,7 +81,7 @@ async fn relay(
 }
 
 /// The host that a request means. Browsers resolve `NAME.localhost` to the loopback.
-fn host_for<'a>(sent: &'a str, site: &'a str) -> &'a str {
+fn host_to_forward<'a>(sent: &'a str, site: &'a str) -> &'a str {
     match sent.rsplit_once(':').map_or(sent, |(name, _)| name) {
         name if [site, "127.0.0.1", "localhost", "[::1]"].contains(&name) => site,
         name => name.strip_suffix(".localhost").unwrap_or(name),
@@ -84,7 +89,7 @@ fn host_for<'a>(sent: &'a str, site: &'a str) -> &'a str {
 }
 
 /// Replaces the origin `from` of the URL in a header.
-fn move_url(headers: &mut HeaderMap, name: HeaderName, from: &str, to: &str) {
+fn replace_url_origin(headers: &mut HeaderMap, name: HeaderName, from: &str, to: &str) {
     let rest = headers.get(&name).and_then(|url| url.to_str().ok()?.strip_prefix(from));
     let rest = rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']));
     if let Some(Ok(url)) = rest.map(|rest| format!("{to}{rest}").parse()) {
@@ -99,7 +104,10 @@ mod tests {
     #[test]
     fn only_the_loopback_stands_for_the_site() {
         let sent = ["127.0.0.1:9", "localhost", "b.test", "b.test.localhost:9"];
-        assert_eq!(sent.map(|it| host_for(it, "a.test")), ["a.test", "a.test", "b.test", "b.test"]);
+        assert_eq!(
+            sent.map(|host| host_to_forward(host, "a.test")),
+            ["a.test", "a.test", "b.test", "b.test"]
+        );
     }
 
     #[test]
@@ -107,7 +115,7 @@ mod tests {
         for (url, expected) in [("http://a/x?y", "http://l:9/x?y"), ("http://a.b/", "http://a.b/")]
         {
             let mut headers = HeaderMap::from_iter([(LOCATION, url.parse().unwrap())]);
-            move_url(&mut headers, LOCATION, "http://a", "http://l:9");
+            replace_url_origin(&mut headers, LOCATION, "http://a", "http://l:9");
             assert_eq!(headers[LOCATION], expected);
         }
     }

@@ -6,13 +6,13 @@ use serde::Serialize;
 use skiff_observability::facts::Listening;
 use skiff_policy::Name;
 
-use crate::skiffctl::shared::output::{columns, escape_controls};
+use crate::skiffctl::shared::output::{align_columns, escape_controls};
 
 #[derive(Default, Serialize)]
-pub(super) struct Answer {
+pub(super) struct ConnectionReport {
     /// The question to DNS, if the destination is a name.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) dns: Option<Check>,
+    pub(super) dns: Option<PolicyCheck>,
     pub(super) endpoints: Vec<Endpoint>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) routes: Vec<String>,
@@ -30,13 +30,13 @@ pub(super) struct Answer {
 pub(super) struct Endpoint {
     pub(super) address: SocketAddr,
     pub(super) allowed: bool,
-    pub(super) checks: Vec<Check>,
+    pub(super) checks: Vec<PolicyCheck>,
     pub(super) socket: Listening,
 }
 
 /// The decision of one pod's policies.
 #[derive(Serialize)]
-pub(super) struct Check {
+pub(super) struct PolicyCheck {
     pub(super) pod: String,
     pub(super) direction: String,
     pub(super) allowed: bool,
@@ -44,25 +44,26 @@ pub(super) struct Check {
     pub(super) packets: Option<u64>,
 }
 
-impl Answer {
-    pub(super) fn advise(&mut self, advice: String) {
+impl ConnectionReport {
+    pub(super) fn add_advice(&mut self, advice: String) {
         if !self.advice.contains(&advice) {
             self.advice.push(advice);
         }
     }
 
-    pub(super) fn render(&self, client: &Name, to: &str) -> String {
+    pub(super) fn render_as_text(&self, client: &Name, to: &str) -> String {
         let lines = |prefix: &str, all: &[String]| {
-            String::from_iter(all.iter().map(|it| format!("{prefix}{}\n", escape_controls(it))))
+            String::from_iter(all.iter().map(|line| format!("{prefix}{}\n", escape_controls(line))))
         };
         let head = ["ENDPOINT", "DIRECTION", "POD", "VERDICT", "PACKETS", "REASON"];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
-        rows.extend(self.dns.iter().map(|check| check.row("DNS")));
+        rows.extend(self.dns.iter().map(|check| check.table_row("DNS")));
         for Endpoint { address, checks, socket, .. } in &self.endpoints {
             let address = address.to_string();
-            rows.extend(checks.iter().map(|check| check.row(&address)));
-            let verdict =
-                socket.open.map_or("not checked", |it| if it { "open" } else { "closed" });
+            rows.extend(checks.iter().map(|check| check.table_row(&address)));
+            let verdict = socket
+                .open
+                .map_or("not checked", |is_open| if is_open { "open" } else { "closed" });
             let pod = checks.get(1).map_or("-", |ingress| &ingress.pod);
             rows.push(
                 [&*address, "socket", pod, verdict, "-", &socket.reason]
@@ -70,16 +71,16 @@ impl Answer {
                     .to_vec(),
             );
         }
-        let head = self.summary(client, to)
+        let head = self.summary_sentence(client, to)
             + "\n"
             + &lines("Route: ", &self.routes)
             + &lines("", &self.notes);
-        let table = if rows.len() > 1 { columns(&rows) } else { String::new() };
+        let table = if rows.len() > 1 { align_columns(&rows) } else { String::new() };
         let parts = [head, table, lines("→ ", &self.advice)];
         Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("\n")
     }
 
-    fn summary(&self, client: &Name, to: &str) -> String {
+    fn summary_sentence(&self, client: &Name, to: &str) -> String {
         let allowed = || self.endpoints.iter().filter(|endpoint| endpoint.allowed);
         let working = allowed().filter(|endpoint| endpoint.socket.open != Some(false)).count();
         match (self.endpoints.len(), allowed().count(), working) {
@@ -93,7 +94,9 @@ impl Answer {
             ),
             (0, ..) => format!("The routes of pod {client} for {to} lead to no pod."),
             (.., 0) => format!("Pod {client} cannot connect to {to}: nothing listens there."),
-            (all, ..) if all == working && allowed().all(|it| it.socket.open.is_none()) => {
+            (all, ..)
+                if all == working && allowed().all(|endpoint| endpoint.socket.open.is_none()) =>
+            {
                 format!("Pod {client} may connect to {to}. Not checked whether anything listens.")
             }
             (all, ..) if all == working => format!("Pod {client} may connect to {to}."),
@@ -104,8 +107,8 @@ impl Answer {
     }
 }
 
-impl Check {
-    fn row(&self, endpoint: &str) -> Vec<String> {
+impl PolicyCheck {
+    fn table_row(&self, endpoint: &str) -> Vec<String> {
         let verdict = if self.allowed { "allowed" } else { "denied" };
         let packets = self.packets.map_or("-".to_owned(), |packets| packets.to_string());
         [endpoint, &self.direction, &self.pod, verdict, &packets, &self.reason]

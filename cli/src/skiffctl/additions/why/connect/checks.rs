@@ -13,37 +13,38 @@ use skiff_observability::trace::DNS_REMEDY;
 use skiff_policy::{Connection, Direction, Name, Pod, Protocol, Verdict};
 use skiff_policy::{Counters, denied_counter, rule_counter};
 
-use super::answer::{Answer, Check, Endpoint};
-use super::resolve::Lookup;
-use super::{Destination, Explainer};
+use super::answer::{ConnectionReport, Endpoint, PolicyCheck};
+use super::resolve::DnsLookup;
+use super::{ConnectionExplainer, Destination};
 use crate::skiffctl::shared::connect::warn;
-use crate::skiffctl::shared::discover::encode;
+use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors;
 
 /// Greatest number of endpoints whose sockets are checked.
-const MAX_SOCKETS: usize = 12;
+const MAX_CHECKED_SOCKETS: usize = 12;
 /// Time-out for a node's counters, which the verdict does not need.
 const COUNTERS_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The counters of the nodes that answered.
-type ByNode<'a> = BTreeMap<&'a str, Counters>;
+type CountersByNode<'a> = BTreeMap<&'a str, Counters>;
 
-impl Explainer<'_> {
+impl ConnectionExplainer<'_> {
     /// Adds the question that the client `pod` asks DNS before it connects.
-    pub(super) fn question(
+    pub(super) fn check_dns_query(
         &self,
         pod: &Value,
-        lookup: Lookup,
-        counters: &ByNode<'_>,
-        answer: &mut Answer,
+        lookup: DnsLookup,
+        counters: &CountersByNode<'_>,
+        answer: &mut ConnectionReport,
     ) {
-        if lookup == Lookup::None {
+        if lookup == DnsLookup::None {
             return;
         }
         // Without its address, only selectors and a block of all addresses match DNS.
-        let peer_address = self.dns().map_or(Ipv4Addr::UNSPECIFIED.into(), |dns| dns.ip());
+        let peer_address =
+            self.cluster_dns_address().map_or(Ipv4Addr::UNSPECIFIED.into(), |dns| dns.ip());
         let dns = Pod::cluster_dns();
-        let question = Connection {
+        let dns_query = Connection {
             pod: &self.client,
             direction: Direction::Egress,
             peer_address,
@@ -51,39 +52,45 @@ impl Explainer<'_> {
             protocol: Protocol::Udp,
             port: 53,
         };
-        let mut check = self.check(&question, counters);
+        let mut check = self.check_network_policies(&dns_query, counters);
         let policy = text(&pod["spec"]["dnsPolicy"]);
         let servers = items(&pod["spec"]["dnsConfig"]["nameservers"]);
         if matches!(policy, "Default" | "None")
-            && !servers.iter().any(|it| text(it).parse() == Ok(peer_address))
+            && !servers.iter().any(|server| text(server).parse() == Ok(peer_address))
         {
-            if lookup == Lookup::Outside {
+            if lookup == DnsLookup::Outside {
                 return;
             }
             let reason = format!("dnsPolicy {policy} does not ask for cluster DNS");
-            check = Check { allowed: false, reason, packets: None, ..check };
-            answer.advise("Set the pod's dnsPolicy to ClusterFirst.".into());
+            check = PolicyCheck { allowed: false, reason, packets: None, ..check };
+            answer.add_advice("Set the pod's dnsPolicy to ClusterFirst.".into());
         } else if !check.allowed {
-            answer.advise(DNS_REMEDY.into());
+            answer.add_advice(DNS_REMEDY.into());
         }
         answer.dns = Some(check);
     }
 
-    pub(super) fn endpoint(
+    pub(super) fn check_endpoint(
         &self,
         address: SocketAddr,
         protocol: Protocol,
         socket: Listening,
-        counters: &ByNode<'_>,
+        counters: &CountersByNode<'_>,
     ) -> anyhow::Result<Endpoint> {
         if address.ip().is_loopback() {
             return Ok(Endpoint { address, allowed: true, checks: Vec::new(), socket });
         }
         let client = &self.client;
         let dns = Pod::cluster_dns();
-        let server =
-            if Some(address) == self.dns() { Some(&dns) } else { self.server(address.ip()) };
-        let source = client.addresses.iter().find(|own| own.is_ipv4() == address.is_ipv4());
+        let server = if Some(address) == self.cluster_dns_address() {
+            Some(&dns)
+        } else {
+            self.pod_at_address(address.ip())
+        };
+        let source = client
+            .addresses
+            .iter()
+            .find(|client_address| client_address.is_ipv4() == address.is_ipv4());
         let source = *source.with_context(|| {
             format!("pod {} has no address of the family of {address}", client.name)
         })?;
@@ -92,13 +99,13 @@ impl Explainer<'_> {
         let port = address.port();
         let egress =
             Connection { pod: client, direction, peer_address, peer: server, protocol, port };
-        let mut checks = vec![self.check(&egress, counters)];
+        let mut checks = vec![self.check_network_policies(&egress, counters)];
         // Cluster DNS runs in no pod and has no ingress rules.
         if let Some(pod) = server.filter(|pod| !pod.node.is_empty()) {
             let direction = Direction::Ingress;
             let peer = Some(client);
             let ingress = Connection { pod, direction, peer_address: source, peer, ..egress };
-            checks.push(self.check(&ingress, counters));
+            checks.push(self.check_network_policies(&ingress, counters));
             let verdict = self
                 .mesh
                 .as_ref()
@@ -108,7 +115,7 @@ impl Explainer<'_> {
                     Protocol::Tcp => verdict,
                     _ => (true, "plain: the mesh protects only TCP".into()),
                 };
-                Check {
+                PolicyCheck {
                     pod: pod.name.to_string(),
                     direction: "mesh".into(),
                     allowed,
@@ -120,7 +127,11 @@ impl Explainer<'_> {
         Ok(Endpoint { address, allowed: checks.iter().all(|check| check.allowed), checks, socket })
     }
 
-    fn check(&self, connection: &Connection<'_>, counters: &ByNode<'_>) -> Check {
+    fn check_network_policies(
+        &self,
+        connection: &Connection<'_>,
+        counters: &CountersByNode<'_>,
+    ) -> PolicyCheck {
         let &Connection { pod, direction, peer, .. } = connection;
         let counted = |counter: &str| counters.get(&*pod.node)?.get(counter).copied();
         let (allowed, reason, packets) = match self.view.decide(connection) {
@@ -138,7 +149,7 @@ impl Explainer<'_> {
                 (false, format!("no rule matches in {}", policies.join(", ")), packets)
             }
         };
-        Check {
+        PolicyCheck {
             pod: pod.name.to_string(),
             direction: direction.to_string(),
             allowed,
@@ -148,18 +159,24 @@ impl Explainer<'_> {
     }
 
     /// Asks the nodes of the pods that a policy isolates.
-    pub(super) async fn counters(&self, servers: &[SocketAddr], protocol: Protocol) -> ByNode<'_> {
-        let servers =
-            servers.iter().filter_map(|it| Some((self.server(it.ip())?, Direction::Ingress)));
+    pub(super) async fn fetch_packet_counters(
+        &self,
+        servers: &[SocketAddr],
+        protocol: Protocol,
+    ) -> CountersByNode<'_> {
+        let servers = servers
+            .iter()
+            .filter_map(|server| Some((self.pod_at_address(server.ip())?, Direction::Ingress)));
         let isolated =
             servers.chain([(&self.client, Direction::Egress)]).filter(|&(pod, direction)| {
                 let peer_address = self.client.addresses[0];
-                let any =
+                let any_connection =
                     Connection { pod, direction, peer_address, peer: None, protocol, port: 0 };
-                !self.is_confined && self.view.decide(&any) != Verdict::NotIsolated
+                !self.sees_only_one_namespace
+                    && self.view.decide(&any_connection) != Verdict::NotIsolated
             });
         let nodes = BTreeSet::from_iter(isolated.map(|(pod, _)| &*pod.node));
-        let asked = join_all(nodes.into_iter().map(|node| async move {
+        let requests = join_all(nodes.into_iter().map(|node| async move {
             let path = format!("/api/v1/nodes/{node}/proxy/networkPolicyCounters");
             let answer = tokio::time::timeout(COUNTERS_TIMEOUT, self.session.get(&path)).await;
             let answer = answer.context("it does not answer").and_then(|answer| answer);
@@ -169,21 +186,24 @@ impl Explainer<'_> {
             self.view.add_cached(node, &mut counters);
             Some((node, counters))
         }));
-        asked.await.into_iter().flatten().collect()
+        requests.await.into_iter().flatten().collect()
     }
 
     /// Asks whether the endpoint with this `index` listens.
-    pub(super) async fn socket(
+    pub(super) async fn fetch_socket_state(
         &self,
         address: SocketAddr,
         protocol: Protocol,
         index: usize,
     ) -> Listening {
-        let ask = async {
-            anyhow::ensure!(index < MAX_SOCKETS, "only {MAX_SOCKETS} endpoints are asked");
+        let request = async {
+            anyhow::ensure!(
+                index < MAX_CHECKED_SOCKETS,
+                "only {MAX_CHECKED_SOCKETS} endpoints are asked"
+            );
             anyhow::ensure!(protocol != Protocol::Sctp, "SCTP sockets are not read");
             let pod = self
-                .server(address.ip())
+                .pod_at_address(address.ip())
                 .context("no known pod has this address of its own")?
                 .name
                 .to_string();
@@ -191,30 +211,38 @@ impl Explainer<'_> {
             let protocol = if protocol == Protocol::Udp { "UDP" } else { "TCP" };
             let path = format!(
                 "/skiff/socket?namespace={namespace}&name={name}&protocol={protocol}&address={}",
-                encode(&address.to_string())
+                percent_encode(&address.to_string())
             );
             Ok(serde_json::from_value(self.session.get(&path).await?)?)
         };
-        ask.await.unwrap_or_else(|error| Listening {
-            reason: errors::message(&error),
+        request.await.unwrap_or_else(|error| Listening {
+            reason: errors::message_without_prefix(&error),
             ..Listening::default()
         })
     }
 
-    pub(super) fn remedies(&self, endpoint: &Endpoint, to: &Destination<'_>) -> Vec<String> {
+    pub(super) fn advice_for_endpoint(
+        &self,
+        endpoint: &Endpoint,
+        to: &Destination<'_>,
+    ) -> Vec<String> {
         let Endpoint { address, checks, socket, .. } = endpoint;
         let port = address.port();
         let is_translated = address.port() != to.port;
         let remark =
             if is_translated { " Policies see the pod's port, not the Service's." } else { "" };
-        let own = format!("{}/", self.session.namespace);
-        let is_far = checks.iter().any(|check| !check.pod.starts_with(&own));
-        let far =
-            if is_far { " A peer in another namespace needs a namespaceSelector." } else { "" };
+        let namespace_prefix = format!("{}/", self.session.namespace);
+        let crosses_namespaces =
+            checks.iter().any(|check| !check.pod.starts_with(&namespace_prefix));
+        let namespace_remark = if crosses_namespaces {
+            " A peer in another namespace needs a namespaceSelector."
+        } else {
+            ""
+        };
         let denied = checks.iter().filter(|check| !check.allowed && check.direction != "mesh");
-        let mut remedies = Vec::from_iter(denied.map(|Check { direction, .. }| {
+        let mut remedies = Vec::from_iter(denied.map(|PolicyCheck { direction, .. }| {
             let peer = if direction == "egress" { "to the server" } else { "from the client" };
-            format!("To allow it, add an {direction} rule for port {port} {peer}.{remark}{far}")
+            format!("To allow it, add an {direction} rule for port {port} {peer}.{remark}{namespace_remark}")
         }));
         if socket.open == Some(false) && address.ip().is_loopback() {
             remedies

@@ -17,12 +17,12 @@ use serde_json::Value;
 use skiff_gateway_control::mesh;
 use skiff_policy::{Kind, Pod, Protocol, View};
 
-use self::answer::Answer;
-use self::resolve::{Found, in_hosts_file};
+use self::answer::ConnectionReport;
+use self::resolve::{ResolvedDestination, address_in_hosts_file};
 use crate::skiffctl::additions::mesh::why as in_mesh;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors;
-use crate::skiffctl::shared::target::{self, Purpose};
+use crate::skiffctl::shared::target::{self, PodPurpose};
 
 /// `HOST:PORT[/PROTOCOL]`.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,14 +32,14 @@ struct Destination<'a> {
     protocol: Protocol,
 }
 
-struct Explainer<'a> {
+struct ConnectionExplainer<'a> {
     session: &'a Session,
     client: Pod,
     view: View,
     services: Vec<Value>,
     namespaces: Vec<Value>,
     /// Whether the user sees only the client's namespace.
-    is_confined: bool,
+    sees_only_one_namespace: bool,
     mesh: Option<mesh::Explainer>,
     request: Option<Parts>,
 }
@@ -50,13 +50,13 @@ pub(crate) async fn run(
     headers: &[String],
     output: Option<&str>,
 ) -> anyhow::Result<()> {
-    let (of_url, request) = in_mesh::request(&words[1..], headers)?.unzip();
-    let (([from, to], None) | ([from, ..], Some(to))) = (words, &of_url) else {
+    let (url_destination, request) = in_mesh::parse_http_request(&words[1..], headers)?.unzip();
+    let (([from, to], None) | ([from, ..], Some(to))) = (words, &url_destination) else {
         bail!("name pod and destination: why connect POD HOST:PORT")
     };
     let destination =
-        parse(to).with_context(|| format!("{to:?} is not HOST:PORT[/tcp|udp|sctp]"))?;
-    let pod = target::pod(session, from, Purpose::Logs).await?;
+        parse_destination(to).with_context(|| format!("{to:?} is not HOST:PORT[/tcp|udp|sctp]"))?;
+    let pod = target::find_best_pod(session, from, PodPurpose::Logs).await?;
     if pod["spec"]["hostNetwork"] == true {
         bail!(
             "{from} uses its node's network, so it has no pod address and no policy selects it; \
@@ -65,45 +65,52 @@ pub(crate) async fn run(
     }
     let client = Pod::read(&pod).filter(|pod| !pod.addresses.is_empty());
     let client = client.with_context(|| format!("{from} has no pod address: it is not running"))?;
-    let explainer = Explainer::read(session, client, request).await?;
-    let answer = explainer.answer(&pod, &destination).await?;
+    let explainer = ConnectionExplainer::read_from_cluster(session, client, request).await?;
+    let answer = explainer.explain_connection(&pod, &destination).await?;
     match output {
         Some("yaml") => print!("{}", skiff_yaml::write(&serde_json::to_value(&answer)?)?),
         Some(_) => println!("{}", serde_json::to_string_pretty(&answer)?),
-        None => print!("{}", skiff_advice::complete(&answer.render(&explainer.client.name, to))),
+        None => {
+            print!("{}", skiff_advice::complete(&answer.render_as_text(&explainer.client.name, to)))
+        }
     }
     Ok(())
 }
 
-fn parse(text: &str) -> Option<Destination<'_>> {
+fn parse_destination(text: &str) -> Option<Destination<'_>> {
     let (host, port) = text.rsplit_once(':').filter(|(host, _)| !host.is_empty())?;
     let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
     let host = host.trim_matches(['[', ']']);
     Some(Destination { host, port: port.parse().ok()?, protocol: Protocol::parse(protocol)? })
 }
 
-impl<'a> Explainer<'a> {
-    async fn read(
+impl<'a> ConnectionExplainer<'a> {
+    async fn read_from_cluster(
         session: &'a Session,
         client: Pod,
         request: Option<Parts>,
     ) -> anyhow::Result<Self> {
         let list = |scope: String| async move {
             let get = async |group: &str, plural: &str| {
-                anyhow::Ok(target::items(session.get(&format!("{group}{scope}/{plural}")).await?))
+                anyhow::Ok(target::into_list_items(
+                    session.get(&format!("{group}{scope}/{plural}")).await?,
+                ))
             };
             let policies = get("/apis/networking.k8s.io/v1", "networkpolicies");
             tokio::try_join!(get("/api/v1", "pods"), get("/api/v1", "services"), policies)
         };
         let all = list(String::new()).await;
-        let is_confined = all.as_ref().is_err_and(errors::is_refused);
+        let is_confined = all.as_ref().is_err_and(errors::is_forbidden_or_unsupported);
         let ((pods, services, policies), namespaces) = if is_confined {
-            let own = format!("/namespaces/{}", session.namespace);
+            let namespace_path = format!("/namespaces/{}", session.namespace);
             let labels = serde_json::json!({"kubernetes.io/metadata.name": "kube-system"});
             let system = serde_json::json!({"metadata": {"name": "kube-system", "labels": labels}});
-            (list(own.clone()).await?, vec![session.get(&format!("/api/v1{own}")).await?, system])
+            (
+                list(namespace_path.clone()).await?,
+                vec![session.get(&format!("/api/v1{namespace_path}")).await?, system],
+            )
         } else {
-            (all?, target::items(session.get("/api/v1/namespaces").await?))
+            (all?, target::into_list_items(session.get("/api/v1/namespaces").await?))
         };
         let mut view = View::default();
         for (kind, objects) in
@@ -111,31 +118,49 @@ impl<'a> Explainer<'a> {
         {
             objects.iter().for_each(|object| view.put(kind, object));
         }
-        let mesh = in_mesh::read(session, &client.node, &pods).await;
-        Ok(Self { session, client, view, services, namespaces, is_confined, mesh, request })
+        let mesh = in_mesh::read_mesh_explainer(session, &client.node, &pods).await;
+        Ok(Self {
+            session,
+            client,
+            view,
+            services,
+            namespaces,
+            sees_only_one_namespace: is_confined,
+            mesh,
+            request,
+        })
     }
 
-    async fn answer(&self, pod: &Value, to: &Destination<'_>) -> anyhow::Result<Answer> {
-        let mut answer = Answer::default();
-        if self.is_confined {
+    async fn explain_connection(
+        &self,
+        pod: &Value,
+        to: &Destination<'_>,
+    ) -> anyhow::Result<ConnectionReport> {
+        let mut answer = ConnectionReport::default();
+        if self.sees_only_one_namespace {
             answer.notes.push("Other namespaces are not checked: you may not read them.".into());
         }
-        let Found { servers, lookup } = match to.host.parse().ok().or(in_hosts_file(pod, to.host)) {
-            Some(ip) => self.resolve_address(ip, to, &mut answer).await?,
-            None => self.resolve_name(to, &mut answer).await?,
-        };
-        let sockets =
-            servers.iter().enumerate().map(|(index, it)| self.socket(*it, to.protocol, index));
+        let ResolvedDestination { servers, lookup } =
+            match to.host.parse().ok().or(address_in_hosts_file(pod, to.host)) {
+                Some(ip) => self.resolve_address(ip, to, &mut answer).await?,
+                None => self.resolve_name(to, &mut answer).await?,
+            };
+        let sockets = servers
+            .iter()
+            .enumerate()
+            .map(|(index, server)| self.fetch_socket_state(*server, to.protocol, index));
         let (sockets, counters) =
-            tokio::join!(join_all(sockets), self.counters(&servers, to.protocol));
-        self.question(pod, lookup, &counters, &mut answer);
+            tokio::join!(join_all(sockets), self.fetch_packet_counters(&servers, to.protocol));
+        self.check_dns_query(pod, lookup, &counters, &mut answer);
         for (address, socket) in servers.into_iter().zip(sockets) {
-            let endpoint = self.endpoint(address, to.protocol, socket, &counters)?;
-            self.remedies(&endpoint, to).into_iter().for_each(|advice| answer.advise(advice));
+            let endpoint = self.check_endpoint(address, to.protocol, socket, &counters)?;
+            self.advice_for_endpoint(&endpoint, to)
+                .into_iter()
+                .for_each(|advice| answer.add_advice(advice));
             if let (Some(service), Some(false), None) =
                 (&answer.service, endpoint.socket.open, &endpoint.socket.advice)
             {
-                answer.advise(format!(
+                answer.add_advice(format!(
                     "Check the Service's targetPort and selector: `skiffctl trace {service}`."
                 ));
             }
@@ -145,8 +170,8 @@ impl<'a> Explainer<'a> {
     }
 
     /// The pod that has an address, as the client sees it.
-    fn server(&self, ip: IpAddr) -> Option<&Pod> {
-        let own = ip.is_loopback().then_some(&self.client);
-        own.or_else(|| self.view.pods().find(|pod| pod.addresses.contains(&ip)))
+    fn pod_at_address(&self, ip: IpAddr) -> Option<&Pod> {
+        let client_itself = ip.is_loopback().then_some(&self.client);
+        client_itself.or_else(|| self.view.pods().find(|pod| pod.addresses.contains(&ip)))
     }
 }

@@ -9,29 +9,29 @@ use skiff_api::untyped::{items, text};
 use skiff_observability::names::nearest;
 use skiff_policy::Protocol;
 
-use super::answer::Answer;
-use super::{Destination, Explainer};
+use super::answer::ConnectionReport;
+use super::{ConnectionExplainer, Destination};
 use crate::skiffctl::shared::connect::Session;
 
 /// Greatest number of ExternalName Services in a row.
 const MAX_ALIASES: usize = 5;
 
-pub(super) struct Found {
+pub(super) struct ResolvedDestination {
     /// Empty for a name outside the cluster.
     pub(super) servers: Vec<SocketAddr>,
-    pub(super) lookup: Lookup,
+    pub(super) lookup: DnsLookup,
 }
 
 /// The question to DNS that comes before the connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lookup {
+pub(super) enum DnsLookup {
     None,
     InCluster,
     Outside,
 }
 
 /// The address of a name in a pod's `/etc/hosts`.
-pub(super) fn in_hosts_file(pod: &Value, host: &str) -> Option<IpAddr> {
+pub(super) fn address_in_hosts_file(pod: &Value, host: &str) -> Option<IpAddr> {
     if host == "localhost" {
         return Some(Ipv4Addr::LOCALHOST.into());
     }
@@ -40,54 +40,61 @@ pub(super) fn in_hosts_file(pod: &Value, host: &str) -> Option<IpAddr> {
     text(&alias["ip"]).parse().ok()
 }
 
-impl Explainer<'_> {
+impl ConnectionExplainer<'_> {
     pub(super) async fn resolve_address(
         &self,
         ip: IpAddr,
         to: &Destination<'_>,
-        answer: &mut Answer,
-    ) -> anyhow::Result<Found> {
-        let is_it = |service: &&Value| {
-            let mut own = items(&service["spec"]["clusterIPs"]).iter();
-            own.any(|own| text(own).parse() == Ok(ip))
-                || addresses(service).any(|own| own == ip) && port_of(service, to).is_some()
+        answer: &mut ConnectionReport,
+    ) -> anyhow::Result<ResolvedDestination> {
+        let has_this_address = |service: &&Value| {
+            let mut cluster_ips = items(&service["spec"]["clusterIPs"]).iter();
+            if cluster_ips.any(|cluster_ip| text(cluster_ip).parse() == Ok(ip)) {
+                return true;
+            }
+            // An external address counts only together with one of the Service's ports.
+            service_addresses(service).any(|address| address == ip)
+                && matching_service_port(service, to).is_some()
         };
-        let servers = match self.services.iter().find(is_it) {
-            Some(service) => self.behind(service, None, to, answer).await?,
+        let servers = match self.services.iter().find(has_this_address) {
+            Some(service) => self.servers_behind_service(service, None, to, answer).await?,
             None => vec![SocketAddr::new(ip, to.port)],
         };
-        Ok(Found { servers, lookup: Lookup::None })
+        Ok(ResolvedDestination { servers, lookup: DnsLookup::None })
     }
 
     pub(super) async fn resolve_name(
         &self,
         to: &Destination<'_>,
-        answer: &mut Answer,
-    ) -> anyhow::Result<Found> {
+        answer: &mut ConnectionReport,
+    ) -> anyhow::Result<ResolvedDestination> {
         let mut host = to.host.to_lowercase();
-        let mut lookup = Lookup::Outside;
+        let mut lookup = DnsLookup::Outside;
         for _ in 0..MAX_ALIASES {
             let labels = Vec::from_iter(host.trim_end_matches('.').split('.'));
             if let [address, _, "pod"] | [address, _, "pod", "cluster", "local"] = labels[..]
                 && let Ok(ip) = address.replace('-', ".").parse::<IpAddr>()
             {
-                return Ok(Found {
+                return Ok(ResolvedDestination {
                     servers: vec![(ip, to.port).into()],
-                    lookup: Lookup::InCluster,
+                    lookup: DnsLookup::InCluster,
                 });
             }
             // The target of an alias gets no search domain, nor does a name that ends in a dot.
-            let is_absolute = lookup == Lookup::InCluster || host.ends_with('.');
-            let readings = readings(&labels, &self.session.namespace, !is_absolute);
-            let found = readings
-                .iter()
-                .find_map(|&(pod, name, namespace)| Some((pod, self.service(namespace, name)?)));
+            let is_absolute = lookup == DnsLookup::InCluster || host.ends_with('.');
+            let readings = dns_name_interpretations(&labels, &self.session.namespace, !is_absolute);
+            let found = readings.iter().find_map(|&(pod, name, namespace)| {
+                Some((pod, self.find_service(namespace, name)?))
+            });
             let Some((pod, service)) = found else {
-                return self.without_service(&labels, to.port, lookup, answer);
+                return self.resolve_non_service_name(&labels, to.port, lookup, answer);
             };
-            lookup = Lookup::InCluster;
+            lookup = DnsLookup::InCluster;
             let Some(target) = service["spec"]["externalName"].as_str() else {
-                return Ok(Found { servers: self.behind(service, pod, to, answer).await?, lookup });
+                return Ok(ResolvedDestination {
+                    servers: self.servers_behind_service(service, pod, to, answer).await?,
+                    lookup,
+                });
             };
             if target.parse::<IpAddr>().is_ok() {
                 bail!("{host} does not resolve: its externalName {target} is no host name");
@@ -98,69 +105,85 @@ impl Explainer<'_> {
         bail!("{} does not resolve: ExternalName Services point at each other", to.host)
     }
 
-    pub(super) fn service(&self, namespace: &str, name: &str) -> Option<&Value> {
-        self.services.iter().find(|it| meta::namespace(it) == namespace && meta::name(it) == name)
+    pub(super) fn find_service(&self, namespace: &str, name: &str) -> Option<&Value> {
+        self.services
+            .iter()
+            .find(|service| meta::namespace(service) == namespace && meta::name(service) == name)
     }
 
     /// Takes a name for that of a pod or of a host outside, or says what it may have meant.
-    fn without_service(
+    fn resolve_non_service_name(
         &self,
         labels: &[&str],
         port: u16,
-        lookup: Lookup,
-        answer: &mut Answer,
-    ) -> anyhow::Result<Found> {
+        lookup: DnsLookup,
+        answer: &mut ConnectionReport,
+    ) -> anyhow::Result<ResolvedDestination> {
         let host = labels.join(".");
         let name = labels[0];
-        let own = &*self.session.namespace;
-        let namespace = labels.get(1).copied().unwrap_or(own);
-        let pod = self.view.pods().find(|it| it.name.to_string() == format!("{namespace}/{name}"));
+        let client_namespace = &*self.session.namespace;
+        let namespace = labels.get(1).copied().unwrap_or(client_namespace);
+        let pod =
+            self.view.pods().find(|pod| pod.name.to_string() == format!("{namespace}/{name}"));
         let may_be_pod = labels.len() <= 2
-            && lookup == Lookup::Outside
-            && self.service(namespace, name).is_none();
+            && lookup == DnsLookup::Outside
+            && self.find_service(namespace, name).is_none();
         if let Some(&ip) = pod.filter(|_| may_be_pod).and_then(|pod| pod.addresses.first()) {
             answer.notes.push(format!(
                 "{host} is a pod, which has no name in DNS: its address is checked. A client needs \
                  a Service to use a name."
             ));
-            return Ok(Found { servers: vec![(ip, port).into()], lookup: Lookup::None });
+            return Ok(ResolvedDestination {
+                servers: vec![(ip, port).into()],
+                lookup: DnsLookup::None,
+            });
         }
-        let is_near = self.namespaces.iter().any(|known| meta::name(known) == namespace)
-            || nearest(namespace, self.namespaces.iter().map(meta::name))
-                .is_some_and(|meant| self.service(meant, name).is_some());
-        let is_inside = labels.contains(&"svc")
+        let is_namespace_plausible =
+            self.namespaces.iter().any(|known| meta::name(known) == namespace)
+                || nearest(namespace, self.namespaces.iter().map(meta::name))
+                    .is_some_and(|meant| self.find_service(meant, name).is_some());
+        let is_cluster_name = labels.contains(&"svc")
             || host.ends_with(".cluster.local")
-            || (is_near && labels.len() <= 2);
-        if !is_inside || (self.is_confined && !labels.contains(&own) && labels.len() > 1) {
-            return Ok(Found { servers: Vec::new(), lookup });
+            || (is_namespace_plausible && labels.len() <= 2);
+        if !is_cluster_name
+            || (self.sees_only_one_namespace
+                && !labels.contains(&client_namespace)
+                && labels.len() > 1)
+        {
+            return Ok(ResolvedDestination { servers: Vec::new(), lookup });
         }
-        let homes = self.services.iter().filter(|it| meta::name(it) == name).map(meta::namespace);
-        let local = self.services.iter().filter(|it| meta::namespace(it) == namespace);
-        let hint =
-            match (homes.min_by_key(|it| *it != namespace), nearest(name, local.map(meta::name))) {
-                (Some(home), _) if home == namespace => {
-                    format!("use {name}.{home}.svc.cluster.local")
-                }
-                (_, Some(similar)) => format!("did you mean {similar}?"),
-                (Some(home), _) => {
-                    format!("Service {name} is in namespace {home}: use {name}.{home}")
-                }
-                (None, None) => "`skiffctl expose` gives a workload a name".into(),
-            };
+        let namespaces_with_name =
+            self.services.iter().filter(|service| meta::name(service) == name).map(meta::namespace);
+        let services_in_namespace =
+            self.services.iter().filter(|service| meta::namespace(service) == namespace);
+        let hint = match (
+            namespaces_with_name.min_by_key(|candidate| *candidate != namespace),
+            nearest(name, services_in_namespace.map(meta::name)),
+        ) {
+            (Some(home), _) if home == namespace => {
+                format!("use {name}.{home}.svc.cluster.local")
+            }
+            (_, Some(similar)) => format!("did you mean {similar}?"),
+            (Some(home), _) => {
+                format!("Service {name} is in namespace {home}: use {name}.{home}")
+            }
+            (None, None) => "`skiffctl expose` gives a workload a name".into(),
+        };
         bail!("{host:?} is no Service or running pod, so it does not resolve; {hint}")
     }
 
     /// The endpoints of a Service, or those of one `pod`. The mesh's routes may choose others.
-    async fn behind(
+    async fn servers_behind_service(
         &self,
         service: &Value,
         pod: Option<&str>,
         to: &Destination<'_>,
-        answer: &mut Answer,
+        answer: &mut ConnectionReport,
     ) -> anyhow::Result<Vec<SocketAddr>> {
-        let ip = to.host.parse().ok().or(addresses(service).next()).filter(|_| pod.is_none());
+        let ip =
+            to.host.parse().ok().or(service_addresses(service).next()).filter(|_| pod.is_none());
         let address = ip.map(|ip| SocketAddr::new(ip, to.port));
-        if address.is_some() && address == self.dns() {
+        if address.is_some() && address == self.cluster_dns_address() {
             return Ok(Vec::from_iter(address));
         }
         if let Some(mesh) = self.mesh.as_ref().filter(|_| to.protocol == Protocol::Tcp)
@@ -174,42 +197,44 @@ impl Explainer<'_> {
         let spec = &service["spec"];
         let name = meta::name(service);
         if spec["clusterIP"] == "None"
-            && port_of(service, to).is_some_and(|it| it["targetPort"] != to.port)
+            && matching_service_port(service, to).is_some_and(|port| port["targetPort"] != to.port)
         {
             answer
                 .notes
                 .push(format!("Service {name} is headless, so its targetPort is not used."));
         }
         answer.service = Some(format!("-n {} service/{name}", meta::namespace(service)));
-        let mut found = endpoints_of(self.session, service, pod, to).await?;
+        let mut endpoints = fetch_ready_endpoints(self.session, service, pod, to).await?;
         if spec["internalTrafficPolicy"] == "Local" && address.is_some() {
             let node = &self.client.node;
-            found.retain(|it| self.server(it.ip()).is_none_or(|pod| pod.node == *node));
-            found.first().with_context(|| {
+            endpoints.retain(|endpoint| {
+                self.pod_at_address(endpoint.ip()).is_none_or(|pod| pod.node == *node)
+            });
+            endpoints.first().with_context(|| {
                 format!("service {name} has no pod on {node}; set internalTrafficPolicy to Cluster")
             })?;
         }
-        Ok(found)
+        Ok(endpoints)
     }
 
     /// The address of cluster DNS.
-    pub(super) fn dns(&self) -> Option<SocketAddr> {
-        Some((addresses(self.service("kube-system", "kube-dns")?).next()?, 53).into())
+    pub(super) fn cluster_dns_address(&self) -> Option<SocketAddr> {
+        Some((service_addresses(self.find_service("kube-system", "kube-dns")?).next()?, 53).into())
     }
 }
 
 /// The ways to read a name as pod, Service and namespace.
-fn readings<'a>(
+fn dns_name_interpretations<'a>(
     labels: &[&'a str],
-    own: &'a str,
-    searches: bool,
+    client_namespace: &'a str,
+    uses_search_domains: bool,
 ) -> Vec<(Option<&'a str>, &'a str, &'a str)> {
     match *labels {
         [name, namespace, "svc", "cluster", "local"] => vec![(None, name, namespace)],
         [pod, name, namespace, "svc", "cluster", "local"] => vec![(Some(pod), name, namespace)],
-        _ if !searches => Vec::new(),
-        [name] => vec![(None, name, own)],
-        [first, second] => vec![(None, first, second), (Some(first), second, own)],
+        _ if !uses_search_domains => Vec::new(),
+        [name] => vec![(None, name, client_namespace)],
+        [first, second] => vec![(None, first, second), (Some(first), second, client_namespace)],
         [name, namespace, "svc"] => vec![(None, name, namespace)],
         [pod, name, namespace] | [pod, name, namespace, "svc"] => {
             vec![(Some(pod), name, namespace)]
@@ -218,21 +243,21 @@ fn readings<'a>(
     }
 }
 
-fn addresses(service: &Value) -> impl Iterator<Item = IpAddr> {
+fn service_addresses(service: &Value) -> impl Iterator<Item = IpAddr> {
     let balancers =
         items(&service["status"]["loadBalancer"]["ingress"]).iter().map(|entry| &entry["ip"]);
-    let own =
+    let in_spec =
         items(&service["spec"]["clusterIPs"]).iter().chain(items(&service["spec"]["externalIPs"]));
-    own.chain(balancers).filter_map(|address| address.as_str()?.parse().ok())
+    in_spec.chain(balancers).filter_map(|address| address.as_str()?.parse().ok())
 }
 
-fn port_of<'a>(service: &'a Value, to: &Destination<'_>) -> Option<&'a Value> {
+fn matching_service_port<'a>(service: &'a Value, to: &Destination<'_>) -> Option<&'a Value> {
     items(&service["spec"]["ports"])
         .iter()
         .find(|port| port["port"] == to.port && Protocol::of_port(port) == Some(to.protocol))
 }
 
-async fn endpoints_of(
+async fn fetch_ready_endpoints(
     session: &Session,
     service: &Value,
     pod: Option<&str>,
@@ -241,56 +266,57 @@ async fn endpoints_of(
     let namespace = text(&service["metadata"]["namespace"]);
     let name = text(&service["metadata"]["name"]);
     // Clients of a headless Service connect to the pods themselves.
-    let port_name = match port_of(service, to) {
+    let port_name = match matching_service_port(service, to) {
         _ if service["spec"]["clusterIP"] == "None" || pod.is_some() => None,
         Some(port) => Some(text(&port["name"])),
         None => bail!(
             "service {namespace}/{name} has no port {} of this protocol; {}",
             to.port,
-            offered(service, to.port)
+            wrong_port_hint(service, to.port)
         ),
     };
     let path = format!(
         "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices\
          ?labelSelector=kubernetes.io%2Fservice-name%3D{name}"
     );
-    let mut found = Vec::new();
+    let mut endpoints = Vec::new();
     for slice in items(&session.get(&path).await?["items"]) {
         let port = port_name.map_or(Some(to.port), |name| {
             let port = items(&slice["ports"]).iter().find(|port| text(&port["name"]) == name)?;
             port["port"].as_u64()?.try_into().ok()
         });
-        let ready =
-            items(&slice["endpoints"]).iter().filter(|one| one["conditions"]["ready"] != false);
-        let ready = ready.filter(|one| {
-            let dashed = text(&one["addresses"][0]).replace(['.', ':'], "-");
-            pod.is_none_or(|pod| one["hostname"].as_str().unwrap_or(&dashed) == pod)
+        let ready = items(&slice["endpoints"])
+            .iter()
+            .filter(|endpoint| endpoint["conditions"]["ready"] != false);
+        let ready = ready.filter(|endpoint| {
+            let dashed = text(&endpoint["addresses"][0]).replace(['.', ':'], "-");
+            pod.is_none_or(|pod| endpoint["hostname"].as_str().unwrap_or(&dashed) == pod)
         });
-        found.extend(ready.filter_map(|one| {
-            Some(SocketAddr::new(text(&one["addresses"][0]).parse().ok()?, port?))
+        endpoints.extend(ready.filter_map(|endpoint| {
+            Some(SocketAddr::new(text(&endpoint["addresses"][0]).parse().ok()?, port?))
         }));
     }
     if let Ok(address) = to.host.parse::<IpAddr>() {
-        found.retain(|endpoint| endpoint.is_ipv4() == address.is_ipv4());
+        endpoints.retain(|endpoint| endpoint.is_ipv4() == address.is_ipv4());
     }
-    if let (Some(pod), []) = (pod, &found[..]) {
+    if let (Some(pod), []) = (pod, &endpoints[..]) {
         bail!(
             "{} does not resolve: service {namespace}/{name} has no ready pod with the host name \
              {pod}; a StatefulSet's serviceName, or a pod's subdomain, must be {name}",
             to.host
         );
     }
-    if found.is_empty() {
+    if endpoints.is_empty() {
         bail!(
             "service {namespace}/{name} has no ready endpoint; \
              `skiffctl trace service/{name} -n {namespace}` shows why"
         );
     }
-    Ok(found)
+    Ok(endpoints)
 }
 
 /// Lists a Service's ports, and tells them from its other numbers.
-fn offered(service: &Value, wanted: u16) -> String {
+fn wrong_port_hint(service: &Value, wanted: u16) -> String {
     let ports = items(&service["spec"]["ports"]);
     let show =
         |port: &Value| format!("{}/{}", port["port"], text(&port["protocol"]).to_lowercase());
