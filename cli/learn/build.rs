@@ -1,4 +1,6 @@
-//! Embeds `lessons/` and the functions that the lessons name, so that they need no checkout.
+//! Build script that embeds `lessons/` in the binary, together with the source code of the
+//! functions that the lessons refer to. The lessons therefore work without a checkout of the
+//! repository.
 
 use std::path::Path;
 use std::{env, fs, io};
@@ -15,7 +17,8 @@ fn main() -> io::Result<()> {
     let pages = files.iter().filter(|(path, _)| path.ends_with("/lesson.md"));
     let sources =
         pages.filter_map(|(_, page)| page.lines().find_map(|line| line.strip_prefix("source: ")));
-    // A renamed function fails a test, and not the build.
+    // Skip a function that cannot be found, so that renaming a function fails a test and not the
+    // build.
     let functions: Vec<_> =
         sources.filter_map(|source| Some((source, extract_function_code(source)?))).collect();
     let code = format!(
@@ -33,7 +36,8 @@ fn collect_lesson_files(
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        // Only `make lessons` runs the wrong answers in a lesson's `wrong/`.
+        // A lesson's `wrong/` contains wrong solutions. Only `make lessons` runs them, so they are
+        // not embedded.
         let is_in_lesson = prefix.matches('/').count() == 1;
         if name.starts_with('.') || (is_in_lesson && name == "wrong") {
             continue;
@@ -47,7 +51,8 @@ fn collect_lesson_files(
     Ok(())
 }
 
-/// Cuts `NAME in FILE` out of its formatted file, with its doc comment and line numbers.
+/// Returns the code of the function that `source` specifies as `NAME in FILE`, with its doc comment
+/// and with line numbers. The file must be formatted by rustfmt.
 fn extract_function_code(source: &str) -> Option<String> {
     let (name, file) = source.split_once(" in ")?;
     println!("cargo:rerun-if-changed={REPOSITORY_ROOT}/{file}");

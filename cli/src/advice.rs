@@ -1,4 +1,5 @@
-//! Advice that both programs give: how to start a cluster, and how to get access to one.
+//! Advice that `skiff` and `skiffctl` both give: how to start a cluster, and how to get access to a
+//! cluster.
 
 use std::path::Path;
 
@@ -6,18 +7,20 @@ use skiff_advice::{DATA_DIR, LAB_DIR, LEARN_DIR, as_root, program, quote};
 
 use crate::published;
 
-/// The words that start `skiff` as root from the user's shell.
+/// Returns the command that runs `skiff` as root from the user's shell, such as `sudo skiff`.
 pub(crate) fn skiff_as_root() -> String {
     as_root(&program("skiff"))
 }
 
-/// The way to start the cluster of a data directory, to follow "start it".
+/// Returns advice on how to start the cluster of a data directory. The text begins with "with", so
+/// that it can follow the words "start it".
 pub(crate) fn how_to_start(dir: &Path) -> String {
     if let Some(command) = lesson_command(dir, "start") {
         return format!("with `{command}`");
     }
     match published::container_name() {
-        // The entry point runs Skiff, and there is no systemd.
+        // In Skiff's container there is no systemd. The entry point runs Skiff, so the user
+        // restarts the container.
         Some(name) if dir == DATA_DIR.default_path() => {
             format!("with `docker restart {name}` on the container's host")
         }
@@ -28,19 +31,20 @@ pub(crate) fn how_to_start(dir: &Path) -> String {
     }
 }
 
-/// The command that merges the access to a master or a lab into a user's kubeconfig.
+/// Returns the command that adds the credentials for a master or a lab to a user's kubeconfig.
 pub(crate) fn give_access_command(dir: &Path, user: &str) -> String {
     format!("{} kubeconfig --user {}{}", skiff_as_root(), quote(user), DATA_DIR.with(dir))
 }
 
-/// The command `skiff learn VERB` for the lesson whose lab is in `dir`; `None` for other labs.
+/// Returns the command `skiff learn VERB` for the lesson whose lab is in `dir`. Returns `None` if
+/// the lab does not belong to a lesson.
 pub(crate) fn lesson_command(dir: &Path, verb: &str) -> Option<String> {
     let learn = dir.parent().filter(|_| dir.ends_with("lab"))?;
     let is_lesson = learn == LEARN_DIR.default_path() || learn.join("skiff-learn.json").exists();
     is_lesson.then(|| format!("{} learn {verb}{}", skiff_as_root(), LEARN_DIR.with(learn)))
 }
 
-/// The error for a `KUBECONFIG` that names only a missing file.
+/// Returns the error message for a `KUBECONFIG` variable whose only file does not exist.
 pub(crate) fn stale_kubeconfig_message(file: &Path) -> String {
     format!(
         "KUBECONFIG names {}, which does not exist; correct it, or run `unset KUBECONFIG`",

@@ -1,18 +1,21 @@
-//! Standard output and error, whose reader may leave, as in `skiffctl get pods | head`.
+//! Writes to standard output and standard error. The reader of these streams may close the pipe
+//! early, as in `skiffctl get pods | head`.
 //!
-//! SIGPIPE stays ignored, because it would also end the program for a reset connection.
-//! The standard printing macros then panic at a closed pipe, so these replace them in the
-//! whole crate. A closed standard output ends the program quietly; a message for a closed
-//! standard error is dropped.
+//! SIGPIPE remains ignored, because the signal would also terminate the process when a network
+//! connection is reset. With SIGPIPE ignored, the standard printing macros panic on a closed pipe,
+//! so the macros of this module replace them in the whole crate. If standard output is closed, the
+//! process exits without a message. If standard error is closed, messages are dropped.
 //!
-//! Commands that a message on standard error has in backticks are completed for the user's shell.
+//! A message on standard error may contain commands in backticks. These commands are completed, for
+//! example with `sudo` and `--data-dir`, so that the user can paste them into the shell.
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::os::fd::AsFd;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// Exit code after standard output was closed. Shells report the same for SIGPIPE.
+/// The exit code of the process if its standard output was closed. Shells report the same code for
+/// a process that SIGPIPE has killed.
 pub(crate) const EXIT_STDOUT_CLOSED: u8 = 141;
 
 macro_rules! print {
@@ -33,7 +36,7 @@ macro_rules! eprintln {
     ($($text:tt)+) => { $crate::console::write_error(&(format!($($text)+) + "\n")) };
 }
 
-/// Writes to standard output at once, or ends the program.
+/// Writes to standard output and flushes it. If the write fails, the process exits.
 pub(crate) fn write(bytes: impl AsRef<[u8]>) {
     let mut stdout = io::stdout().lock();
     let Err(error) = stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()) else { return };
@@ -44,7 +47,8 @@ pub(crate) fn write(bytes: impl AsRef<[u8]>) {
     std::process::exit(1);
 }
 
-/// Prints a line that scripts read, with its commands completed only on a terminal.
+/// Prints a line that scripts may read. Commands in the line are completed for the user's shell
+/// only if standard output is a terminal.
 pub(crate) fn print_advice(line: &str) {
     match io::stdout().is_terminal() {
         true => println!("{}", skiff_advice::complete(line)),
@@ -52,28 +56,31 @@ pub(crate) fn print_advice(line: &str) {
     }
 }
 
-/// Reports on standard error what [`advise`] has printed, unless the user has seen it there.
+/// Repeats a message of [`print_advice`] on standard error if standard output is not a terminal,
+/// because the user has not seen the message in that case.
 pub(crate) fn report_if_piped(message: &str) {
     if !io::stdout().is_terminal() {
         write_error(&format!("skiff: {message}\n"));
     }
 }
 
-/// Writes a message to standard error, with its commands completed.
+/// Writes a message to standard error. Commands in backticks are completed for the user's shell.
 pub(crate) fn write_error(message: &str) {
     write_error_verbatim(&skiff_advice::complete(message));
 }
 
-/// Writes text to standard error unchanged. There is no place to report a failure.
+/// Writes text to standard error unchanged. A failed write is ignored, because there is no other
+/// place to report it.
 pub(crate) fn write_error_verbatim(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
 }
 
-/// Whether a command that streams failed at a closed standard output, and not at a socket.
+/// Whether a streaming command failed because its standard output was closed. A closed socket
+/// causes the same error, so this function also polls standard output.
 pub(crate) fn is_stdout_closed(error: &anyhow::Error) -> bool {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
     let stdout = io::stdout();
-    // Without flags, only an error or a hang-up counts as an event.
+    // With empty flags, `poll` reports only an error or a hang-up.
     let mut watched = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
     causes.any(|cause| cause.kind() == ErrorKind::BrokenPipe)
         && poll(&mut watched, PollTimeout::ZERO) == Ok(1)

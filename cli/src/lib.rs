@@ -1,12 +1,13 @@
-//! The programs `skiff` and `skiffctl`.
+//! The library behind the binaries `skiff` and `skiffctl`.
 //!
-//! [`skiffctl`] is only a client. [`skiff`] combines the components: it parses
-//! flags, checks the machine, starts the components and waits. Cluster logic
-//! belongs to the components.
+//! [`skiffctl`] is only a client. [`skiff`] combines the components: it parses flags, checks the
+//! machine, starts the components and waits. The logic of a cluster is in the components, and not
+//! in this crate.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
-// First, so that its macros apply in all other modules.
+// This module comes first, so that its printing macros replace the standard macros in all other
+// modules.
 #[macro_use]
 mod console;
 

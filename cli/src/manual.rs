@@ -1,4 +1,4 @@
-//! Shell completions and man pages, generated from the flags of a program.
+//! Generates shell completions and man pages from the commands and flags of `skiff` or `skiffctl`.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use clap::Command;
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-/// Completions of `program` for a shell.
+/// Returns the completion script of `program` for a shell.
 pub(crate) fn completion_script(mut program: Command, shell: Shell) -> Vec<u8> {
     let name = program.get_name().to_owned();
     let mut text = Vec::new();
@@ -14,8 +14,8 @@ pub(crate) fn completion_script(mut program: Command, shell: Shell) -> Vec<u8> {
     text
 }
 
-/// File names and texts of the man pages: one for `program`, and one for each of
-/// its commands (`skiff-lab-up.1`).
+/// Returns the file name and the text of each man page. There is one page for `program`, and one
+/// for each of its commands, such as `skiff-lab-up.1`.
 pub(crate) fn man_pages(program: Command) -> io::Result<Vec<(String, Vec<u8>)>> {
     let source = format!("Skiff {}", env!("CARGO_PKG_VERSION"));
     let mut program = crate::help::annotate(program).disable_help_subcommand(true);

@@ -1,7 +1,9 @@
-//! Addresses of Services as both programs print them, and requests for a lab's loopback ports.
+//! Requests loopback ports of the host for the Services of a lab, and chooses the URL scheme that
+//! `skiff` and `skiffctl` print for a Service.
 //!
-//! A lab's front proxy listens on an abstract Unix socket that is named after the port in its
-//! kubeconfigs. So a client finds it without knowing the lab's directory, and only on the host.
+//! A lab's front proxy receives these requests on an abstract Unix socket. The socket's name
+//! contains the API port from the lab's kubeconfigs. A client therefore finds the socket without
+//! knowing the lab's directory, but only if the client runs on the same host.
 
 use std::time::Duration;
 
@@ -14,25 +16,27 @@ use tokio::net::UnixStream;
 /// Time-out for one request to the front proxy.
 pub(crate) const FRONT_PROXY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Protocols that no browser speaks: usual names of ports, and usual numbers.
+/// The usual port names of protocols that a browser cannot use.
 const NON_HTTP_PORT_NAMES: &str = "amqp amqps dns ftp grpc imap kafka ldap mariadb memcache memcached mongo \
     mongodb mqtt mysql nats nfs postgres postgresql redis smtp ssh syslog";
+/// The usual port numbers of protocols that a browser cannot use.
 const NON_HTTP_PORT_NUMBERS: [u64; 26] = [
     21, 22, 25, 53, 143, 389, 465, 514, 587, 636, 993, 1433, 1521, 1883, 2049, 2181, 3306, 4222,
     5432, 5672, 6379, 9042, 9092, 11211, 27017, 50051,
 ];
 
-/// The place in a lab to which a loopback port leads.
+/// The Service port in a lab to which a loopback port of the host is forwarded.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) namespace: String,
     pub(crate) service: String,
     pub(crate) port: u16,
-    /// Without a site, bytes pass unchanged.
+    /// The host name of the Ingress or Gateway that receives the requests. If this is `None`, the
+    /// bytes are forwarded unchanged.
     pub(crate) site: Option<Site>,
 }
 
-/// A host name of an Ingress or Gateway.
+/// A host name that an Ingress or a Gateway serves, and whether it uses TLS.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Site {
     pub(crate) host: String,
@@ -42,22 +46,26 @@ pub(crate) struct Site {
 /// A request to a lab's front proxy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Open this loopback port, or any, unless the target has one. Answered with its number.
+    /// Opens a loopback port for the target, unless the target already has a port. If no port is
+    /// given, any free port is used. The response contains the port's number.
     Open(Target, Option<u16>),
-    /// Close all of these ports.
+    /// Closes all loopback ports that `Open` has opened.
     Close,
-    /// Read the lab's masters again.
+    /// Makes the front proxy read the list of the lab's masters again.
     Reload,
 }
 
+/// The front proxy's response: a port number or an error message.
 pub(crate) type FrontProxyResponse = Result<u16, String>;
 
-/// The front proxy that has this port for the API.
+/// A client of a lab's front proxy. The number is the loopback port on which that proxy serves the
+/// API.
 #[derive(Clone, Copy)]
 pub(crate) struct FrontProxyClient(pub(crate) u16);
 
 impl FrontProxyClient {
-    /// The front proxy behind a kubeconfig's server, if that is a lab on this machine.
+    /// Returns the front proxy that serves a kubeconfig's `server` URL, or `None` if the server is
+    /// not a lab on this machine.
     pub(crate) async fn for_api_server(server: &http::Uri) -> Option<Self> {
         let is_local = matches!(server.host(), Some("127.0.0.1" | "localhost"));
         let front = Self(server.port_u16().filter(|_| is_local)?);
@@ -91,7 +99,8 @@ impl FrontProxyClient {
 }
 
 impl Target {
-    /// The target for a port of a Service; none without TCP and a cluster IP.
+    /// Returns the target for a port of a Service. Returns `None` unless the port uses TCP and the
+    /// Service has a cluster IP.
     pub(crate) fn for_service_port(service: &Value, port: &Value) -> Option<Self> {
         service["spec"]["clusterIP"].as_str()?.parse::<std::net::IpAddr>().ok()?;
         Some(Self {
@@ -103,7 +112,8 @@ impl Target {
     }
 }
 
-/// The start of the URL for a port of a Service; empty if the port is known to serve no HTTP.
+/// Guesses the start of the URL for a port of a Service: `http://` or `https://`. Returns an empty
+/// string if the port is known not to serve HTTP.
 pub(crate) fn guess_url_scheme(port: &Value) -> &'static str {
     let by_name = |field: &str| {
         let name = port[field].as_str()?.to_lowercase();

@@ -1,40 +1,45 @@
-//! Ports of Skiff's container that Docker publishes on the loopback of its host.
+//! Handles the ports of Skiff's own container that Docker publishes on the host's loopback address.
 //!
-//! A laptop has no route into the container, so a printed address must have such a port.
-//! `compose.yaml` names them in two variables, as Docker writes ports. Outside the container
-//! neither is set, and nothing here has an effect.
+//! A laptop has no route into the container, so every address that Skiff prints must use a
+//! published port. `compose.yaml` lists these ports in two environment variables, in Docker's
+//! notation for ports. Outside the container, neither variable is set, and this module has no
+//! effect.
 
 use std::io;
 use std::net::TcpListener;
 use std::ops::RangeInclusive;
 
-/// Ports of the node, such as `6443,8080:80,30080-30089`.
+/// The environment variable that lists the node's published ports, such as
+/// `6443,8080:80,30080-30089`.
 const NODE_PORTS_VARIABLE: &str = "SKIFF_PUBLISHED_PORTS";
-/// A range such as `28000-28019`, which the entry point leads on to the container's loopback.
+/// The environment variable with a range of published ports, such as `28000-28019`. The container's
+/// entry point forwards these ports to the container's loopback address.
 const LOCAL_PORTS_VARIABLE: &str = "SKIFF_LOCAL_PORTS";
 
-/// The published ports of the node, as they are written; `None` outside the container.
+/// Returns the unparsed list of the node's published ports, or `None` outside Skiff's container.
 pub(crate) fn node_ports() -> Option<String> {
     std::env::var(NODE_PORTS_VARIABLE).ok().filter(|list| !list.is_empty())
 }
 
-/// The name by which its host knows Skiff's container; `None` outside the container.
+/// Returns the name that Skiff's container has on its host, or `None` outside the container.
 pub(crate) fn container_name() -> Option<String> {
     node_ports()?;
     Some(nix::unistd::gethostname().ok()?.to_string_lossy().into_owned())
 }
 
-/// The port of the host that leads to this port of the node.
+/// Returns the port of the host that Docker forwards to this port of the node, or `None` if the
+/// port is not published.
 pub(crate) fn host_port_for(port: u16) -> Option<u16> {
     find_host_port(&node_ports()?, port)
 }
 
-/// Whether the host reaches a listener on this port of the loopback.
+/// Whether the host can reach a listener on this loopback port. This is always true outside Skiff's
+/// container.
 pub(crate) fn is_reachable_from_host(port: u16) -> bool {
     local_ports().is_none_or(|ports| ports.contains(&port))
 }
 
-/// Listens on a port. For 0 it takes a free one that the host reaches.
+/// Listens on a port. If `port` is 0, chooses a free port that the host can reach.
 pub(crate) fn listen(address: &str, port: u16) -> io::Result<TcpListener> {
     let listener = match local_ports().filter(|_| port == 0) {
         Some(ports) => bind_first_free_port(address, ports)?,
@@ -44,7 +49,7 @@ pub(crate) fn listen(address: &str, port: u16) -> io::Result<TcpListener> {
     Ok(listener)
 }
 
-/// Tells the user if the host cannot reach a port that they have chosen.
+/// Prints a warning if the user has chosen a port that the container's host cannot reach.
 pub(crate) fn warn_if_unpublished(port: u16) {
     if let Some(ports) = local_ports().filter(|ports| port != 0 && !ports.contains(&port)) {
         let (first, last) = ports.into_inner();

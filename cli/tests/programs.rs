@@ -1,5 +1,6 @@
-//! Starts both programs. For this test Cargo builds them with the libraries of all other tests,
-//! which is how `make demo` and `make test` get them.
+//! Runs the binaries `skiff` and `skiffctl`. Because of this test, Cargo builds both binaries
+//! together with the libraries of all other tests. `make demo` and `make test` get the binaries in
+//! this way.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};

@@ -10,10 +10,12 @@ use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom, fallocate, fsync, opena
 use rustix::io::Errno;
 use skiff_files::tree;
 
-/// Number of files above which one sync of their file system is cheaper than one for each.
+/// The largest number of files that are synced one by one. For more files, one sync of the whole
+/// file system is cheaper.
 const MAX_SINGLE_FILE_SYNCS: usize = 300;
 
-/// Runs `cp -a`, which keeps the owners, links and attributes in volumes. It holds `lock`.
+/// Copies `files` into a directory with `cp -a`, which preserves the owners, links and attributes
+/// in volumes. The `cp` process inherits `lock`, so the lock is held until `cp` exits.
 pub(crate) fn copy_trees(files: &[&PathBuf], into: &Path, lock: &File) -> io::Result<()> {
     if files.is_empty() {
         return Ok(());
@@ -29,8 +31,9 @@ pub(crate) fn copy_trees(files: &[&PathBuf], into: &Path, lock: &File) -> io::Re
     Err(io::Error::other(reason))
 }
 
-/// Copies the written parts of a volume's image. `cp` would also copy the space that is only
-/// reserved. With `reserve` the copy has such space, too.
+/// Copies only those parts of a volume's image file that contain data. `cp` would also copy the
+/// disk space that is reserved but unwritten. If `reserve` is true, the rest of the copy is
+/// reserved on the disk, too.
 pub(crate) fn copy_volume_image(from: &Path, to: &Path, reserve: bool) -> io::Result<()> {
     let source = File::open(from)?;
     let mut copy = File::options().write(true).create_new(true).mode(0o600).open(to)?;
@@ -42,7 +45,8 @@ pub(crate) fn copy_volume_image(from: &Path, to: &Path, reserve: bool) -> io::Re
             Err(error) => return Err(error.into()),
         }
     }
-    // All parts are found first: space that the kernel reads ahead counts as data.
+    // Find all parts with data before copying any part. Copying makes the kernel read ahead, and
+    // the kernel then reports that space as data, too.
     let mut parts = Vec::new();
     let mut end = 0;
     loop {
@@ -61,7 +65,8 @@ pub(crate) fn copy_volume_image(from: &Path, to: &Path, reserve: bool) -> io::Re
     Ok(())
 }
 
-/// Moves the content of `from`. Directories that exist hold files of the user, which stay.
+/// Moves the entries of the directory `from` into `to`. A directory that already exists in `to` is
+/// merged, because it contains files of the user, which must be kept.
 pub(crate) fn move_entries_into(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
         let target = to.join(entry.file_name());
@@ -73,7 +78,8 @@ pub(crate) fn move_entries_into(from: &Path, to: &Path) -> io::Result<()> {
     File::open(to)?.sync_all()
 }
 
-/// Makes a tree durable, if possible without waiting for the writes of other programs.
+/// Syncs a directory tree to disk. A small tree is synced file by file, so that the sync does not
+/// wait for the writes of other processes.
 pub(crate) fn sync_tree(root: &Path) -> io::Result<()> {
     let mut count = 0;
     let sync = |entry: &tree::Entry<'_>| {

@@ -1,15 +1,17 @@
-//! Front proxy of a lab: a loopback port of the host, so that one kubeconfig
-//! works on the host with any running master. The caller decides to which
-//! master each connection goes.
+//! The front proxy of a lab forwards a loopback port of the host to the masters. With this port,
+//! one kubeconfig on the host works with any running master. The caller decides which master gets
+//! each connection.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 
 use crate::netns;
 
-/// Runs `forward` with the listening port until it ends. The port is bound in
-/// the host's namespace. Then the process enters that of the switch, which can
-/// reach the masters; a socket stays in the namespace in which it was created.
+/// Listens on `port`, and runs `forward` with the listener until `forward` returns.
+///
+/// The port is bound in the host's network namespace. Then the process enters the namespace of the
+/// switch, from which it can reach the masters. The listener keeps working, because a socket stays
+/// in the namespace in which it was created.
 pub fn serve<F: Future<Output = io::Result<()>>>(
     switch: &str,
     port: u16,

@@ -14,26 +14,28 @@ use skiff_files::Access;
 use crate::plan::{Machine, Plan, PlanError, Role, Size};
 use crate::{process, switch};
 
-/// Time-out for a clean stop, before the process is killed.
+/// The time that a process gets to stop cleanly before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(20);
-/// Port of the masters, each at its own address.
+/// The API port of every master. Each master listens on its own address.
 const API_PORT: u16 = 6443;
-/// Loopback ports for the API. They lie below those that the kernel gives to connections, so
-/// that they are still free after a reboot.
+/// The range from which a lab takes the host's loopback port for its API. The range is below the
+/// kernel's ephemeral ports, so that the chosen port is still free after a reboot.
 const HOST_API_PORTS: Range<u16> = 20_000..28_000;
-/// A short lease, so that a killed node is detected in seconds instead of
-/// Kubernetes' forty.
+/// The duration of a node's Lease in a lab. It is short, so that a killed node is detected in a few
+/// seconds instead of Kubernetes' forty.
 const NODE_LEASE_SECONDS: &str = "8";
 
-/// Files in the lab's directory that belong to its state, beside `lab.json` and the machines' data.
+/// The files with settings in the lab's directory. A saved state includes these files, in addition
+/// to `lab.json` and the machines' data.
 pub(crate) const SETTINGS_FILES: [&str; 2] = ["without", MASTER_NODES_FILE];
-/// File that exists if the masters are also nodes.
+/// The marker file that exists if the masters are also nodes.
 const MASTER_NODES_FILE: &str = "master-nodes";
-/// File that exists while the machines' data is partly replaced, and names the state.
+/// The marker file that exists while a reset replaces the machines' data. The file contains the
+/// name of the saved state that is being restored.
 pub(crate) const RESET_MARKER_FILE: &str = "resetting";
-/// Directory of the saved states.
+/// The subdirectory of a lab that contains the saved states.
 pub(crate) const SAVED_STATES_DIR: &str = "saved";
-/// Ending of the lab's own directories in [`SAVED`].
+/// The suffix of the directories that the lab creates in [`SAVED_STATES_DIR`].
 pub(crate) const STATE_DIR_SUFFIX: &str = ".state";
 
 /// Errors of a lab.
@@ -45,12 +47,12 @@ pub enum LabError {
     /// The directory has no lab.
     #[error("there is no lab in {dir}; start one with `skiff lab up --dir {quoted}`", dir = .0.display(), quoted = skiff_advice::quote(.0))]
     Missing(PathBuf),
-    /// The directory has a lab of another size.
+    /// The directory already contains a lab with other numbers of machines.
     #[error("{} holds a lab of {size}; use that size, take machines out with `skiff lab remove NAME`, or erase it and its volumes with `skiff lab down`", .dir.display())]
     OtherSize {
         /// Directory of the lab.
         dir: PathBuf,
-        /// Its size.
+        /// The size of the existing lab.
         size: Size,
     },
     /// No machine has this name.
@@ -58,24 +60,24 @@ pub enum LabError {
     NoMachine {
         /// The requested name.
         name: String,
-        /// Existing names.
+        /// The names of the lab's machines, separated by commas.
         known: String,
     },
-    /// A master without data would start a second cluster beside that of the
-    /// others.
+    /// A master has lost its data. If it started without a join token, it would create a second
+    /// cluster beside the cluster of the other masters.
     #[error(
         "{name} has no data any more, and the cluster lives on {founder}; `skiff lab up` lets it join again"
     )]
     Wiped {
-        /// The master.
+        /// The name of the master without data.
         name: String,
-        /// Master that has the cluster's data.
+        /// The name of a master that still has the cluster's data.
         founder: String,
     },
     /// An operation failed.
     #[error("cannot {what}")]
     Io {
-        /// The operation.
+        /// The operation, as words that can follow "cannot".
         what: String,
         /// The cause.
         source: io::Error,
@@ -85,6 +87,7 @@ pub enum LabError {
     Remains(String),
 }
 
+/// Converts an I/O error into a `LabError` that reads "cannot `what`".
 pub(crate) fn with_io_context<T>(
     what: impl Into<String>,
     result: io::Result<T>,
@@ -92,6 +95,7 @@ pub(crate) fn with_io_context<T>(
     result.map_err(|source| LabError::Io { what: what.into(), source })
 }
 
+/// Returns a `LabError` that reads "cannot `what`", with `why` as its cause.
 pub(crate) fn refuse_with_reason<T>(
     what: impl Into<String>,
     why: impl Into<String>,
@@ -102,15 +106,15 @@ pub(crate) fn refuse_with_reason<T>(
 /// A lab on this machine.
 #[derive(Debug, Clone)]
 pub struct Lab {
-    /// Its machines and addresses.
+    /// The names and addresses of the lab's machines.
     pub plan: Plan,
-    /// The `skiff` program that its machines run.
+    /// The path of the `skiff` binary that the lab's machines run.
     pub(crate) program: PathBuf,
 }
 
 impl Lab {
-    /// Opens the lab in `dir`, or plans a new one there. Without
-    /// `docker_socket` an existing lab keeps its own.
+    /// Opens the lab in `dir`, or plans a new lab there if none exists. If `docker_socket` is
+    /// `None`, an existing lab keeps its current Docker socket.
     pub fn create(
         dir: &Path,
         size: Size,
@@ -157,8 +161,9 @@ impl Lab {
         };
         let plan = serde_json::from_slice(&text).map_err(io::Error::from);
         let plan: Plan = with_io_context("read lab.json", plan)?;
-        // A copy would act on the original's processes, namespaces and volumes. It works once
-        // `lab down` has removed the original, and the copy has moved to its place.
+        // Refuse a copy of a lab's directory, because it would act on the processes, namespaces and
+        // volumes of the original. The copy works after `lab down` has removed the original and the
+        // copy has been moved to the original's path.
         if !skiff_files::is_same_place(dir, &plan.dir) {
             let original_dir = plan.dir.display();
             let why = format!(
@@ -169,7 +174,7 @@ impl Lab {
         Ok(Self { plan, program: program.to_owned() })
     }
 
-    /// The machine called `name`.
+    /// Returns the machine called `name`, or an error that lists the existing machines.
     pub fn machine(&self, name: &str) -> Result<&Machine, LabError> {
         self.plan.machine(name).ok_or_else(|| {
             let names = self.plan.machines.iter().map(|machine| machine.name.as_str());
@@ -183,7 +188,8 @@ impl Lab {
         self.ensure_outside(&self.plan.machines)
     }
 
-    /// Like [`Lab::ensure_network`], but other machines stay without power.
+    /// Like [`Lab::ensure_network`], but connects only `machines`. Other machines that are powered
+    /// off remain off.
     pub fn connect(&self, machines: &[Machine]) -> Result<(), LabError> {
         with_io_context("create the lab's switch", switch::ensure_bridge(&self.plan))?;
         machines.iter().try_for_each(|machine| {
@@ -195,7 +201,8 @@ impl Lab {
         self.ensure_outside(machines)
     }
 
-    /// Stops a process that serves the lab on the host: `front`, `dashboard` or `outside`.
+    /// Stops one of the lab's helper processes on the host. `name` is `front`, `dashboard` or
+    /// `outside`.
     pub fn stop_on_host(&self, name: &str) -> Result<(), LabError> {
         let pid_file = self.plan.dir.join(format!("{name}.pid"));
         with_io_context(
@@ -204,7 +211,7 @@ impl Lab {
         )
     }
 
-    /// Starts the front proxy unless it runs.
+    /// Starts the front proxy unless it is already running.
     pub fn ensure_front(&self) -> Result<(), LabError> {
         let pid_file = self.plan.dir.join("front.pid");
         if process::running(&pid_file).is_some() {
@@ -217,7 +224,7 @@ impl Lab {
             .map(drop)
     }
 
-    /// Whether a machine has joined the cluster earlier, and needs no token.
+    /// Whether a machine has already joined the cluster, and so needs no join token.
     pub fn has_joined(&self, machine: &Machine) -> bool {
         let data_dir = self.plan.data_dir(machine);
         match machine.role {
@@ -229,15 +236,15 @@ impl Lab {
         }
     }
 
-    /// The master that the others join: the first one with data of the cluster.
-    /// In a new lab the first master starts the cluster.
+    /// Returns the master that other machines join. This is the first master that has the cluster's
+    /// data. In a new lab it is the first master, which bootstraps the cluster.
     pub fn founder(&self) -> Option<&Machine> {
         let joined = self.plan.masters().find(|master| self.has_joined(master));
         joined.or_else(|| self.plan.masters().next())
     }
 
-    /// Starts a machine's process unless it runs. To join for the first time,
-    /// nodes and all masters except the [founder](Lab::founder) need a token.
+    /// Starts a machine's process unless it is already running. For their first join, all nodes and
+    /// all masters except the [founder](Lab::founder) need a join token.
     pub fn start(&self, machine: &Machine, token: Option<&str>) -> Result<(), LabError> {
         if self.pid(machine).is_some() {
             return Ok(());
@@ -247,7 +254,8 @@ impl Lab {
         let mut command =
             with_io_context(&what, process::command(&machine.namespace, &self.program))?;
         let data_dir = self.plan.data_dir(machine);
-        // No agent may see its pods before a reset has made them pending.
+        // During a reset, a master starts without its agent. No agent may see its pods before the
+        // reset has made the pods Pending again.
         let waits_for_reset =
             machine.role == Role::Master && self.plan.dir.join(RESET_MARKER_FILE).exists();
         let has_agent = self.is_node(machine) && !waits_for_reset;
@@ -282,13 +290,15 @@ impl Lab {
         command.args(["--node-ip", &machine.ips().to_string(), "--data-dir"]).arg(&data_dir);
         command.args(["--node-lease-seconds", NODE_LEASE_SECONDS]);
         command.env(crate::MACHINE_VARIABLE, &machine.name).env_remove("SKIFF_API_ONLY");
-        // As a variable, because every user can see arguments.
+        // Pass the token in an environment variable, because every user can see a process's
+        // arguments.
         command.env_remove("SKIFF_TOKEN").envs(token.map(|token| ("SKIFF_TOKEN", token)));
         with_io_context(what, process::start(command, &self.log(machine), &self.pid_file(machine)))
             .map(drop)
     }
 
-    /// Whether a machine runs containers: a node, or a master that is also one.
+    /// Whether a machine runs containers. This is true for a node, and for a master that is also a
+    /// node.
     pub fn is_node(&self, machine: &Machine) -> bool {
         machine.role == Role::Node
             || (machine.role == Role::Master && self.plan.dir.join(MASTER_NODES_FILE).exists())
@@ -299,7 +309,8 @@ impl Lab {
         self.plan.machines.iter().filter(|machine| self.is_node(machine))
     }
 
-    /// Makes the masters nodes as well. Stops those that run without being one.
+    /// Makes the masters nodes as well. Masters that are not nodes yet are stopped, so that they
+    /// run an agent from their next start.
     pub fn ensure_master_nodes(&self) -> Result<(), LabError> {
         for master in self.plan.masters().filter(|master| !self.is_node(master)) {
             self.stop(master)?;
@@ -309,7 +320,7 @@ impl Lab {
         with_io_context(format!("write the lab's file `{MASTER_NODES_FILE}`"), written)
     }
 
-    /// The masters' `--without`.
+    /// Returns the value of the masters' flag `--without`, which lists the components to leave out.
     pub fn without(&self) -> Result<String, LabError> {
         match fs::read_to_string(self.plan.dir.join("without")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok("none".into()),
@@ -324,6 +335,8 @@ impl Lab {
         with_io_context("write the lab's file `without`", written)
     }
 
+    /// Refuses to start a master that would bootstrap a second cluster, because it has neither data
+    /// nor a join token.
     fn check_can_start(&self, machine: &Machine, has_token: bool) -> Result<(), LabError> {
         match self.founder() {
             Some(founder)
@@ -340,7 +353,7 @@ impl Lab {
         }
     }
 
-    /// URL of the master that machines join.
+    /// Returns the URL of the master that machines join. A running master is preferred.
     fn join_url(&self) -> String {
         let is_running_member =
             |master: &&Machine| self.has_joined(master) && self.pid(master).is_some();
@@ -364,7 +377,7 @@ impl Lab {
         )
     }
 
-    /// Turns a machine's network card on or off.
+    /// Turns a machine's network link on or off, to simulate its power state.
     pub fn set_power(&self, machine: &Machine, on: bool) -> Result<(), LabError> {
         with_io_context(
             format!("switch {}", machine.name),
@@ -372,7 +385,8 @@ impl Lab {
         )
     }
 
-    /// Drops the volumes that a node's pods have in memory, as the loss of power does.
+    /// Unmounts the memory-backed (tmpfs) volumes of a node's pods. Their contents are lost, as in
+    /// a power cut.
     pub fn clear_memory(&self, node: &Machine) -> Result<(), LabError> {
         let mounts = with_io_context("list the mounts", fs::read("/proc/self/mounts"))?;
         let pods = self.plan.data_dir(node).join("pods");
@@ -387,13 +401,13 @@ impl Lab {
         Ok(())
     }
 
-    /// Suspends a machine's process, or lets it go on.
+    /// Suspends a machine's process if `frozen` is true, and resumes the process otherwise.
     pub fn set_frozen(&self, machine: &Machine, frozen: bool) -> Result<(), LabError> {
         let signal = if frozen { process::suspend } else { process::resume };
         with_io_context(format!("signal {}", machine.name), signal(&self.pid_file(machine)))
     }
 
-    /// Cuts `machines` off from all others.
+    /// Creates a network partition that separates `machines` from all other machines.
     pub fn partition(&self, machines: &[&Machine]) -> Result<(), LabError> {
         with_io_context("partition the machines", switch::partition(&self.plan, machines))
     }
@@ -411,17 +425,17 @@ impl Lab {
         )
     }
 
-    /// Id of a machine's process, if it runs.
+    /// Returns the id of a machine's process, or `None` if the process is not running.
     pub fn pid(&self, machine: &Machine) -> Option<u32> {
         process::running(&self.pid_file(machine))
     }
 
-    /// URL of a master, in the lab's network.
+    /// Returns the URL at which a master is reached from inside the lab's network.
     pub fn url(&self, master: &Machine) -> String {
         format!("https://{}", SocketAddr::new(master.address, API_PORT))
     }
 
-    /// The administrator's kubeconfig, for use on the host.
+    /// Returns the path of the administrator's kubeconfig, which is for use on the host.
     pub fn kubeconfig(&self) -> PathBuf {
         self.plan.dir.join("admin.kubeconfig")
     }
@@ -431,12 +445,12 @@ impl Lab {
         self.plan.dir.join(format!("{}.log", machine.name))
     }
 
-    /// Addresses of the masters, in the lab's network.
+    /// Returns the addresses of the masters' API servers inside the lab's network.
     pub fn servers(&self) -> Vec<SocketAddr> {
         self.plan.masters().map(|master| (master.address, API_PORT).into()).collect()
     }
 
-    /// Runs `forward` as the front proxy, with the listening port and the
+    /// Runs the front proxy. `forward` receives the listener on the host's loopback port and the
     /// addresses of the masters.
     pub fn serve_front<F: Future<Output = io::Result<()>>>(
         &self,
@@ -454,8 +468,9 @@ impl Lab {
     }
 }
 
-/// Finds a loopback port for the API of the lab in `dir`. The search starts at a hash of `dir`,
-/// so that labs which are down rarely lose their ports to others.
+/// Finds a free loopback port for the API of the lab in `dir`. The search starts at a port that
+/// depends on a hash of `dir`. Labs therefore prefer different ports, and a lab rarely takes the
+/// port of another lab that is stopped.
 pub fn free_port(dir: &Path) -> io::Result<u16> {
     let bytes = dir.as_os_str().as_encoded_bytes().iter();
     let hash = bytes.fold(0_usize, |hash, byte| hash.wrapping_mul(31) ^ usize::from(*byte));
@@ -478,8 +493,8 @@ mod tests {
         let plan = Plan::new(&dir, Size { masters: 3, nodes: 1, hollow: 0 }, 1).unwrap();
         let lab = Lab { plan, program: PathBuf::from("skiff") };
         let data = |name: &str| lab.plan.data_dir(lab.machine(name).unwrap());
-        // Step, changed file, expected founder, and masters that may start
-        // without a token.
+        // Each step has a name, a change to a master's data, the expected founder, and the masters
+        // that may start without a token.
         let steps = [
             ("a new lab", None, "master-1", &["master-1"][..]),
             (
@@ -494,7 +509,7 @@ mod tests {
                 "master-1",
                 &["master-1", "master-3"],
             ),
-            // A new master-1 would start a second cluster.
+            // Without its data, master-1 would bootstrap a second cluster.
             ("the first one was wiped", Some(("master-1", "")), "master-3", &["master-3"]),
             (
                 "it joined again",

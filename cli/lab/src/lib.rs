@@ -1,19 +1,24 @@
-//! Test clusters of many masters and nodes on one machine, with injected
-//! faults.
+//! Runs labs. A lab is a test cluster of many masters and nodes on one computer, into which the
+//! user can inject faults.
 //!
-//! Every machine of a lab is a network namespace with one interface, an
-//! address, no default route, and one Skiff process in it. A bridge in a
-//! separate namespace, the switch, connects them; the host's interfaces, routes
-//! and rules are not changed. All machines share the host's Docker.
+//! Every machine of a lab is a network namespace with one interface, an address, no default route,
+//! and one Skiff process. The machines are connected by a bridge in a separate namespace, which is
+//! called the switch. The host's interfaces, routes and firewall rules are not changed. All
+//! machines share the host's Docker.
 //!
-//! The modules in reading order: [`plan`] computes names and addresses;
-//! [`netns`] and [`switch`] create the network; [`process`] starts and stops
-//! processes; [`front`] forwards a loopback port of the host to the masters;
-//! [`lab`] combines them for the command line; `outside` adds a router on request;
-//! `removal` takes it all away again; [`saved`] copies the machines' data and puts it back.
+//! Read the modules in this order:
 //!
-//! Left out: any knowledge of Kubernetes. A lab starts programs with command
-//! lines; the caller asks the API whether a node is Ready.
+//! - [`plan`] computes names and addresses.
+//! - [`netns`] and [`switch`] create the network.
+//! - [`process`] starts and stops processes.
+//! - [`front`] forwards a loopback port of the host to the masters.
+//! - [`lab`] combines these modules for the command line.
+//! - `outside` adds a router to other networks, if the user asks for it.
+//! - `removal` removes a lab or one machine.
+//! - [`saved`] saves and restores the machines' data.
+//!
+//! Left out: any knowledge of Kubernetes. This crate only starts processes with command lines. The
+//! caller asks the API server whether a node is Ready.
 
 pub mod plan;
 
@@ -31,7 +36,7 @@ pub mod saved;
 pub use lab::{Lab, LabError};
 pub use plan::{Machine, Plan, Role, Size};
 
-/// Variable with the name of the machine, for its master or agent.
+/// The environment variable that tells a lab's master or agent the name of its machine.
 const MACHINE_VARIABLE: &str = "SKIFF_LAB_MACHINE";
 
 /// Whether this process is a master or an agent of a lab.

@@ -1,4 +1,4 @@
-//! Named network namespaces, as `ip netns` manages them.
+//! Creates, enters and removes named network namespaces, in the same way as `ip netns`.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// Directory of iproute2's named namespaces.
+/// The directory in which iproute2 keeps a file for each named network namespace.
 const NETNS_DIR: &str = "/run/netns";
 
-/// File of a namespace.
+/// Returns the path of the file that represents the network namespace `name`.
 pub fn path(name: &str) -> PathBuf {
     Path::new(NETNS_DIR).join(name)
 }
 
-/// Creates a namespace, with its loopback interface down. An existing one is
-/// kept.
+/// Creates a network namespace unless it already exists. The loopback interface of a new namespace
+/// is down.
 pub fn ensure(name: &str) -> io::Result<()> {
     let _locked = lock_netns_dir()?;
     let path = path(name);
@@ -25,7 +25,7 @@ pub fn ensure(name: &str) -> io::Result<()> {
     }
     ensure_shared_dir()?;
     File::create(&path)?;
-    // On a separate thread, because each thread has its own network namespace.
+    // `unshare` moves the calling thread into the new namespace, so use a separate thread.
     let target = path.clone();
     let created = run_on_new_thread(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
@@ -47,12 +47,13 @@ pub fn remove(name: &str) -> io::Result<()> {
         return Ok(());
     }
     match umount2(&path, MntFlags::MNT_DETACH) {
-        // Not a mount point: a leftover of a crash during the creation.
+        // `EINVAL` means that the file is not a mount point. A crash during the creation of the
+        // namespace leaves such a file behind.
         Ok(()) | Err(nix::errno::Errno::EINVAL) => fs::remove_file(&path)?,
         Err(error) => return Err(error.into()),
     }
-    // The directory is a mount point since the first namespace. It is removed
-    // with the last one, because an empty directory has no use.
+    // The directory became a mount point when the first namespace was created. After the last
+    // namespace is deleted, the directory has no use, so unmount and remove it.
     if fs::read_dir(NETNS_DIR)?.next().is_none() {
         while umount2(NETNS_DIR, MntFlags::MNT_DETACH).is_ok() {}
         fs::remove_dir(NETNS_DIR)?;
@@ -66,7 +67,7 @@ pub fn enter(name: &str) -> io::Result<()> {
     setns(file, CloneFlags::CLONE_NEWNET).map_err(io::Error::from)
 }
 
-/// Runs `work` in a namespace, on a separate thread with its own runtime.
+/// Runs `work` in a network namespace, on a separate thread with its own Tokio runtime.
 pub fn run_in<T, F, Fut>(name: &str, work: F) -> io::Result<T>
 where
     T: Send + 'static,
@@ -81,7 +82,8 @@ where
     })
 }
 
-/// Creates a socket in an open namespace, in which it then stays.
+/// Runs `create` in the network namespace whose open file is `namespace`. A socket that `create`
+/// returns stays in that namespace.
 pub fn socket_in<T: Send + 'static>(
     namespace: File,
     create: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -92,8 +94,8 @@ pub fn socket_in<T: Send + 'static>(
     })
 }
 
-/// Keeps one lab from unmounting the directory while another adds a namespace to it. Locks
-/// its parent, which is never removed.
+/// Takes the lock that keeps one lab from unmounting `/run/netns` while another lab adds a
+/// namespace there. The lock is on the parent directory `/run`, because `/run` is never removed.
 fn lock_netns_dir() -> io::Result<File> {
     let parent = File::open("/run")?;
     parent.lock()?;
@@ -107,15 +109,15 @@ fn run_on_new_thread<T: Send + 'static>(
     thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace panicked")))
 }
 
-/// Whether a file is a namespace: a mount of the kernel's nsfs. A leftover is a
-/// regular file.
+/// Whether a file represents a namespace, which means that the kernel's nsfs is mounted on it. A
+/// file that a crash has left behind is only a regular file.
 fn is_namespace(path: &Path) -> bool {
     nix::sys::statfs::statfs(path)
         .is_ok_and(|stat| stat.filesystem_type() == nix::sys::statfs::NSFS_MAGIC)
 }
 
-/// Makes the directory a shared mount, so that its namespaces are visible in
-/// other mount namespaces and can be deleted there. iproute2 does the same.
+/// Makes `/run/netns` a shared mount, as iproute2 does. The network namespaces in it are then
+/// visible in other mount namespaces, and can be deleted there.
 fn ensure_shared_dir() -> io::Result<()> {
     fs::create_dir_all(NETNS_DIR)?;
     let none = None::<&str>;

@@ -1,11 +1,12 @@
-//! A lab's way to the outside, on request: one more port of the switch, behind which
-//! `slirp4netns` is the router.
+//! Connects a lab to outside networks, if the user asks for it. The router is the program
+//! `slirp4netns`, which is attached to one more port of the lab's switch.
 //!
-//! That program turns the machines' packets into ordinary connections of the host. So the host
-//! gets no interface, route or rule, and labs with the same addresses do not meet.
+//! `slirp4netns` turns the machines' packets into ordinary connections of the host. The host
+//! therefore gets no new interface, route or firewall rule, and labs with the same addresses do not
+//! conflict.
 //!
-//! Outside addresses in the lab's own range cannot be reached. A partition also cuts its machines
-//! off from the router.
+//! An outside address cannot be reached if it lies in the lab's own address range. Machines that a
+//! partition separates from the lab also lose their connection to the router.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -20,23 +21,26 @@ use crate::lab::{Lab, LabError, refuse_with_reason, with_io_context};
 use crate::plan::Machine;
 use crate::{netns, process, switch};
 
-/// The name of the router's process, and of the file that asks for it.
+/// The name of the router's process. It is also the name of the marker file that enables the
+/// router.
 pub(crate) const ROUTER_NAME: &str = "outside";
 const ROUTER_PROGRAM: &str = "slirp4netns";
-/// The router's port on the switch.
+/// The name of the interface that connects the router to the switch.
 const ROUTER_PORT: &str = "skiffout";
-/// A part of the lab's network that no machine has. The program takes its second and third address.
+/// The router's subnet, which is a part of the lab's network that no machine uses. `slirp4netns`
+/// takes the addresses `.2` and `.3` in it.
 const ROUTER_SUBNET: &str = "172.29.254.0/24";
 const ROUTER_IP: Ipv4Addr = Ipv4Addr::new(172, 29, 254, 2);
 const NAME_SERVER_IP: Ipv4Addr = Ipv4Addr::new(172, 29, 254, 3);
 /// Time-out for the router's start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The `add` allows the `delete` where there is no table.
+/// The nftables commands that delete the router's table. The `add` comes first, because `delete`
+/// fails if the table does not exist.
 const DELETE_TABLE: &str = "add table ip skiff-outside; delete table ip skiff-outside";
 
 impl Lab {
-    /// Notes whether the lab reaches outside, from its next [`Lab::connect`] on. The way is
-    /// closed at once.
+    /// Records whether the lab can reach outside networks. Enabling takes effect at the next
+    /// [`Lab::connect`]. Disabling takes effect immediately.
     pub fn set_outside(&self, is_wanted: bool) -> Result<(), LabError> {
         if !is_wanted {
             self.stop_on_host(ROUTER_NAME)?;
@@ -62,7 +66,8 @@ impl Lab {
         with_io_context(what, skiff_files::ensure(&self.outside_file(), b"", Access::Public))
     }
 
-    /// Starts the router if the lab asks for one, and leads `machines` to it.
+    /// If outside access is enabled, starts the router and makes it the default gateway of
+    /// `machines`.
     pub(crate) fn ensure_outside(&self, machines: &[Machine]) -> Result<(), LabError> {
         if !self.outside_file().exists() {
             return Ok(());
@@ -86,7 +91,8 @@ impl Lab {
         router.args(["--cidr", ROUTER_SUBNET, "--disable-host-loopback", "--enable-seccomp"]);
         router.arg("--netns-type=path").arg(netns::path(&self.plan.switch)).arg(ROUTER_PORT);
         let pid = process::start(router, &log, pid_file)?;
-        // Every flow takes a file descriptor, a DNS query for ten seconds.
+        // Raise the router's limit of open files. Every connection uses a file descriptor, and a
+        // DNS query keeps its descriptor for ten seconds.
         let open_files_limit = getrlimit(Resource::Nofile);
         let raised_limit = Rlimit { current: open_files_limit.maximum, ..open_files_limit };
         prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, raised_limit)?;
@@ -100,9 +106,10 @@ impl Lab {
         Ok(())
     }
 
-    /// Connects the router's port, if it exists.
+    /// Attaches the router's interface to the lab's bridge. Returns false if the interface does not
+    /// exist.
     fn attach_router_to_bridge(&self) -> io::Result<bool> {
-        // The program derives its MAC addresses from its IP addresses.
+        // `slirp4netns` derives its MAC addresses from its IP addresses in this way.
         let mac = |[a, b, c, d]: [u8; 4]| [0x52, 0x55, a, b, c, d];
         switch::attach_router(
             &self.plan,
@@ -111,15 +118,17 @@ impl Lab {
         )
     }
 
-    /// Adds or removes a machine's default route, and its rules for name servers.
+    /// Adds or removes a machine's default route, together with the nftables rules that redirect
+    /// its DNS queries.
     fn set_outside_route(&self, machine: &Machine, is_wanted: bool) -> Result<(), LabError> {
         if !netns::path(&machine.namespace).exists() {
             return Ok(());
         }
         let what = format!("change the default route of {}", machine.name);
         with_io_context(&what, switch::set_default_route(machine, ROUTER_IP, is_wanted))?;
-        // Machines share the host's resolv.conf, whose server may be on the host's loopback.
-        // The host ports of pods come first.
+        // Machines share the host's resolv.conf, whose name server may listen on the host's
+        // loopback address. So redirect DNS queries for loopback addresses to the router. The
+        // priority -99 lets the rules for the host ports of pods run first.
         let redirect = format!(
             "add table ip skiff-outside {{
                 chain output {{ type nat hook output priority -99

@@ -1,5 +1,5 @@
-//! Names and addresses of a lab's machines, derived from its directory and
-//! size, and saved in `DIR/lab.json`.
+//! The plan of a lab contains the names and addresses of its machines. The plan is derived from the
+//! lab's directory and size, and is saved in `DIR/lab.json`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,17 +8,18 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use skiff_ip::{Cidrs, Family, Ips};
 
-/// The lab's network, which exists only in its namespaces. It differs from the
-/// networks of Docker, Vagrant and home routers.
+/// The first two bytes of the lab's IPv4 network, which exists only in the lab's namespaces. This
+/// network differs from the networks of Docker, Vagrant and home routers.
 const IPV4_PREFIX: [u8; 2] = [172, 29];
-/// The same for IPv6.
+/// The first three groups of the lab's IPv6 network.
 const IPV6_PREFIX: [u16; 3] = [0xfd00, 0x172, 0x29];
 
-/// Maximum number of masters. Larger Raft groups only have more latency.
+/// The maximum number of masters. A larger Raft group would only add latency.
 pub const MAX_MASTERS: u32 = 5;
-/// Maximum number of nodes, limited by the addresses.
+/// The maximum number of nodes. It is limited by the IP addresses that are available for nodes.
 pub const MAX_NODES: u32 = 250;
-/// Maximum number of hollow nodes, limited by the addresses of their pods.
+/// The maximum number of hollow nodes. It is limited by the IP addresses that are available for
+/// their pods.
 pub const MAX_HOLLOW: u32 = 16_384;
 
 /// Docker socket of the host, which nodes share by default.
@@ -28,22 +29,23 @@ const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Runs `skiff server`, or `skiff up` if it is also a node.
+    /// The machine runs `skiff server`, or `skiff up` if it is also a node.
     Master,
-    /// Runs `skiff agent`.
+    /// The machine runs `skiff agent`.
     Node,
-    /// Runs all hollow nodes, which only report.
+    /// The machine simulates all hollow nodes. A hollow node reports its pods as running, but runs
+    /// no containers.
     Hollow,
 }
 
 /// Numbers of machines in a lab.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Size {
-    /// Masters.
+    /// The number of masters.
     pub masters: u32,
-    /// Nodes.
+    /// The number of nodes that run containers.
     pub nodes: u32,
-    /// Hollow nodes, which share one machine.
+    /// The number of hollow nodes. All hollow nodes share one machine.
     pub hollow: u32,
 }
 
@@ -57,26 +59,27 @@ impl fmt::Display for Size {
 /// One machine of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// `master-1`, `node-2`, `hollow`…
+    /// The machine's name, such as `master-1`, `node-2` or `hollow`.
     pub name: String,
-    /// Its role.
+    /// Whether the machine is a master, a node, or the machine of the hollow nodes.
     pub role: Role,
-    /// Its address on the switch, in the primary family.
+    /// The machine's address in the lab's network, in the primary IP family.
     pub address: IpAddr,
-    /// Its other address in a dual-stack lab.
+    /// The machine's address in the second IP family, if the lab is dual-stack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_address: Option<IpAddr>,
-    /// Its network namespace, as `ip netns` lists it.
+    /// The name of the machine's network namespace, as `ip netns` lists it.
     pub namespace: String,
 }
 
 impl Machine {
-    /// All its addresses.
+    /// Returns the machine's addresses, one for each IP family of the lab.
     pub fn ips(&self) -> Ips {
         Ips::from(self.address).with(self.second_address)
     }
 
-    /// The group and the number that its addresses end in.
+    /// Returns the two numbers at the end of the machine's addresses. The first stands for the
+    /// machine's role, and the second is the machine's number.
     pub(crate) fn address_suffix(&self) -> [u8; 2] {
         match self.address {
             IpAddr::V4(ip) => [ip.octets()[2], ip.octets()[3]],
@@ -85,29 +88,31 @@ impl Machine {
     }
 }
 
-/// A lab, as saved in `DIR/lab.json`.
+/// The machines, addresses and settings of a lab, as they are saved in `DIR/lab.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// Directory of the lab, absolute.
+    /// The absolute path of the lab's directory.
     pub dir: PathBuf,
-    /// Distinguishes this lab's namespaces from those of other labs.
+    /// A short hash that distinguishes this lab's network namespaces from the namespaces of other
+    /// labs.
     pub id: String,
     /// Loopback port of the host that is forwarded to the masters.
     pub port: u16,
-    /// The switch's namespace.
+    /// The name of the network namespace that contains the lab's switch.
     pub switch: String,
-    /// Docker's socket. `{node}` in it stands for the node's name, for nodes
-    /// with separate Dockers.
+    /// The path of Docker's socket. `{node}` in the path is replaced by a node's name, so that each
+    /// node can have a separate Docker daemon.
     #[serde(default = "default_docker_socket")]
     pub docker_socket: String,
     /// Number of hollow nodes.
     #[serde(default)]
     pub hollow: u32,
-    /// `--cluster-cidr` of the masters.
+    /// The address ranges of pods, which the masters receive as `--cluster-cidr`.
     pub cluster_cidr: Option<Cidrs>,
-    /// `--service-cidr` of the masters.
+    /// The address ranges of Services, which the masters receive as `--service-cidr`.
     pub service_cidr: Option<Cidrs>,
-    /// Masters first, then nodes, then the machine of the hollow nodes.
+    /// The lab's machines, in this order: the masters, the nodes, and the machine of the hollow
+    /// nodes.
     pub machines: Vec<Machine>,
 }
 
@@ -115,16 +120,16 @@ fn default_docker_socket() -> String {
     DOCKER_SOCKET.to_owned()
 }
 
-/// Invalid sizes of a lab.
+/// The reasons why the requested size of a lab is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// Raft groups have one, three or five members.
+    /// The number of masters is not one, three or five, which are the usual sizes of a Raft group.
     #[error("a lab has 1, 3 or {MAX_MASTERS} masters, not {0}")]
     Masters(u32),
-    /// More nodes than addresses.
+    /// There are not enough IP addresses for this number of nodes.
     #[error("a lab has at most {MAX_NODES} nodes, not {0}")]
     Nodes(u32),
-    /// More hollow nodes than addresses.
+    /// There are not enough pod addresses for this number of hollow nodes.
     #[error("a lab has at most {MAX_HOLLOW} hollow nodes, not {0}")]
     Hollow(u32),
 }
@@ -179,7 +184,8 @@ impl Plan {
             // All hollow nodes share one machine.
             count = count.min(1);
         }
-        // Numbers go on after the highest; gaps that removed machines left are filled last.
+        // New machines get the numbers after the highest number in use. The numbers of removed
+        // machines are reused only when no higher number is left.
         let mut candidates =
             Vec::from_iter((1..u8::MAX).map(|number| self.machine_with_number(role, number)));
         let is_taken = |machine: &Machine| self.machine(&machine.name).is_some();
@@ -211,7 +217,8 @@ impl Plan {
         }
     }
 
-    /// Sets the cluster's ranges, and gives the machines addresses of their families.
+    /// Sets the cluster's address ranges, and gives each machine an address in each IP family of
+    /// `cluster_cidr`.
     pub fn set_ranges(&mut self, cluster_cidr: Cidrs, service_cidr: Cidrs) {
         self.cluster_cidr = Some(cluster_cidr);
         self.service_cidr = Some(service_cidr);
@@ -244,11 +251,11 @@ impl Plan {
         self.machines.iter().filter(|machine| machine.role == Role::Node)
     }
 
-    /// Its numbers of machines.
+    /// Counts the lab's masters, nodes and hollow nodes.
     pub fn size(&self) -> Size {
         let count = |role| {
             let machines = self.machines.iter().filter(|machine| machine.role == role);
-            // The maximum is checked when the lab is planned.
+            // The count always fits, because the maximum is checked when the lab is planned.
             u32::try_from(machines.count()).unwrap_or(u32::MAX)
         };
         Size { masters: count(Role::Master), nodes: count(Role::Node), hollow: self.hollow }
@@ -259,33 +266,34 @@ impl Plan {
         self.dir.join(&machine.name)
     }
 
-    /// Socket of the Docker on which a node runs its pods.
+    /// Returns the socket of the Docker daemon that runs a node's pods.
     pub fn docker_socket(&self, node: &Machine) -> PathBuf {
         self.docker_socket.replace("{node}", &node.name).into()
     }
 
-    /// Name of a machine's port on the switch, from its position in the plan. Ports keep
-    /// their names when machines are added or removed, so it holds only until then.
+    /// Returns the name of a machine's port on the switch, based on the machine's position in the
+    /// plan. Existing ports are not renamed, so the result may be wrong after machines were added
+    /// or removed.
     pub fn port_name(&self, machine: &Machine) -> String {
         let position = self.machines.iter().position(|other| other == machine).unwrap_or_default();
         format!("skiffp{position}")
     }
 }
 
-/// Length of the prefix of the lab's network.
+/// Returns the prefix length of the lab's network in an IP family.
 pub fn prefix_len(family: Family) -> u8 {
     family.pick(16, 64)
 }
 
-/// 172.29.GROUP.NUMBER or fd00:172:29::GROUP:NUMBER.
+/// Builds the address 172.29.GROUP.NUMBER for IPv4, or fd00:172:29::GROUP:NUMBER for IPv6.
 fn lab_address(family: Family, [group, number]: [u8; 2]) -> IpAddr {
     let [a, b, c] = IPV6_PREFIX;
     let v6 = Ipv6Addr::new(a, b, c, 0, 0, 0, group.into(), number.into());
     family.pick(Ipv4Addr::new(IPV4_PREFIX[0], IPV4_PREFIX[1], group, number).into(), v6.into())
 }
 
-/// Returns six hex digits that differ between directories (FNV-1a, not for
-/// secrets).
+/// Hashes `text` to six hex digits, so that labs in different directories get different ids. The
+/// hash is FNV-1a, which is not suitable for secrets.
 fn short_hash(text: &str) -> String {
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -334,7 +342,7 @@ mod tests {
         plan.docker_socket = "/run/{node}/docker.sock".into();
         assert_eq!(socket(&plan, "node-2"), Path::new("/run/node-2/docker.sock"));
 
-        // A plan of an older program.
+        // A plan that an older version of Skiff has saved lacks these two fields.
         let mut old = serde_json::to_value(&plan).unwrap();
         old.as_object_mut().unwrap().retain(|key, _| key != "docker_socket" && key != "hollow");
         let old: Plan = serde_json::from_value(old).unwrap();

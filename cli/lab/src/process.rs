@@ -1,8 +1,7 @@
-//! Skiff processes in network namespaces: started detached, found by a pid
-//! file, and stopped by their process id.
+//! Starts and stops the Skiff processes of a lab. A process runs detached in a network namespace,
+//! and later commands find it through a pid file.
 //!
-//! The kernel reuses process ids, so the file also has the start time of the
-//! process.
+//! The kernel reuses process ids, so the pid file also contains the start time of the process.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,15 +16,15 @@ use nix::unistd::{Pid, setsid};
 
 use crate::netns;
 
-/// Interval of checks whether a stopping process has ended. There is no polling
-/// outside of a stop.
+/// The interval between checks whether a stopping process has exited. Processes are polled only
+/// while they are being stopped.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Creates a command that runs in a namespace.
 pub fn command(namespace: &str, program: &Path) -> io::Result<Command> {
     let namespace = File::open(netns::path(namespace))?;
     let mut command = Command::new(program);
-    // SAFETY: between fork and exec only setns is called, a bare system call.
+    // SAFETY: between fork and exec, the closure calls only setns, which is a plain system call.
     unsafe {
         command
             .pre_exec(move || setns(&namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from));
@@ -38,7 +37,7 @@ pub fn command(namespace: &str, program: &Path) -> io::Result<Command> {
 pub fn start(mut command: Command, log: &Path, pid_file: &Path) -> io::Result<u32> {
     let log = File::options().create(true).append(true).open(log)?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    // SAFETY: setsid is a bare system call.
+    // SAFETY: between fork and exec, the closure calls only setsid, which is a plain system call.
     unsafe {
         command.pre_exec(|| setsid().map(drop).map_err(io::Error::from));
     }
@@ -49,7 +48,8 @@ pub fn start(mut command: Command, log: &Path, pid_file: &Path) -> io::Result<u3
     Ok(pid)
 }
 
-/// Returns the process in `pid_file`, if it still runs.
+/// Returns the id of the process that `pid_file` refers to, or `None` if that process is not
+/// running.
 pub fn running(pid_file: &Path) -> Option<u32> {
     let content = fs::read_to_string(pid_file).ok()?;
     let (pid, started) = content.trim().split_once(' ')?;
@@ -57,12 +57,13 @@ pub fn running(pid_file: &Path) -> Option<u32> {
     (start_time(pid)?.to_string() == started).then_some(pid)
 }
 
-/// Kills the process, and waits for its end.
+/// Kills the process in `pid_file` with SIGKILL, and waits until it has exited.
 pub fn kill_now(pid_file: &Path) -> io::Result<()> {
     signal_and_wait(pid_file, Signal::SIGKILL, Duration::from_secs(10)).map(drop)
 }
 
-/// Stops the process cleanly, or kills it after `grace`.
+/// Stops the process in `pid_file` with SIGTERM. Kills the process if it has not exited after
+/// `grace`.
 pub fn stop(pid_file: &Path, grace: Duration) -> io::Result<()> {
     let has_exited = signal_and_wait(pid_file, Signal::SIGTERM, grace)?;
     if has_exited { Ok(()) } else { kill_now(pid_file) }
@@ -87,7 +88,7 @@ pub(crate) fn suspend(pid_file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Lets a suspended process go on.
+/// Resumes a suspended process.
 pub(crate) fn resume(pid_file: &Path) -> io::Result<()> {
     send_signal(pid_file, Signal::SIGCONT)
 }
@@ -101,6 +102,8 @@ fn send_signal(pid_file: &Path, signal: Signal) -> io::Result<()> {
     }
 }
 
+/// Sends a signal, and waits up to `grace` for the process to exit. Returns whether the process has
+/// exited. If so, the pid file is removed.
 fn signal_and_wait(pid_file: &Path, signal: Signal, grace: Duration) -> io::Result<bool> {
     let deadline = Instant::now() + grace;
     send_signal(pid_file, signal)?;
@@ -117,22 +120,24 @@ fn signal_and_wait(pid_file: &Path, signal: Signal, grace: Duration) -> io::Resu
     }
 }
 
-/// Reaps a child of this process, which would stay a zombie. Fails for
-/// processes that an earlier command started; that error is ignored.
+/// Reaps a child of this process, so that the child does not remain a zombie. The call fails if an
+/// earlier `skiff` command started the process, and that error is ignored.
 fn reap_child(pid: u32) {
     use nix::sys::wait::{WaitPidFlag, waitpid};
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
 }
 
-/// Start time of a running process in clock ticks since boot: field 22 of
-/// `/proc/PID/stat` (proc(5)). `None` for zombies.
+/// Returns the start time of a running process in clock ticks since boot, which is field 22 of
+/// `/proc/PID/stat` (see proc(5)). Returns `None` if the process has exited, even if it is still a
+/// zombie.
 ///
-/// A killed process is shown as a zombie as soon as its first thread has ended.
-/// While field 20 counts other threads, it still holds its files, ports and
-/// locks.
+/// The kernel shows a killed process as a zombie as soon as its first thread has exited. As long as
+/// field 20 counts other threads, the process still has its files, ports and locks, so it counts as
+/// running.
 fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field, the name in brackets, may contain spaces and brackets.
+    // The second field is the process's name in parentheses. The name itself may contain spaces and
+    // parentheses.
     let after_name = &stat[stat.rfind(')')? + 2..];
     let fields: Vec<&str> = after_name.split(' ').collect();
     let field = |number: usize| fields.get(number - 3).copied();
@@ -160,7 +165,7 @@ mod tests {
         let pid = start(sleeper, &dir.path().join("log"), &pid_file).unwrap();
         assert_eq!(running(&pid_file), Some(pid));
 
-        // Another process with the same id is not found.
+        // A process with the same id but another start time must not count as running.
         let original_content = fs::read_to_string(&pid_file).unwrap();
         fs::write(&pid_file, format!("{pid} 1\n")).unwrap();
         assert_eq!(running(&pid_file), None);

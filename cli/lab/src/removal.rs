@@ -13,7 +13,7 @@ use crate::lab::{
 use crate::plan::{Machine, Role};
 use crate::{netns, outside, switch};
 
-/// Files of the lab as a whole.
+/// The files in the lab's directory that do not belong to a single machine.
 const LAB_WIDE_FILES: [&str; 10] = [
     "revoked-accounts",
     "admin.kubeconfig",
@@ -26,13 +26,12 @@ const LAB_WIDE_FILES: [&str; 10] = [
     "frozen",
     RESET_MARKER_FILE,
 ];
-/// Number of machines that are cleaned at a time.
+/// The maximum number of nodes that are stopped or cleaned in parallel.
 const MAX_PARALLEL_NODES: usize = 8;
 
 impl Lab {
-    /// Removes everything that the lab created, and continues after failures.
-    /// The directory stays if something is left, so that the removal can be
-    /// repeated.
+    /// Removes everything that the lab created, and continues after failures. If something cannot
+    /// be removed, the lab's directory is kept, so that the removal can be repeated.
     pub fn remove(&self) -> Result<(), LabError> {
         let mut failures = self.stop_and_disconnect();
         if failures.is_empty() {
@@ -41,10 +40,12 @@ impl Lab {
         if failures.is_empty() { Ok(()) } else { Err(LabError::Remains(failures.join("; "))) }
     }
 
-    /// Removes a machine with its containers and data, and last from the plan.
+    /// Removes a machine together with its containers and data. The last step removes the machine
+    /// from the plan.
     pub fn remove_machine(&mut self, machine: &Machine) -> Result<(), LabError> {
         self.kill(machine)?;
-        // The other nodes of its Docker would take seconds to build Skiff's images again.
+        // Keep Skiff's images if other nodes use the same Docker daemon, because those nodes would
+        // need seconds to build the images again.
         let docker = |node| self.plan.docker_socket(node);
         let is_shared = self.nodes().any(|node| node != machine && docker(node) == docker(machine));
         self.remove_containers_and_mounts(machine, is_shared)?;
@@ -61,10 +62,13 @@ impl Lab {
         self.save()
     }
 
+    /// Stops all processes, and removes the containers and the network. Returns a message for each
+    /// failure.
     fn stop_and_disconnect(&self) -> Vec<String> {
-        // Nodes first: their clean-up may need the masters.
+        // Stop the nodes first, because their clean-up may need the masters.
         let mut results = self.map_nodes_in_parallel(|node| self.stop(node));
-        // Nodes share images, which only the last one can remove. So a second round follows.
+        // The nodes share images, and only the last node can remove them. So this first, parallel
+        // round keeps the images, and the loop below removes them.
         drop(self.map_nodes_in_parallel(|node| self.remove_containers_and_mounts(node, true)));
         for machine in self.plan.machines.iter().rev() {
             results.push(self.stop(machine));
@@ -81,6 +85,7 @@ impl Lab {
         failure_messages(results)
     }
 
+    /// Removes the lab's files and its directory. Returns a message for each failure.
     fn remove_files(&self) -> Vec<String> {
         let dir = &self.plan.dir;
         let mut results = Vec::new();
@@ -100,7 +105,8 @@ impl Lab {
                 .chain(&SETTINGS_FILES)
                 .map(|file| remove_path_with(&dir.join(file), remove_tree)),
         );
-        // Last, because this file tells that there is something to remove.
+        // Remove `lab.json` last, because this file tells a later attempt that there is still a lab
+        // to remove.
         if results.iter().all(Result::is_ok) {
             results.push(remove_path_with(&dir.join("lab.json"), remove_tree));
             results.push(remove_path_with(dir, data_dir::remove_if_empty));
@@ -108,7 +114,7 @@ impl Lab {
         failure_messages(results)
     }
 
-    /// Does `work` for several nodes at a time.
+    /// Runs `work` for every node, for several nodes in parallel, and returns the results.
     pub(crate) fn map_nodes_in_parallel<T: Send>(
         &self,
         work: impl Fn(&Machine) -> T + Sync,
@@ -127,7 +133,8 @@ impl Lab {
         results
     }
 
-    /// Removes a machine's containers and mounts with its own `skiff down`.
+    /// Removes a machine's containers and mounts, by running `skiff down` in the machine's network
+    /// namespace.
     pub(crate) fn remove_containers_and_mounts(
         &self,
         machine: &Machine,
@@ -138,7 +145,8 @@ impl Lab {
             return Ok(());
         }
         let what = format!("clean up after {}", machine.name);
-        // A reboot or a failed removal takes the namespace, but leaves containers.
+        // After a reboot or a failed removal, the containers may still exist although the namespace
+        // is gone. So create the namespace again.
         with_io_context(&what, netns::ensure(&machine.namespace))?;
         let mut command = self.command(machine, &self.program)?;
         if keep_images {
@@ -147,7 +155,8 @@ impl Lab {
             command.args(["down", "--data-dir"]).arg(self.plan.data_dir(machine));
             command.arg("--docker-socket").arg(self.plan.docker_socket(machine));
         }
-        // The clean-up of a command that was killed may still run, and holds this lock.
+        // An earlier command may have been killed while its clean-up process still runs. That
+        // process holds the lock on the machine's log file, so wait for the lock.
         if let Ok(log) = fs::File::open(self.log(machine)) {
             with_io_context(&what, log.lock())?;
             command.stdin(log);
@@ -164,7 +173,7 @@ fn failure_messages(results: Vec<Result<(), LabError>>) -> Vec<String> {
     results.into_iter().filter_map(Result::err).map(|error| format_error_chain(&error)).collect()
 }
 
-/// An error with its causes, on one line.
+/// Formats an error and all its causes on one line.
 pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -175,6 +184,7 @@ pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
+/// Removes `path` with the function `remove`, and adds the path to an error.
 pub(crate) fn remove_path_with(
     path: &Path,
     remove: fn(&Path) -> io::Result<()>,

@@ -1,10 +1,12 @@
-//! Saved states of a lab: copies of its plan and its machines' data in `DIR/saved/NAME.state`.
+//! Saves and restores the state of a lab. A saved state is a copy of the lab's plan and of its
+//! machines' data, in `DIR/saved/NAME.state`.
 //!
-//! Both directions first copy to a staging directory, so a full disk changes nothing. A state
-//! then gets its name by one rename. A reset takes several steps, so a marker keeps the lab from
-//! starting until all are done.
+//! Saving and restoring both copy to a staging directory first, so that a full disk leaves
+//! everything unchanged. A saved state then gets its name in one atomic rename. A reset takes
+//! several steps, so a marker file keeps the lab from starting until all steps are done.
 //!
-//! Left out: the files of pods, and all else that a node makes again when it starts.
+//! Left out: a saved state does not contain the files of pods, or anything else that a node creates
+//! again when it starts.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -23,9 +25,11 @@ use crate::lab::{
 use crate::plan::Plan;
 use crate::removal::remove_path_with;
 
-/// Parts of a data directory that describe running pods and the kernel's state.
+/// The parts of a data directory that are not saved, because they describe running pods and the
+/// kernel's state.
 const TRANSIENT_PATHS: [&str; 4] = ["pods", "network", "agent/kubelet", "agent/log"];
-/// The name of the staging directory, which no state can have.
+/// The name of the staging directory. No saved state can have this name, because it starts with a
+/// dot.
 const STAGING_NAME: &str = ".staging";
 
 /// The saved states of a lab.
@@ -35,7 +39,8 @@ pub struct States<'a> {
 }
 
 impl<'a> States<'a> {
-    /// `lock` keeps other commands out. A copy that outlives this process goes on holding it.
+    /// Opens the saved states of `lab`. `lock` is the locked file that keeps other commands away
+    /// from the lab. A `cp` process that outlives this process continues to hold the lock.
     pub fn of(lab: &'a Lab, lock: &'a File) -> Self {
         Self { lab, lock }
     }
@@ -53,13 +58,15 @@ impl<'a> States<'a> {
         states
     }
 
-    /// Copies the lab, whose machines must not write meanwhile. [`States::commit`] follows.
+    /// Copies the lab to the staging directory. The lab's machines must not write during the copy.
+    /// Call [`States::commit`] afterwards.
     pub fn stage(&self) -> Result<(), LabError> {
         refuse_links_and_mounts(&self.lab.plan)?;
         self.copy_to_staging(&self.lab.plan.dir, &self.lab.plan)
     }
 
-    /// Gives the staged copy its name, in place of an older state.
+    /// Turns the staged copy into the saved state `name`. An older state with that name is
+    /// replaced.
     pub fn commit(&self, name: &str) -> Result<(), LabError> {
         check_name(name).or_else(|why| refuse_with_reason(format!("save {name:?}"), why))?;
         let staging = self.state_dir(STAGING_NAME);
@@ -74,7 +81,8 @@ impl<'a> States<'a> {
         with_io_context(format!("save {}", state.display()), commit())
     }
 
-    /// Deletes a state. It loses its name first, so that no part of it passes for the whole.
+    /// Deletes a saved state. The state is renamed first, so that a partly deleted state cannot be
+    /// mistaken for a complete state.
     pub fn delete(&self, name: &str) -> Result<(), LabError> {
         let state = self.existing_state_dir(name)?;
         let staging = self.state_dir(STAGING_NAME);
@@ -86,8 +94,9 @@ impl<'a> States<'a> {
         remove_path_with(&staging, remove_tree)
     }
 
-    /// Ends all machines with their containers, and gives them the data of a state. Returns the
-    /// lab as it was then, not started. [`States::finish_reset`] follows.
+    /// Kills all machines, removes their containers, and replaces their data with the data of a
+    /// saved state. Returns the lab as it was saved, without starting it. Call
+    /// [`States::finish_reset`] afterwards.
     pub fn restore(&self, name: &str) -> Result<Lab, LabError> {
         let state = self.existing_state_dir(name)?;
         let staging = self.state_dir(STAGING_NAME);
@@ -126,7 +135,7 @@ impl<'a> States<'a> {
         Ok(lab)
     }
 
-    /// Notes that the lab may start again.
+    /// Removes the marker of an unfinished reset, so that the lab may start again.
     pub fn finish_reset(&self) -> Result<(), LabError> {
         remove_path_with(&self.lab.plan.dir.join(RESET_MARKER_FILE), remove_tree)
     }
@@ -145,7 +154,8 @@ impl<'a> States<'a> {
         }
     }
 
-    /// The plan of a state, with the lab's present connections to the host.
+    /// Reads the plan of a saved state. The host's port and Docker socket are taken from the lab's
+    /// current plan.
     fn read_saved_plan(&self, state: &Path) -> Result<Plan, LabError> {
         let current_plan = &self.lab.plan;
         let what = format!("use {}", state.display());
@@ -168,7 +178,7 @@ impl<'a> States<'a> {
         })
     }
 
-    /// Copies a lab or a state to the staging directory.
+    /// Copies the directory of a lab or of a saved state to the staging directory.
     fn copy_to_staging(&self, source: &Path, plan: &Plan) -> Result<(), LabError> {
         let staging = self.state_dir(STAGING_NAME);
         let copy = || {
@@ -184,7 +194,8 @@ impl<'a> States<'a> {
         with_io_context(format!("copy {}", source.display()), copied)
     }
 
-    /// Stages files of the directory `source/within`.
+    /// Copies `files`, which are all in the directory `source/within`, to the same place in the
+    /// staging directory.
     fn stage_files_of_dir(
         &self,
         files: &[PathBuf],
@@ -212,7 +223,7 @@ impl<'a> States<'a> {
     }
 }
 
-/// Accepts the name of a state.
+/// Validates the name of a saved state. Returns the name, or the rule that a name must follow.
 pub fn check_name(name: &str) -> Result<String, &'static str> {
     let is_plain = name.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter));
     if is_plain && name.starts_with(char::is_alphanumeric) && name.len() <= 100 {
@@ -221,7 +232,8 @@ pub fn check_name(name: &str) -> Result<String, &'static str> {
     Err("a name has up to 100 letters, digits, `-`, `_` and `.`, and starts with a letter or digit")
 }
 
-/// Refuses a lab whose machines may have the data of different states.
+/// Fails if a reset of the lab was interrupted, because the machines may then have data from
+/// different states.
 pub fn need_whole(lab: &Lab) -> Result<(), LabError> {
     match fs::read_to_string(lab.plan.dir.join(RESET_MARKER_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -235,14 +247,15 @@ pub fn need_whole(lab: &Lab) -> Result<(), LabError> {
     }
 }
 
-/// The files and trees below `root` that make up a state.
+/// Lists the files and directories below `root` that belong in a saved state.
 fn files_of_state(root: &Path, plan: &Plan) -> io::Result<Vec<PathBuf>> {
     let settings = SETTINGS_FILES.iter().chain(&["lab.json"]).map(|file| root.join(file));
     let mut files = Vec::from_iter(settings.filter(|file| file.exists()));
     for data in plan.machines.iter().map(|machine| root.join(&machine.name)) {
         for entry in data_dir::entries(&data)? {
             if entry.is_dir() && entry.with_added_extension("img").exists() {
-                // A volume with a size limit is saved as its image, which must have all writes.
+                // A volume with a size limit is saved as its image file. Sync the volume first, so
+                // that the image contains all writes.
                 syncfs(File::open(entry)?)?;
             } else if !TRANSIENT_PATHS.iter().any(|part| entry.starts_with(data.join(part))) {
                 files.push(entry);
@@ -252,7 +265,8 @@ fn files_of_state(root: &Path, plan: &Plan) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Refuses data behind a link or on another disk, which a state would lack.
+/// Fails if a data directory is a symbolic link or is on another file system, because a saved state
+/// would lack that data.
 fn refuse_links_and_mounts(plan: &Plan) -> Result<(), LabError> {
     let disk = with_io_context("read the lab's directory", plan.dir.metadata())?.dev();
     let dirs = plan.machines.iter().map(|machine| plan.data_dir(machine));
@@ -291,7 +305,7 @@ mod tests {
         }
         lab.plan.add(Role::Master, 1).unwrap();
         let states = States::of(&lab, &lock);
-        // A save that is interrupted here is no state.
+        // A save that is interrupted after staging must not appear as a saved state.
         states.stage().unwrap();
         for name in ["", "b", "../a", STAGING_NAME] {
             assert!(

@@ -1,7 +1,9 @@
-//! Switch of a lab: a bridge that connects the machines by veth pairs.
+//! The virtual switch of a lab. It is a Linux bridge, to which each machine is connected by a veth
+//! pair.
 //!
-//! A partition is a second bridge. Ports that are moved to it reach only each
-//! other. Healing moves them back. The port of a machine without power is down.
+//! A network partition is a second bridge. Ports that are moved to the second bridge reach only
+//! each other, and healing the partition moves them back. If a machine is powered off, its port is
+//! down.
 
 use std::fs::File;
 use std::io;
@@ -18,9 +20,9 @@ use skiff_ip::Family;
 use crate::netns;
 use crate::plan::{Machine, Plan, prefix_len};
 
-/// Bridge of all machines that are not partitioned.
+/// The name of the bridge that connects all machines that are not partitioned.
 const BRIDGE: &str = "skiffbr0";
-/// Interface of a machine, in its namespace.
+/// The name of a machine's network interface, inside the machine's namespace.
 const INTERFACE: &str = "eth0";
 
 /// Creates the switch, the machines' namespaces and the veth pairs between
@@ -39,7 +41,8 @@ pub(crate) fn ensure_bridge(plan: &Plan) -> io::Result<()> {
         if link_index(&handle, BRIDGE).await?.is_none() {
             add_link(&handle, LinkBridge::new(BRIDGE).build()).await?;
         }
-        // Unless its MAC address is set, a bridge takes another whenever ports come and go.
+        // A bridge changes its MAC address when ports are added or removed, unless the address was
+        // set explicitly. So set the address that the bridge has now.
         for attribute in link_attributes(&handle, BRIDGE).await? {
             if let LinkAttribute::Address(mac) = attribute {
                 update_link(&handle, LinkUnspec::new_with_name(BRIDGE).address(mac).build())
@@ -66,10 +69,12 @@ pub(crate) fn ensure_machine(plan: &Plan, machine: &Machine) -> io::Result<()> {
     })
 }
 
-/// Creates a machine's veth pair. The card enters the machine last, so one that is there works.
+/// Creates a machine's veth pair. The last step moves the interface into the machine's namespace,
+/// so an interface that exists there is completely set up.
 fn add_veth_pair(plan: &Plan, machine: &Machine) -> io::Result<()> {
     let namespace = File::open(netns::path(&machine.namespace))?;
-    // A machine that returns has the MAC address that its neighbours remember.
+    // The MAC address is derived from the IP address. A machine that is created again thus gets the
+    // MAC address that its neighbours remember.
     let mut port = plan.port_name(machine);
     let mac = [&[2, 0, 172, 29][..], &machine.address_suffix()].concat();
     netns::run_in(&plan.switch, move || async move {
@@ -90,7 +95,8 @@ fn add_veth_pair(plan: &Plan, machine: &Machine) -> io::Result<()> {
     })
 }
 
-/// The interface index of a machine's port on the switch: the peer of its card.
+/// Returns the interface index of a machine's port on the switch, which is the other end of the
+/// machine's veth pair. Returns `None` if the machine is not connected.
 fn switch_port_index(machine: &Machine) -> io::Result<Option<u32>> {
     if !netns::path(&machine.namespace).exists() {
         return Ok(None);
@@ -109,7 +115,7 @@ fn switch_port_indexes<'a>(machines: impl Iterator<Item = &'a Machine>) -> io::R
     machines.filter_map(|machine| switch_port_index(machine).transpose()).collect()
 }
 
-/// Turns a machine's port on or off. It stays on its side of a partition.
+/// Turns a machine's port on the switch on or off. A partitioned machine remains partitioned.
 pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<()> {
     let Some(port) = switch_port_index(machine)? else { return Ok(()) };
     netns::run_in(&plan.switch, move || async move {
@@ -118,10 +124,12 @@ pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<
     })
 }
 
-/// Connects a router's interface in the switch's namespace to the bridge. Returns whether it exists.
+/// Attaches a router's interface in the switch's namespace to the bridge. Returns false if the
+/// interface does not exist.
 ///
-/// The port gets only the frames for `macs`. The bridge floods those for a machine that is cut
-/// off, and the router would answer in its place.
+/// The router receives only the frames that are addressed to `macs`. A bridge normally floods the
+/// frames for an unreachable machine to all ports, and the router would then respond in that
+/// machine's place.
 pub(crate) fn attach_router(
     plan: &Plan,
     name: &'static str,
@@ -142,7 +150,8 @@ pub(crate) fn attach_router(
     })
 }
 
-/// Adds or removes a machine's default route, and lets packets from its loopback take it.
+/// Adds or removes a machine's default route. While the route exists, packets from the machine's
+/// loopback address may use it, too.
 pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> io::Result<()> {
     netns::run_in(&machine.namespace, move || async move {
         let handle = open_netlink()?;
@@ -165,13 +174,15 @@ pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> i
     })
 }
 
-/// Removes a machine. Its port goes off first, because a process may keep the namespace alive.
+/// Removes a machine's network namespace. The machine's port is turned off first, because a process
+/// may keep the namespace alive.
 pub(crate) fn remove_machine(plan: &Plan, machine: &Machine) -> io::Result<()> {
     set_power(plan, machine, false)?;
     netns::remove(&machine.namespace)
 }
 
-/// Cuts `machines` off from all others. They still reach each other.
+/// Creates a network partition that separates `machines` from all other machines. The separated
+/// machines still reach each other.
 pub fn partition(plan: &Plan, machines: &[&Machine]) -> io::Result<()> {
     let ports = switch_port_indexes(machines.iter().copied())?;
     netns::run_in(&plan.switch, move || async move {
@@ -201,8 +212,8 @@ pub fn heal(plan: &Plan) -> io::Result<()> {
     })
 }
 
-/// Removes the machines and the switch. Continues after failures and returns
-/// them.
+/// Removes the network namespaces of the machines and of the switch. Continues after a failure, and
+/// returns all errors.
 pub fn remove(plan: &Plan) -> Vec<io::Error> {
     let machines = plan.machines.iter().map(|machine| &machine.namespace);
     machines.chain([&plan.switch]).filter_map(|name| netns::remove(name).err()).collect()
@@ -220,7 +231,7 @@ async fn attach_ports_to_bridge(handle: &Handle, ports: &[u32], bridge: &str) ->
 
 fn open_netlink() -> io::Result<Handle> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
-    // Ends when its handle is dropped.
+    // The connection's task exits when the handle is dropped.
     tokio::spawn(connection);
     Ok(handle)
 }
@@ -262,7 +273,8 @@ async fn ensure_addresses(handle: &Handle, name: &str, ips: &[IpAddr]) -> io::Re
         .ok_or_else(|| io::Error::other(format!("{name} is missing")))?;
     for ip in ips {
         if ip.is_ipv6() {
-            // Like an IPv4 address, it works at once and outlasts a link that goes down.
+            // These settings make an IPv6 address behave like an IPv4 address: it works
+            // immediately, and it is kept when the link goes down.
             for (key, value) in
                 [("disable_ipv6", "0"), ("accept_dad", "0"), ("keep_addr_on_down", "1")]
             {

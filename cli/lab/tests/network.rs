@@ -1,6 +1,5 @@
-//! Network of a lab, with real namespaces: machines reach each other, a
-//! partition separates them, healing reconnects them, and removal leaves
-//! nothing.
+//! Tests a lab's network with real network namespaces. Machines must reach each other, a partition
+//! must separate them, and healing must reconnect them. The removal must leave nothing behind.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,8 +22,8 @@ impl Drop for NamespaceCleanup {
 fn can_reach(plan: &Plan, from: &str, to: &str) -> bool {
     let from = plan.machine(from).unwrap();
     let to = plan.machine(to).unwrap();
-    // A refused connection proves that packets pass in both directions;
-    // otherwise the attempt times out.
+    // A refused connection proves that packets pass in both directions. If packets do not pass, the
+    // attempt times out.
     let address = std::net::SocketAddr::new(to.address, 9);
     netns::run_in(&from.namespace, move || async move {
         let attempt = tokio::net::TcpStream::connect(address);

@@ -1,7 +1,8 @@
-//! `app`: the web server in the lessons' pods.
+//! The command `app`, which is the web server in the lessons' pods.
 //!
-//! It answers with its name, version and pod. It can start slowly, hang, keep a counter
-//! in a file and depend on another service, which is all that the lessons need.
+//! The server responds with its name, its version and its pod's name. It can also start slowly,
+//! fail on request, keep a counter in a file, and depend on another service. The lessons need
+//! nothing more.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -19,7 +20,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
-/// Time to go on serving after SIGTERM, while the nodes take the pod out of its Services.
+/// How long the server continues to serve after SIGTERM. During this time, the nodes remove the pod
+/// from its Services.
 const SHUTDOWN_DELAY: Duration = Duration::from_millis(500);
 
 /// Serve HTTP in a lesson's pod
@@ -101,7 +103,8 @@ impl AppServer {
         builder.serve_connection(TokioIo::new(stream), service).await
     }
 
-    /// The status, and the text after the identity.
+    /// Returns the HTTP status for a path, and the text that follows the server's name, version and
+    /// pod in the response.
     async fn status_and_text_for(&self, path: &str) -> (StatusCode, String) {
         let is_warm = self.started.elapsed().as_secs() >= self.app.warmup;
         let (status, text) = match (path, &self.app.backend) {

@@ -1,4 +1,5 @@
-//! Finds lessons: the built-in ones by name or number, and teachers' by their folder.
+//! Finds lessons. A built-in lesson is found by its name or number, and a teacher's lesson by its
+//! folder.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,10 +11,11 @@ use crate::lesson::{Lesson, LessonFiles, PAGE_FILE};
 
 include!(concat!(env!("OUT_DIR"), "/built_in.rs"));
 
-/// A lesson is read into memory. The limit stops at a `lesson.md` in a home directory.
+/// The maximum total size of a lesson's files, which are all read into memory. Without the limit, a
+/// `lesson.md` in a home directory would load the whole home directory.
 const MAX_LESSON_BYTES: u64 = 64 << 20;
 
-/// The lessons of `lessons/NUMBER-NAME/`, in order.
+/// Returns the built-in lessons from `lessons/NUMBER-NAME/`, in the order of their numbers.
 pub(crate) fn built_in_lessons() -> anyhow::Result<Vec<Lesson>> {
     let mut folders = BTreeMap::<&str, LessonFiles>::new();
     for (path, text) in FILES {
@@ -28,7 +30,8 @@ pub(crate) fn built_in_lessons() -> anyhow::Result<Vec<Lesson>> {
     folders.into_iter().map(parse).collect()
 }
 
-/// The code of a function that a built-in lesson names.
+/// Returns the embedded code of a function that a built-in lesson refers to. `source` has the form
+/// `NAME in FILE`.
 pub(crate) fn embedded_function_code(source: &str) -> Option<&'static str> {
     FUNCTIONS.iter().find(|(name, _)| *name == source).map(|(_, code)| *code)
 }
@@ -57,7 +60,8 @@ pub(crate) fn find_lesson(wanted: &str) -> anyhow::Result<Lesson> {
     bail!("there is no lesson {wanted:?}; `skiff learn` lists them")
 }
 
-/// The folders of a teacher's course, by their leading number and then by name.
+/// Returns the folders of a teacher's lessons in `dir`, sorted by their leading number and then by
+/// name.
 pub(crate) fn lesson_folders_in(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir).with_context(|| format!("cannot open {}", dir.display()))?;
     let mut folders: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
@@ -85,7 +89,8 @@ pub(crate) fn read_lesson(folder: &Path) -> anyhow::Result<Lesson> {
     lesson.with_context(|| format!("the lesson in {shown}"))
 }
 
-/// Reads all files but hidden ones. Follows links to files, but none to directories.
+/// Reads all files in a folder, except hidden files. Symbolic links to files are followed, but
+/// links to directories are not.
 fn read_files(folder: &Path) -> anyhow::Result<LessonFiles> {
     let mut files = LessonFiles::new();
     let mut bytes = 0;

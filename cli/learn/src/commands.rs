@@ -15,7 +15,7 @@ use crate::progress::{self, Attempt, Progress};
 use crate::runner::LessonRunner;
 use crate::{catalog, show};
 
-/// Time for the cluster to follow a solution.
+/// How long the check waits for the cluster to reach the expected state after a solution has run.
 const CHECK_TIMEOUT_AFTER_SOLUTION: Duration = Duration::from_secs(60);
 
 /// Runs a command of `skiff learn`.
@@ -35,7 +35,8 @@ pub async fn run(args: LearnArgs, images: impl Images) -> anyhow::Result<ExitCod
     skiff_advice::declare(vec![Scope::new(&["skiff learn"], true, flags)]);
     let progress = Progress::read(&runner.dir)?;
     let mut session = LearnSession { runner, progress, images, lock: None };
-    // Scripts have their own process group, so they end only when this future is dropped.
+    // Scripts run in their own process group, so a signal does not reach them. They are killed when
+    // a signal makes `select!` drop the session's future.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut term = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -45,6 +46,7 @@ pub async fn run(args: LearnArgs, images: impl Images) -> anyhow::Result<ExitCod
     }
 }
 
+/// The state of one run of a `skiff learn` command.
 struct LearnSession<I> {
     runner: LessonRunner,
     progress: Progress,
@@ -110,7 +112,8 @@ impl<I: Images> LearnSession<I> {
         Ok(())
     }
 
-    /// Sets a lesson up. The attempt counts as ready only after the last step.
+    /// Sets up a lesson in a new lab. The attempt counts as ready only after the last step has
+    /// succeeded.
     async fn set_up_lesson(&mut self, lesson: &Lesson) -> anyhow::Result<()> {
         if let Some(folder) = lesson.folder() {
             let dir = self.runner.dir.canonicalize()?;
@@ -259,13 +262,15 @@ impl<I: Images> LearnSession<I> {
             .map(drop)
     }
 
-    /// The named lesson, or the running one. A teacher's edits count at once.
+    /// Loads the lesson `wanted`, or the running lesson if `wanted` is `None`. The files are read
+    /// every time, so a teacher's edits take effect immediately.
     fn load_lesson(&mut self, wanted: Option<String>) -> anyhow::Result<Lesson> {
         if let Some(wanted) = wanted {
             return catalog::find_lesson(&wanted);
         }
         let id = self.progress.running_attempt()?.id.clone();
-        // The folder may have been on a memory stick.
+        // A teacher's folder may be gone, for example because it was on a memory stick. In that
+        // case, use the runner's copy of the folder.
         if id.starts_with('/') && !Path::new(&id).exists() && self.runner.lesson_copy_dir().exists()
         {
             return Ok(Lesson { id, ..catalog::read_lesson(&self.runner.lesson_copy_dir())? });
@@ -273,11 +278,13 @@ impl<I: Images> LearnSession<I> {
         catalog::find_lesson(&id)
     }
 
-    /// The first unfinished lesson from the running one on.
+    /// Returns the first unfinished lesson, searching from the running lesson onwards. Returns
+    /// `None` if all lessons are finished.
     fn next_unfinished_lesson(&self) -> anyhow::Result<Option<Lesson>> {
         let running = self.progress.running.as_ref().map_or("", |attempt| &attempt.id);
         if running.starts_with('/') {
-            // Folders beside it may be a stranger's, as in /tmp, and scripts run as root.
+            // Never continue with the folder next to a teacher's lesson. That folder may belong to
+            // a stranger, for example in /tmp, and a lesson's scripts run as root.
             ensure!(
                 !self.progress.finished.contains_key(running),
                 "name the next lesson or its folder"
@@ -324,7 +331,8 @@ impl<I: Images> LearnSession<I> {
     }
 }
 
-/// Finds a lesson to run, and says so if a built-in one hides a teacher's folder.
+/// Finds the lesson to run. Prints a note if a built-in lesson hides a teacher's folder of the same
+/// name.
 fn find_lesson_to_run(wanted: &str) -> anyhow::Result<Lesson> {
     let lesson = catalog::find_lesson(wanted)?;
     if lesson.folder().is_none() && Path::new(wanted).join(PAGE_FILE).exists() {

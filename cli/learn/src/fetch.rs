@@ -1,7 +1,7 @@
-//! `fetch`: the HTTP client in the lessons' pods.
+//! The command `fetch`, which is the HTTP client in the lessons' pods.
 //!
-//! Each request has its own connection, so that a Service's balancing shows. An error names
-//! the step that failed: the name, the connection or the answer.
+//! Each request uses a new connection, so that the learner can see how a Service balances requests.
+//! An error says which step failed: resolving the name, connecting, or reading the response.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-/// Request a URL; exit with 1 unless every answer is a success
+/// Request a URL, and exit with code 1 if any request fails
 #[derive(Debug, clap::Args)]
 pub(crate) struct Fetch {
     /// Host, with a port and a path if needed
@@ -42,7 +42,8 @@ impl Fetch {
                 format!("{error:#}")
             });
             *answers.entry(text).or_default() += 1;
-            // A hundred time-outs tell no more than one.
+            // Stop at a slow request after a failure, because a hundred time-outs tell the user no
+            // more than one.
             if code == ExitCode::FAILURE && begun.elapsed() >= Duration::from_secs(1) {
                 break;
             }
@@ -54,7 +55,8 @@ impl Fetch {
     }
 }
 
-/// Returns the body of a successful answer.
+/// Sends a GET request, and returns the body if the response has a 2xx status. `limit` is the
+/// time-out for each step.
 pub(crate) async fn http_get(
     url: &Uri,
     headers: &[String],
@@ -70,7 +72,8 @@ pub(crate) async fn http_get(
     let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let mut stream = stream.with_context(|| format!("cannot connect to {host}:{port}"))?;
 
-    // In HTTP/1.0 the body has no chunks, and ends with the connection.
+    // Use HTTP/1.0, because its response body is never chunked, and ends when the connection
+    // closes.
     let path = url.path_and_query().map_or("/", |path| path.as_str());
     let mut lines = vec![format!("GET {path} HTTP/1.0")];
     if !headers.iter().any(|header| header.to_lowercase().starts_with("host:")) {

@@ -1,7 +1,8 @@
-//! Contents of the lessons' images, which are assembled on the machine and never pulled.
+//! Lists the contents of the lessons' container images. The images are assembled on this machine,
+//! and are never pulled from a registry.
 //!
-//! Beside the running program they have the host's shell and a few of its tools, so that
-//! `exec` and `command: [sh, -c, …]` work as in other images.
+//! An image contains the running `skiff` binary, the host's shell and a few of the host's tools.
+//! With these, `exec` and `command: [sh, -c, …]` work as in other images.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,26 +10,29 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The images' name without a tag.
+/// The name of the lessons' images, without a tag.
 pub const REPOSITORY: &str = "skiff-example/lesson";
-/// Their tags. Each image has its tag in the variable `VERSION`.
+/// The tags of the lessons' images. In each image, the environment variable `VERSION` contains the
+/// tag.
 pub const TAGS: [&str; 2] = ["v1", "v2"];
-/// Their command.
+/// The default command of the lessons' images.
 pub const COMMAND: &str = "app";
 
-/// Programs of the host. Those that it lacks are left out.
+/// The programs that are copied from the host into the images. A program that the host lacks is
+/// left out.
 const HOST_TOOLS: &str =
     "sh cat date echo env false grep hostname ls mkdir printenv rm sleep touch true";
 
-/// The place of the images.
+/// The container runtime's storage for the lessons' images.
 pub trait Images {
-    /// Loads the images of this build unless they exist.
+    /// Loads the images for this build of Skiff, unless they already exist.
     fn ensure(&self) -> impl Future<Output = anyhow::Result<()>>;
-    /// Removes the images unless a container uses one.
+    /// Removes the images, unless a container still uses one of them.
     fn remove(&self) -> impl Future<Output = anyhow::Result<()>>;
 }
 
-/// The files beside the program `/skiff`, by their path in the image.
+/// Returns the files that an image contains in addition to the binary `/skiff`. The keys are the
+/// files' paths in the image.
 pub fn files() -> io::Result<BTreeMap<PathBuf, File>> {
     let mut files = BTreeMap::new();
     let find =
@@ -38,7 +42,8 @@ pub fn files() -> io::Result<BTreeMap<PathBuf, File>> {
         files.insert(Path::new("/bin").join(name), File::open(&path)?);
         ldd.arg(path);
     }
-    // `ldd` fails for a static program, and still lists the libraries of the others.
+    // Ignore the exit code of `ldd`. It fails if one program is statically linked, but still lists
+    // the libraries of the other programs.
     let ldd_output = ldd.output().map_err(|error| io::Error::other(format!("ldd: {error}")))?;
     for library in library_paths(&String::from_utf8_lossy(&ldd_output.stdout)) {
         files.insert(library.into(), File::open(library)?);
@@ -56,13 +61,14 @@ pub fn files() -> io::Result<BTreeMap<PathBuf, File>> {
     Ok(files)
 }
 
-/// The directories of `PATH`.
+/// Returns the directories in the environment variable `PATH`.
 pub(crate) fn search_path() -> Vec<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or("/usr/sbin:/usr/bin:/sbin:/bin".into());
     std::env::split_paths(&path).collect()
 }
 
-/// The paths in the indented lines of `ldd`.
+/// Extracts the paths of shared libraries from the output of `ldd`, which lists them on indented
+/// lines.
 fn library_paths(ldd_output: &str) -> impl Iterator<Item = &str> {
     let lines = ldd_output.lines().filter(|line| line.starts_with('\t'));
     lines.flat_map(str::split_whitespace).filter(|word| word.starts_with('/'))

@@ -1,4 +1,5 @@
-//! The format of a lesson: `lesson.md` with settings, task, hints and explanation, and scripts.
+//! Parses a lesson. A lesson consists of shell scripts and the file `lesson.md`, which contains the
+//! settings, the task, the hints and the explanation.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,14 +12,15 @@ pub(crate) const MANIFESTS_FILE: &str = "setup.yaml";
 pub(crate) const SETUP_SCRIPT: &str = "setup.sh";
 pub(crate) const CHECK_SCRIPT: &str = "check.sh";
 pub(crate) const SOLUTION_SCRIPT: &str = "solution.sh";
+/// An optional script with an almost correct solution, which the check must reject.
 pub(crate) const NEAR_MISS_SCRIPT: &str = "near-miss.sh";
 
-/// Contents by their path in the lesson's folder.
+/// The contents of a lesson's files. The keys are the paths relative to the lesson's folder.
 pub(crate) type LessonFiles = BTreeMap<PathBuf, Vec<u8>>;
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Lesson {
-    /// The name of a built-in lesson, or the absolute path of a teacher's.
+    /// The name of a built-in lesson, or the absolute path of the folder of a teacher's lesson.
     pub id: String,
     pub settings: Settings,
     pub title: String,
@@ -28,29 +30,31 @@ pub(crate) struct Lesson {
     pub files: LessonFiles,
 }
 
-/// The YAML between two lines of `---` at the top of `lesson.md`.
+/// A lesson's settings. They are written in YAML between two `---` lines at the top of `lesson.md`.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Settings {
-    /// Heading in the list.
+    /// The heading under which `skiff learn list` shows the lesson.
     pub chapter: String,
     masters: Option<u32>,
     nodes: Option<u32>,
     hollow: u32,
     without: Vec<String>,
-    /// `FUNCTION in FILE`.
+    /// The Skiff function that the lesson is about, written as `FUNCTION in FILE`.
     pub source: Option<String>,
-    /// Programs of the host that the lesson runs, each with a text on how to get it.
+    /// The programs that the lesson needs on the host. Each value tells the learner how to install
+    /// the program.
     needs: BTreeMap<String, String>,
 }
 
 impl Settings {
-    /// Number of nodes that run containers.
+    /// Returns the number of nodes that run containers. The default is one, or zero if the lesson
+    /// has hollow nodes.
     pub(crate) fn node_count(&self) -> u32 {
         self.nodes.unwrap_or(u32::from(self.hollow == 0))
     }
 
-    /// Flags of `skiff lab up`.
+    /// Returns the flags with which `skiff lab up` creates the lesson's lab.
     pub(crate) fn lab_flags(&self) -> Vec<String> {
         let mut flags = vec![
             format!("--masters={}", self.masters.unwrap_or(1)),
@@ -66,7 +70,8 @@ impl Settings {
 
 impl Lesson {
     pub(crate) fn parse(id: String, mut files: LessonFiles) -> anyhow::Result<Self> {
-        // A shell takes neither a byte order mark nor carriage returns.
+        // Remove byte order marks and carriage returns, because a shell accepts neither in a
+        // script.
         for (path, content) in &mut files {
             if path.extension().is_some_and(|extension| extension == "md" || extension == "sh") {
                 let text = skiff_yaml::decode(content)
@@ -75,7 +80,8 @@ impl Lesson {
             }
         }
         let mut lesson = Self { id, files, ..Self::default() };
-        // A check without commands would pass everybody.
+        // Require at least one command in each script, because an empty check would accept any
+        // work.
         for script in [CHECK_SCRIPT, SOLUTION_SCRIPT] {
             let mut lines = lesson.file_text(script).lines().map(str::trim);
             let has_command = lines.any(|line| !line.is_empty() && !line.starts_with('#'));
@@ -86,12 +92,12 @@ impl Lesson {
         Ok(lesson)
     }
 
-    /// The last part of the id.
+    /// Returns the lesson's name. For a teacher's lesson, this is the name of its folder.
     pub(crate) fn name(&self) -> &str {
         self.id.rsplit('/').next().unwrap_or_default()
     }
 
-    /// The folder of a teacher's lesson.
+    /// Returns the folder of a teacher's lesson, or `None` for a built-in lesson.
     pub(crate) fn folder(&self) -> Option<&Path> {
         Some(Path::new(&self.id)).filter(|path| path.is_absolute())
     }
@@ -100,7 +106,8 @@ impl Lesson {
         self.files.get(Path::new(file)).is_some_and(|content| !content.is_empty())
     }
 
-    /// Fails, with the lesson's advice, if a program that it needs is in none of the directories.
+    /// Fails if a program that the lesson needs is in no directory of `search_path`. The error
+    /// includes the lesson's advice on how to install the program.
     pub(crate) fn require_programs(&self, search_path: &[PathBuf]) -> anyhow::Result<()> {
         for (program, advice) in &self.settings.needs {
             ensure!(
@@ -116,13 +123,14 @@ impl Lesson {
         Ok(())
     }
 
-    /// The text of the page or a script; empty if there is none.
+    /// Returns the text of one of the lesson's files, or an empty string if the file is missing.
     pub(crate) fn file_text(&self, file: &str) -> &str {
         let content = self.files.get(Path::new(file));
         content.and_then(|bytes| str::from_utf8(bytes).ok()).unwrap_or_default()
     }
 
-    /// The files that the learner gets to edit.
+    /// Returns the handouts, which are the files in the lesson's folder `files/`. The learner gets
+    /// a copy of them to edit.
     pub(crate) fn handouts(&self) -> impl Iterator<Item = (&Path, &Vec<u8>)> {
         self.files
             .iter()
@@ -162,7 +170,7 @@ impl Lesson {
 
 fn parse_settings(yaml: &str) -> anyhow::Result<Settings> {
     let value = skiff_yaml::read(yaml)?;
-    // One by one first, so that an error names its setting.
+    // First deserialize each setting separately, so that an error can say which setting is wrong.
     for (key, setting) in value.as_object().into_iter().flatten() {
         Settings::deserialize(serde_json::json!({key: setting}))
             .with_context(|| format!("the setting `{key}`"))?;

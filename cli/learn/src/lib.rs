@@ -1,14 +1,17 @@
-//! `skiff learn`: lessons that set up a lab, state a task, and check the cluster's real state.
+//! Implements `skiff learn`. Each lesson sets up a lab, states a task, and checks the real state of
+//! the cluster.
 //!
-//! A `lesson` is a folder of plain files; the `catalog` has those of `lessons/` and reads a
-//! teacher's. The `commands` keep their `progress` in one directory, where the `runner` also
-//! has its lab and runs the lesson's scripts. Pods run `app` and `fetch` from the [`image`].
+//! A `lesson` is a folder of plain files. The `catalog` contains the built-in lessons from
+//! `lessons/`, and also reads a teacher's lessons. The `commands` keep the learner's `progress` in
+//! one directory. The `runner` creates the lab in the same directory, and runs the lesson's
+//! scripts. The lessons' pods run `app` and `fetch` from the [`image`].
 //!
-//! The crate knows neither Kubernetes nor Docker: it runs `skiff lab` and `skiffctl` as the
+//! This crate knows neither Kubernetes nor Docker. It runs `skiff lab` and `skiffctl`, as the
 //! learner does.
 
-/// Prints a line, with the commands of `skiff learn` completed for the user's shell. A reader that
-/// has left, such as `head`, is no reason to fail.
+/// Prints a line to standard output. Commands of `skiff learn` in the line are completed, so that
+/// the user can paste them into the shell. Write errors are ignored, because a reader such as
+/// `head` may close the pipe.
 macro_rules! say {
     () => { say!("") };
     ($($text:tt)+) => {{

@@ -1,4 +1,5 @@
-//! The learner's progress, in a file that also marks the directory as that of `skiff learn`.
+//! Stores the learner's progress in a file. The file also marks its directory as a directory of
+//! `skiff learn`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,7 +16,7 @@ pub(crate) const PROGRESS_FILE: &str = "skiff-learn.json";
 #[serde(default)]
 pub(crate) struct Progress {
     pub running: Option<Attempt>,
-    /// The best outcome by the lesson's id.
+    /// The best outcome of each finished lesson, by the lesson's id.
     pub finished: BTreeMap<String, Outcome>,
 }
 
@@ -23,7 +24,8 @@ pub(crate) struct Progress {
 #[serde(default)]
 pub(crate) struct Attempt {
     pub id: String,
-    /// The boot in which the set-up finished. A lab does not outlive it.
+    /// The kernel's boot id at the time when the set-up finished, or `None` if the set-up has not
+    /// finished. A lesson's lab does not survive a reboot.
     pub boot: Option<String>,
     pub hints: usize,
     pub is_solution_applied: bool,
@@ -32,7 +34,7 @@ pub(crate) struct Attempt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Outcome {
-    /// Passed after `solution --apply`.
+    /// The check passed only after `solution --apply` had run the solution.
     Shown,
     Solved,
 }
@@ -60,7 +62,7 @@ impl Progress {
         self.running.as_mut().context("no lesson is running; `skiff learn start` begins the next")
     }
 
-    /// Notes that the running lesson's check has passed.
+    /// Records that the check of the running lesson has passed.
     pub(crate) fn record_passed_check(&mut self) {
         let Some(attempt) = &self.running else { return };
         let outcome = if attempt.is_solution_applied { Outcome::Shown } else { Outcome::Solved };
@@ -73,7 +75,8 @@ pub(crate) fn current_boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
-/// Marks a new or empty directory. Refuses any other: its `lab` may be the user's own.
+/// Marks a new or empty directory as a directory of `skiff learn`, by creating the progress file.
+/// Refuses an unmarked directory that has files, because a `lab` in it may be the user's own lab.
 pub(crate) fn claim_dir(dir: &Path) -> anyhow::Result<()> {
     let shown = dir.display();
     if !dir.join(PROGRESS_FILE).exists() {
@@ -87,7 +90,8 @@ pub(crate) fn claim_dir(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Keeps other commands that change something out, until the result is dropped.
+/// Locks the directory against other commands that make changes, until the returned file is
+/// dropped. Returns `None` if `skiff learn` has never used the directory.
 pub(crate) fn lock_dir(dir: &Path) -> anyhow::Result<Option<File>> {
     if !dir.join(PROGRESS_FILE).exists() {
         return Ok(None);

@@ -1,7 +1,7 @@
-//! Makes a lesson's lab and runs its scripts.
+//! Creates a lesson's lab and runs the lesson's scripts.
 //!
-//! Every child gets the lesson's lab and kubeconfig, and none of the user's `SKIFF_…`
-//! variables, so that no script reaches another cluster by accident.
+//! Every child process gets the lesson's lab and kubeconfig, and none of the user's `SKIFF_…`
+//! variables. This keeps a script from reaching another cluster by accident.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
@@ -18,9 +18,10 @@ use skiff_files::remove_tree;
 
 use crate::lesson::{CHECK_SCRIPT, Lesson, MANIFESTS_FILE, SETUP_SCRIPT};
 
-/// Functions for the scripts.
+/// The shell functions that every script of a lesson can call.
 const SHELL_LIBRARY: &str = include_str!("../../../lessons/lib.sh");
-/// Start-up of the learner's shell. Their own files often point at their own cluster.
+/// The start-up file of the learner's shell. It runs the learner's `~/.bashrc` and then resets the
+/// variables, because that file often selects the learner's own cluster.
 const BASHRC: &str = r#"[ ! -r ~/.bashrc ] || . ~/.bashrc
 for name in "${!SKIFF_@}" "${!HELM_KUBE@}" HELM_NAMESPACE; do [ "$name" = SKIFF_DOCKER_SOCKET ] || unset "$name"; done
 unalias kubectl skiff skiffctl 2>/dev/null
@@ -28,27 +29,30 @@ export SKIFF_LEARN_DIR=$LESSONS_DIR SKIFF_LAB_DIR=$LESSONS_DIR/lab
 export KUBECONFIG=$SKIFF_LAB_DIR/admin.kubeconfig PATH=$LESSONS_DIR/bin:$PATH:$LESSONS_DIR/fallback
 PS1="(lesson) $PS1"
 "#;
-/// Time-out of a script or command.
+/// The time after which a script or command is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) struct LessonRunner {
     /// The absolute path of `--dir`.
     pub dir: PathBuf,
     pub docker_socket: PathBuf,
-    /// The program `skiff`.
+    /// The path of the `skiff` binary.
     pub program: PathBuf,
-    /// Whether scripts get fresh handouts, which end with the lab, in place of the learner's.
+    /// Whether `skiff learn test` is running. Scripts then get a fresh copy of the handouts instead
+    /// of the learner's copy. The fresh copy is removed together with the lab.
     pub is_test: bool,
 }
 
-/// The end of a script or command.
+/// The exit status and the output of a finished script or command.
 pub(crate) struct CommandOutput {
     pub status: ExitStatus,
-    /// Its stdout and stderr.
+    /// The combined standard output and standard error.
     pub text: String,
 }
 
 impl CommandOutput {
+    /// Returns the output if the command succeeded. Otherwise returns an error that contains the
+    /// output.
     pub(crate) fn require_success(self, what: &str) -> anyhow::Result<String> {
         let text = self.text.trim_start_matches("skiff: error: ");
         let gap = if text.contains('\n') { "\n" } else { " " };
@@ -66,13 +70,14 @@ impl LessonRunner {
         self.lab_dir().join("admin.kubeconfig")
     }
 
-    /// The copy of the lesson's folder in which its scripts run.
+    /// Returns the path of the copy of the lesson's folder. The lesson's scripts run in this copy.
     pub(crate) fn lesson_copy_dir(&self) -> PathBuf {
         self.dir.join("run/lesson")
     }
 
-    /// The learner's files. A lesson whose name another one has used gets `NAME-2`, and so on.
-    /// A teacher's lesson is known by its path, so a moved folder counts as another lesson.
+    /// Returns the directory with the files that the learner edits in a lesson. If another lesson
+    /// of the same name already has the directory `NAME`, this lesson gets `NAME-2`, and so on. A
+    /// teacher's lesson is identified by its path, so a moved folder counts as another lesson.
     pub(crate) fn handouts_dir(&self, lesson: &Lesson) -> PathBuf {
         let work = self.dir.join(if self.is_test { "run/work" } else { "work" });
         let mut files = work.join(lesson.name());
@@ -88,7 +93,8 @@ impl LessonRunner {
         let mut down = self.command_in_lesson_env(&self.program)?;
         down.args(["lab", "down"]);
         run_to_completion(down).await?.require_success("`skiff lab down`")?;
-        // That command keeps a kubeconfig to which the learner has added other clusters.
+        // If the learner has added other clusters to the lab's kubeconfig, `skiff lab down` keeps
+        // that file as `kept-…`. Move such files out of the lab's directory.
         for entry in fs::read_dir(self.lab_dir()).into_iter().flatten().flatten() {
             if entry.file_name().as_encoded_bytes().starts_with(b"kept-") {
                 let kept = self.dir.join(entry.file_name());
@@ -96,7 +102,7 @@ impl LessonRunner {
                 eprintln!("skiff: your entries in admin.kubeconfig are now in {}", kept.display());
             }
         }
-        // No setting or saved state may reach the next lesson.
+        // Remove the whole directory, so that no setting or saved state affects the next lesson.
         remove_tree(&self.lab_dir())?;
         Ok(remove_tree(&self.dir.join("run"))?)
     }
@@ -112,7 +118,8 @@ impl LessonRunner {
     /// Brings a new lab into the state in which the task begins.
     pub(crate) async fn set_up(&self, lesson: &Lesson) -> anyhow::Result<()> {
         self.write_lesson_files(lesson)?;
-        // The learner may change the namespace or user of the original.
+        // Scripts use a copy of the kubeconfig, because the learner may change the namespace or the
+        // user in the original.
         fs::copy(self.kubeconfig_path(), self.dir.join("run/kubeconfig"))?;
         if lesson.has_nonempty_file(MANIFESTS_FILE) {
             let mut apply = self.command_in_lesson_env("skiffctl")?;
@@ -125,7 +132,7 @@ impl LessonRunner {
         Ok(())
     }
 
-    /// Repeats the check until it passes or `timeout` is over.
+    /// Runs the lesson's check repeatedly, until the check passes or `timeout` has elapsed.
     pub(crate) async fn run_check(
         &self,
         lesson: &Lesson,
@@ -134,7 +141,7 @@ impl LessonRunner {
         let begun = tokio::time::Instant::now();
         loop {
             let report = self.run_script(lesson, CHECK_SCRIPT).await?;
-            // The shell's codes for bad syntax and for commands that it cannot run.
+            // The shell exits with these codes after a syntax error, or if it cannot run a command.
             if matches!(report.status.code(), Some(2 | 126 | 127)) {
                 bail!(
                     "the lesson's {CHECK_SCRIPT} is broken ({}):\n{}",
@@ -149,7 +156,8 @@ impl LessonRunner {
         }
     }
 
-    /// Runs a script after the library. It ends at the first command that fails.
+    /// Runs one of the lesson's scripts, after loading the shell library. The script stops at the
+    /// first command that fails.
     pub(crate) async fn run_script(
         &self,
         lesson: &Lesson,
@@ -166,7 +174,8 @@ impl LessonRunner {
         run_to_completion(shell).await.context(name.to_owned())
     }
 
-    /// Replaces this process by a command or a shell. Returns only if that fails.
+    /// Replaces this process with the command in `words`, or with Bash if `words` is empty. Returns
+    /// only if that fails.
     pub(crate) fn exec_command_or_shell(&self, words: &[OsString]) -> anyhow::Result<()> {
         let startup = self.dir.join("run/bashrc");
         ensure_file(&startup, BASHRC.as_bytes())?;
@@ -181,7 +190,8 @@ impl LessonRunner {
         bail!("cannot run {}: {error}", program.display())
     }
 
-    /// Writes the files and programs that scripts use. The learner's edits stay.
+    /// Writes the files and programs that the lesson's scripts use. Handouts that already exist are
+    /// not overwritten, so the learner's edits are kept.
     fn write_lesson_files(&self, lesson: &Lesson) -> anyhow::Result<()> {
         for (path, content) in &lesson.files {
             ensure_file(&self.lesson_copy_dir().join(path), content)?;
@@ -210,16 +220,18 @@ impl LessonRunner {
     fn command_in_lesson_env(&self, program: impl AsRef<OsStr>) -> anyhow::Result<Command> {
         let mut command = Command::new(program);
         for (name, _) in env::vars_os() {
-            // These two are no flags. They tell which ports of Skiff's container its host reaches.
+            // Keep these two variables, because they do not set flags. They specify which ports of
+            // Skiff's container are published on its host.
             let is_kept = name == "SKIFF_LOCAL_PORTS" || name == "SKIFF_PUBLISHED_PORTS";
-            // Helm prefers these variables to the kubeconfig.
+            // Helm's variables would override the lesson's kubeconfig.
             let is_helm_variable =
                 name.as_encoded_bytes().starts_with(b"HELM_KUBE") || name == "HELM_NAMESPACE";
             if is_helm_variable || (name.as_encoded_bytes().starts_with(b"SKIFF_") && !is_kept) {
                 command.env_remove(name);
             }
         }
-        // Advice in the lesson's shell is for root.
+        // The lesson's shell runs as root, so Skiff's advice must not suggest commands for the user
+        // who ran sudo.
         command.env_remove("SUDO_USER");
         let mut path = vec![self.dir.join("bin")];
         path.extend(crate::image::search_path());
@@ -231,13 +243,14 @@ impl LessonRunner {
     }
 }
 
-/// The file with the id of the lesson that has this directory of handouts. It lies outside, where
-/// the learner does not delete it along with the handouts.
+/// Returns the path of the file that records which lesson owns the handouts directory `files`. The
+/// file is outside that directory, so that the learner does not delete it together with the
+/// handouts.
 fn handouts_owner_file(files: &Path) -> PathBuf {
     files.with_file_name(".lessons").join(files.file_name().unwrap_or_default())
 }
 
-/// Writes a file unless it has this content. Scripts become executable.
+/// Writes a file, unless the file already has this content. A script is made executable.
 fn ensure_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     if fs::read(path).is_ok_and(|old| old == content) {
         return Ok(());
@@ -255,9 +268,11 @@ fn ensure_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     write().with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Runs a command to its end. A time-out or cancellation kills it with its children.
+/// Runs a command until it exits. After a time-out, or if this future is dropped, the command is
+/// killed together with its children.
 async fn run_to_completion(mut command: Command) -> anyhow::Result<CommandOutput> {
-    // Not a pipe, which a job in the background would keep open.
+    // Collect the output in a file and not in a pipe, because a background job would keep a pipe
+    // open.
     let output = tempfile::tempfile().context("cannot make a temporary file")?;
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
     command.process_group(0);
@@ -266,7 +281,7 @@ async fn run_to_completion(mut command: Command) -> anyhow::Result<CommandOutput
         ProcessGroupGuard(tokio::process::Command::from(command).spawn().context(failed)?);
     let ended = tokio::time::timeout(COMMAND_TIMEOUT, group.0.wait()).await;
 
-    // The end of a long output has the failure.
+    // Keep only the last 64 KiB of the output, because a failure is reported at the end.
     let size = output.metadata()?.len();
     let from = size.saturating_sub(64 << 10);
     let mut text = vec![0; (size - from) as usize];
@@ -278,12 +293,13 @@ async fn run_to_completion(mut command: Command) -> anyhow::Result<CommandOutput
     Ok(CommandOutput { status: status?, text })
 }
 
-/// The leader of a process group.
+/// A child process that leads a process group. Dropping this value kills the whole group if the
+/// child is still running.
 struct ProcessGroupGuard(tokio::process::Child);
 
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
-        // A child that has been waited for has no id.
+        // `id` returns `None` after the child has exited and was waited for.
         if let Some(id) = self.0.id() {
             let _ = killpg(Pid::from_raw(id.cast_signed()), Signal::SIGKILL);
         }

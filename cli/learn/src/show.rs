@@ -1,4 +1,4 @@
-//! Prints the list and the parts of a lesson.
+//! Prints the list of lessons, and a lesson's task, hints, solution and explanation.
 
 use std::env;
 use std::io::IsTerminal;
@@ -14,7 +14,7 @@ use crate::lesson::{Lesson, SOLUTION_SCRIPT};
 use crate::progress::{Outcome, Progress};
 use crate::runner::LessonRunner;
 
-/// Lists the built-in lessons, or those in a folder.
+/// Prints the list of the built-in lessons, or of the lessons in `folder`.
 pub(crate) fn print_lesson_list(folder: Option<&Path>, progress: &Progress) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     let mut broken = Vec::new();
@@ -54,7 +54,8 @@ pub(crate) fn print_lesson_list(folder: Option<&Path>, progress: &Progress) -> a
     Ok(())
 }
 
-/// Prints the task, and the way to the lab unless this shell has it.
+/// Prints a lesson's task. Also explains how to reach the lesson's lab, unless the user's shell
+/// already uses that lab.
 pub(crate) fn print_task_and_next_steps(lesson: &Lesson, runner: &LessonRunner) {
     print_task(lesson, runner);
     let mut variables =
@@ -96,7 +97,7 @@ pub(crate) fn print_hints(lesson: &Lesson, count: usize, runner: &LessonRunner) 
     }
 }
 
-/// Prints the solution so that it can be pasted.
+/// Prints a lesson's solution in a form that the learner can paste into a shell.
 pub(crate) fn print_solution(lesson: &Lesson, runner: &LessonRunner) {
     let script = lesson.file_text(SOLUTION_SCRIPT);
     let without_shebang = match script.split_once('\n') {
@@ -131,7 +132,7 @@ pub(crate) fn print_source_code(lesson: &Lesson) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reports a usage error, such as a lesson's name without `start`.
+/// Reports an unknown subcommand. If the words are a lesson's name, the message suggests `start`.
 pub(crate) fn report_unknown_command(words: &str) -> ExitCode {
     let suggestion =
         catalog::find_lesson(words).map_or("--help".to_owned(), |_| format!("start {words}"));
@@ -140,7 +141,7 @@ pub(crate) fn report_unknown_command(words: &str) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Prints Markdown without its marks for headings and fenced code.
+/// Prints Markdown text without the `##` of headings and without the fences around code blocks.
 fn print_markdown(text: &str, lesson: &Lesson, runner: &LessonRunner) {
     let mut is_code = false;
     for line in
@@ -161,8 +162,8 @@ fn bold_on_terminal(text: &str) -> String {
     if is_styled { format!("\x1b[1m{text}\x1b[0m") } else { text.to_owned() }
 }
 
-/// Completes the commands of `skiff learn` in a text. A lesson's other commands stay as they are
-/// written, because they may be meant for a pod.
+/// Applies `complete` to each `skiff learn` command in backticks in a text. Other commands in a
+/// lesson are left unchanged, because they may be meant to run in a pod.
 pub(crate) fn complete_learn_commands(text: &str, complete: impl Fn(&str) -> String) -> String {
     let mut completed = String::new();
     let mut rest = text;

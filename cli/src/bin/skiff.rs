@@ -1,4 +1,4 @@
-//! `skiff`: master, node, and lab in one program.
+//! The binary `skiff`, which runs masters, nodes and labs.
 
 fn main() -> std::process::ExitCode {
     skiff_cli::skiff::main()

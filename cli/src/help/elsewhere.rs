@@ -1,7 +1,8 @@
-//! Advice for a command line that belongs to the other program, such as `skiff get pods`.
+//! Gives advice for a command line that was meant for the other binary. For example,
+//! `skiff get pods` was meant for `skiffctl`.
 //!
-//! The entries of the help tell which commands exist, so `skiffctl` need not link the
-//! command line of `skiff`.
+//! The entries in the help files tell which commands exist, so `skiffctl` does not have to link the
+//! command-line definitions of `skiff`.
 
 use std::ffi::OsString;
 
@@ -9,12 +10,12 @@ use skiff_advice::quote;
 
 use super::entry::Entry;
 
-/// The variables that choose the cluster, lab or lesson of a command.
+/// The environment variables that select the cluster, lab or lesson on which a command acts.
 const CLUSTER_VARIABLES: [&str; 4] =
     ["KUBECONFIG", "SKIFF_DATA_DIR", "SKIFF_LAB_DIR", "SKIFF_LEARN_DIR"];
 
-/// Sudo with those of the `variables` that it would drop and without which `skiff` would act on
-/// another cluster. It ends with a space.
+/// Returns a `sudo` prefix that passes on those `variables` that select a cluster. Plain `sudo`
+/// would drop them, and `skiff` would then act on another cluster. The prefix ends with a space.
 pub(super) fn sudo_with_cluster_variables(
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> String {
@@ -23,8 +24,9 @@ pub(super) fn sudo_with_cluster_variables(
     format!("sudo{} ", Vec::from_iter(kept).concat())
 }
 
-/// The message, if the other program knows more of the words than `program` does. `sudo` goes
-/// before a command of `skiff`.
+/// Returns a message that suggests the other binary, if the other binary recognizes more of the
+/// `words` as commands than `program` does. `sudo` is the prefix for a suggested command of
+/// `skiff`.
 pub(super) fn suggest_other_program(
     program: &str,
     words: &[OsString],
@@ -45,7 +47,8 @@ pub(super) fn suggest_other_program(
     Some(format!("`{}` is {role}; run:\n\n  {sudo}{other} {line}", names.join(" ")))
 }
 
-/// The names of the commands of `program` with which the words begin, apart from flags.
+/// Returns the leading `words` that are commands or subcommands of `program`. Flags and their
+/// values are skipped.
 fn leading_command_names<'a>(program: &str, words: &'a [String]) -> Vec<&'a str> {
     let mut names = Vec::new();
     let mut is_flag_value = false;

@@ -1,4 +1,5 @@
-//! Reads the entries of `skiff.txt` and `skiffctl.txt`.
+//! Reads the files `skiff.txt` and `skiffctl.txt`, which extend the help of each command. Their
+//! format is:
 //!
 //! ```text
 //! [skiff lab]                    the lines below belong to this command, or to a list of them
@@ -16,10 +17,10 @@ use clap::Command;
 pub(super) const HELP_FILES_TEXT: &str =
     concat!(include_str!("skiff.txt"), include_str!("skiffctl.txt"));
 
-/// A heading, and the names that stand under it.
+/// A heading in a help page, and the names of the subcommands or flags that are listed under it.
 pub(crate) type HeadingWithNames = (&'static str, Vec<&'static str>);
 
-/// The parts of a command's help that clap does not know.
+/// The parts of a command's help that come from the help files and not from clap.
 #[derive(Debug, Default)]
 pub(crate) struct Entry {
     pub(crate) groups: Vec<HeadingWithNames>,
@@ -30,7 +31,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// The entry of a command such as `skiff lab up`. Every visible command has one.
+    /// Returns the entry for a command such as `skiff lab up`. Every visible command has an entry.
     pub(crate) fn for_command(path: &str) -> Option<Self> {
         let mut entry: Option<Self> = None;
         let mut applies = false;
@@ -57,13 +58,13 @@ impl Entry {
         }
     }
 
-    /// Puts the command's flags under their headings, in the order of the entry.
+    /// Assigns the command's flags to their headings, in the order in which this entry lists them.
     pub(super) fn apply_headings(&self, mut command: Command) -> Command {
         for (heading, flags) in &self.headings {
             for long in flags {
                 let flag = command.get_arguments().find(|flag| flag.get_long() == Some(*long));
                 if let Some(id) = flag.map(|flag| flag.get_id().clone()) {
-                    // This also moves the flag to the end of the list.
+                    // `mut_arg` also moves the flag to the end of the command's list of flags.
                     command = command.mut_arg(id, |flag| flag.help_heading(*heading));
                 }
             }
@@ -72,7 +73,8 @@ impl Entry {
     }
 }
 
-/// The commands in a line that opens a section.
+/// Returns the commands in a section header such as `[skiff up, skiff server]`, or `None` if the
+/// line is not a section header.
 pub(super) fn commands_in_section_header(line: &str) -> Option<impl Iterator<Item = &str>> {
     Some(line.strip_prefix('[')?.strip_suffix(']')?.split(", "))
 }

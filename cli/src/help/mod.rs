@@ -1,9 +1,9 @@
-//! Help of `skiff` and `skiffctl`.
+//! Prints the help pages of `skiff` and `skiffctl`.
 //!
-//! The doc comments of the argument structs describe commands and flags. `skiff.txt` and
-//! `skiffctl.txt` add what clap has no place for: groups of commands, the flags that `-h` shows,
-//! and examples. `entry` reads these files and `page` lays out a page. Neither runs unless
-//! clap has refused a command line or was asked for help.
+//! The doc comments of the argument structs describe the commands and flags. The files `skiff.txt`
+//! and `skiffctl.txt` add what clap cannot express: groups of commands, the flags that `-h` shows,
+//! and examples. The module `entry` reads these files, and the module `page` lays out a page. Both
+//! run only if clap has rejected a command line or the user has asked for help.
 
 mod elsewhere;
 mod entry;
@@ -19,7 +19,8 @@ use clap::{ArgMatches, Command, Error};
 use entry::Entry;
 use page::PageLength;
 
-/// Parses a command line. As with clap, help is an error, whose `exit` prints it.
+/// Parses a command line. As in clap, a request for help is returned as an error, and the error's
+/// method `exit` prints the help.
 pub(crate) fn parse_command_line(
     program: fn() -> Command,
     words: &[OsString],
@@ -67,10 +68,12 @@ fn annotate_recursively(command: Command, path: &str) -> Command {
     })
 }
 
-/// The command that a request for help names, with its global flags and its full name.
+/// Returns the command for which the user requests help. The returned command includes its global
+/// flags and its full name.
 fn find_requested_command(program: Command, words: &[OsString]) -> Command {
     let mut program = program.disable_help_subcommand(true);
-    // `skiff help lab up` and `skiff lab up -h` both parse as far as `skiff lab up`.
+    // With errors ignored, `skiff help lab up` and `skiff lab up -h` are both parsed as
+    // `skiff lab up`.
     let lenient = program.clone().disable_help_flag(true).ignore_errors(true);
     let words = Vec::from_iter(words.iter().filter(|word| *word != "help").cloned());
     let matches = lenient.try_get_matches_from(words.as_slice()).unwrap_or_default();
@@ -86,14 +89,16 @@ fn find_requested_command(program: Command, words: &[OsString]) -> Command {
     command.clone()
 }
 
-/// Hands a page to clap, which chooses the colours, the stream and the exit code: standard
-/// output and 0 with the `flag` that asks for help, else standard error and 2.
+/// Wraps a help page in a clap error, so that clap chooses the colours, the stream and the exit
+/// code. If `flag` requests help, clap prints to standard output and exits with 0. If `flag` is
+/// `None`, clap prints to standard error and exits with 2.
 fn page_as_clap_error(page: String, flag: Option<&str>) -> Result<ArgMatches, Error> {
     let command = Command::new("help").no_binary_name(true).arg_required_else_help(true);
     command.override_help(page).try_get_matches_from(flag)
 }
 
-/// Root needs no `sudo`, and Skiff's container has none.
+/// Whether this process runs as root. The help then omits `sudo`, because root does not need it and
+/// Skiff's container does not have it.
 fn is_root() -> bool {
     nix::unistd::Uid::effective().is_root()
 }

@@ -1,26 +1,28 @@
-//! Lays out the help page of one command. Clap lays out the flags, but it can neither group
-//! subcommands nor keep a long example on one line.
+//! Lays out the help page of one command. Clap lays out the flags. This module lays out the rest,
+//! because clap can neither group subcommands nor keep a long example on one line.
 
 use clap::builder::styling::Style;
 use clap::{Arg, Command};
 
 use super::entry::Entry;
 
-/// Columns of a page. Only the flags of `--help` may use a wider terminal.
+/// The width of a help page in columns. Only the list of flags in `--help` may be wider, if the
+/// terminal allows it.
 pub(super) const WIDTH: usize = 80;
 
-// These are clap's styles. It removes them unless it prints to a terminal.
+// These styles are the same as clap's. Clap removes them if it does not print to a terminal.
 const HEADING: Style = Style::new().bold().underline();
 const LITERAL: Style = Style::new().bold();
 
-/// The page of `-h`, which fits a screen, or that of `--help`, which has everything.
+/// Selects the short page of `-h`, which fits a screen, or the complete page of `--help`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum PageLength {
     Short,
     Long,
 }
 
-/// The page of a command whose program is built.
+/// Renders the help page of a command. `Command::build` must have been called on the top-level
+/// command before.
 pub(super) fn render(mut command: Command, length: PageLength) -> String {
     let path = command.get_bin_name().unwrap_or(command.get_name()).to_owned();
     let entry = Entry::for_command(&path).unwrap_or_default();
@@ -53,7 +55,7 @@ fn render_usage_section(command: &mut Command) -> String {
     format!("{HEADING}Usage:{HEADING:#} {}", Vec::from_iter(forms).join("\n       "))
 }
 
-/// The visible subcommands by heading. Those that are in no group come last.
+/// Groups the visible subcommands by heading. Subcommands that belong to no group come last.
 fn grouped_subcommands<'a>(
     command: &'a Command,
     entry: &Entry,
@@ -112,13 +114,14 @@ fn render_flags(command: Command, entry: &Entry, length: PageLength) -> String {
             command.term_width(WIDTH).mut_args(|flag| prepare_flag_for_short_page(flag, entry))
         }
         PageLength::Long => {
-            // A command's own flags precede the global ones in its list.
+            // Keep the order of clap's list, in which a command's own flags come before the global
+            // flags.
             let mut position = 0;
             let command = entry.apply_headings(command).max_term_width(100).mut_args(|flag| {
                 position += 1;
                 flag.hide_short_help(false).display_order(position)
             });
-            // This moves `--help` behind all other flags.
+            // `mut_arg` also moves `--help` to the end of the list of flags.
             command.mut_arg("help", |flag| {
                 flag.help_heading("Help").help("Print this page; -h prints a summary")
             })
@@ -129,7 +132,8 @@ fn render_flags(command: Command, entry: &Entry, length: PageLength) -> String {
     command.render_help().ansi().to_string()
 }
 
-/// Hides a flag that `-h` does not show, and the variable of one that it does.
+/// Prepares a flag for the page of `-h`. Hides the flag if `-h` does not show it, and always hides
+/// the flag's environment variable.
 fn prepare_flag_for_short_page(flag: Arg, entry: &Entry) -> Arg {
     let flag = flag.hide_env(true);
     let Some(long) = flag.get_long() else { return flag };
@@ -156,7 +160,8 @@ fn join_paragraphs(parts: Vec<String>) -> String {
     Vec::from_iter(parts).join("\n\n")
 }
 
-/// Wraps a text that begins in the column `indent`, and indents its further lines as far.
+/// Wraps a text at the page width. The text starts in the column `indent`, and each further line is
+/// indented to that column.
 fn wrap_text(indent: usize, text: &str) -> String {
     let mut filled = String::new();
     let mut column = indent;

@@ -1,11 +1,11 @@
-//! Checks the help of every command of both programs.
+//! Checks the help of every command of `skiff` and `skiffctl`.
 
 use clap::CommandFactory;
 
 use super::*;
 use crate::{skiff, skiffctl};
 
-/// Commands whose `-h` fits a terminal of 24 lines, with the next prompt.
+/// The commands whose `-h` page must fit a terminal of 24 lines, together with the next prompt.
 const MOST_USED_COMMANDS: [&str; 5] = ["skiff", "skiffctl", "skiff up", "skiff lab", "skiff learn"];
 
 fn built_programs() -> [Command; 2] {
@@ -16,7 +16,7 @@ fn built_programs() -> [Command; 2] {
     })
 }
 
-/// All visible commands with their full names.
+/// Returns all visible commands, each with its full name, such as `skiff lab up`.
 fn all_visible_commands() -> Vec<(String, Command)> {
     let mut commands = Vec::new();
     let mut unvisited = Vec::from(built_programs());
@@ -37,7 +37,8 @@ fn split_words(line: &str) -> Vec<OsString> {
     line.split(' ').map(OsString::from).collect()
 }
 
-/// The exit code and the text of a command line that does not run.
+/// Returns the exit code and the output for a command line that prints help or an error instead of
+/// running.
 fn exit_code_and_output(line: &str) -> (i32, String) {
     let words = split_words(line);
     let error = match words[0] == "skiff" {
@@ -47,7 +48,7 @@ fn exit_code_and_output(line: &str) -> (i32, String) {
     error.map_or_else(|error| (error.exit_code(), error.to_string()), |_| panic!("{line} runs"))
 }
 
-/// The first call of one of the programs in a line of a shell.
+/// Extracts the words of the first call of `skiff` or `skiffctl` from a shell command line.
 fn first_skiff_call_in(example: &str) -> Vec<OsString> {
     let mut words = vec![String::new()];
     let mut quote = None;
@@ -132,7 +133,7 @@ fn entries_name_only_what_exists() {
 #[test]
 fn every_command_has_examples_that_parse() {
     let [mut server, mut client] = built_programs();
-    // The page of `skiffctl` has no room for examples, and its verbs have their own.
+    // The help page of `skiffctl` has no room for examples. Each of its verbs has examples instead.
     for (path, _) in all_visible_commands().into_iter().filter(|(path, _)| path != "skiffctl") {
         let examples = Entry::for_command(&path).unwrap_or_default().examples;
         assert!((1..=4).contains(&examples.len()), "`{path}` needs one to four examples");

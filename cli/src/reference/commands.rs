@@ -1,6 +1,6 @@
 //! Generates the reference of commands and flags from clap's definitions.
 //!
-//! Commands that kubectl has too are only named.
+//! Commands that also exist in kubectl are only listed by name.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +9,8 @@ use clap::{Arg, Command, CommandFactory};
 
 use super::generated::{check_or_update_page, code_list, escape_markdown};
 
-/// Commands that appear even if the help hides them, because users set their variables.
+/// The commands that the cluster runs in its own pods. The reference describes them even if the
+/// help hides them, because users set their environment variables.
 const COMMANDS_RUN_IN_PODS: [&str; 2] = ["skiff gateway", "skiff mesh"];
 
 #[test]
@@ -57,7 +58,8 @@ fn is_skiff_only_verb(verb: &str) -> bool {
 #[derive(Default)]
 struct ReferencePage {
     text: String,
-    /// The first command that has each entry.
+    /// Maps the text of each flag's entry to the first command that has this entry. Later commands
+    /// only link to that command.
     described_by: BTreeMap<String, String>,
 }
 
@@ -102,7 +104,8 @@ impl ReferencePage {
     }
 }
 
-/// A global flag appears only at the command that declares it.
+/// Whether the reference lists an argument for a command. A global flag is listed only for the
+/// command that declares it.
 fn is_argument_listed(argument: &Arg, parent: Option<&Command>) -> bool {
     let is_same = |other: &Arg| other.is_global_set() && other.get_id() == argument.get_id();
     let is_inherited = parent.is_some_and(|parent| parent.get_arguments().any(is_same));

@@ -1,4 +1,5 @@
-//! Generates the reference of served kinds from the API's catalogue and the bundled CRDs.
+//! Generates the reference of the kinds that the API server serves, from the API's catalogue and
+//! the bundled CRDs.
 
 use serde_json::Value;
 use skiff_api::catalogue::{self, Resource};

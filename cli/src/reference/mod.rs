@@ -1,7 +1,7 @@
-//! Tests that generate pages of the manual's reference from the program's own data.
+//! Tests that generate pages of the manual's reference from the data in Skiff's code.
 //!
-//! `make reference` rewrites the pages. `tests/structure` generates the parts that only the
-//! source text has.
+//! `make reference` rewrites the pages. Some parts of the reference can be read only from the
+//! source text, and `tests/structure` generates those parts.
 
 mod commands;
 #[path = "../../../tests/structure/generated.rs"]

@@ -1,4 +1,5 @@
-//! Generates the reference of `/metrics/state`, whose names are computed, from sample objects.
+//! Generates the reference of the metrics at `/metrics/state`. Their names are computed at run
+//! time, so this test renders the metrics of sample objects.
 
 use serde_json::json;
 use skiff_observability::state_metrics::{KINDS, Page};
@@ -7,7 +8,7 @@ use super::generated::{check_or_update_page, code_list, escape_markdown, markdow
 
 #[test]
 fn reference_is_current() {
-    // The object has every field without which some kind would omit a metric.
+    // Some metrics are omitted if a field is missing, so the sample object has all such fields.
     let cpu = json!({"cpu": "1"});
     let reason = json!({"reason": "Error"});
     let conditions = ["Ready", "PodScheduled", "Complete", "Failed"]

@@ -1,7 +1,8 @@
-//! Credentials of Skiff's own commands, for the directory of a master or a lab.
+//! Finds the credentials with which Skiff's own commands reach the cluster of a master's or a lab's
+//! directory.
 //!
-//! They come from the master's keys. `admin.kubeconfig` belongs to the user, who may point it at
-//! other users and clusters.
+//! The credentials come from the master's keys and not from `admin.kubeconfig`. That file belongs
+//! to the user, who may point it at other users and clusters.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -19,13 +20,14 @@ use skiff_lab::{Lab, netns};
 
 use crate::advice;
 
-/// Creates the administrator's client.
+/// Creates an API client with the administrator's credentials for the cluster in `dir`.
 pub(super) fn admin_client(dir: &Path) -> anyhow::Result<Client> {
     let admin = read_admin_credentials(dir)?;
     client_for_user(&admin, &admin.server, "skiff")
 }
 
-/// The same for another master of the cluster.
+/// Creates an API client with the administrator's credentials, which connects to the master at
+/// `server`.
 pub(super) fn admin_client_at(dir: &Path, server: &str) -> anyhow::Result<Client> {
     client_for_user(&read_admin_credentials(dir)?, server, "skiff")
 }
@@ -38,7 +40,8 @@ pub(super) fn client_for_user(
     skiff_lifecycle::peers::client(server, &user.ca_pem, &user.identity, program)
 }
 
-/// Takes the server's refusal with this code for a success, so that a request can be repeated.
+/// Treats an API error with this HTTP status code as a success, so that a request can safely be
+/// repeated.
 pub(super) fn ignore_status_code(code: u16, result: kube::Result<()>) -> kube::Result<()> {
     match result {
         Err(kube::Error::Api(status)) if status.code == code => Ok(()),
@@ -46,8 +49,8 @@ pub(super) fn ignore_status_code(code: u16, result: kube::Result<()>) -> kube::R
     }
 }
 
-/// Hash of the cluster's CA. A token contains it, so that a joining node can
-/// authenticate the master.
+/// Returns the hash of the cluster's CA certificate. A join token contains this hash, so that a
+/// joining node can authenticate the master.
 pub(super) fn ca_pin(dir: &Path) -> anyhow::Result<String> {
     Ok(pki::pin(&ca_certificate(&read_admin_credentials(dir)?)?))
 }
@@ -56,7 +59,8 @@ pub(super) fn ca_pin(dir: &Path) -> anyhow::Result<String> {
 pub(super) fn read_admin_credentials(dir: &Path) -> anyhow::Result<Kubeconfig> {
     let keys = match find_keys_dir(dir) {
         Ok(keys) => keys,
-        // A directory with only a copy of the file, or a user who may read nothing else.
+        // The keys cannot be read. The directory may have only a copy of the kubeconfig, or the
+        // user may be allowed to read only that file. So try the kubeconfig.
         Err(error) => {
             return read_single_cluster_kubeconfig(&dir.join(kubeconfig::FILE)).or(Err(error));
         }
@@ -79,12 +83,13 @@ pub(super) fn read_kubeconfig_file(path: &Path) -> anyhow::Result<Kubeconfig> {
     read().with_context(|| format!("cannot use {}", path.display()))
 }
 
-/// Whether a master has served with this directory.
+/// Whether a master has ever served the API with this data directory.
 pub(super) fn is_master_dir(dir: &Path) -> bool {
     [pki::URL_FILE, kubeconfig::FILE].iter().any(|file| dir.join(file).exists())
 }
 
-/// The directory with the cluster's keys.
+/// Returns the directory with the cluster's keys. If there is none, the error tells the user what
+/// to do.
 pub(super) fn find_keys_dir(dir: &Path) -> anyhow::Result<PathBuf> {
     let of_lab = find_lab(dir)?.and_then(|lab| {
         let mut key_dirs = lab.plan.masters().map(|master| pki::dir(&lab.plan.data_dir(master)));
@@ -116,14 +121,15 @@ pub(super) fn find_keys_dir(dir: &Path) -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Reads the CA in a directory of keys, without renewing it.
+/// Reads the CA from a directory of keys, without renewing the CA's certificate.
 pub(super) fn read_ca(keys: &Path) -> anyhow::Result<CertificateAuthority> {
     let read = |name: &str| fs::read_to_string(keys.join(name));
     let open = || anyhow::Ok(CertificateAuthority::from_pem(&read("ca.crt")?, &read("ca.key")?)?);
     open().with_context(|| format!("cannot use the CA in {}", keys.display()))
 }
 
-/// The lab in `dir`. The directory of one of its masters stands for it, except on that machine.
+/// Returns the lab in `dir`, if there is one. `dir` may also be the data directory of one of the
+/// lab's masters, unless this process runs in that master's network namespace.
 pub(super) fn find_lab(dir: &Path) -> anyhow::Result<Option<Lab>> {
     let open = |dir: &Path| Lab::open(dir, Path::new("skiff"));
     if dir.join("lab.json").exists() {
@@ -142,7 +148,7 @@ fn master_url(dir: &Path, ca_pem: &str) -> anyhow::Result<String> {
     if let Some(url) = pki::files::read(&dir.join(pki::URL_FILE))? {
         return Ok(url.trim().to_owned());
     }
-    // A master of an older release has its URL only in the user's file.
+    // A master of an older release has written its URL only to `admin.kubeconfig`.
     let file = kubeconfig::read(&dir.join(kubeconfig::FILE)).unwrap_or_default();
     let others = CLUSTERS.entries(&file).iter().map(|entry| &entry["cluster"]);
     let mut clusters = CLUSTERS.get(&file, CLUSTER).into_iter().chain(others);

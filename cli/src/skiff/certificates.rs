@@ -1,4 +1,4 @@
-//! Certificates in a data directory, and the time that they have left.
+//! Reads the certificates in a data directory, and tells when they expire.
 
 use std::path::Path;
 
@@ -8,13 +8,13 @@ use serde_json::Value;
 use skiff_api::table::human_duration;
 use skiff_apiserver::pki;
 
-/// Certificates of a master, by file below `pki/`.
+/// The names of a master's certificates. Each is stored as `pki/NAME.crt`.
 const MASTER_CERTIFICATES: [&str; 5] = ["ca", "apiserver", "apiserver-agent", "peer", "admin"];
 
-/// Certificates of a node, by directory below `agent/`.
+/// The names of a node's certificates, each with the directory below `agent/` that contains it.
 const NODE_CERTIFICATES: [(&str, &str); 2] = [("node", "pki"), ("node-serving", "serving")];
 
-/// A certificate of this machine.
+/// The name and the validity period of one of this machine's certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Certificate {
@@ -24,14 +24,14 @@ pub(super) struct Certificate {
 }
 
 impl Certificate {
-    /// Whether it has not expired.
+    /// Whether the certificate has not expired at the time `now`.
     pub(super) fn is_valid(&self, now: Timestamp) -> bool {
         now < self.expires
     }
 }
 
-/// Reads the certificates in a data directory. Missing and unreadable ones are
-/// left out: a machine may be a master, a node, or both.
+/// Reads the certificates in a data directory. Missing and unreadable certificates are left out,
+/// because a machine may be a master, a node, or both.
 pub(super) fn read_certificates(data_dir: &Path) -> Vec<Certificate> {
     let masters = MASTER_CERTIFICATES.into_iter().map(|name| {
         let file = pki::dir(data_dir).join(format!("{name}.crt"));
@@ -56,7 +56,7 @@ pub(super) fn read_certificates(data_dir: &Path) -> Vec<Certificate> {
     certificates.collect()
 }
 
-/// Time between two moments, such as `364d`.
+/// Formats the time between two timestamps, such as `364d`.
 pub(super) fn format_time_between(from: Timestamp, to: Timestamp) -> String {
     human_duration(to.duration_since(from).as_secs().max(0))
 }

@@ -1,6 +1,7 @@
-//! Finds the cluster of a command without `--data-dir`.
+//! Chooses the cluster on which a command acts if the user gives no `--data-dir`.
 //!
-//! It is this machine's master, else the cluster that the shell points to, else the default lab.
+//! The first choice is this machine's master. The second is the cluster that the shell's
+//! environment variables select, and the third is the default lab.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -13,16 +14,17 @@ use super::access;
 use super::args::{Command, DATA_DIR, LAB_DIR};
 use super::commands::{install, restore};
 
-/// Replaces the default of `--data-dir` in the commands that act on a cluster.
+/// Replaces the default value of `--data-dir` with the directory of the cluster on which the
+/// command should act.
 pub(super) fn resolve_default_data_dir(command: &mut Command, skiff: &ArgMatches) {
     let (dir, choose): (_, fn() -> PathBuf) = match command {
         Command::Token(args) => (&mut args.master.data_dir, find_cluster_dir),
         Command::Member(args) => (&mut args.master.data_dir, find_cluster_dir),
         Command::Status(args) => (&mut args.master.data_dir, find_cluster_dir),
         Command::Backup(args) => (&mut args.master.data_dir, find_cluster_dir),
-        // It examines this machine, of which a lab says nothing.
+        // `skiff check` examines this machine, so the directory of a lab is of no use to it.
         Command::Check(args) => (&mut args.master.data_dir, machine_data_dir),
-        // These destroy, so they never search.
+        // These commands can destroy data, so they never search for another cluster.
         Command::Down(args) => (&mut args.data_dir, || announce_if_ambiguous(DATA_DIR.into())),
         Command::Restore(args)
             if !skiff.subcommand().is_some_and(|(_, flags)| restore::uses_service(flags)) =>
@@ -36,12 +38,13 @@ pub(super) fn resolve_default_data_dir(command: &mut Command, skiff: &ArgMatches
     }
 }
 
-/// Whether neither the flag `--data-dir` nor its variable is given.
+/// Whether the user has set neither the flag `--data-dir` nor its environment variable.
 pub(super) fn is_data_dir_default(flags: &ArgMatches) -> bool {
     flags.value_source("data_dir") == Some(ValueSource::DefaultValue)
 }
 
-/// Chooses the directory of a master or a lab, and names it unless it is the evident one.
+/// Chooses the directory of a master or a lab. Prints the choice, unless this machine's master is
+/// the only candidate.
 pub(super) fn find_cluster_dir() -> PathBuf {
     let Some(first) = candidate_dirs().next() else { return node_data_dir() };
     if master_data_dir().is_none() && other_candidate_dir(&first).is_none() {
@@ -50,20 +53,22 @@ pub(super) fn find_cluster_dir() -> PathBuf {
     announce_if_ambiguous(first)
 }
 
-/// The directory of this machine's master, or else of its node.
+/// Returns the data directory of this machine's master, or of its node if it has no master.
 pub(super) fn machine_data_dir() -> PathBuf {
     announce_if_ambiguous(master_data_dir().unwrap_or_else(node_data_dir))
 }
 
-/// Like [`find`], but the shell's cluster comes first.
+/// Like [`find_cluster_dir`], but prefers the cluster that the shell's environment variables
+/// select.
 pub(super) fn find_cluster_dir_preferring_env() -> PathBuf {
     dir_from_environment().map_or_else(find_cluster_dir, announce_if_ambiguous)
 }
 
-/// Names the chosen directory if the user may have meant another.
+/// Returns `chosen`. Also prints that directory if the user may have meant another cluster.
 fn announce_if_ambiguous(chosen: PathBuf) -> PathBuf {
     if let Some(other) = other_candidate_dir(&chosen) {
-        // A comment, because scripts capture both streams of `skiff kubeconfig`.
+        // The line starts with `#`, so that it is a YAML comment if a script captures both output
+        // streams of `skiff kubeconfig`.
         eprintln!(
             "# Using the cluster in {}; --data-dir names another, such as {}.",
             chosen.display(),
@@ -82,7 +87,8 @@ fn candidate_dirs() -> impl Iterator<Item = PathBuf> {
     [master_data_dir(), dir_from_environment(), lab].into_iter().flatten()
 }
 
-/// The directory of the `admin.kubeconfig` in `KUBECONFIG`, or `SKIFF_LAB_DIR`.
+/// Returns the directory that the shell's environment selects. This is the directory of the
+/// `admin.kubeconfig` in `KUBECONFIG`, or else the value of `SKIFF_LAB_DIR`.
 pub(super) fn dir_from_environment() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
     let first = variable("KUBECONFIG").and_then(|files| env::split_paths(&files).next());
@@ -91,7 +97,8 @@ pub(super) fn dir_from_environment() -> Option<PathBuf> {
     named.or_else(|| variable("SKIFF_LAB_DIR").map(PathBuf::from))
 }
 
-/// An installed master counts even without its data, so that no other cluster stands in for it.
+/// Returns the data directory of this machine's master, if there is one. An installed master counts
+/// even if its data is missing, so that a command never acts on another cluster instead.
 fn master_data_dir() -> Option<PathBuf> {
     let default = Path::new(DATA_DIR);
     let is_master =
@@ -99,7 +106,7 @@ fn master_data_dir() -> Option<PathBuf> {
     install::master_dir().or_else(|| is_master.then(|| default.to_owned()))
 }
 
-/// The directory of the installed node, or the default.
+/// Returns the data directory of the installed node, or the default data directory.
 pub(super) fn node_data_dir() -> PathBuf {
     install::node_dir().unwrap_or_else(|| DATA_DIR.into())
 }

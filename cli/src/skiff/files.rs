@@ -5,7 +5,8 @@ use std::path::Path;
 
 use anyhow::Context;
 
-/// The outcome of reading `path`; `None` if the file does not exist.
+/// Converts the result of reading `path` to `None` if the file does not exist. Adds the path to any
+/// other error.
 pub(super) fn none_if_not_found<T>(path: &Path, read: io::Result<T>) -> anyhow::Result<Option<T>> {
     match read {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -1,4 +1,4 @@
-//! Next steps for the user of a daemon on a terminal, after its start and its stop.
+//! Tells a user who runs a daemon in a terminal what to do after the daemon has started or stopped.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -10,19 +10,20 @@ use super::args::CommonArgs;
 use super::log::terminal;
 use crate::{advice, published};
 
-/// Prints the first commands after the ready line of `skiff up`, unless the log would bury them.
+/// Prints the first commands to try after `skiff up` is ready. Prints nothing if the full log is
+/// shown, because the log would bury the text.
 pub(super) fn print_first_steps(data_dir: &Path) {
     if terminal::is_installed() {
         eprintln!("{}", first_steps_text(data_dir, sudo_user(), published::container_name()));
     }
 }
 
-/// Tells that the pods of a stopped node keep running.
+/// Tells the user that the pods keep running after the node has stopped.
 pub(super) fn print_stop_notice(common: &CommonArgs) {
     if std::io::stderr().is_terminal() && common.log_format != "json" {
         let limit =
             if published::container_name().is_some() { " while the container runs" } else { "" };
-        // The line begins after the terminal's ^C.
+        // Start a new line, because the terminal has just printed ^C.
         eprintln!("\nskiff: stopped; pods keep running{limit}, and `skiff down` removes them");
     }
 }

@@ -1,4 +1,5 @@
-//! Wires a master's store, API server and tasks to the flags and the supervisor of its daemon.
+//! Starts and stops a master. This module opens the store and starts the API server as the flags
+//! specify, and hands the master's tasks to the daemon's supervisor.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -28,13 +29,14 @@ use super::commands::agent::server_addresses;
 use super::preflight::{overlaps, reachability};
 use super::supervise::Supervisor;
 
-/// Bytes of a small store's quota for each ended pod that it keeps.
+/// A master keeps at most one terminated pod for this many bytes of the store's quota, so that
+/// terminated pods do not fill a small store.
 const QUOTA_PER_TERMINATED_POD: u64 = 64 << 10;
 
 /// A running control plane.
 pub(crate) struct ControlPlane {
     pub(crate) api: Arc<ApiServer>,
-    /// Settings that it publishes to the nodes.
+    /// The cluster's settings, which this master publishes to the nodes.
     pub(crate) info: ClusterSettings,
     store: Store,
     data_dir: PathBuf,
@@ -43,17 +45,18 @@ pub(crate) struct ControlPlane {
     options: MasterOptions,
 }
 
-/// Identity of this master among the others.
+/// The name and the address by which the other masters know this master.
 pub(crate) struct MasterIdentity {
     pub(crate) name: String,
     pub(crate) address: IpAddr,
-    /// Whether it also runs the node of its name.
+    /// Whether this process also runs a node, which has the same name as the master.
     pub(crate) runs_node: bool,
 }
 
 impl ControlPlane {
-    /// Opens the store and serves the API. Requests may fail until there is a quorum; see
-    /// [`ControlPlane::ready`]. `None` if a signal arrives first.
+    /// Opens the store and serves the API. Requests may fail until the store has a quorum, for
+    /// which [`ControlPlane::bootstrap_and_lead`] waits. Returns `None` if a stop signal arrives
+    /// first.
     pub(crate) async fn start(
         data_dir: &Path,
         identity: MasterIdentity,
@@ -63,7 +66,8 @@ impl ControlPlane {
     ) -> anyhow::Result<Option<Self>> {
         let settings = start_settings_from_flags(data_dir, &identity, args, &options).await?;
         let MasterIdentity { name, address, runs_node } = identity;
-        // With a wrong address a master may never get a quorum, so the watch begins first.
+        // Watch for a change of address before the store is opened, because a master with a wrong
+        // address may never reach a quorum.
         if args.common.node_ip.is_none() {
             supervisor.watch_address(address, address::own_moved(address));
         }
@@ -72,7 +76,8 @@ impl ControlPlane {
         };
         let Opened { api: mut config, pki, store, info, .. } = opened;
         if runs_node && disk::has_joined(data_dir) {
-            // Before the API serves: a leader of an earlier release gives the vote at once.
+            // Check for overlaps before the API is served, because a leader of an earlier release
+            // would make this master a voter immediately.
             overlaps::check_new_node_ranges(data_dir, Ranges::of(&info), &settings.used)
                 .map_err(|error| with_non_voter_context(&store, error))?;
         } else {
@@ -102,7 +107,8 @@ impl ControlPlane {
             api.set_own_node(&name);
         }
         if runs_node && args.common.node_ip.is_none() {
-            // With other machines it keeps its address through an outage.
+            // If the cluster has other machines, this master keeps its address during a network
+            // outage.
             let api = api.clone();
             let moved = address::moved_alone(address, move || api.is_only_machine());
             supervisor.watch_address(address, moved);
@@ -112,9 +118,9 @@ impl ControlPlane {
         Ok(Some(Self { api, info, store, data_dir, address, name, options }))
     }
 
-    /// Waits until the cluster's initial objects exist, which needs a quorum.
-    /// Then runs the leader's tasks whenever this master leads. `None` if a
-    /// signal arrives first.
+    /// Waits until the cluster's initial objects exist, which needs a quorum. From then on, the
+    /// leader's tasks run whenever this master is the leader. Returns `None` if a stop signal
+    /// arrives first.
     pub(crate) async fn bootstrap_and_lead(
         &self,
         common: &CommonArgs,
@@ -171,7 +177,8 @@ impl ControlPlane {
         Ok(Some(()))
     }
 
-    /// Issues the serving certificates of this master's own node.
+    /// Returns a function that issues the serving certificates for the node that runs in this
+    /// master's process.
     pub(crate) fn node_issuer(&self) -> skiff_agent::server::Issuer {
         let pki = self.api.pki().clone();
         let name = self.name.clone();
@@ -188,7 +195,8 @@ impl ControlPlane {
         has_vote(&self.store)
     }
 
-    /// Names the membership in the failure of a master that has joined and has no vote yet.
+    /// If this master has joined the cluster but is not a voter yet, adds that fact to an error. A
+    /// `Refused` error is returned unchanged.
     pub(crate) fn add_membership_context(&self, error: anyhow::Error) -> anyhow::Error {
         match error.is::<Refused>() {
             true => error,
@@ -196,25 +204,27 @@ impl ControlPlane {
         }
     }
 
-    /// Stops the daemon's tasks and the API server, and closes the store; all acknowledged
-    /// writes are on disk. If this master leads, it transfers the leadership first.
+    /// Stops the daemon's tasks and the API server, and closes the store. All acknowledged writes
+    /// are then on disk. If this master is the leader, it first transfers the leadership to another
+    /// master.
     pub(crate) async fn stop(self, supervisor: Supervisor) -> anyhow::Result<()> {
         let stopped = supervisor.stop().await;
-        // A failed store cannot transfer its leadership.
+        // The result is ignored, because a store that has failed cannot transfer its leadership.
         let _ = self.store.hand_over().await;
         match Arc::try_unwrap(self.api) {
             Ok(api) => api.shutdown().await,
             Err(_) => warn!("a task still holds the API server"),
         }
         if !self.store.is_etcd() {
-            // The record of the start guards, too, if this fails.
+            // A failure is ignored, because the record that was written at the start also protects
+            // against starting with an outdated store.
             let _ = start::record(&self.data_dir, &self.store);
         }
         stopped.and(self.store.close().await.context("the store did not close cleanly"))
     }
 }
 
-/// Translates the flags.
+/// Converts the master's flags into the settings with which the store and the API server start.
 async fn start_settings_from_flags(
     data_dir: &Path,
     identity: &MasterIdentity,
@@ -249,7 +259,8 @@ async fn start_settings_from_flags(
     Ok(settings)
 }
 
-/// Opens the store. After a failed join, also examines the network.
+/// Opens the store. If joining the cluster fails, checks whether the other masters can be reached,
+/// and adds any problems to the error.
 async fn open_store(settings: &Settings) -> anyhow::Result<Opened> {
     match (start::open(settings).await, &settings.join) {
         (Err(error), Some(urls)) if error.is::<NotJoined>() => {
@@ -276,7 +287,7 @@ fn with_non_voter_context(store: &Store, error: anyhow::Error) -> anyhow::Error 
     error.context(format!("master {id} has failed after its join, before it got a vote"))
 }
 
-/// Keeps the machine's addresses in the server's certificate.
+/// Updates the API server's certificate whenever this machine's IP addresses change.
 async fn keep_certificate_addresses_current(
     pki: Arc<Pki>,
     mut known: Vec<IpAddr>,

@@ -1,9 +1,9 @@
-//! `skiff`: runs masters, nodes, both in one process, and labs with many
-//! machines.
+//! The binary `skiff`. It runs a master, a node, or both in one process. It also runs labs with
+//! many machines.
 //!
-//! In reading order: [`args`] defines the command line, and `commands` has a module for each
-//! command. `up`, `server` and `agent` check the machine (`preflight`), start a `master` or a
-//! `node`, and `supervise` their tasks.
+//! Start reading at [`args`], which defines the command line. `commands` has a module for each
+//! command. The commands `up`, `server` and `agent` check the machine (`preflight`), start a
+//! `master` or a `node`, and `supervise` their tasks.
 
 pub mod args;
 
@@ -50,13 +50,16 @@ use supervise::AfterStop;
 
 /// Exit code of a command that failed.
 const EXIT_FAILED: u8 = 1;
-/// Exit code of an invalid command line, the same as clap's.
+/// The exit code for an invalid command line. Clap uses the same code.
 const EXIT_USAGE: u8 = 2;
-/// Exit code with which a service tells systemd that another start would fail as well.
+/// The exit code that tells systemd not to restart the service, because the next start would fail
+/// as well.
 const EXIT_NEEDS_REPAIR: u8 = 78;
 
 /// Parses the command line, runs the command, and reports an error on one line.
-/// Called as `skiffctl`, it is that program: packages have only one.
+///
+/// If the binary is called under the name `skiffctl`, it runs as `skiffctl`. Packages therefore
+/// contain only one binary.
 pub fn main() -> ExitCode {
     skiff_panics::install();
     let name = std::env::args_os().next().map(std::path::PathBuf::from);
@@ -73,7 +76,7 @@ pub fn main() -> ExitCode {
     let matches = crate::help::parse_command_line(Cli::command, &arguments)
         .unwrap_or_else(|error| error.exit());
     scopes::declare_advice_scopes(&matches);
-    // Before the command, which may become another user.
+    // Check for root before the command runs, because the command may switch to another user.
     let is_root = skiff_advice::is_root();
     match dispatch_subcommand(&matches) {
         Ok(code) => code,
@@ -84,7 +87,8 @@ pub fn main() -> ExitCode {
             report_failure(&error, EXIT_NEEDS_REPAIR)
         }
         Err(error) if !is_root && is_permission_denied(&error) => {
-            // The variable may have chosen the cluster.
+            // The suggested command keeps `KUBECONFIG`, because that variable may have selected the
+            // cluster.
             let again = skiff_advice::repeat_with_sudo(&["KUBECONFIG"]);
             report_failure(
                 &anyhow::anyhow!("{error:#}; to do it as root, run `{again}`"),
@@ -95,7 +99,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Whether the system has refused access to a file or a port.
+/// Whether the error was caused by missing permission for a file or a port.
 fn is_permission_denied(error: &anyhow::Error) -> bool {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
     causes.any(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
@@ -110,7 +114,8 @@ fn report_failure(error: &anyhow::Error, code: u8) -> ExitCode {
 }
 
 fn dispatch_subcommand(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
-    // These commands are no variants of `Command`, which other crates match exhaustively.
+    // These commands are not variants of `Command`, because other crates match that enum
+    // exhaustively.
     match matches.subcommand() {
         Some(("key", matches)) => {
             let mut args = key::KeyArgs::from_arg_matches(matches)?;
@@ -157,7 +162,7 @@ fn parse_args<Args: FromArgMatches>(matches: &ArgMatches) -> Result<Args, clap::
     Args::from_arg_matches(matches)
 }
 
-/// Runs a variant of [`Command`].
+/// Runs a command that is a variant of [`Command`].
 fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let mut cli = Cli::from_arg_matches(matches)?;
     cluster_dir::resolve_default_data_dir(&mut cli.command, matches);
@@ -197,7 +202,7 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             let given = matches.subcommand().map_or(matches, |(_, given)| given);
             run_with_text_log(repair::LOG_FILTER, restore::run(&args, given))
         }
-        // `run` has taken it.
+        // `dispatch_subcommand` has already handled `skiff lab`.
         Command::Lab(_) => Ok(()),
         Command::Check(args) => return run_with_text_log("error", check::run(args)),
         Command::Install(args) => run_with_text_log("warn", install::install(args)),
@@ -210,7 +215,8 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Restarts in place, which keeps the process id by which service managers know the daemon.
+/// Restarts the daemon with `exec`. This keeps the process id, by which service managers identify
+/// the daemon.
 fn restart_process(variable: Option<(&str, String)>) -> anyhow::Result<()> {
     let mut arguments = std::env::args_os();
     let mut again = std::process::Command::new("/proc/self/exe");
@@ -221,15 +227,16 @@ fn restart_process(variable: Option<(&str, String)>) -> anyhow::Result<()> {
     Err(again.args(arguments).envs(variable).exec()).context("cannot start again")
 }
 
-/// Whether a person watches who has not asked for a log by a flag, a variable or the config file.
+/// Whether the log should be hidden. This is the case if standard error is a terminal, and no flag,
+/// variable or config file sets the log's filter or format.
 fn should_hide_log(skiff: &ArgMatches) -> bool {
     let Some((_, flags)) = skiff.subcommand() else { return false };
     let is_default = |id: &str| flags.value_source(id) == Some(ValueSource::DefaultValue);
     io::stderr().is_terminal() && is_default("log") && is_default("log_format")
 }
 
-/// Runs a daemon with the log that its flags ask for, and exits or restarts after its stop.
-/// A quiet one shows only problems.
+/// Sets up the log and runs a daemon. After the daemon has stopped, returns or restarts the
+/// process. If `is_quiet` is true, the log shows only warnings and errors.
 fn run_daemon(
     common: &args::CommonArgs,
     is_quiet: bool,
@@ -256,7 +263,7 @@ fn run_daemon(
     }
 }
 
-/// Runs a short command with a log for people.
+/// Runs a command that is not a daemon, with a human-readable log. `log` is the log's filter.
 fn run_with_text_log<T>(
     log: &str,
     command: impl Future<Output = anyhow::Result<T>>,
@@ -265,31 +272,32 @@ fn run_with_text_log<T>(
     block_on(command).map_err(token::explain_connection_error)
 }
 
-/// Runs a command on a runtime with two threads: Skiff's target machines have
-/// few cores, and every thread takes memory.
+/// Runs a command on a Tokio runtime with only two worker threads, because Skiff's target machines
+/// have few cores and every thread uses memory.
 fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     block_on_boxed(Box::pin(command))
 }
 
-/// The part of [`block_on`] that is not compiled for each command.
+/// The part of [`block_on`] that does not depend on the future's type, so that it is not compiled
+/// again for each command.
 fn block_on_boxed<T>(command: LocalBoxFuture<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
     skiff_malloc::limit_arenas();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let result = runtime.block_on(command);
-    // Remaining blocking tasks must not delay the exit.
+    // Do not wait for blocking tasks that are still running, because they would delay the exit.
     runtime.shutdown_background();
     result
 }
 
-/// Form of the log.
+/// The format in which the log is written to standard error.
 enum LogFormat {
     Lines,
     Json,
     Problems,
 }
 
-/// Writes the log to stderr; stdout is for results.
+/// Sends the log to standard error, because standard output is reserved for a command's results.
 fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     let targets = log::filter::parse_log_filter(filter).map_err(|error| {
         anyhow::anyhow!("--log {filter}: {error}; try `info` or `info,skiff_agent=debug`")
@@ -302,7 +310,8 @@ fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
         LogFormat::Problems => log::terminal::ProblemsLayer::install().boxed(),
     };
     tracing_subscriber::registry().with(targets).with(format).init();
-    // Selects rustls' cryptography library; a second call has no effect.
+    // Select the cryptography library of rustls. The call fails harmlessly if a library is already
+    // selected.
     let _ = rustls::crypto::ring::default_provider().install_default();
     Ok(())
 }

@@ -11,10 +11,11 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The same as `LimitNOFILE` of the installed service.
+/// The desired soft limit. It equals `LimitNOFILE` in the systemd unit of the installed service.
 const DESIRED_SOFT_LIMIT: u64 = 1 << 20;
 
-/// Raises the limit. Call this before any component starts, because some of them read the limit.
+/// Raises the soft limit of open files. Call this before any component starts, because some
+/// components read the limit.
 pub(super) fn raise_limit() -> rustix::io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     // `None` stands for no limit.

@@ -1,6 +1,8 @@
-//! Records the revocations of `skiff user` and `skiff token`, so that they outlast a restore.
+//! Records the credentials that `skiff user` and `skiff token` have revoked, so that they remain
+//! revoked after a backup is restored.
 //!
-//! The record is in the cluster. A lab has a copy in a file, because its reset erases the stores.
+//! The record is stored in the cluster. A lab also has a copy in a file, because resetting a lab
+//! erases its stores.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -10,17 +12,19 @@ use kube::Client;
 use skiff_files::Access;
 use skiff_lifecycle::access::{Record, Revocation};
 
-/// The lab's copy of the record.
+/// The file in a lab's directory that contains a copy of the recorded revocations.
 const LAB_REVOCATIONS_FILE: &str = "revoked-accounts";
 
-/// Records revocations in the cluster of `dir`. Call this before the objects are deleted: after an
-/// interruption between the two steps, nothing would tell which objects they were.
+/// Records revocations in the cluster of `dir`. Call this before the revoked objects are deleted.
+/// Otherwise, after an interruption between the two steps, nothing would tell which objects were
+/// revoked.
 pub(super) async fn record_revocations(
     dir: &Path,
     client: &Client,
     revocations: &[Revocation],
 ) -> anyhow::Result<()> {
-    // A full store or a webhook may refuse the record. That must not prevent the revocation.
+    // A full store or a webhook may reject the record. Only warn, so that the revocation still
+    // takes place.
     if let Err(error) = Record::add_in_cluster(client, revocations).await {
         eprintln!(
             "warning: cannot record this revocation in the cluster, so the restore of an earlier \
@@ -28,7 +32,7 @@ pub(super) async fn record_revocations(
         );
     }
 
-    // `dir` may be that of one of the lab's masters.
+    // `dir` may be a lab's directory, or the data directory of one of the lab's masters.
     let places = [dir.to_owned(), dir.join("..")];
     let Some(lab) = places.iter().find(|place| place.join("lab.json").exists()) else {
         return Ok(());

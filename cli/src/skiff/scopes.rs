@@ -1,7 +1,9 @@
-//! Declares the commands in messages that act on the same directory as the running one.
+//! Declares which commands in Skiff's messages act on the same directory as the running command.
+//! When a message suggests such a command, the directory's flag is added to it.
 //!
-//! `skiff agent --data-dir DIR` passes its directory on to `skiff down`, but not to
-//! `skiff token create`, which belongs on a master. `skiff learn` declares its own scope.
+//! For example, a message of `skiff agent --data-dir DIR` adds this flag to `skiff down`. It does
+//! not add the flag to `skiff token create`, which must run on a master. `skiff learn` declares its
+//! scope itself.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +12,7 @@ use nix::unistd::{AccessFlags, access};
 use skiff_advice::{DATA_DIR, LAB_DIR, Scope, quote};
 use skiff_apiserver::pki::kubeconfig;
 
-/// Commands for the data directory of this machine.
+/// The commands that act on the data directory of this machine.
 const MACHINE_COMMANDS: &[&str] = &[
     "skiff up",
     "skiff server",
@@ -23,7 +25,7 @@ const MACHINE_COMMANDS: &[&str] = &[
     "skiff install agent",
 ];
 
-/// Commands that ask a master.
+/// The commands that send requests to a master.
 const MASTER_COMMANDS: &[&str] = &[
     "skiff token",
     "skiff member",
@@ -34,7 +36,8 @@ const MASTER_COMMANDS: &[&str] = &[
     "skiff restore BACKUP --volume",
 ];
 
-/// Declares the scopes for a command line.
+/// Declares which suggested commands get the directory of this command line, and whether they need
+/// `sudo`.
 pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
     let Some((command, flags)) = skiff.subcommand() else { return };
     let path = |flags: &ArgMatches, id: &str| flags.try_get_one::<PathBuf>(id).ok()?.cloned();
@@ -46,7 +49,7 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
         _ => path(flags, "data_dir"),
     };
     let dir = given.as_deref().unwrap_or(DATA_DIR.default_path());
-    // A master alone runs without root.
+    // A master without a node can run without root, if the user may write to its directory.
     let needs_root = skiff_advice::is_root() || access(dir, AccessFlags::W_OK).is_err();
     let with_dir = |commands| Scope::new(commands, needs_root, vec![DATA_DIR.with(dir)]);
     let mut scopes = match command {
@@ -60,30 +63,34 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
             let of_files = Scope::new(&["skiff install", "skiff uninstall"], true, Vec::new());
             vec![with_dir(MACHINE_COMMANDS), of_files]
         }
-        // The advice of a repair names its directory, unless it is for another machine.
+        // The advice of a repair already includes the directory, unless the advice is for another
+        // machine.
         "member" if super::commands::repair::is_repair_subcommand(flags) => Vec::new(),
-        // The advice of a node's check is for its master.
+        // On a node, `skiff check` suggests commands that must run on the master, which has another
+        // directory.
         "check" if !super::access::is_master_dir(dir) => Vec::new(),
         _ => vec![with_dir(MASTER_COMMANDS)],
     };
     scopes.push(Scope::new(&["skiff member", "skiff restore"], needs_root, Vec::new()));
-    // The advice of a restore about access names its directory.
+    // When `skiff restore` gives advice about users and tokens, the advice already includes the
+    // directory.
     if command == "restore" {
         scopes.push(Scope::new(&["skiff user", "skiff token"], needs_root, Vec::new()));
     }
-    // A node has no kubeconfig.
+    // A node has no kubeconfig that could be passed to `skiffctl`.
     if command != "agent" {
         scopes.push(Scope::new(&["skiffctl"], needs_root, vec![kubeconfig_flag(dir, needs_root)]));
     }
     skiff_advice::declare(scopes);
 }
 
-/// The flag that leads `skiffctl` to the cluster of `dir`, unless the shell does so. The default
-/// directory may stand for another cluster; see `cluster_dir`.
+/// Returns the `--kubeconfig` flag that points `skiffctl` at the cluster of `dir`. The result is
+/// empty if `KUBECONFIG` already selects that cluster. It is also empty for the default directory,
+/// which may stand for another cluster (see `cluster_dir`).
 fn kubeconfig_flag(dir: &Path, needs_root: bool) -> String {
     let file = std::path::absolute(dir).unwrap_or_default().join(kubeconfig::FILE);
     let is_named = std::env::var_os("KUBECONFIG").is_some_and(|named| Path::new(&named) == file);
-    // A sudo that the advice adds drops the variable.
+    // If the suggested command starts with sudo, then sudo drops `KUBECONFIG`.
     let is_kept = !needs_root || skiff_advice::is_root();
     match is_named && is_kept || dir == DATA_DIR.default_path() {
         true => String::new(),

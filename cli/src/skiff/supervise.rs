@@ -1,4 +1,4 @@
-//! Supervisor of a daemon: owns all tasks and stops them together.
+//! The supervisor owns all tasks of a daemon, and stops them together.
 
 use std::future::pending;
 use std::net::IpAddr;
@@ -16,28 +16,30 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-/// Time-out for the end of all tasks.
+/// How long a stopping daemon waits for all its tasks to finish.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
-/// Time in which a task ends after others have noticed its failure.
+/// How long the supervisor waits for a failing task to exit after other code has noticed the
+/// failure. The task's own error explains the failure better.
 const FAILED_TASK_EXIT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Exit code after a second signal during the stop.
+/// The exit code of the process if another signal interrupts its clean stop.
 const EXIT_INTERRUPTED: i32 = 1;
 
-/// Action after a daemon's clean stop.
+/// The action that the process takes after a daemon has stopped cleanly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterStop {
-    /// Exit: a signal asked it to stop.
+    /// Exit, because a signal has asked the daemon to stop.
     Exit,
-    /// Restart: the machine has a new address, and too many parts use the old
-    /// one.
+    /// Restart, because the machine has a new IP address, and too many components use the old
+    /// address to update them all.
     StartAgain,
 }
 
 impl AfterStop {
-    /// Returns the error of an unclean stop before an exit. A restart works
-    /// after a power cut too, so it does not depend on a clean stop.
+    /// Combines this action with the result of stopping the daemon. Before an exit, an unclean stop
+    /// is an error. Before a restart it is only logged, because a start must also work after a
+    /// power cut.
     pub(super) fn with_stop_result(self, stopped: anyhow::Result<()>) -> anyhow::Result<Self> {
         match (self, stopped) {
             (Self::Exit, Err(error)) => Err(error),
@@ -50,13 +52,14 @@ impl AfterStop {
     }
 }
 
-/// Ends any wait of a daemon, which then restarts.
+/// The error that interrupts a daemon when the machine's IP address has changed. The daemon then
+/// restarts.
 #[derive(Debug, thiserror::Error)]
 #[error("this machine has another address")]
 pub(super) struct AddressChanged;
 
-/// Signals that ask a daemon to stop. Their handlers stay until the process
-/// ends: the default action is never restored.
+/// The listeners for SIGTERM and SIGINT, which ask a daemon to stop. Their handlers remain
+/// installed until the process exits, so the signals never get their default action back.
 struct StopSignals([Option<Signal>; 2]);
 
 impl StopSignals {
@@ -69,7 +72,7 @@ impl StopSignals {
         }))
     }
 
-    /// Waits for a signal, including one since the last call.
+    /// Waits for a stop signal. Returns immediately if a signal has arrived since the last call.
     async fn wait_for_signal(&mut self) {
         let [terminate, interrupt] = &mut self.0;
         tokio::select! {
@@ -79,6 +82,7 @@ impl StopSignals {
     }
 }
 
+/// Waits for a signal. Never returns if the signal has no listener.
 async fn receive_signal(signal: &mut Option<Signal>) {
     let Some(signal) = signal else { return pending().await };
     if signal.recv().await.is_none() {
@@ -86,13 +90,13 @@ async fn receive_signal(signal: &mut Option<Signal>) {
     }
 }
 
-/// Tasks of a daemon.
+/// Owns the tasks of a daemon, and notices stop signals and failed tasks.
 pub(super) struct Supervisor {
     signals: StopSignals,
     tasks: JoinSet<(&'static str, anyhow::Result<()>)>,
-    /// The address that the daemon has chosen itself.
+    /// The IP address that the daemon has chosen automatically, and watches for changes.
     watched_address: Option<IpAddr>,
-    /// Cancelled when the daemon stops.
+    /// The token that is cancelled when the daemon stops.
     pub(super) cancel: CancellationToken,
 }
 
@@ -102,7 +106,8 @@ impl Supervisor {
         Self { signals: StopSignals::new(), tasks: JoinSet::new(), watched_address: None, cancel }
     }
 
-    /// Adds a task that runs until cancelled.
+    /// Adds a task that must watch the cancellation token itself, and runs until the token is
+    /// cancelled.
     pub(super) fn spawn(
         &mut self,
         name: &'static str,
@@ -121,7 +126,8 @@ impl Supervisor {
         self.spawn(name, task.map(|ended| ended.unwrap_or(Ok(()))));
     }
 
-    /// Adds a task that builds all its state when it starts, and starts it anew after a panic.
+    /// Adds a task that is started again after a panic. The task must build all its state when it
+    /// starts.
     pub(super) fn spawn_restarting<F: Future<Output = anyhow::Result<()>> + Send + 'static>(
         &mut self,
         name: &'static str,
@@ -136,7 +142,8 @@ impl Supervisor {
                 if let Ok(ended) = guard(Work::Controller, object, task).await {
                     return ended;
                 }
-                // A stop cuts only the pause short; the task finishes what it has begun.
+                // Stopping the daemon interrupts only this back-off. A running task may finish the
+                // work that it has begun.
                 if cancel.run_until_cancelled(sleep(backoff.failed())).await.is_none() {
                     return Ok(());
                 }
@@ -144,7 +151,8 @@ impl Supervisor {
         });
     }
 
-    /// Restarts the daemon when `moved` finds another address.
+    /// Adds a task that restarts the daemon when the future `moved` returns a new IP address of the
+    /// machine.
     pub(super) fn watch_address(
         &mut self,
         current: IpAddr,
@@ -158,7 +166,8 @@ impl Supervisor {
         });
     }
 
-    /// Waits for `until`. Fails if a task ends first; `None` after a signal.
+    /// Waits for the future `until`. Fails if one of the daemon's tasks exits first. Returns `None`
+    /// if a stop signal arrives first.
     pub(super) async fn wait_until<T>(
         &mut self,
         until: impl Future<Output = anyhow::Result<T>>,
@@ -166,7 +175,8 @@ impl Supervisor {
         let ended = tokio::select! {
             result = until => match result {
                 Ok(value) => Ok(Some(value)),
-                // It may have waited for a task that fails; the task knows why.
+                // `until` may have failed because a task is failing. Prefer the error of that task,
+                // which knows the cause.
                 Err(error) => match timeout(FAILED_TASK_EXIT_TIMEOUT, self.tasks.join_next()).await {
                     Ok(Some(ended)) => Err(error_for_exited_task(ended)),
                     _ => Err(error),
@@ -175,7 +185,8 @@ impl Supervisor {
             () = self.signals.wait_for_signal() => Ok(None),
             Some(ended) = self.tasks.join_next() => Err(error_for_exited_task(ended)),
         };
-        // The watch lets a change settle, so a task that needs the address fails before it.
+        // The address watch waits until a change has settled, so a task that needs the lost address
+        // fails first. Report such a failure as a change of address.
         ended.map_err(|error| match self.watched_address {
             Some(current) if is_address_lost(current) && !error.is::<AddressChanged>() => {
                 warn!(%current, %error, "this machine has lost its address, restarting");
@@ -185,9 +196,10 @@ impl Supervisor {
         })
     }
 
-    /// Waits for a signal, the end of a task, or a new address of the machine.
-    /// `given` are addresses set by the user, which never change. `pick` finds the first
-    /// address; the second is on the same interface.
+    /// Waits until a stop signal arrives, a task exits, or the machine gets a new IP address.
+    ///
+    /// `given` are the addresses that the user has set, which are not watched. `pick` finds the
+    /// machine's primary address. The secondary address is on the same interface.
     pub(super) async fn wait_for_stop_or_restart(
         &mut self,
         given: Option<Ips>,
@@ -218,9 +230,9 @@ impl Supervisor {
         Ok(AfterStop::StartAgain)
     }
 
-    /// Stops all tasks and waits for them. A second signal ends the wait, and a
-    /// later one ends the process at once. Acknowledged writes do not depend on
-    /// a clean end.
+    /// Stops all tasks and waits for them. A second stop signal cancels the wait, and a later
+    /// signal terminates the process immediately. Acknowledged writes are safe even without a clean
+    /// stop.
     pub(super) async fn stop(mut self) -> anyhow::Result<()> {
         self.cancel.cancel();
         let mut failed = Vec::new();
@@ -281,8 +293,7 @@ mod tests {
 
     use super::*;
 
-    /// One test for both, because a signal reaches every supervisor of a
-    /// process.
+    /// Both cases share one test, because a signal reaches every supervisor in the process.
     #[tokio::test]
     async fn no_signal_is_lost_and_a_second_one_ends_the_wait() {
         let mut supervisor = Supervisor::new();

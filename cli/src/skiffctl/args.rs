@@ -1,6 +1,7 @@
-//! Command line of `skiffctl`, with the names of `kubectl`: the program, its
-//! global flags, and groups of flags that several verbs share. Flags of one verb
-//! are in the verb's file.
+//! Defines the command line of `skiffctl`, with the same flag names as `kubectl`.
+//!
+//! This file has the top-level command, the global flags, and the groups of flags that several
+//! verbs share. A flag that only one verb has is defined in that verb's file.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -22,10 +23,10 @@ pub struct Cli {
     pub(super) command: Command,
 }
 
-/// Heading of the flags that every `--help` repeats.
+/// The heading under which every `--help` page lists the global flags.
 const GLOBAL_FLAGS_HEADING: &str = "Global options";
 
-/// Flags of every verb.
+/// The global flags, which every verb accepts.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = GLOBAL_FLAGS_HEADING)]
 pub(crate) struct GlobalArgs {
@@ -83,13 +84,13 @@ pub(crate) struct GlobalArgs {
 }
 
 impl GlobalArgs {
-    /// The namespace of `-n`. An empty one counts as not given.
+    /// Returns the namespace that the user passed with `-n`. An empty value counts as not given.
     pub(super) fn given_namespace(&self) -> Option<&str> {
         self.namespace.as_deref().filter(|name| !name.is_empty())
     }
 }
 
-/// Files that hold objects.
+/// The flags that select the manifest files to read.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct FileArgs {
     /// YAML or JSON file, directory or URL; - for stdin
@@ -121,7 +122,7 @@ impl FileArgs {
     }
 }
 
-/// Whether a command changes the cluster.
+/// The value of `--dry-run`. Only a command with `None` changes the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, clap::ValueEnum)]
 pub(crate) enum DryRun {
     #[default]
@@ -133,8 +134,8 @@ pub(crate) enum DryRun {
 }
 
 impl DryRun {
-    /// Finds the dry run of a command line, whichever verb declares the flag. `--local`
-    /// and `diff` are dry runs too.
+    /// Returns the dry-run mode of a command line, whichever subcommand declares `--dry-run`.
+    /// `--local` counts as a client-side dry run, and `diff` counts as a server-side dry run.
     pub(super) fn from_matches(matches: &ArgMatches) -> anyhow::Result<Self> {
         let given = matches.try_get_one("dry_run").ok().flatten().copied().unwrap_or_default();
         let local = matches!(matches.try_get_one("local"), Ok(Some(&true)));
@@ -150,7 +151,7 @@ impl DryRun {
     }
 }
 
-/// Flags of verbs that write objects.
+/// The flags that are shared by the verbs that write objects.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct WriteArgs {
     /// Change nothing: `client` only shows the request, `server` also checks it
@@ -167,7 +168,7 @@ pub(crate) struct WriteArgs {
     pub(super) field_manager: Option<String>,
 }
 
-/// Check of fields that the server does not know.
+/// The flag `--validate`, which decides how the server treats unknown fields in a manifest.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ValidateArgs {
     /// Refuse, warn of, or ignore unknown fields: strict, warn, ignore
@@ -176,7 +177,7 @@ pub(crate) struct ValidateArgs {
 }
 
 impl ValidateArgs {
-    /// Value of the query parameter `fieldValidation`.
+    /// Returns the value for the request's query parameter `fieldValidation`.
     pub(super) fn field_validation(&self) -> &'static str {
         match self.validate.as_str() {
             "ignore" | "false" => "Ignore",
@@ -186,32 +187,37 @@ impl ValidateArgs {
     }
 }
 
-/// Parses global flags alone, as completions need them.
+/// Parses a list of global flags without a verb, as shell completion needs. Returns the defaults if
+/// the flags are invalid.
 pub(super) fn parse_global_flags(flags: &[String]) -> GlobalArgs {
     let line = ["skiffctl", "version"].map(str::to_owned).into_iter().chain(flags.iter().cloned());
     Cli::try_parse_from(line).map(|cli| cli.global).unwrap_or_default()
 }
 
-/// Normalizes what `kubectl` accepts and clap does not: `--watch=false` for flags
-/// without a value, `--dry-run` without one, and a `--user` that is the subject of
-/// a binding instead of the global flag.
+/// Rewrites the forms that `kubectl` accepts, but clap does not:
 ///
-/// A switch that is false is left out. So a flag whose default is true, or whose
-/// absence has a meaning, has to take a value (`ArgAction::Set`).
+/// - a value for a switch (a flag without a value), as in `--watch=false`
+/// - `--dry-run` without a value
+/// - a `--user` that means the subject of a role binding instead of the global flag
+///
+/// A switch that is set to false is removed from the command line. So a flag must take a value
+/// (`ArgAction::Set`) if its default is true, or if its absence means something other than false.
 pub(super) fn normalize_command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut command = Cli::command();
     command.build();
     normalize_for_command(&command, words)
 }
 
-/// The work of [`normalize`], for a command line that is built already.
+/// Does the same as `normalize_command_line`, with a `clap::Command` that the caller has already
+/// built.
 pub(crate) fn normalize_for_command(
     program: &clap::Command,
     words: impl Iterator<Item = OsString>,
 ) -> Vec<OsString> {
     let mut current_command = program;
     let mut normalized: Vec<OsString> = Vec::new();
-    // Flags of `create` may precede its generator, which moves to this place.
+    // kubectl accepts flags between `create` and its subcommand, as in `create -n shop secret`. The
+    // subcommand is moved in front of these flags, to this index.
     let mut create_subcommand_index = None;
     let mut words = words.peekable();
     normalized.extend(words.next());
@@ -248,14 +254,16 @@ pub(crate) fn normalize_for_command(
         let arg = current_command.get_arguments().find(|arg| is_name_of_flag(flag, arg));
         match (arg, parse_go_bool(value)) {
             (Some(arg), Some(on)) if matches!(arg.get_action(), ArgAction::SetTrue) => {
-                // The last mention of a switch counts.
+                // If a switch is given several times, the last value wins, so remove the earlier
+                // ones.
                 normalized.retain(|earlier| !is_name_of_flag(&earlier.to_string_lossy(), arg));
                 normalized.extend(on.then(|| flag.into()));
             }
             (Some(arg), Some(on)) if has_possible_value(arg, "true") => {
                 normalized.push(format!("{flag}={on}").into())
             }
-            // An optional value must not swallow the type in `delete --wait pod web`.
+            // This flag's value is optional, so attach the value explicitly. Otherwise clap would
+            // read `pod` in `delete --wait pod web` as the value of `--wait`.
             (Some(arg), _)
                 if flag == text && has_possible_value(arg, "true") && !needs_value(arg) =>
             {
@@ -265,9 +273,11 @@ pub(crate) fn normalize_for_command(
                 let value = words.next_if(is_value).unwrap_or_else(|| "true".into());
                 normalized.push(format!("{flag}={}", value.display()).into());
             }
-            // The next word is a value, even if a verb has the same name.
+            // This flag requires a value. So the next word is that value, even if a verb has the
+            // same name.
             (Some(arg), _) if flag == text && needs_value(arg) => {
-                // clap would take it for a flag.
+                // Attach a value such as `-1` with `=`, because clap would otherwise read the value
+                // as a flag.
                 if let Some(value) =
                     words.next_if(|next| is_value_with_hyphen(next, current_command))
                 {
@@ -283,7 +293,8 @@ pub(crate) fn normalize_for_command(
     normalized
 }
 
-/// A word such as `-1`. A flag stays one: `-n $UNSET --dry-run` has to fail.
+/// Whether `word` is a value that starts with a hyphen, such as `-1`. A flag never counts as a
+/// value, because `-n $UNSET --dry-run` must fail if the shell variable is empty.
 fn is_value_with_hyphen(word: &std::ffi::OsStr, command: &clap::Command) -> bool {
     let start: String = word.to_string_lossy().chars().take(2).collect();
     start.starts_with('-')
@@ -291,7 +302,7 @@ fn is_value_with_hyphen(word: &std::ffi::OsStr, command: &clap::Command) -> bool
         && !command.get_arguments().any(|arg| is_name_of_flag(&start, arg))
 }
 
-/// Whether a word is the long or the short form of a flag.
+/// Whether `word` is the long or the short form of the flag `arg`.
 fn is_name_of_flag(word: &str, arg: &Arg) -> bool {
     match word.strip_prefix("--") {
         Some(long) => arg.get_long_and_visible_aliases().is_some_and(|all| all.contains(&long)),
@@ -299,7 +310,7 @@ fn is_name_of_flag(word: &str, arg: &Arg) -> bool {
     }
 }
 
-/// Whether a flag takes a value from a list that has this one.
+/// Whether the flag `arg` takes a value, and `value` is in its list of possible values.
 fn has_possible_value(arg: &Arg, value: &str) -> bool {
     arg.get_action().takes_values()
         && arg.get_possible_values().iter().any(|known| known.matches(value, false))
@@ -309,7 +320,7 @@ fn needs_value(arg: &Arg) -> bool {
     arg.get_num_args().is_some_and(|range| range.min_values() > 0)
 }
 
-/// Parses a boolean like Go's flags.
+/// Parses a boolean as Go's `flag` package does. Returns `None` if the text is not a boolean.
 fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -334,7 +345,8 @@ mod tests {
         let names: Vec<_> = root.get_arguments().map(|arg| arg.get_id().clone()).collect();
         let mut commands: Vec<&clap::Command> = root.get_subcommands().collect();
         while let Some(command) = commands.pop() {
-            // Its value would also be that of the global flag.
+            // If a verb's flag had the ID of a global flag, clap would give both flags the same
+            // value.
             let local_flags = command.get_arguments().filter(|arg| !arg.is_global_set());
             for arg in local_flags.filter(|arg| arg.get_id() != "help" && arg.get_id() != "version")
             {
@@ -344,15 +356,18 @@ mod tests {
         }
     }
 
-    /// Verb, name and help of a flag. Subcommands that share a declaration share these.
+    /// Identifies a flag by its verb, its name and its help text. Subcommands that share the
+    /// declaration of a flag get the same identity for it.
     fn flag_identity(verb: &clap::Command, arg: &Arg) -> String {
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
         format!("{} --{}: {help}", verb.get_name(), arg.get_long().unwrap_or_default())
     }
 
-    /// The flags of a command and its subcommands that their own code has to honour.
+    /// Returns the flags of a command and its subcommands, except the flags that shared code
+    /// implements for all verbs.
     fn verb_specific_flags(command: &clap::Command) -> Vec<&Arg> {
-        // The same code reads these for all verbs; the group's other flags show that it runs.
+        // Shared code reads these flags for all verbs. The tests of the other flags in each group
+        // already show that a verb calls this code.
         const SHARED: [(&str, &[&str]); 3] = [
             ("SelectArgs", &["filename", "field_selector", "all", "all_namespaces"]),
             ("FileArgs", &["recursive", "kustomize"]),
@@ -367,7 +382,8 @@ mod tests {
             .collect()
     }
 
-    /// The compiler misses a flag that nobody reads, since the parser uses its field.
+    /// The compiler does not warn about a flag that no code reads, because the parser uses the
+    /// flag's field. So every flag needs an end-to-end test.
     #[test]
     fn every_flag_has_a_row_in_the_comparison_with_kubectl() {
         let root = Cli::command();

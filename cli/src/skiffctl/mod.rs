@@ -1,9 +1,9 @@
-//! `skiffctl`: client with the commands of `kubectl`.
+//! `skiffctl` is Skiff's command-line client. It has the commands of `kubectl`.
 //!
-//! It has the same verbs, flags and output formats, and uses the same public
-//! API. [`args`] defines the command line, and `verbs` lists the verbs. Their code is grouped
-//! as in `kubectl --help`; `additions` has the verbs that kubectl lacks, and `shared` the
-//! machinery that all of them use.
+//! `skiffctl` has the same verbs (subcommands), flags and output formats as `kubectl`, and uses the
+//! same public API. [`args`] defines the command line, and the module `verbs` lists the verbs. The
+//! code of the verbs is grouped as in `kubectl --help`. The module `additions` has the verbs that
+//! kubectl lacks, and `shared` has the helpers that all verbs use.
 
 pub mod args;
 mod verbs;
@@ -39,17 +39,21 @@ pub fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return report_error(&error.into()),
     };
-    // Selects rustls' cryptography library; a second call has no effect.
+    // Select the cryptography library of rustls. The error is ignored, because it only means that a
+    // library was selected earlier.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let code = match runtime.block_on(open_session_and_run_verb(&matches)) {
         Ok(code) => code,
         Err(error) => report_error(&error),
     };
-    // Standard input is read by a thread of its own, which may never end.
+    // Do not wait for background threads, because the thread that reads standard input may block
+    // forever.
     runtime.shutdown_background();
     code
 }
 
+/// Prints an error and returns its exit code. Prints nothing if the error only means that the
+/// output was closed.
 fn report_error(error: &anyhow::Error) -> ExitCode {
     if crate::console::is_stdout_closed(error) {
         return ExitCode::from(crate::console::EXIT_STDOUT_CLOSED);

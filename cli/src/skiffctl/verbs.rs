@@ -1,7 +1,7 @@
-//! Table of all verbs: its name, its flags, and the function that runs it.
+//! Lists all verbs of `skiffctl`, each with its name, its flags and the function that runs it.
 //!
-//! To add a verb, write its file in one of the groups, add a line here, and give it a group and
-//! examples in `help/skiffctl.txt`.
+//! To add a verb, write its file in one of the group modules, such as `basic`, and add a line here.
+//! Then give the verb a help group and examples in `help/skiffctl.txt`.
 
 use std::process::ExitCode;
 
@@ -15,7 +15,8 @@ use super::settings::*;
 use super::shared::connect::Session;
 use super::troubleshooting::*;
 
-/// Result of a verb: nothing, or the exit code of a command that it ran.
+/// The result of a successful verb, which becomes the exit code of `skiffctl`. A verb returns
+/// either `()` or an `ExitCode`, for example that of a command that it ran.
 pub(super) trait Outcome {
     fn code(self) -> ExitCode;
 }
@@ -34,7 +35,7 @@ impl Outcome for ExitCode {
 
 macro_rules! verbs {
     ($($(#[$attribute:meta])* $name:ident($args:ty) => $run:path,)*) => {
-        /// The verbs.
+        /// All verbs of `skiffctl`, each with its parsed arguments.
         #[derive(Debug, clap::Subcommand)]
         pub(super) enum Command {
             $($(#[$attribute])* $name($args),)*
@@ -44,7 +45,7 @@ macro_rules! verbs {
             /// Runs the verb.
             pub(super) async fn run(self, session: &Session) -> anyhow::Result<ExitCode> {
                 match self {
-                    // Boxed: one verb's state is large, and only one is needed.
+                    // The futures are large and only one of them runs, so it is boxed.
                     $(Self::$name(args) => Box::pin($run(session, args)).await.map(Outcome::code),)*
                 }
             }
@@ -53,7 +54,7 @@ macro_rules! verbs {
 }
 
 verbs! {
-    // The first steps.
+    // The verbs that a beginner needs first.
     /// List objects, such as pods, deployments and services
     Get(get::GetArgs) => get::run,
     /// Show objects in detail, with their events
@@ -69,7 +70,7 @@ verbs! {
     /// Delete objects
     Delete(delete::DeleteArgs) => delete::run,
 
-    // Pods.
+    // Verbs that work with running pods.
     /// Print the output of containers
     Logs(logs::LogsArgs) => logs::run,
     /// Run a command in a container
@@ -80,21 +81,21 @@ verbs! {
     PortForward(port_forward::PortForwardArgs) => port_forward::run,
     /// Copy files to and from containers
     Cp(cp::CpArgs) => cp::run,
-    /// Debug a pod or a node with a container beside it
+    /// Debug a pod or a node with an additional container
     Debug(debug::DebugArgs) => debug::run,
 
-    // Changes.
+    // Verbs that change existing objects.
     /// Edit objects in your editor
     Edit(edit::EditArgs) => edit::run,
     /// Change fields of an object
     Patch(patch::PatchArgs) => patch::run,
-    /// Replace objects by those in files
+    /// Replace objects with the manifests in files
     Replace(replace::ReplaceArgs) => replace::run,
-    /// Change images, variables, resources and more
+    /// Change images, environment variables, resources and more
     Set(set::SetArgs) => set::run,
     /// Set the number of replicas
     Scale(scale::ScaleArgs) => scale::run,
-    /// Scale a workload with its load, between two limits
+    /// Scale a workload automatically with its load, between a minimum and a maximum
     Autoscale(autoscale::AutoscaleArgs) => autoscale::run,
     /// Set and remove labels
     Label(label::LabelArgs) => label::run,
@@ -103,14 +104,14 @@ verbs! {
     /// Watch and control rollouts
     Rollout(rollout::RolloutArgs) => rollout::run,
 
-    // Watching.
+    // Verbs that observe and explain the cluster.
     /// Show what an apply would change
     Diff(diff::DiffArgs) => diff::run,
-    /// Wait for a condition of objects
+    /// Wait until objects reach a condition
     Wait(wait::WaitArgs) => wait::run,
     /// Show events
     Events(events::EventsArgs) => events::run,
-    /// Show the use of CPU and memory, or the traffic of routes
+    /// Show the CPU and memory usage, or the traffic of routes
     Top(top::TopArgs) => top::run,
     /// Explain a pod's node, a connection's policies or a request's route
     Why(why::WhyArgs) => why::run,
@@ -122,13 +123,13 @@ verbs! {
     Ingress(ingress::IngressArgs) => ingress::run,
     /// Switch the service mesh on or off, and see its traffic
     Mesh(mesh::MeshArgs) => mesh::run,
-    /// Describe the fields of a type
+    /// Describe the fields of a resource type
     Explain(explain::ExplainArgs) => explain::run,
 
-    // Nodes and images.
-    /// Keep new pods away from a node
+    // Verbs for nodes, images, volumes and Services.
+    /// Stop scheduling new pods on a node
     Cordon(cordon::CordonArgs) => cordon::cordon,
-    /// Let new pods onto a node again
+    /// Allow new pods to be scheduled on a node again
     Uncordon(cordon::CordonArgs) => cordon::uncordon,
     /// Cordon a node and evict its pods, for maintenance
     Drain(drain::DrainArgs) => drain::run,
@@ -141,28 +142,28 @@ verbs! {
     /// List services and print their URLs
     Service(service::ServiceArgs) => service::run,
 
-    // The cluster and this program.
+    // Verbs for the whole cluster, and for `skiffctl` itself.
     /// Check permissions, and show who you are
     Auth(auth::AuthArgs) => auth::run,
-    /// Approve or deny requests for certificates
+    /// Approve or deny certificate signing requests
     Certificate(certificate::CertificateArgs) => certificate::run,
     /// Read and change the kubeconfig
     Config(config::ConfigArgs) => config::run,
     /// Show the cluster's addresses
     ClusterInfo(cluster_info::ClusterInfoArgs) => cluster_info::run,
-    /// Show the types that the server knows
+    /// List the resource types that the server supports
     ApiResources(api_resources::ApiResourcesArgs) => api_resources::run,
-    /// Show the API versions that the server knows
+    /// List the API versions that the server supports
     ApiVersions(api_resources::ApiVersionsArgs) => api_resources::print_api_versions,
     /// Serve the API on a local port, with your credentials
     Proxy(proxy::ProxyArgs) => proxy::run,
-    /// Print the objects of a directory with a kustomization.yaml
+    /// Print the objects that a directory's kustomization.yaml produces
     Kustomize(kustomize::KustomizeArgs) => kustomize::run,
     /// Show the flags that all verbs take
     Options(options::OptionsArgs) => options::run,
     /// Print a script that makes your shell complete verbs and names
     Completion(completion::CompletionArgs) => completion::run,
-    /// Print completions of a line
+    /// Print the completions for a partial command line
     #[command(name = "__complete", hide = true)]
     Complete(completion::CompleteArgs) => completion::print_completions,
     /// Show the versions of client and server

@@ -1,4 +1,5 @@
-//! `skiff server --api-only`: the API server alone, for the tests of an operator.
+//! The flag `skiff server --api-only`, which runs only the API server, so that an operator can be
+//! tested against it.
 
 use std::path::Path;
 
@@ -9,7 +10,8 @@ use super::{DATA_DIR, ServerArgs};
 
 const FLAG: &str = "api-only";
 
-/// The flag. It is no field of `ServerArgs`, which other crates build by literal.
+/// Defines the flag `--api-only`. It is not a field of `ServerArgs`, because other crates build
+/// that struct with a literal.
 pub(crate) fn flag() -> Arg {
     Arg::new(FLAG).long(FLAG).env("SKIFF_API_ONLY").action(ArgAction::SetTrue).help(
         "Run the API server alone, for an operator's tests: on 127.0.0.1, with a --data-dir of its \
@@ -21,7 +23,7 @@ pub(crate) fn is_given(given: &ArgMatches) -> bool {
     given.try_get_one(FLAG).ok().flatten() == Some(&true)
 }
 
-/// Refuses everything that leads to a real cluster.
+/// Refuses flags and data directories with which `--api-only` would act on a real cluster.
 pub(crate) fn refuse_real_cluster(args: &ServerArgs) -> anyhow::Result<()> {
     let dir = &args.common.data_dir;
     ensure!(

@@ -12,7 +12,8 @@ const SCHEDULE_FLAG: &str = "backup-schedule";
 const KEEP_FLAG: &str = "backup-keep";
 const VOLUMES_FLAG: &str = "backup-volumes";
 
-/// The flags. They are no fields of `ClusterArgs`, which other crates build by literal.
+/// Defines the flags for scheduled backups. They are not fields of `ClusterArgs`, because other
+/// crates build that struct with a literal.
 pub(crate) fn flags() -> [Arg; 4] {
     let flag = |name, value, variable| Arg::new(name).long(name).value_name(value).env(variable);
     [
@@ -31,7 +32,9 @@ pub(crate) fn flags() -> [Arg; 4] {
     ]
 }
 
-/// Requires a directory for the other flags. `skiff install` may have it among the `installed` ones.
+/// Fails if one of the other backup flags is given without `--backup-dir`. For `skiff install`, the
+/// directory may also come from the config file or from the installed service, whose flags
+/// `installed` looks up.
 pub(crate) fn require_backup_dir(
     skiff: &ArgMatches,
     installed: fn(&str) -> Option<String>,
@@ -56,7 +59,8 @@ pub(crate) fn require_backup_dir(
 fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
     let schedule = Schedule::parse(text)
         .map_err(|error| anyhow!("{error}; expected a schedule such as \"0 3 * * *\" or @daily"))?;
-    // A CronJob reads these as one second. Such backups would soon replace all older ones.
+    // A CronJob treats a period of zero or less as one second. Such frequent backups would soon
+    // replace all older backups.
     let means_never = text.ends_with("@every 0") || text.contains("@every -");
     ensure!(!means_never, "the period must be positive; for no backups, leave out --{DIR_FLAG}");
     match next(&schedule, skiff_clock::now()) {
@@ -66,7 +70,8 @@ fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
     }
 }
 
-/// The settings and the generations of volumes; `None` if no backups are asked for.
+/// Returns the settings for scheduled backups, and the number of backups with volumes to keep.
+/// Returns `None` if `--backup-dir` is not given.
 pub(crate) fn read_backup_settings(given: &ArgMatches) -> Option<(Settings, u16)> {
     let settings = Settings {
         dir: given.get_one::<PathBuf>(DIR_FLAG)?.clone(),

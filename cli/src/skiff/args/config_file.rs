@@ -1,4 +1,4 @@
-//! Config file: a YAML mapping of flags without their dashes.
+//! Reads the config file of `--config`. The file is a YAML mapping of flags without their dashes:
 //!
 //! ```yaml
 //! data-dir: /srv/skiff
@@ -6,14 +6,14 @@
 //! node-labels: [disk=ssd, rack=3]
 //! ```
 //!
-//! Its entries are inserted before the arguments of the command line, so clap
-//! validates them like others, and later arguments take precedence. An entry is
-//! ignored if its environment variable is set, because that takes precedence
-//! over the file.
+//! The file's entries are inserted before the arguments of the command line. Clap therefore
+//! validates them like other arguments, and the command line takes precedence. An entry is ignored
+//! if its environment variable is set, because variables also take precedence over the file.
 //!
-//! A flag replaces the file's list, except those that clap lets repeat. These add to it:
-//! `--node-labels`, `--tls-san`, `--peer`, `--extended-resource`,
-//! `--shutdown-grace-period-by-pod-priority` and `--without`, whose `none` empties the list.
+//! A flag on the command line normally replaces the list in the file. However, the flags that clap
+//! allows to be repeated add to the file's list. These are `--node-labels`, `--tls-san`, `--peer`,
+//! `--extended-resource`, `--shutdown-grace-period-by-pod-priority` and `--without`.
+//! `--without none` empties the list.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ use skiff_yaml::{Content, Node, Scalar};
 
 use super::Cli;
 
-/// Adds the entries of the file in `--config` or `SKIFF_CONFIG`, for commands
-/// with that flag. Joins the lists of repeated flags.
+/// Adds the entries of the config file to the arguments, if the command has the flag `--config`.
+/// The file is given by that flag or by `SKIFF_CONFIG`. Also merges the lists of repeated flags.
 pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     let skiff = Cli::command();
     let arguments = merge_repeated_lists(arguments, &skiff);
@@ -50,9 +50,9 @@ pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     Ok(insert_after_subcommand(arguments, extra))
 }
 
-/// Puts the earlier lists of a repeated flag before its last one, which alone counts for clap.
-/// The file's list is not among them, so the command line still replaces it. An empty list
-/// starts anew, and a later item replaces one of the same name.
+/// Merges the lists of a repeated flag into its last occurrence, because clap uses only the last
+/// occurrence. A later item replaces an earlier item with the same key, and an empty list discards
+/// all earlier items. The config file's list is not merged, so the command line still replaces it.
 pub(crate) fn merge_repeated_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<OsString> {
     let key = |item: &str| item.split(['=', '<']).next().map(|key| key.trim().to_owned());
     let flags = skiff.find_subcommand("up").into_iter().flat_map(Command::get_arguments);
@@ -80,7 +80,7 @@ pub(crate) fn merge_repeated_lists(mut arguments: Vec<OsString>, skiff: &Command
     arguments
 }
 
-/// The value of one flag in a file.
+/// Returns the value that the config file at `path` gives to one flag.
 pub(crate) fn read_flag_value(path: &Path, flag: &str) -> anyhow::Result<Option<String>> {
     let entries = parse_entries(&read_config_text(path)?)?;
     Ok(entries
@@ -103,7 +103,8 @@ fn parse_entries(text: &str) -> anyhow::Result<Vec<(String, Rc<Node>)>> {
     Err(mistakes::in_text(text).map_or(error, Into::into))
 }
 
-/// Adds the line to the error of an entry, and the common mistake that has caused it.
+/// Adds the line number to the error of an entry. If a common YAML mistake has caused the error,
+/// reports that mistake.
 fn add_line_to_error(text: &str, key: &str, error: anyhow::Error) -> anyhow::Error {
     if let Some(mistake) = mistakes::in_text(text) {
         return mistake.into();
@@ -120,8 +121,8 @@ fn has_flag(command: &Command, name: &str) -> bool {
     command.get_arguments().any(|flag| flag.get_long() == Some(name))
 }
 
-/// Validates an entry by itself, so that the error names the entry and not an
-/// argument that is not on the command line.
+/// Validates one entry of the config file separately. An error then refers to the entry, and not to
+/// an argument that the user never typed.
 fn validate_entry(command: &Command, key: &str, argument: &OsString) -> anyhow::Result<()> {
     let alone = command.clone().no_binary_name(true).mut_args(|flag| flag.required(false));
     let Err(error) = alone.try_get_matches_from([argument]) else { return Ok(()) };
@@ -129,7 +130,7 @@ fn validate_entry(command: &Command, key: &str, argument: &OsString) -> anyhow::
         Some(ContextValue::String(text)) => Some(text.trim_start_matches('-')),
         _ => None,
     };
-    // Combinations of entries are checked later.
+    // Ignore an error about another flag, because combinations of entries are checked later.
     let flag = text(ContextKind::InvalidArg).and_then(|flag| flag.split([' ', '=']).next());
     if flag != Some(key) {
         return Ok(());
@@ -167,7 +168,8 @@ fn config_path_in_arguments(arguments: &[OsString]) -> Option<PathBuf> {
     None
 }
 
-/// Converts the text of a file to arguments.
+/// Converts the text of a config file to command-line arguments. `is_set` tells whether an
+/// environment variable is set.
 fn config_to_arguments(
     text: &str,
     command: &Command,
@@ -193,7 +195,7 @@ fn config_to_arguments(
             {
                 (format!("--{key}"), *on)
             }
-            // A list becomes one value with commas, as flags for lists expect.
+            // Join the items with commas, because flags that take a list expect this form.
             Content::List(values) => {
                 let values = values.iter().map(text).collect::<anyhow::Result<Vec<_>>>()?;
                 (format!("--{key}={}", values.join(",")), true)
@@ -207,7 +209,7 @@ fn config_to_arguments(
     Ok(arguments)
 }
 
-/// Whether a flag has the form `--name=false`.
+/// Whether a flag takes `true` or `false` as its value, as in `--name=false`.
 fn takes_bool(command: &Command, name: &str) -> bool {
     let flags = command.get_arguments().filter(|flag| flag.get_long() == Some(name));
     let mut values = flags.flat_map(clap::Arg::get_possible_values);
@@ -219,9 +221,9 @@ fn is_switch(command: &Command, name: &str) -> bool {
     flags.any(|flag| flag.get_long() == Some(name) && !flag.get_action().takes_values())
 }
 
-/// The value that a scalar gives a flag; `None` for `true`, `false` and null. Spellings that
-/// only YAML 1.1 takes for a boolean or a number, such as `no` and `0440`, stay as they are:
-/// existing files mean them as text.
+/// Converts a YAML scalar to the text of a flag's value. Returns `None` for `true`, `false` and
+/// null. Only YAML 1.1 reads spellings such as `no` and `0440` as a boolean or a number. They are
+/// kept as they are written, because existing config files mean them as text.
 fn scalar_as_flag_value(node: &Node) -> Option<String> {
     let Content::Scalar(scalar, written) = &node.content else { return None };
     let digits = written.trim_start_matches(['+', '-']);
@@ -247,7 +249,7 @@ fn insert_after_subcommand(mut arguments: Vec<OsString>, extra: Vec<OsString>) -
     arguments
 }
 
-/// Index of the subcommand: the first argument that is not a flag.
+/// Returns the index of the subcommand, which is the first argument that is not a flag.
 fn subcommand_index(arguments: &[OsString]) -> Option<usize> {
     let is_word = |argument: &OsString| !argument.to_string_lossy().starts_with('-');
     arguments.iter().skip(1).position(is_word).map(|place| place + 1)

@@ -1,4 +1,5 @@
-//! Flags for the kernel's treatment of a node's containers.
+//! Flags that control how the kernel treats a node's containers: seccomp, the OOM killer and
+//! sysctls.
 
 use clap::{Arg, ArgMatches, value_parser};
 use skiff_agent::config::ContainerOptions;
@@ -8,7 +9,8 @@ const SECCOMP_FLAG: &str = "seccomp-default";
 const SINGLE_OOM_KILL_FLAG: &str = "single-process-oom-kill";
 const SYSCTLS_FLAG: &str = "allowed-unsafe-sysctls";
 
-/// The flags. They are no fields of `NodeArgs`, which other crates build by literal.
+/// Defines the flags for containers. They are not fields of `NodeArgs`, because other crates build
+/// that struct with a literal.
 pub(crate) fn flags() -> [Arg; 3] {
     let flag = |name| {
         let flag = Arg::new(name).long(name).value_name("BOOL").value_parser(value_parser!(bool));
@@ -33,7 +35,7 @@ pub(crate) fn flags() -> [Arg; 3] {
     ]
 }
 
-/// The options in the command line of `skiff up` or `skiff agent`.
+/// Reads the options for containers from the command line of `skiff up` or `skiff agent`.
 pub(crate) fn read_container_options(skiff: &ArgMatches) -> ContainerOptions {
     let given = |name| skiff.subcommand()?.1.get_one::<bool>(name).copied();
     let mut options = ContainerOptions::default();
@@ -41,7 +43,7 @@ pub(crate) fn read_container_options(skiff: &ArgMatches) -> ContainerOptions {
     options.single_process_oom_kill =
         given(SINGLE_OOM_KILL_FLAG).unwrap_or(options.single_process_oom_kill);
     let sysctls = skiff.subcommand().and_then(|(_, given)| given.get_many::<String>(SYSCTLS_FLAG));
-    // The flags last as long as the process.
+    // Leaking the list is harmless, because the process uses it until it exits.
     options.allowed_unsafe_sysctls = Vec::from_iter(sysctls.into_iter().flatten().cloned()).leak();
     options
 }

@@ -1,5 +1,5 @@
-//! `--store etcd://…`: keeps the cluster's state in etcd instead of the data
-//! directory.
+//! Parses the flag `--store etcd://…`, with which a master keeps the cluster's state in etcd
+//! instead of the data directory.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use super::StoreArgs;
 
 const DEFAULT_PORT: u16 = 2379;
 
-/// Members of an etcd cluster, each `HOST:PORT`.
+/// The addresses of the members of an etcd cluster, each as `HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdUrl(Vec<String>);
 
@@ -26,9 +26,9 @@ impl FromStr for EtcdUrl {
     }
 }
 
-/// Parses one member, and adds the default port.
+/// Parses the address of one etcd member. Adds the default port if the address has none.
 fn parse_endpoint(text: &str) -> Option<String> {
-    // A colon in an IPv6 address does not separate a port.
+    // An IPv6 address contains colons, so look for the port only after its closing bracket.
     let after_host = match text.strip_prefix('[') {
         Some(rest) => rest.split_once(']')?.1,
         None => text.find(':').map_or("", |colon| &text[colon..]),
@@ -45,7 +45,8 @@ fn parse_endpoint(text: &str) -> Option<String> {
     Some(format!("{host}:{port}"))
 }
 
-/// The endpoints and the TLS of the etcd cluster in `args`.
+/// Returns the endpoints of the external etcd and its TLS settings, or `None` if `--store` is not
+/// given.
 pub(crate) fn read_etcd_settings(
     args: &StoreArgs,
 ) -> anyhow::Result<Option<(Vec<String>, Option<EtcdTls>)>> {

@@ -1,4 +1,5 @@
-//! Commands and flags of `skiff lab` beside `LabCommand`, which other crates match in full.
+//! Additional commands and flags of `skiff lab`. They are not part of `LabCommand`, because other
+//! crates match that enum exhaustively.
 
 use clap::{Arg, Args, Command, Subcommand};
 use skiff_observability::slow::PARTS;
@@ -18,7 +19,8 @@ pub(crate) fn outside_flag() -> Arg {
 /// The name of the flag `lab up --api-port`.
 pub(crate) const API_PORT: &str = "api-port";
 
-/// It has no variable, because `SKIFF_API_PORT` is the port of this machine's own master.
+/// Defines the flag `lab up --api-port`. The flag has no environment variable, because
+/// `SKIFF_API_PORT` sets the port of this machine's own master.
 pub(crate) fn api_port_flag() -> Arg {
     let flag = Arg::new(API_PORT).long(API_PORT).value_name("PORT");
     flag.value_parser(clap::value_parser!(u16).range(1..))
@@ -34,7 +36,7 @@ pub(crate) fn master_nodes_flag() -> Arg {
         .help("Make the masters Nodes with the control-plane taint; the lab keeps this")
 }
 
-/// Commands for a lab that exists.
+/// Additional subcommands of `skiff lab`, which act on an existing lab.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MoreCommand {
     /// Pause the scheduler, controllers or agents, to follow them step by step
@@ -132,7 +134,8 @@ pub(crate) struct State {
     pub(crate) name: String,
 }
 
-/// The commands, listed in the man page after those of `LabCommand`.
+/// Returns the subcommands in `MoreCommand`. The man page lists them after the subcommands in
+/// `LabCommand`.
 pub(crate) fn additional_commands() -> Vec<Command> {
     let lab = MoreCommand::augment_subcommands(Command::new("lab"));
     let subcommands = lab.get_subcommands().zip(100..);

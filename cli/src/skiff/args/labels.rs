@@ -1,9 +1,11 @@
-//! Refuses `--node-labels` that no Node can have.
+//! Validates the labels in `--node-labels`, so that a label that the API server would reject is
+//! reported at the start.
 
 use anyhow::bail;
 use skiff_api::validation::names::{label_value, qualified_name};
 
-/// Of two values for one key, only the last counts.
+/// Fails if a label has an invalid key or value. If a key is repeated, only its last value is
+/// checked, because that value replaces the others.
 pub(super) fn validate_node_labels(mut labels: &[(String, String)]) -> anyhow::Result<()> {
     while let [(key, value), later @ ..] = labels {
         if let Some(fault) = qualified_name(key).into_iter().chain(label_value(value)).next()

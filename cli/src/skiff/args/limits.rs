@@ -1,4 +1,4 @@
-//! Flags for the limits of a master.
+//! Flags that limit the size of a master's store and the number of watches for each user.
 
 use anyhow::Context;
 use clap::{Arg, ArgMatches, value_parser};
@@ -8,7 +8,8 @@ use skiff_apiserver::config::Limits;
 const STORE_QUOTA_FLAG: &str = "store-quota";
 const MAX_WATCHES_FLAG: &str = "max-watches-per-user";
 
-/// The flags. They are no fields of `ClusterArgs`, which other crates build by literal.
+/// Defines the flags for the limits. They are not fields of `ClusterArgs`, because other crates
+/// build that struct with a literal.
 pub(crate) fn flags() -> [Arg; 2] {
     let flag = |name| Arg::new(name).long(name);
     [
@@ -24,7 +25,7 @@ pub(crate) fn flags() -> [Arg; 2] {
     ]
 }
 
-/// The limits in the command line of `skiff up` or `skiff server`.
+/// Reads the limits from the command line of `skiff up` or `skiff server`.
 pub(crate) fn read_limits(skiff: &ArgMatches) -> Limits {
     let mut limits = Limits::default();
     limits.memory_bytes = skiff_agent::node::memory_bytes();
@@ -36,7 +37,8 @@ pub(crate) fn read_limits(skiff: &ArgMatches) -> Limits {
     limits
 }
 
-/// Reads `8Gi`. Less than a mebibyte is a mistake in the unit, such as `500m`.
+/// Parses a size such as `8Gi` into bytes. A size below 1Mi is refused, because it must be a
+/// mistake in the unit, such as `500m`.
 fn parse_quota_size(text: &str) -> anyhow::Result<u64> {
     let bytes = text.parse().ok().map(Quantity::bytes).filter(|bytes| *bytes >= 1 << 20);
     bytes.map(i64::unsigned_abs).context("expected a size of at least 1Mi, such as 512Mi or 8Gi")

@@ -1,5 +1,5 @@
-//! Flags of masters and nodes that are no fields of the commands' structs, which other crates
-//! build by literal.
+//! Additional flags of masters and nodes. They are not fields of the commands' argument structs,
+//! because other crates build those structs with literals.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -19,11 +19,12 @@ use crate::skiff::commands::install::settings;
 const BIND_ADDRESS: &str = "bind-address";
 const ELECTION_TIMEOUT: &str = "election-timeout";
 
-/// Flags that are wrong for a restored master. The config file's entries count one by one.
+/// The flags that a backup does not save, because their values would be wrong for a restored
+/// master. The entries of the config file are saved as single flags instead of `--config`.
 const FLAGS_NOT_RESTORED: [&str; 7] =
     ["config", "data-dir", "join", "token", "peer", "node-ip", BIND_ADDRESS];
 
-/// Settings of a master besides [`ServerArgs`].
+/// The settings of a master that are not part of [`ServerArgs`].
 pub(crate) struct MasterOptions {
     pub(crate) limits: Limits,
     pub(crate) without: Without,
@@ -31,12 +32,14 @@ pub(crate) struct MasterOptions {
     pub(crate) backups: Option<(skiff_apiserver::scheduled_backups::Settings, u16)>,
     pub(crate) bind: Option<IpAddr>,
     pub(crate) is_api_only: bool,
-    /// The settings that backups carry, as yet without the names.
+    /// The settings that are saved in backups. The names of the master and its node are filled in
+    /// later.
     pub(crate) recovery: recovery::Settings,
 }
 
 impl MasterOptions {
-    /// Reads the command line of `skiff up` or `skiff server`, and completes `common`.
+    /// Reads the options from the command line of `skiff up` or `skiff server`. Also sets
+    /// `common.node_ip` if another flag implies its default.
     pub(crate) fn read(skiff: &ArgMatches, common: &mut CommonArgs) -> Self {
         let given = skiff.subcommand().map_or(skiff, |(_, given)| given);
         let is_api_only = api_only::is_given(given);
@@ -57,7 +60,8 @@ impl MasterOptions {
     }
 }
 
-/// The command, its audit policy, and those of its flags that a service can have.
+/// Collects the settings that a backup saves: the command's name, its audit policy, and those of
+/// its flags that an installed service can have.
 fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
     let (name, given) = skiff.subcommand().unwrap_or(("", skiff));
     let all = Cli::command();
@@ -75,7 +79,7 @@ fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
     }
 }
 
-/// The flag `--bind-address` of every daemon.
+/// Defines the flag `--bind-address`, which every daemon has.
 pub(crate) fn bind_flag() -> Arg {
     let flag = Arg::new(BIND_ADDRESS).long(BIND_ADDRESS).value_name("IP").env("SKIFF_BIND_ADDRESS");
     flag.value_parser(value_parser!(IpAddr)).help(
@@ -84,7 +88,8 @@ pub(crate) fn bind_flag() -> Arg {
     )
 }
 
-/// The value of `--bind-address`. A single address is also the default of `--node-ip`.
+/// Returns the value of `--bind-address`. Unless that address is a wildcard, it also becomes the
+/// default of `--node-ip` in `common`.
 pub(crate) fn read_bind_address(skiff: &ArgMatches, common: &mut CommonArgs) -> Option<IpAddr> {
     let bind: IpAddr = *skiff.subcommand()?.1.get_one(BIND_ADDRESS)?;
     if !bind.is_unspecified() {
@@ -93,7 +98,8 @@ pub(crate) fn read_bind_address(skiff: &ArgMatches, common: &mut CommonArgs) -> 
     Some(bind)
 }
 
-/// Warns if other machines are told an address on which this one does not listen.
+/// Warns if this machine advertises an address to other machines, but does not listen on that
+/// address.
 pub(crate) fn warn_if_not_listening_on(bind: Option<IpAddr>, advertised: IpAddr) {
     let reachable_binds =
         [advertised, Family::of(advertised).unspecified(), Family::V6.unspecified()];
@@ -105,7 +111,7 @@ pub(crate) fn warn_if_not_listening_on(bind: Option<IpAddr>, advertised: IpAddr)
     }
 }
 
-/// The flag `--election-timeout` of masters.
+/// Defines the flag `--election-timeout` of masters.
 pub(crate) fn election_flag() -> Arg {
     let flag = Arg::new(ELECTION_TIMEOUT).long(ELECTION_TIMEOUT).value_name("DURATION");
     flag.env("SKIFF_ELECTION_TIMEOUT").value_parser(parse_election_timeout).help(
@@ -119,7 +125,8 @@ fn parse_election_timeout(text: &str) -> anyhow::Result<Duration> {
     timeout.context("expected whole seconds from 1s to 30s")
 }
 
-/// The flags of `skiff server` about the group of masters, for `skiff up`.
+/// Returns the flags of `skiff server` that concern the Raft group of masters, so that `skiff up`
+/// can have them too.
 pub(crate) fn raft_group_flags() -> Vec<Arg> {
     let of_group = ["join", "token", "peer", "force_new_group"];
     let server = ServerArgs::augment_args(Command::new("server"));
@@ -127,7 +134,8 @@ pub(crate) fn raft_group_flags() -> Vec<Arg> {
     flags.cloned().collect()
 }
 
-/// The settings of the master in `skiff up`, which has its node's name.
+/// Builds the arguments for the master that `skiff up` runs. `master_name` is `None`, because this
+/// master uses the name of its node.
 pub(crate) fn server_args_for_up(
     skiff: &ArgMatches,
     common: CommonArgs,

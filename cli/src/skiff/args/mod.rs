@@ -1,6 +1,6 @@
-//! Command line of `skiff`. Every flag may also be set in a YAML file
-//! (`--config`) or a variable `SKIFF_…`. The flag takes precedence over the
-//! variable, and the variable over the file.
+//! Defines the command line of `skiff`. Every flag may also be set in a YAML file (`--config`) or
+//! in an environment variable `SKIFF_…`. The flag takes precedence over the variable, and the
+//! variable takes precedence over the file.
 
 pub(crate) mod api_only;
 pub(crate) mod backups;
@@ -46,7 +46,7 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Checks combinations of flags. The error explains how to fix them.
+    /// Checks that the flags can be combined. The error explains how to fix them.
     pub fn check(&self) -> Result<(), String> {
         match &self.command {
             Command::Up(args) => args.node.validate_flags(),
@@ -61,7 +61,7 @@ impl Cli {
     }
 }
 
-/// The commands.
+/// The subcommands of `skiff`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a whole cluster, master and node, in the foreground
@@ -99,7 +99,7 @@ pub enum Command {
     },
 }
 
-/// Flags of every daemon.
+/// The flags that `skiff up`, `skiff server` and `skiff agent` have in common.
 #[derive(Debug, Clone, Args)]
 #[command(arg = master::bind_flag())]
 pub struct CommonArgs {
@@ -131,7 +131,7 @@ pub struct CommonArgs {
     pub node_lease_seconds: u32,
 }
 
-/// Settings of a cluster, given to its masters.
+/// The flags that configure a cluster. Only masters take these flags.
 #[derive(Debug, Clone, Args)]
 #[command(args = limits::flags(), arg = without::flag())]
 #[command(args = backups::flags(), arg = master::election_flag())]
@@ -162,7 +162,7 @@ pub struct ClusterArgs {
     pub store: StoreArgs,
 }
 
-/// Address ranges of a cluster.
+/// The flags that set the address ranges of a cluster's pods and Services.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct RangeArgs {
     /// Addresses of pods: IPv4, IPv6, or both with a comma; every node gets a /24 or /64 of them
@@ -182,7 +182,7 @@ impl RangeArgs {
     }
 }
 
-/// Location of the cluster's state.
+/// The flags that specify where the cluster's objects are stored.
 #[derive(Debug, Clone, Default, Args)]
 pub struct StoreArgs {
     /// Keep the objects in an external etcd, given as etcd://HOST:PORT[,HOST:PORT…] [default: the
@@ -201,7 +201,7 @@ pub struct StoreArgs {
     pub etcd_keyfile: Option<PathBuf>,
 }
 
-/// Settings of a node.
+/// The flags that configure a node.
 #[derive(Debug, Clone, Args)]
 #[command(args = container::flags())]
 pub struct NodeArgs {
@@ -237,7 +237,7 @@ impl NodeArgs {
     }
 }
 
-/// `skiff up`.
+/// The arguments of `skiff up`.
 #[derive(Debug, Args)]
 #[command(args = master::raft_group_flags())]
 pub struct UpArgs {
@@ -252,7 +252,7 @@ pub struct UpArgs {
     pub node: NodeArgs,
 }
 
-/// `skiff server`.
+/// The arguments of `skiff server`.
 #[derive(Debug, Args)]
 #[command(arg = api_only::flag())]
 pub struct ServerArgs {
@@ -280,7 +280,7 @@ pub struct ServerArgs {
     pub force_new_group: bool,
 }
 
-/// The master of this machine that a command uses.
+/// The flag that selects the master or the lab on which a command acts.
 #[derive(Debug, Args)]
 pub struct MasterArgs {
     /// Directory of the master or the lab [default: this machine's master, else that of the
@@ -297,13 +297,13 @@ pub struct MasterArgs {
 }
 
 impl MasterArgs {
-    /// Path of the administrator's kubeconfig of that master.
+    /// Returns the path of the administrator's kubeconfig in the selected directory.
     pub fn kubeconfig(&self) -> PathBuf {
         self.data_dir.join("admin.kubeconfig")
     }
 }
 
-/// `skiff member`.
+/// The arguments of `skiff member`.
 #[derive(Debug, Args)]
 #[command(subcommands = super::commands::repair::repair_subcommands())]
 pub struct MemberArgs {
@@ -334,7 +334,7 @@ pub enum MemberCommand {
     },
 }
 
-/// `skiff status`.
+/// The arguments of `skiff status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
     /// The master to ask.
@@ -345,7 +345,7 @@ pub struct StatusArgs {
     pub output: Option<String>,
 }
 
-/// `skiff check`.
+/// The arguments of `skiff check`.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
     /// Check whether this machine can join this master, given as https://HOST:PORT
@@ -371,7 +371,7 @@ pub struct CheckArgs {
     pub output: Option<String>,
 }
 
-/// `skiff agent`.
+/// The arguments of `skiff agent`.
 #[derive(Debug, Args)]
 pub struct AgentArgs {
     /// Every daemon's flags.
@@ -388,7 +388,7 @@ pub struct AgentArgs {
     pub token: Option<String>,
 }
 
-/// `skiff down`.
+/// The arguments of `skiff down`.
 #[derive(Debug, Args)]
 pub struct DownArgs {
     /// Data directory of the cluster or node
@@ -402,7 +402,7 @@ pub struct DownArgs {
     pub purge: bool,
 }
 
-/// `skiff install`.
+/// The arguments of `skiff install`.
 #[derive(Debug, Args)]
 pub struct InstallArgs {
     /// The service to start; without one nothing is started.
@@ -432,7 +432,7 @@ pub enum ServiceCommand {
     Agent(AgentArgs),
 }
 
-/// `skiff uninstall`.
+/// The arguments of `skiff uninstall`.
 #[derive(Debug, Args)]
 pub struct UninstallArgs {
     /// Keep the data directories of the services
@@ -443,7 +443,7 @@ pub struct UninstallArgs {
     pub prefix: Option<PathBuf>,
 }
 
-/// `skiff token`.
+/// The arguments of `skiff token`.
 #[derive(Debug, Args)]
 pub struct TokenArgs {
     /// The command.
@@ -478,7 +478,7 @@ pub enum TokenCommand {
     },
 }
 
-/// `skiff backup`.
+/// The arguments of `skiff backup`.
 #[derive(Debug, Args)]
 #[command(arg = super::commands::backup::volumes_flag(), arg = super::commands::backup::skip_volume_flag())]
 pub struct BackupArgs {
@@ -489,7 +489,7 @@ pub struct BackupArgs {
     pub master: MasterArgs,
 }
 
-/// `skiff restore`.
+/// The arguments of `skiff restore`.
 #[derive(Debug, Args)]
 #[command(args = super::commands::restore_volume::flags())]
 #[command(args = super::commands::restore::extra_flags())]
@@ -504,7 +504,7 @@ pub struct RestoreArgs {
     pub pki: Option<PathBuf>,
 }
 
-/// `skiff lab`.
+/// The arguments of `skiff lab`.
 #[derive(Debug, Args)]
 #[command(subcommands = lab::additional_commands())]
 pub struct LabArgs {
@@ -589,7 +589,7 @@ pub enum LabCommand {
     Hollow,
 }
 
-/// Machines of a lab.
+/// The machines on which a command of `skiff lab` acts.
 #[derive(Debug, Args)]
 pub struct Machines {
     /// Names of machines, as `skiff lab status` shows them
@@ -605,13 +605,13 @@ fn parse_key_value(text: &str) -> anyhow::Result<(String, String)> {
     Ok((key.into(), value.into()))
 }
 
-/// Reads `ID.SECRET`.
+/// Parses a token in the form `ID.SECRET`.
 fn parse_token_secret(text: &str) -> anyhow::Result<(String, String)> {
     skiff_apiserver::join::parse_secret(text)
         .context("expected 6 and 16 lower-case letters or digits: abcdef.0123456789abcdef")
 }
 
-/// Reads `3=10.0.0.3:6443`.
+/// Parses a master's id and address, such as `3=10.0.0.3:6443`.
 fn parse_peer(text: &str) -> anyhow::Result<(u64, String)> {
     let wrong = || anyhow!("{text:?} is not ID=HOST:PORT, such as 3=10.0.0.3:6443");
     let (id, address) = text.split_once('=').ok_or_else(wrong)?;
@@ -623,7 +623,8 @@ fn parse_peer(text: &str) -> anyhow::Result<(u64, String)> {
     Ok((id, address.to_owned()))
 }
 
-/// Reads `90s`, `1h30m` or `7d`. Only whole seconds: a `--ttl` that rounds to 0 would never end.
+/// Parses a duration such as `90s`, `1h30m` or `7d`. Only whole seconds are accepted, because a
+/// token whose `--ttl` is rounded to 0 would never expire.
 pub(super) fn parse_duration(text: &str) -> anyhow::Result<std::time::Duration> {
     skiff_duration::parse(text).filter(|time| time.subsec_nanos() == 0).ok_or_else(|| {
         anyhow!("{text:?} is not a duration such as 30m, 24h or 7d, in whole seconds")

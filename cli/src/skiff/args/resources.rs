@@ -1,5 +1,5 @@
-//! Flags for a node's resources, eviction and image garbage collection. The
-//! names are the kubelet's.
+//! Flags for a node's resources, eviction and image garbage collection. The flags have the same
+//! names as in the kubelet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use skiff_agent::config::thresholds::{
 };
 use skiff_api::quantity::Quantity;
 
-/// Resources that can be reserved.
+/// The resources that `--system-reserved` and `--kube-reserved` can reserve.
 const RESERVABLE_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
-/// Amounts by resource.
+/// Maps the name of a resource, such as `cpu`, to an amount.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// Resources of the machine that a node provides.
+/// The flags that specify how a node shares the machine's resources with its pods.
 #[derive(Debug, Clone, Args)]
 pub struct ResourceArgs {
     /// Maximum number of pods on the node
@@ -88,7 +88,7 @@ pub struct ResourceArgs {
 }
 
 impl ResourceArgs {
-    /// Checks combinations of flags. The error explains how to fix them.
+    /// Checks that the flags can be combined. The error explains how to fix them.
     pub fn check(&self) -> Result<(), String> {
         let high = self.image_gc_high_threshold;
         let low = self.image_gc_low_threshold;
@@ -113,7 +113,7 @@ impl ResourceArgs {
         Ok(())
     }
 
-    /// Thresholds for eviction.
+    /// Returns the eviction thresholds that the flags specify.
     pub fn thresholds(&self) -> Thresholds {
         let default = Thresholds::default();
         Thresholds {
@@ -126,7 +126,7 @@ impl ResourceArgs {
         }
     }
 
-    /// Thresholds for image garbage collection.
+    /// Returns the thresholds for image garbage collection that the flags specify.
     pub fn image_gc(&self) -> GcThresholds {
         GcThresholds {
             high_percent: self.image_gc_high_threshold,
@@ -135,7 +135,8 @@ impl ResourceArgs {
         }
     }
 
-    /// Resources that are not available for pods.
+    /// Returns the resources that pods cannot use, which are the sum of `--system-reserved` and
+    /// `--kube-reserved`.
     pub fn reserved(&self) -> Amounts {
         let mut totals = Amounts::new();
         for (name, amount) in self.system_reserved.iter().chain(&self.kube_reserved).flatten() {
@@ -154,7 +155,7 @@ fn parse_pid_limit(text: &str) -> anyhow::Result<i64> {
     }
 }
 
-/// Reads `cpu=100m,memory=200Mi`.
+/// Parses amounts of resources, such as `cpu=100m,memory=200Mi`.
 fn parse_amounts(text: &str) -> anyhow::Result<Amounts> {
     let mut amounts = Amounts::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -172,7 +173,7 @@ fn parse_amounts(text: &str) -> anyhow::Result<Amounts> {
     Ok(amounts)
 }
 
-/// Reads `example.com/dongle=4`.
+/// Parses an extended resource and its count, such as `example.com/dongle=4`.
 fn parse_extended_resource(text: &str) -> anyhow::Result<(String, String)> {
     let (name, count) =
         text.split_once('=').context("expected NAME=N such as example.com/dongle=4")?;

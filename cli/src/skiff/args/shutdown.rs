@@ -1,4 +1,4 @@
-//! Flags for graceful node shutdown. The names are the kubelet's.
+//! Flags for the graceful shutdown of a node. The flags have the same names as in the kubelet.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use skiff_agent::config::grace_periods::{GraceError, GracePeriods, Rank};
 
 use super::parse_duration;
 
-/// Grace periods of pods when the machine shuts down.
+/// The flags that specify how long pods get to exit when the machine shuts down.
 #[derive(Debug, Clone, Args)]
 pub struct ShutdownArgs {
     /// Grace period of pods when the machine shuts down; without it Docker stops them
@@ -28,7 +28,8 @@ pub struct ShutdownArgs {
 }
 
 impl ShutdownArgs {
-    /// Grace periods from the flags.
+    /// Returns the grace periods that the flags specify, or an error if the flags contradict each
+    /// other.
     pub fn periods(&self) -> Result<GracePeriods, GraceError> {
         if self.shutdown_grace_period_by_pod_priority.is_empty() {
             let critical = self.shutdown_grace_period_critical_pods;
@@ -38,7 +39,7 @@ impl ShutdownArgs {
     }
 }
 
-/// Reads `PRIORITY=DURATION`.
+/// Parses a pod priority and its grace period, written as `PRIORITY=DURATION`.
 fn parse_priority_and_grace(text: &str) -> anyhow::Result<Rank> {
     let (priority, grace) = text.split_once('=').context("expected PRIORITY=DURATION")?;
     let priority = priority.parse().map_err(|_| anyhow!("{priority:?} is not a priority"))?;

@@ -1,4 +1,4 @@
-//! The flag `--without` of masters and labs.
+//! The flag `--without`, with which a master or a lab leaves out the scheduler or controllers.
 
 use clap::{Arg, ArgAction, ArgMatches};
 use skiff_controllers::Without;
@@ -6,7 +6,8 @@ use skiff_lab::Lab;
 
 const WITHOUT_FLAG: &str = "without";
 
-/// The flag. It is no field of the commands' structs, which other crates build by literal.
+/// Defines the flag `--without`. It is not a field of the commands' argument structs, because other
+/// crates build those structs with literals.
 pub(crate) fn flag() -> Arg {
     let flag = Arg::new(WITHOUT_FLAG).long(WITHOUT_FLAG).value_name("PARTS").env("SKIFF_WITHOUT");
     flag.action(ArgAction::Append).value_parser(str::parse::<Without>).help(
@@ -15,23 +16,26 @@ pub(crate) fn flag() -> Arg {
     )
 }
 
-/// The parts that the subcommand of `parent` names. Repeated flags add up, after the last `none`.
+/// Returns the components that `--without` lists in the subcommand of `parent`, or `None` if the
+/// flag is not given. Repeated flags add up, and `none` discards the earlier values.
 pub(crate) fn read_omitted_components(parent: &ArgMatches) -> Option<Without> {
     let sets = parent.subcommand()?.1.get_many::<Without>(WITHOUT_FLAG)?;
     Some(sets.rev().take_while(|set| **set != Without::default()).cloned().collect())
 }
 
-/// The parts that a lab leaves out.
+/// Returns the components that a lab leaves out.
 pub(crate) fn omitted_in_lab(lab: &Lab) -> anyhow::Result<Without> {
     lab.without()?.parse().map_err(anyhow::Error::msg)
 }
 
-/// Notes the flag of `lab up`. After a change the masters are stopped, to start with it.
+/// Saves the value of `lab up --without` in the lab. If the value has changed, the masters are
+/// stopped, so that they start again with the new value.
 pub(crate) fn apply_to_lab(lab: &Lab, matches: &ArgMatches) -> anyhow::Result<()> {
     if let Some(given) = read_omitted_components(matches)
         && omitted_in_lab(lab).ok().as_ref() != Some(&given)
     {
-        // First, so that no master runs with another value than the noted one.
+        // Stop the masters first, so that no master ever runs with a value that differs from the
+        // saved value.
         lab.plan.masters().try_for_each(|master| lab.stop(master))?;
         lab.set_without(&given.to_string())?;
     }

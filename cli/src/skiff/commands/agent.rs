@@ -1,4 +1,4 @@
-//! `skiff agent`: a node that joins a master.
+//! `skiff agent`: joins an existing cluster through one of its masters, and runs a node.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
@@ -18,16 +18,16 @@ use crate::skiff::node::{self, name, ready};
 use crate::skiff::preflight::{self, overlaps, reachability};
 use crate::skiff::supervise::{AfterStop, Supervisor};
 
-/// Default port of a server URL.
+/// The port that is used if a server URL has no port.
 const DEFAULT_PORT: u16 = 6443;
 
-/// Joins the cluster if necessary, and runs a node until it is stopped.
+/// Joins the cluster if this machine has not joined yet, and runs a node until it is stopped.
 pub(crate) async fn run(
     args: AgentArgs,
     bind: Option<IpAddr>,
     options: ContainerOptions,
 ) -> anyhow::Result<AfterStop> {
-    // All checks come before the first change.
+    // Run all checks before anything on this machine is changed.
     preflight::require_root("skiff agent")?;
     preflight::require_unused_data_dir(&args.common.data_dir)?;
     let lock =
@@ -39,7 +39,8 @@ pub(crate) async fn run(
     let Some(server) = servers.first().copied() else { bail!("--server names no master") };
     let known_ips = match args.common.node_ip {
         Some(given) => given,
-        // A node may boot before its network. A first join reports the missing route instead.
+        // A node that has already joined may boot before its network is up, so it waits for a route
+        // to the master. A first join reports the missing route as an error instead.
         None if cluster_settings::remembered(&args.common.data_dir).is_some() => {
             address::wait_towards(server).await?;
             address::for_node(server)?.into()
@@ -75,7 +76,8 @@ pub(crate) async fn run(
     let joined = match joining.await {
         Ok(joined) => joined,
         Err(error @ skiff_agent::JoinError::Server { .. }) => {
-            // The connection leads through the load balancer, which hides its end.
+            // The connection goes through the local load balancer, so the error does not show why
+            // the masters are unreachable. Probe the masters directly to find the reason.
             let reason = match reachability::describe_unreachable_masters(&servers).await {
                 problems if problems.is_empty() => format!("{error:#}"),
                 problems => format!("{problems} ({error})"),
@@ -86,7 +88,8 @@ pub(crate) async fn run(
     };
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
     let client = node_cluster.restrict_client(joined.client.clone(), &joined.server_ca_pem);
-    // The guard's own refusals lead to another master, too.
+    // The client above reports a 503 if a master belongs to another cluster. That response must
+    // also make the load balancer switch to another master.
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
     node_cluster.restart_when_moved(&mut supervisor);
     let info = cluster_settings::fetch(&client, &data_dir.path).await?;
@@ -152,7 +155,7 @@ pub(crate) async fn run(
     outcome?.with_stop_result(stopped)
 }
 
-/// Logs once if pods cannot reach the API, and never ends.
+/// Logs one warning if this node's pods cannot reach the API server. The future never completes.
 async fn warn_if_pods_cannot_reach_api(
     given: Vec<SocketAddr>,
     advertised: Vec<SocketAddr>,
@@ -163,8 +166,10 @@ async fn warn_if_pods_cannot_reach_api(
     std::future::pending().await
 }
 
-/// All addresses of the masters in `urls`. A name that cannot be resolved is an error only if no
-/// other master is named or `remembered`. The name server may be a pod of this node.
+/// Resolves the comma-separated `urls` to the addresses of the masters.
+///
+/// A DNS lookup may fail because the name server is a pod of this node, and has not started yet. So
+/// a failed lookup is an error only if no other master is known from `urls` or `remembered`.
 fn usable_master_addresses(
     urls: &str,
     remembered: Vec<SocketAddr>,
@@ -175,6 +180,7 @@ fn usable_master_addresses(
     )
 }
 
+/// Returns the addresses that the lookups found, or the `remembered` ones if they found none.
 fn plan_master_addresses(
     lookups: Vec<anyhow::Result<Vec<SocketAddr>>>,
     remembered: Vec<SocketAddr>,
@@ -190,12 +196,13 @@ fn plan_master_addresses(
     Ok(servers)
 }
 
-/// Resolves `https://HOST:PORT`, or several of them separated by commas.
+/// Resolves a comma-separated list of `https://HOST:PORT` URLs to one address for each URL.
 pub(crate) fn server_addresses(urls: &str) -> anyhow::Result<Vec<SocketAddr>> {
     urls.split(',').map(|url| resolve_first_address(url.trim())).collect()
 }
 
-/// A server URL with the port that a node would use. Other clients take a missing one for 443.
+/// Adds Skiff's default port to a server URL that has no port. Without it, clients other than a
+/// node would connect to port 443.
 pub(super) fn with_default_port(url: &str) -> String {
     let parsed = url.parse::<http::Uri>().ok().filter(|uri| uri.port().is_none());
     match parsed.as_ref().and_then(|uri| uri.scheme_str().zip(uri.host())) {
@@ -208,7 +215,8 @@ fn resolve_first_address(url: &str) -> anyhow::Result<SocketAddr> {
     resolve_server_url(url)?.first().copied().with_context(|| format!("{url} has no address"))
 }
 
-/// Resolves `https://HOST:PORT`. One name may stand for several masters.
+/// Resolves `https://HOST:PORT` to all of its addresses. One host name may refer to several
+/// masters.
 fn resolve_server_url(url: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let usage = || format!("--server {url} is not of the form https://HOST:PORT");
     let parsed: http::Uri = url.parse().with_context(usage)?;

@@ -16,13 +16,14 @@ use crate::skiff::args::BackupArgs;
 const VOLUMES_FLAG: &str = "volumes";
 const SKIP_VOLUME_FLAG: &str = "skip-volume";
 
-/// The flag `--volumes`. It is no field of `BackupArgs`, which other crates build by literal.
+/// Builds the flag `--volumes`. The flag is not a field of `BackupArgs`, because other crates
+/// construct that struct with a literal, and a new field would break them.
 pub(crate) fn volumes_flag() -> Arg {
     let flag = Arg::new(VOLUMES_FLAG).long(VOLUMES_FLAG).action(ArgAction::SetTrue);
     flag.help("Include the files of the volumes that Skiff provisions")
 }
 
-/// The flag `--skip-volume`.
+/// Builds the flag `--skip-volume`.
 pub(crate) fn skip_volume_flag() -> Arg {
     let flag = Arg::new(SKIP_VOLUME_FLAG)
         .long(SKIP_VOLUME_FLAG)
@@ -81,7 +82,7 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
     Ok(())
 }
 
-/// Prints the messages of a backup or a restore.
+/// Returns the callbacks that print the messages of a backup or a restore to the terminal.
 pub(super) fn terminal_messages() -> Messages {
     Messages {
         say: |line| println!("skiff: {line}"),
@@ -90,9 +91,13 @@ pub(super) fn terminal_messages() -> Messages {
     }
 }
 
-/// Uses tasks, because the backup's own thread may be blocked by a disk or a pipe.
+/// Deletes the temporary files in `parts` and exits when the process receives a signal to stop.
+///
+/// The signals are handled in separate tasks, because the backup's own thread may be blocked by a
+/// disk or a pipe.
 fn remove_files_on_signal(parts: Vec<PathBuf>) -> std::io::Result<()> {
-    // A handler would undo `nohup`, which sets the lowest bit of this mask.
+    // `nohup` makes the process ignore SIGHUP, and a handler for SIGHUP would undo that. The lowest
+    // bit of the `SigIgn` mask shows whether SIGHUP is ignored.
     let status = std::fs::read_to_string("/proc/self/status")?;
     let ignored = status.lines().find_map(|line| {
         let mask = line.strip_prefix("SigIgn:\t")?;

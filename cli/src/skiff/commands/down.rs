@@ -1,4 +1,4 @@
-//! `skiff down`: removes everything that Skiff created. It can be repeated.
+//! `skiff down`: stops Skiff and removes everything that it created. The command is safe to repeat.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -19,34 +19,36 @@ use crate::advice;
 use crate::skiff::args::DownArgs;
 use crate::skiff::preflight::{self, LockHolder};
 
-/// Time-out for the stop of a running Skiff.
+/// How long to wait for a running Skiff process to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The changes of a run.
+/// What one run of `skiff down` has stopped and removed.
 #[derive(Debug, Clone, Copy)]
 struct TeardownOutcome {
     /// Whether a running Skiff was stopped.
     stopped: bool,
     containers: usize,
-    /// Whether the directory's node had a pod network, which is removed.
+    /// Whether the node of this data directory had a pod network, and the run removed that network.
     network: bool,
     data: DataOutcome,
 }
 
-/// State of the cluster's data after a run.
+/// What happened to the cluster's data in a run of `skiff down`.
 #[derive(Debug, Clone, Copy)]
 enum DataOutcome {
-    /// There was none.
+    /// The directory contained no cluster data.
     Absent,
     Kept,
     Erased,
-    /// The store is behind a link or a mount, and stays.
+    /// The data was erased, except for the store. The store is kept because its directory is a
+    /// symbolic link or a mount.
     ErasedButStore,
 }
 
-/// Stops the Skiff of this data directory and removes its containers. Unless
-/// another Skiff uses this network namespace, also removes its interfaces,
-/// routes and rules. Continues after failures and reports them all.
+/// Stops the Skiff process that uses this data directory, and removes its containers.
+///
+/// Also removes Skiff's network interfaces, routes and firewall rules, unless another Skiff uses
+/// this network namespace. Continues after failures, and reports them all.
 pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     let data_dir = std::path::absolute(&args.data_dir)?;
     let mut enabled = Vec::new();
@@ -71,8 +73,8 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Like [`run`], for commands that report the result themselves. `keep_images` is for a node
-/// that starts again at once.
+/// Like [`run`], but prints no summary, because the calling command reports the result itself. Set
+/// `keep_images` if the node will start again at once.
 pub(crate) async fn run_without_summary(args: DownArgs, keep_images: bool) -> anyhow::Result<()> {
     tear_down(args, keep_images).await.map(drop)
 }
@@ -86,7 +88,7 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
         leave_group_and_disable_services(&data_dir, stopped).await?;
     }
     stop_running_skiff(&data_dir).await?;
-    // A teardown renames this file, so a second run does not find it.
+    // The teardown renames this file, so a second `skiff down` does not report the node again.
     let had_node = data_dir.join("agent/node-name").exists();
     let other_user = skiff_agent::network_user(&data_dir, &args.docker_socket).await;
     let mut failures = Vec::new();
@@ -117,14 +119,16 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
         false if preflight::is_data_dir(&data_dir) => DataOutcome::Kept,
         false => DataOutcome::Absent,
     };
-    // After the purge, because the disk may have been full.
+    // Write the services' settings only after the purge, because the disk may have been full
+    // before.
     for service in InstalledService::all_using_dir(&data_dir).filter(|_| args.purge) {
         service.change_master_flags(&InstalledService::REMOVE_JOIN_FLAGS)?;
     }
     Ok(TeardownOutcome { stopped, containers, network: had_node && other_user.is_none(), data })
 }
 
-/// No agent replaces these copies, so they would keep the ports of Services and pods.
+/// Warns about saved firewall files that would restore Skiff's rules at the next boot. No agent
+/// would replace those rules, so they would keep claiming the ports of Services and pods.
 fn warn_of_saved_rules() {
     for file in skiff_pod_network::firewall::saved_copies() {
         let file = file.display();
@@ -132,16 +136,19 @@ fn warn_of_saved_rules() {
     }
 }
 
-/// Takes a master out of its group, and stops the directory's services for good: the next boot
-/// would found a new cluster. A master that cannot leave is erased all the same.
+/// Removes a master from its Raft group, and disables the systemd services of its data directory.
+/// Otherwise the next boot would bootstrap a new cluster.
+///
+/// If the master cannot leave the group, this only prints a warning, and the purge continues.
 async fn leave_group_and_disable_services(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
     let leave = async |is_running| repair::leave(Master { data_dir, is_running }).await;
     let has_moved = super::install::master_dir().is_some_and(|installed_dir| {
         !skiff_files::is_same_place(&installed_dir, data_dir)
             && skiff_lifecycle::disk::is_same_member(&installed_dir, data_dir)
     });
-    // While it runs, the others keep their quorum.
-    // But a removed master exits with an error, which would end its container and this command.
+    // A master should leave while it still runs, so that the other masters keep their quorum. But a
+    // removed master exits with an error. In Skiff's container, that exit would stop the container
+    // and this command, so there the master leaves after it has stopped.
     let leaves_now = is_running && crate::published::container_name().is_none();
     let mut leave_result =
         if leaves_now { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };
@@ -166,7 +173,7 @@ async fn leave_group_and_disable_services(data_dir: &Path, is_running: bool) -> 
     Ok(())
 }
 
-/// Describes the changes in one line.
+/// Describes in one line what `skiff down` has stopped, removed and erased.
 fn teardown_summary(outcome: TeardownOutcome, dir: &Path) -> String {
     let TeardownOutcome { stopped, containers, network, data } = outcome;
     let dir = dir.display();
@@ -195,7 +202,8 @@ fn teardown_summary(outcome: TeardownOutcome, dir: &Path) -> String {
     done.join("; ")
 }
 
-/// The directories of this machine's running labs. Each has a process `skiff lab front --dir DIR`.
+/// Returns the directories of the labs that run on this machine. A running lab is recognized by its
+/// process `skiff lab front --dir DIR`.
 fn running_lab_dirs() -> Vec<PathBuf> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let labs = processes.filter_map(|process| {
@@ -205,11 +213,12 @@ fn running_lab_dirs() -> Vec<PathBuf> {
             _ => None,
         }
     });
-    // The directory of a lab in a container does not exist here.
+    // Skip labs that run in a container. Their processes are visible here, but their directories
+    // are not.
     labs.filter(|dir| dir.join("lab.json").exists()).collect()
 }
 
-/// Explains why the network was not changed.
+/// Explains that the network was not removed, because another Skiff or its pods still use it.
 fn network_in_use_message(other: NetworkUser, data_dir: &Path) -> String {
     let what = match other {
         NetworkUser::Node => "a skiff with another data directory runs here",
@@ -242,8 +251,8 @@ async fn stop_running_skiff(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Deletes Skiff's files, but only where Skiff has run: a typing error must not delete
-/// a saved copy of the keys.
+/// Deletes Skiff's files from `dir`, but only if Skiff has run in that directory. This way, a
+/// mistyped path cannot delete a saved copy of the keys.
 fn purge_data_dir(dir: &Path) -> anyhow::Result<DataOutcome> {
     let error_context = || format!("cannot purge {}", dir.display());
     let has_data = preflight::is_data_dir(dir);
@@ -275,7 +284,8 @@ fn purge_data_dir(dir: &Path) -> anyhow::Result<DataOutcome> {
     Ok(if has_data { DataOutcome::Erased } else { DataOutcome::Absent })
 }
 
-/// Renames `admin.kubeconfig` before a purge if it may hold the only keys of other clusters.
+/// Renames `admin.kubeconfig` before a purge if the file may have entries for other clusters. It
+/// could contain the only copy of their credentials.
 pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()> {
     let path = dir.join(kubeconfig::FILE);
     let has_only_ours = kubeconfig::read(&path).is_ok_and(|file| {
@@ -291,7 +301,7 @@ pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()
     Ok(())
 }
 
-/// Tells the user if a purge has kept the store of `dir`, and returns whether it has.
+/// Tells the user if the store in `dir` still exists after a purge. Returns true in that case.
 pub(crate) fn report_kept_store(dir: &Path) -> bool {
     let is_kept = data_dir::holds_store(dir);
     if is_kept {

@@ -1,4 +1,4 @@
-//! `skiff gateway`: the program of the gateway's pods.
+//! `skiff gateway`: the command that runs inside the gateway's pods.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -37,7 +37,7 @@ pub struct GatewayArgs {
     pub log: String,
 }
 
-/// Serves until SIGTERM or Ctrl-C.
+/// Runs the gateway until the process receives SIGTERM or Ctrl-C.
 pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
     let client = match &args.kubeconfig {
         Some(file) => {
@@ -56,8 +56,9 @@ pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
         access_log: !args.no_access_log,
     };
     let outcome = control::run_until_moved(client, config, Box::pin(stop)).await;
-    // An exit would count as a crash, and each would delay the next start further. A flag
-    // would outrank the variable.
+    // If the node's addresses have changed, restart this process in place, with the new addresses
+    // in an environment variable. An exit would count as a crash, and each crash lengthens the
+    // back-off. A flag would override the variable, so a gateway with flags exits.
     let has_flags = std::env::args_os().len() > 2;
     let new_addresses = outcome.context("the gateway cannot start")?.filter(|_| !has_flags);
     let Some(addresses) = new_addresses else { return Ok(()) };
@@ -65,7 +66,7 @@ pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
     crate::skiff::restart_process(Some(("SKIFF_GATEWAY_ADDRESS", addresses)))
 }
 
-/// Ends at SIGTERM or Ctrl-C.
+/// Returns a future that completes when the process receives SIGTERM or Ctrl-C.
 pub(crate) fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {

@@ -1,7 +1,8 @@
-//! `skiff kubeconfig`: gives a user of this machine, or another machine, the administrator's access.
+//! `skiff kubeconfig`: creates a kubeconfig with administrator access, either for a user of this
+//! machine or for another machine.
 //!
-//! Each run issues a certificate, because a copy of the master's own may have only four
-//! months left. Nothing in the data directory changes.
+//! Each run issues a new client certificate, because the master's own admin certificate may be
+//! valid for only four more months. Nothing in the data directory changes.
 
 use std::fs;
 use std::io::Write;
@@ -21,10 +22,12 @@ use skiff_lifecycle::advertised;
 
 use crate::skiff::{access, cluster_dir};
 
-/// A name that the certificate of every master has, and that no node can get.
+/// A server name that is in the certificate of every master. No node can get a certificate for this
+/// name.
 pub(crate) const SERVER_NAME: &str = "kubernetes";
 
-/// `skiff kubeconfig`. It is no variant of `Command`, which other crates match exhaustively.
+/// Flags of `skiff kubeconfig`. The command is not a variant of `Command`, because other crates
+/// match that enum exhaustively.
 #[derive(Debug, Parser)]
 #[command(name = "kubeconfig", long_about = None)]
 #[command(about = "Give a user or another machine the administrator's access")]
@@ -51,7 +54,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     let keys = access::find_keys_dir(&dir)?;
     let server = match (args.server, &args.user) {
         (Some(server), _) => server,
-        // The loopback outlasts changes of the machine's address.
+        // A local user gets the loopback URL, which still works if the machine's address changes.
         (None, Some(_)) => access::read_admin_credentials(&dir)?.server.parse()?,
         (None, None) => advertised_url(&dir).await?,
     };
@@ -60,7 +63,8 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     let identity = ca.issue(&pki::admin_leaf(), skiff_clock::now())?;
     let entries = Entries {
         server: url.trim_end_matches('/'),
-        // Old clients ignore `tls-server-name`, so it appears only where it is needed.
+        // Old clients ignore `tls-server-name`, so set it only if the master's certificate does not
+        // cover the host in the URL.
         server_name: verify_certificate_covers_host(&keys, &server).is_err().then_some(SERVER_NAME),
         ca_pem: ca.certificate_pem(),
         login: match &args.name {
@@ -76,7 +80,8 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         }
     }
     let (_, expires) = pki::ca::lifetime(&identity.certificate_pem)?;
-    // A script that captures both streams must get a kubeconfig, so notes are YAML comments.
+    // Print the notes as YAML comments, so that a script that captures both stdout and stderr still
+    // gets a valid kubeconfig.
     eprintln!("# This access ends on {}; the same command renews it.", expires.strftime("%F"));
     eprintln!("# It cannot be revoked; an account of `skiff user add NAME` can.");
     Ok(())
@@ -93,7 +98,8 @@ pub(crate) fn parse_server_url(text: &str) -> anyhow::Result<http::Uri> {
     text.parse().ok().filter(is_complete).context("expected https://HOST:PORT")
 }
 
-/// The URL for other machines. A lab and Skiff's container serve only their host.
+/// Returns the URL at which other machines reach the master. A lab and Skiff's container serve only
+/// their host, so for them the URL is a local one.
 pub(crate) async fn advertised_url(dir: &Path) -> anyhow::Result<http::Uri> {
     if access::find_lab(dir)?.is_some() {
         return Ok(access::read_admin_credentials(dir)?.server.parse()?);
@@ -118,8 +124,10 @@ fn verify_certificate_covers_host(keys: &Path, server: &http::Uri) -> anyhow::Re
     Ok(rustls::client::verify_server_name(&ParsedCertificate::try_from(&certificate)?, &name)?)
 }
 
-/// Merges the access into a user's kubeconfig. The process becomes that user for good, so links
-/// in the home directory lead only to files that the user may change.
+/// Merges `entries` into the kubeconfig of the local user `name`.
+///
+/// The process permanently switches to that user first. So a symbolic link in the home directory
+/// can lead only to files that the user may change anyway.
 fn merge_for_local_user(name: &str, entries: &Entries<'_>) -> anyhow::Result<()> {
     let user = User::from_name(name)?
         .with_context(|| format!("this machine has no user {name:?}; correct --user"))?;
@@ -146,7 +154,7 @@ fn merge_for_local_user(name: &str, entries: &Entries<'_>) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Merges into `config` in `dir`. Returns the current context.
+/// Merges `entries` into the file `config` in `dir`. Returns the name of its current context.
 fn merge_into_config_file(dir: &Path, entries: &Entries<'_>) -> anyhow::Result<String> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     Ok(entries.merge_into(&dir.join("config"))?["current-context"].to_string())

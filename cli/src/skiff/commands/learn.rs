@@ -1,4 +1,5 @@
-//! `skiff learn`: gives the crate of that name its images in Docker.
+//! `skiff learn`: runs the lessons of the crate `skiff_learn`, and provides their container images
+//! in Docker.
 
 use std::process::ExitCode;
 
@@ -20,7 +21,7 @@ pub(crate) async fn run(args: LearnArgs) -> anyhow::Result<ExitCode> {
     skiff_learn::run(args, images).await
 }
 
-/// Docker's socket.
+/// Creates and removes the lessons' images in Docker. The field is the path of Docker's socket.
 struct DockerLessonImages(std::path::PathBuf);
 
 impl Images for DockerLessonImages {

@@ -1,4 +1,4 @@
-//! `skiff member`: lists and changes the masters.
+//! `skiff member`: lists, adds, removes and promotes the masters of a cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,18 +14,19 @@ use super::token;
 use crate::skiff::access;
 use crate::skiff::args::{MemberArgs, MemberCommand};
 
-/// Time-out for a master's response. A group without a leader responds too.
+/// How long to wait for a master's response. A master responds even if its Raft group has no
+/// leader.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Error for clusters with their state in etcd.
+/// The error message for a cluster that stores its state in etcd, and so has no Raft members.
 const STATE_IN_ETCD_ERROR: &str = "the cluster's state is in etcd, whose members `etcdctl member` lists and \
     changes; a machine becomes one more master when it is started with the same `--store` and `pki`";
 
-/// The way out of a lost quorum.
+/// The message that tells the user how to recover from a lost quorum.
 pub(super) const NO_QUORUM_ADVICE: &str = "this master has no quorum; start the other masters. If they are \
     gone for good, run `skiff member recover`; if they have moved, `skiff member set-address ID=ADDRESS`";
 
-/// Lists and changes the masters through the API of the one on this machine.
+/// Lists or changes the masters through the API of the master on this machine.
 pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
     let client = access::admin_client(dir)?;
@@ -66,23 +67,25 @@ pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Refuses groups whose state is in etcd.
+/// Returns `group` unchanged, or fails if the cluster stores its state in etcd and so has no
+/// members.
 fn need_built_in_store(group: Group) -> anyhow::Result<Group> {
     ensure!(!is_state_in_etcd(&group), STATE_IN_ETCD_ERROR);
     Ok(group)
 }
 
-/// Whether the state is in etcd: such masters have the id 0, others start at 1.
+/// Returns whether the cluster stores its state in etcd. Such masters report the member id 0, while
+/// the ids of Raft members start at 1.
 pub(crate) fn is_state_in_etcd(group: &Group) -> bool {
     group.member == 0
 }
 
-/// Requests the status of the group from the master or lab in `dir`.
+/// Requests the status of the Raft group from the master or lab in `dir`.
 pub(crate) async fn fetch_raft_group(dir: &Path) -> anyhow::Result<Group> {
     send_members_request(&access::admin_client(dir)?, "GET", "").await
 }
 
-/// Removes a master from the group, through the master or lab in `dir`.
+/// Removes the master `id` from the Raft group. The request goes to the master or lab in `dir`.
 pub(crate) async fn remove(dir: &Path, id: u64) -> anyhow::Result<()> {
     send_members_request(&access::admin_client(dir)?, "DELETE", &format!("/{id}")).await.map(drop)
 }
@@ -98,7 +101,8 @@ async fn send_members_request(
         .group)
 }
 
-/// Changes the members. A failure for lack of a quorum names the way out.
+/// Sends a request that changes the members. If it fails because there is no quorum, the error
+/// explains how to recover.
 async fn change_membership(client: &Client, method: &str, path_suffix: &str) -> anyhow::Result<()> {
     let Err(error) = send_members_request(client, method, path_suffix).await else { return Ok(()) };
     let status = peers::members(client, "GET", "").await;

@@ -1,4 +1,4 @@
-//! `skiff mesh`: the program of the mesh's pods.
+//! `skiff mesh`: the command that runs inside the pods of the mesh proxy.
 
 use std::net::IpAddr;
 
@@ -30,7 +30,8 @@ pub(crate) struct MeshArgs {
     pub(crate) log: String,
 }
 
-/// Serves until SIGTERM or Ctrl-C, and then as long as pods depend on it.
+/// Runs the mesh proxy. After SIGTERM or Ctrl-C, the proxy keeps running as long as pods depend on
+/// it.
 pub(crate) async fn run(args: MeshArgs) -> anyhow::Result<()> {
     let cluster = kube::Config::incluster()
         .context("not in a pod; `skiffctl mesh enable NAMESPACE` starts the mesh")?;

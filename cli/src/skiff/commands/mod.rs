@@ -1,4 +1,4 @@
-//! The commands of `skiff`, each in the file or directory of its name.
+//! The subcommands of `skiff`. Each subcommand is in the file or directory that has its name.
 
 pub(crate) mod agent;
 pub(crate) mod backup;

@@ -1,5 +1,7 @@
-//! `skiff member rejoin`, `recover` and `set-address`, and the frame of every repair: check, stop
-//! the service, change the locked directory, and start the service.
+//! Commands that repair a master: `skiff member rejoin`, `recover` and `set-address`.
+//!
+//! This file also has the steps that all repairs share. A repair runs its checks, stops the
+//! master's service, changes the locked data directory, and starts the service again.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
@@ -14,13 +16,15 @@ use skiff_lifecycle::repair::{self, Master, Outcome, Rejoin};
 use super::install::{InstalledService, START_TIMEOUT};
 use crate::skiff::{access, cluster_dir, preflight};
 
-/// The log of a repair, which tells the state of the store in its own words.
+/// The log filter during a repair. It hides the store's messages, because the repair describes the
+/// store's state itself.
 pub(crate) const LOG_FILTER: &str = "warn,skiff_store=off,raft_engine=off";
 
-/// Wait for a master whose peers may still need their own repair.
+/// How long to wait for a master to start if the other masters may still need their own repair.
 const SHORT_START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// These are no variants of `MemberCommand`, which other crates match exhaustively.
+/// The repair commands. They are not variants of `MemberCommand`, because other crates match that
+/// enum exhaustively.
 #[derive(Debug, Subcommand)]
 enum Repair {
     /// Set this master's state aside, and get that of the other masters
@@ -49,7 +53,7 @@ pub(crate) fn repair_subcommands() -> Vec<Command> {
     Repair::augment_subcommands(Command::new("member")).get_subcommands().cloned().collect()
 }
 
-/// Whether a command of `skiff member` is a repair.
+/// Returns whether the given subcommand of `skiff member` is a repair.
 pub(crate) fn is_repair_subcommand(member: &ArgMatches) -> bool {
     member.subcommand_name().is_some_and(Repair::has_subcommand)
 }
@@ -106,13 +110,16 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The directory to repair: the given one, or this machine's. For a lab's master, the command
-/// starts again on that machine, because only there can it reach the others.
+/// Returns the data directory to repair: the one given with `--data-dir`, or else this machine's.
+///
+/// If the directory belongs to a master of a lab, this function does not return. It runs the
+/// command again on that simulated machine, because the other masters are reachable only from
+/// there.
 pub(super) fn data_dir_to_repair(flags: &ArgMatches) -> anyhow::Result<PathBuf> {
     let given =
         flags.get_one::<PathBuf>("data_dir").filter(|_| !cluster_dir::is_data_dir_default(flags));
     let dir = std::path::absolute(given.cloned().unwrap_or_else(cluster_dir::machine_data_dir))?;
-    // Without the rights, every file would look damaged.
+    // Check the permissions first. Without them, every file would look damaged.
     dir.join("pki").try_exists().with_context(|| format!("cannot read {}", dir.display()))?;
     let Some(lab) = access::find_lab(&dir)? else { return Ok(dir) };
     let master = lab
@@ -131,8 +138,8 @@ pub(super) fn data_dir_to_repair(flags: &ArgMatches) -> anyhow::Result<PathBuf> 
     Err(rerun.arg(program).args(std::env::args_os().skip(1)).exec().into())
 }
 
-/// Runs a repair. Returns whether the master is stopped now; after a failure, its service runs as
-/// before.
+/// Runs a repair, and first stops the master if the repair requires that. Returns whether the
+/// master is stopped now. If the repair fails, a service that was stopped for it is started again.
 pub(super) async fn apply_repair(
     data_dir: &Path,
     installed: Option<InstalledService>,
@@ -158,20 +165,22 @@ pub(super) async fn apply_repair(
     };
     let outcome = repaired.await;
     if let Some(service) = stopped.filter(|_| outcome.is_err()) {
-        // The repair's error is the useful one.
+        // Ignore an error of the restart, because the repair's error is more useful to the user.
         let _ = service.resume().await;
     }
     outcome.map(report_if_done)
 }
 
-/// Prints the lines of a repair that is done.
+/// Prints the messages of a finished repair and returns true. Returns false if the repair is not
+/// finished.
 fn report_if_done(outcome: Outcome) -> bool {
     let Outcome::Done(lines) = outcome else { return false };
     lines.iter().for_each(|line| println!("skiff: {}", skiff_advice::complete(line)));
     true
 }
 
-/// A flag's addresses with `new` in place of that of its family. `None` if it names none.
+/// Returns the value of an address flag, in which `new` replaces the address of the same IP family.
+/// Returns `None` if the flag has no specific address, such as with `0.0.0.0`.
 fn replace_address_in_flag(flag: &str, new: IpAddr) -> Option<String> {
     let old = flag.parse::<Ips>().ok().filter(|old| !old.primary().is_unspecified())?;
     let others =

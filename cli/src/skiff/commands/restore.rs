@@ -1,4 +1,5 @@
-//! `skiff restore`: creates a master's store from a backup, and starts its service if asked.
+//! `skiff restore`: creates a master's store from a backup. With `--replace` or `--install`, it
+//! also starts the master's service.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,8 @@ use super::install::{self, InstalledService, START_TIMEOUT};
 use super::repair;
 use crate::skiff::args::RestoreArgs;
 
-/// These are no fields of `RestoreArgs`, which other crates build by literal.
+/// More flags of `skiff restore`. They are not fields of `RestoreArgs`, because other crates
+/// construct that struct with a literal.
 #[derive(Debug, Args)]
 struct Flags {
     /// Set the present store aside, and restart the installed service
@@ -34,7 +36,8 @@ pub(crate) fn extra_flags() -> Vec<Arg> {
         .collect()
 }
 
-/// Whether the command acts on this machine's service. A plain restore only creates files.
+/// Returns whether the command acts on this machine's systemd service. A plain restore only creates
+/// files.
 pub(crate) fn uses_service(given: &ArgMatches) -> bool {
     given.get_flag("replace") || given.get_flag("install")
 }
@@ -110,7 +113,7 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
     Ok(())
 }
 
-/// Becomes `skiff install`.
+/// Replaces this process with `skiff install`. Returns only if that fails.
 fn exec_skiff_install(command: &str, dir: &Path, arguments: &[String]) -> anyhow::Result<()> {
     let mut install = std::process::Command::new(std::env::current_exe()?);
     install.args(["install", command]).args(arguments);

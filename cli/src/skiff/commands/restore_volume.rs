@@ -1,4 +1,5 @@
-//! `skiff restore --list` and `--volume`: the claims in a backup, and the return of one.
+//! `skiff restore --list` and `--volume`: lists the claims in a backup, and restores a single claim
+//! into a running cluster.
 
 use anyhow::Context;
 use clap::{Arg, ArgAction, ArgMatches};
@@ -15,7 +16,8 @@ const VOLUME_FLAG: &str = "volume";
 const NODE_FLAG: &str = "node";
 const OVERWRITE_FLAG: &str = "overwrite";
 
-/// The flags. They are no fields of `RestoreArgs`, which other crates build by literal.
+/// Builds the flags for listing and restoring claims. They are not fields of `RestoreArgs`, because
+/// other crates construct that struct with a literal.
 pub(crate) fn flags() -> [Arg; 4] {
     let flag = |name| Arg::new(name).long(name);
     [
@@ -37,7 +39,8 @@ pub(crate) fn flags() -> [Arg; 4] {
     ]
 }
 
-/// Whether `skiff restore` has one of these flags, and so leaves the store alone.
+/// Returns whether `skiff restore` was given a flag of this module. In that case the command does
+/// not replace the store.
 pub(crate) fn has_volume_flag(flags: &ArgMatches) -> bool {
     flags.get_flag(LIST_FLAG)
         || flags.get_flag(OVERWRITE_FLAG)
@@ -52,7 +55,8 @@ pub(crate) async fn run(args: RestoreArgs, flags: &ArgMatches) -> anyhow::Result
         print!("{}", format_claim_table(&backup));
         return Ok(());
     }
-    // clap drops a requirement that conflicts with another flag.
+    // Check this here, because clap ignores a requirement if the required flag conflicts with
+    // another given flag.
     let name =
         flags.get_one::<String>(VOLUME_FLAG).context("--node and --overwrite need --volume")?;
     let dir = if cluster_dir::is_data_dir_default(flags) {

@@ -1,4 +1,4 @@
-//! `skiff server`: runs a master, the first of a cluster or an additional one.
+//! `skiff server`: runs a master. It is either the first master of a cluster, or an additional one.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use crate::skiff::supervise::{AfterStop, Supervisor};
 
 /// Runs a master until it is stopped.
 pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Result<AfterStop> {
-    // All checks come before the first change.
+    // Run all checks before anything on this machine is changed.
     if options.is_api_only {
         api_only::refuse_real_cluster(&args)?;
     }
@@ -52,8 +52,8 @@ pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Res
     outcome?.with_stop_result(stopped)
 }
 
-/// Checks the ranges of a new cluster, and returns this master's addresses, that of the
-/// cluster's primary family first.
+/// Checks the IP ranges of a new cluster, and returns this master's addresses. The address of the
+/// cluster's primary IP family comes first.
 pub(crate) async fn check_addresses(
     args: &ServerArgs,
     options: &MasterOptions,
@@ -69,7 +69,8 @@ pub(crate) async fn check_addresses(
         Some(given) => given.get(family).map_or(given, |first| Ips::from(first).with(given.iter())),
         None => match skiff_agent::address::own_in(family) {
             Ok(ip) if runs_node && ip.is_loopback() => family.offline().into(),
-            // For a new cluster, a missing family is more likely a slip.
+            // Fall back to the offline address only for the IP family of the data directory. If a
+            // new cluster requests a family that the machine lacks, that is more likely a mistake.
             Err(_) if runs_node && disk::family(&args.common.data_dir) == family => {
                 family.offline().into()
             }

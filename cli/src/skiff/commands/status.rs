@@ -1,5 +1,5 @@
-//! `skiff status`: shows the masters with their disks and backups, and the ages of cluster and
-//! certificates.
+//! `skiff status`: shows the masters with their disks and backups, the age of the cluster, and when
+//! its certificates expire.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
@@ -28,7 +28,8 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
         let client = access::admin_client(&args.master.data_dir)?;
         anyhow::Ok((peers::members(&client, "GET", "").await?, client))
     };
-    // A master that does not start may need one of them.
+    // Even if the request fails, list the directories that were set aside. A master that does not
+    // start may need one of them.
     let (status, client) = fetch_status.await.inspect_err(|_| {
         if args.output.is_none() {
             print!("{set_aside_lines}")
@@ -77,12 +78,12 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `skiff status -o json`.
+/// The output of `skiff status -o json`.
 #[derive(Serialize)]
 struct Status {
     #[serde(flatten)]
     status: GroupStatus,
-    /// States that repairs have set aside.
+    /// The directories with earlier data of this master, which repairs have set aside.
     former: Vec<std::path::PathBuf>,
     /// Time at which the cluster was created.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,7 +92,8 @@ struct Status {
     masters: Vec<Report>,
 }
 
-/// Creation time of the cluster. Without a quorum it is unknown.
+/// Returns the time at which the cluster was created. Returns `None` if it cannot be read, for
+/// example without a quorum.
 async fn cluster_creation_time(client: &Client) -> Option<Timestamp> {
     let api = Api::<Namespace>::all(client.clone());
     let namespace =
@@ -99,7 +101,8 @@ async fn cluster_creation_time(client: &Client) -> Option<Timestamp> {
     namespace.metadata.creation_timestamp.map(|created| created.0)
 }
 
-/// The masters' reports. A master of an earlier release has none.
+/// Requests the reports of all masters. The list is empty if the request fails, for example because
+/// the master runs an earlier release.
 async fn fetch_master_reports(client: &Client) -> Vec<Report> {
     let ask = async {
         let request = http::Request::get(master_reports::PATH).body(Vec::new()).ok()?;
@@ -108,7 +111,8 @@ async fn fetch_master_reports(client: &Client) -> Vec<Report> {
     tokio::time::timeout(RESPONSE_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
-/// A line for each slow disk, last backup, kept copy of a volume, and failed backup.
+/// Formats the masters' reports. There is one line for each slow disk, latest backup, kept copy of
+/// a volume, and failed backup.
 fn format_report_lines(masters: &[Report], now: Timestamp) -> String {
     let mut text = String::new();
     for Report { name, slow_sync, backups, volume_backups, .. } in masters {

@@ -13,7 +13,7 @@ use skiff_lifecycle::advertised;
 use crate::skiff::args::{TokenArgs, TokenCommand};
 use crate::skiff::{access, revocations};
 
-/// Runs a token command through the API.
+/// Runs a subcommand of `skiff token` through the master's API.
 pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
     let client = access::admin_client(dir)?;
@@ -37,7 +37,8 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
             };
             let id = token.id.clone();
             let token = token.to_string();
-            // Scripts read the token from stdout, people the whole command.
+            // Only the token goes to stdout, where scripts read it. The whole join command goes to
+            // stderr, for people.
             println!("{token}");
             let role = if master { "masters" } else { "nodes" };
             eprintln!(
@@ -74,13 +75,14 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads the Secret of a token, which is given by its id or as a whole.
+/// Reads the Secret that stores a join token. `token` is either the token's id or the whole token.
 async fn find_token_secret(client: &Client, token: &str) -> kube::Result<Option<Secret>> {
     let secrets = Api::<Secret>::namespaced(client.clone(), "kube-system");
     secrets.get_opt(&format!("{TOKEN_PREFIX}{}", join::id_of(token))).await
 }
 
-/// Deletes a token, so that no restore brings it back.
+/// Deletes a token, and records the revocation so that restoring a backup does not bring the token
+/// back.
 async fn revoke_token(dir: &Path, client: &Client, secret: &Secret) -> anyhow::Result<()> {
     let name = secret.name_any();
     let id = name.strip_prefix(TOKEN_PREFIX).unwrap_or(&name);
@@ -90,7 +92,8 @@ async fn revoke_token(dir: &Path, client: &Client, secret: &Secret) -> anyhow::R
     Ok(())
 }
 
-/// Whether saving `token` takes access away from the holders of the `existing` token of its id.
+/// Returns whether saving `token` would take access away from users of the `existing` token, which
+/// has the same id.
 fn invalidates_existing_token(token: &JoinToken, purpose: Purpose, existing: &Secret) -> bool {
     let field = |key: &str| existing.data.as_ref()?.get(key);
     let has_same_secret = field("token-secret").is_some_and(|old| old.0 == token.secret.as_bytes());
@@ -98,7 +101,8 @@ fn invalidates_existing_token(token: &JoinToken, purpose: Purpose, existing: &Se
     !has_same_secret || loses_groups
 }
 
-/// Words a client's failed connection for people, unless the command has done so.
+/// Rewords a failed connection to the master as a helpful message. An error to which the command
+/// has already added context is returned unchanged.
 pub(crate) fn explain_connection_error(error: anyhow::Error) -> anyhow::Error {
     match error.chain().next().and_then(|outermost| outermost.downcast_ref()) {
         Some(kube::Error::Service(_)) => anyhow::anyhow!(

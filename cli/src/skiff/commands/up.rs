@@ -1,4 +1,4 @@
-//! `skiff up`: a master and a node in one foreground process.
+//! `skiff up`: runs a master and a node together in one foreground process.
 
 use std::time::{Duration, Instant};
 
@@ -19,11 +19,11 @@ use crate::skiff::node::{self, control_plane_role, name, ready};
 use crate::skiff::preflight;
 use crate::skiff::supervise::{AfterStop, Supervisor};
 
-/// Time after which a lab's master gets its vote although its node still waits: the lab may be
-/// paused, or leave the pod ranges to its user.
+/// In a lab, a new master becomes a voter after this delay, even if its node is not ready yet. The
+/// node may wait for long, because the lab may be paused, or its user may assign the pod ranges.
 const LAB_VOTE_DELAY: Duration = Duration::from_secs(15);
 
-/// Runs a master and a node until it is stopped. Pods keep running, and the
+/// Runs a master and a node until the process is stopped. The pods keep running after that, and the
 /// next start adopts them.
 pub(crate) async fn run(
     args: ServerArgs,
@@ -31,7 +31,7 @@ pub(crate) async fn run(
     master: MasterOptions,
     options: ContainerOptions,
 ) -> anyhow::Result<AfterStop> {
-    // A task of its own, because the checks block this one.
+    // Report a slow start from a separate task, because the start-up checks block the current task.
     let slow_start = tokio::spawn(terminal::explain_slow_start());
     let outcome = run_master_and_node(args, node, master, options)
         .await
@@ -47,7 +47,7 @@ async fn run_master_and_node(
     options: ContainerOptions,
 ) -> anyhow::Result<AfterStop> {
     let started = Instant::now();
-    // All checks come before the first change.
+    // Run all checks before anything on this machine is changed.
     preflight::require_root("skiff up")?;
     preflight::require_unused_data_dir(&args.common.data_dir)?;
     let bind = master.bind;
@@ -58,7 +58,8 @@ async fn run_master_and_node(
     let name = name::choose_node_name(&node, &args.common.data_dir).await?;
     let data_dir = preflight::LockedDataDir::create_and_lock(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
-    // With IPv6 it is also the lasting source of the host's connections to DNS and the API.
+    // A machine without a network needs the offline address. With IPv6, that address is also the
+    // stable source address of the host's connections to DNS and the API server.
     if address == known_ips.family().offline() || address.is_ipv6() {
         let added = skiff_pod_network::add_offline_address(known_ips.family()).await;
         added.context("cannot give this machine an address; connect it to a network")?;
@@ -89,13 +90,15 @@ async fn run_master_and_node(
         ca_pem: control_plane.api.pki().ca_pem().to_owned(),
         info: control_plane.info.clone(),
     };
-    // The node may have pods of another cluster than the one that its master has joined.
+    // If this master has joined a cluster, its node may still have pods of a previous cluster. So
+    // check which cluster answers the node's requests.
     if let Some(node_cluster) = node_cluster {
         cluster.client = node_cluster.restrict_client(cluster.client, &cluster.ca_pem);
         node_cluster.restart_when_moved(&mut supervisor);
     }
     let ips = address::of_node(known_ips, cluster.info.cluster_cidr)?;
-    // A network may give its addresses some seconds apart.
+    // A network may assign the IPv4 and the IPv6 address some seconds apart, so watch for the
+    // missing one.
     let missing_family =
         cluster.info.cluster_cidr.families().find(|family| ips.get(*family).is_none());
     if let Some(family) = missing_family.filter(|_| args.common.node_ip.is_none()) {
@@ -135,7 +138,8 @@ async fn run_master_and_node(
         if !control_plane.has_vote() {
             ready::wait_for_heartbeat(admin, &names[0], node_started).await;
         }
-        // Last, because a voter that fails can cost the quorum.
+        // Become a voter last, because a voter that fails during its start can cost the cluster its
+        // quorum.
         Ok(control_plane.api.obtain_vote().await?)
     };
     let outcome = match supervisor.wait_until(all_ready).await {
@@ -148,7 +152,8 @@ async fn run_master_and_node(
                 kubeconfig.display()
             ));
             guidance::print_first_steps(&data_dir.path);
-            // The known addresses are given, or watched already.
+            // Do not watch the known addresses here. Either the user gave them, or they are already
+            // watched.
             supervisor
                 .wait_for_stop_or_restart(Some(known_ips), known_ips.with(ips.iter()), || {
                     Ok(address)

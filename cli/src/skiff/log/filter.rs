@@ -1,11 +1,13 @@
-//! The filter of `--log`. Its targets are paths of modules, so a filter that was written
-//! for a released version also selects the code that has moved since.
+//! Parses the filter of `--log`. A filter selects log lines by the path of their Rust module.
+//! Modules move between releases, so this file makes a filter with an old path also select the
+//! module's new path.
 
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::{ParseError, Targets};
 
-/// Modules that log: their path in a released version, and their present one.
+/// The modules that log and have moved. Each pair has the path in a released version, and the
+/// current path.
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("skiff_agent::network", "skiff_pod_network"),
     ("skiff_agent::pod::worker::mesh", "skiff_agent::mesh::companion"),
@@ -27,7 +29,8 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("skiff_proxy::dns::forward", "skiff_proxy::dns::upstream"),
 ];
 
-/// Modules that log, and that a released version has one level higher: their group, and their names.
+/// The modules that log and have moved one level down, into a new parent module. Each pair has the
+/// new parent's path, and the names of the modules in it.
 const REGROUPED_MODULES: &[(&str, &str)] = &[
     ("skiff_apiserver::additions", "key_rotation mesh_certificates observability scheduling"),
     ("skiff_apiserver::extensions", "aggregation conversion_webhook resource_metrics"),
@@ -40,8 +43,8 @@ const REGROUPED_MODULES: &[(&str, &str)] = &[
     ("skiff_controllers::workloads", "claim"),
 ];
 
-/// Modules of a master that released versions have in `skiff_cli::skiff` or its `master`, and
-/// their paths in `skiff_lifecycle`.
+/// The modules of a master that have moved to `skiff_lifecycle`. Each pair has the old name in
+/// `skiff_cli::skiff` or `skiff_cli::skiff::master`, and the new path.
 const MOVED_TO_LIFECYCLE: &[(&str, &str)] = &[
     ("advertised", "advertised"),
     ("join", "start"),
@@ -51,7 +54,8 @@ const MOVED_TO_LIFECYCLE: &[(&str, &str)] = &[
     ("store_marker", "disk::record"),
 ];
 
-/// Code that logs on behalf of many components. It is as verbose as the most verbose of them.
+/// The modules that log on behalf of many components. They get the most verbose level that the
+/// filter gives to any of Skiff's components.
 const SHARED_MODULES: &[&str] = &[
     "skiff_client::reflector",
     "skiff_client::events",
@@ -60,7 +64,8 @@ const SHARED_MODULES: &[&str] = &[
     "skiff_panics",
 ];
 
-/// Reads a filter such as `info,skiff_proxy=debug`.
+/// Parses a log filter such as `info,skiff_proxy=debug`, and extends it to moved and shared
+/// modules.
 pub(crate) fn parse_log_filter(filter: &str) -> Result<Targets, ParseError> {
     let given: Targets = filter.parse()?;
     let mut extended = given.clone();
@@ -68,7 +73,8 @@ pub(crate) fn parse_log_filter(filter: &str) -> Result<Targets, ParseError> {
         if given.iter().any(|(target, _)| target == new) {
             continue;
         }
-        // The module keeps the level that it has under its old name, and so do its parts.
+        // A moved module gets the level that the filter gives to its old path. The same applies to
+        // its submodules.
         if given.iter().any(|(target, _)| old.starts_with(target) && !new.starts_with(target)) {
             extended = extended.with_target(&new, most_verbose_enabled_level(&given, &old));
         }
@@ -80,7 +86,8 @@ pub(crate) fn parse_log_filter(filter: &str) -> Result<Targets, ParseError> {
     }
     let components = given.iter().filter(|(target, _)| target.starts_with("skiff_"));
     let most_verbose = components.map(|(_, level)| level).max().unwrap_or(LevelFilter::OFF);
-    // Filters match by prefix, but the level of `skiff_cli` is not meant for `skiff_client`.
+    // Filters match by prefix, so `skiff_cli` would also match `skiff_client`. The user does not
+    // mean that, so ignore `skiff_cli` here.
     let others: Targets =
         given.clone().into_iter().filter(|(name, _)| name != "skiff_cli").collect();
     let others = others.with_default(given.default_level().unwrap_or(LevelFilter::OFF));

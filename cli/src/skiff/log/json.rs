@@ -10,7 +10,7 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The layer; it writes to stderr.
+/// The tracing layer that writes the log to standard error as JSON.
 pub(crate) struct JsonLog;
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for JsonLog {
@@ -33,7 +33,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for JsonLog {
         line.set("time", format!("{:.6}", jiff::Timestamp::now()));
         line.set("level", event.metadata().level().as_str().to_lowercase());
         line.set("target", event.metadata().target());
-        // There is no other place to report a failure.
+        // A failed write is ignored, because there is no other place to report it.
         let _ = std::io::stderr().write_all(format!("{}\n", Value::Object(line.0)).as_bytes());
     }
 }

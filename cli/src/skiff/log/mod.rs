@@ -1,4 +1,4 @@
-//! The log on standard error: its filter and its formats.
+//! Filters and formats the log that `skiff` writes to standard error.
 
 pub(crate) mod filter;
 pub(crate) mod json;

@@ -1,7 +1,9 @@
-//! Stands in for the log of `skiff up` on a terminal: shows only problems, and each of them once.
+//! Replaces the full log when `skiff up` runs in a terminal. Only warnings and errors are shown,
+//! and repeated lines are left out.
 //!
-//! Some components warn of failures that a retry mends, or that Events report. Their warnings are
-//! held back during the start, and shown if it fails or is slow, because they may tell the reason.
+//! Some warnings are routine, because a retry fixes the failure or an Event reports it. During the
+//! start, routine warnings are held back. They are shown if the start fails or is slow, because
+//! they may explain the reason.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -14,12 +16,13 @@ use tracing_subscriber::layer::{Context, Layer};
 
 /// Time after which a start counts as slow.
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(5);
-/// Time in which a line is not repeated.
+/// A line is not shown again until this time has passed.
 const REPEAT_AFTER: Duration = Duration::from_secs(600);
-/// Number of lines that are held back; later ones are dropped.
+/// The maximum number of routine warnings that are held back during the start. Later warnings are
+/// dropped.
 const MAX_HELD_LINES: usize = 20;
 
-/// Modules whose warnings also appear in a healthy cluster.
+/// The modules whose warnings are routine, because they also appear in a healthy cluster.
 const MODULES_WITH_ROUTINE_WARNINGS: &[&str] = &[
     "skiff_agent::pod::hooks",
     "skiff_agent::pod::worker",
@@ -34,14 +37,15 @@ const MODULES_WITH_ROUTINE_WARNINGS: &[&str] = &[
     "skiff_store::stats",
 ];
 
-/// Modules whose warnings are routine only during the start. Later they tell of a lost quorum,
-/// or of a certificate that is not renewed.
+/// The modules whose warnings are routine only during the start. Later, their warnings report a
+/// lost quorum, or a certificate that is not renewed.
 const MODULES_ROUTINE_AT_START: &[&str] = &["skiff_agent::server", "skiff_apiserver::error"];
 
-/// Exists only while the layer is in use.
+/// The state of the terminal log. It is set only if `ProblemsLayer` is installed.
 static TERMINAL_LOG: OnceLock<Mutex<TerminalLog>> = OnceLock::new();
 
-/// The layer; it writes to stderr, and expects only warnings and errors.
+/// The tracing layer that prints problems to standard error. It expects to receive only warnings
+/// and errors.
 pub(crate) struct ProblemsLayer(&'static Mutex<TerminalLog>);
 
 impl ProblemsLayer {
@@ -54,7 +58,7 @@ impl<S: Subscriber> Layer<S> for ProblemsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let level = *event.metadata().level();
         let target = event.metadata().target();
-        // The program ends with the same error.
+        // Skip the supervisor's error, because the process prints the same error when it exits.
         if level == Level::ERROR && target == "skiff_cli::skiff::supervise" {
             return;
         }
@@ -72,32 +76,33 @@ impl<S: Subscriber> Layer<S> for ProblemsLayer {
     }
 }
 
-/// Whether the log is replaced by this layer.
+/// Whether the full log is replaced by this module's list of problems.
 pub(crate) fn is_installed() -> bool {
     TERMINAL_LOG.get().is_some()
 }
 
-/// Notes the thing that the start waits for from now on.
+/// Records what the start is now waiting for, so that a slow start can tell the user.
 pub(crate) fn record_waiting_for(what: &'static str) {
     if let Some(log) = TERMINAL_LOG.get() {
         log.lock().awaited = Some(what);
     }
 }
 
-/// Ends the start, and drops the lines that were held back.
+/// Records that the start has succeeded, and drops the warnings that were held back.
 pub(crate) fn record_start_succeeded() {
     if let Some(log) = TERMINAL_LOG.get() {
         log.lock().enter_phase(StartPhase::Ready);
     }
 }
 
-/// Shows the lines that a failed start has held back.
+/// Prints the warnings that were held back during the start. Call this if the start has failed.
 pub(crate) fn print_held_warnings() {
     let held = TERMINAL_LOG.get().map(|log| log.lock().enter_phase(StartPhase::Slow));
     held.into_iter().flatten().for_each(|line| eprintln!("{line}"));
 }
 
-/// Waits, and tells the user if the start has not ended by then.
+/// Waits for `SLOW_START_THRESHOLD`. If the start has not finished by then, tells the user what it
+/// is waiting for, and prints the warnings that were held back.
 pub(crate) async fn explain_slow_start() {
     let Some(log) = TERMINAL_LOG.get() else { return };
     tokio::time::sleep(SLOW_START_THRESHOLD).await;
@@ -109,7 +114,8 @@ pub(crate) async fn explain_slow_start() {
     }
 }
 
-/// Libraries count as routine, because Skiff reports their failures itself.
+/// Whether a log line is routine, and so is normally hidden. All lines from third-party libraries
+/// are routine, because Skiff reports their failures itself.
 fn is_routine(level: Level, target: &str, phase: StartPhase) -> bool {
     let is_in = |modules: &[&str]| modules.iter().any(|module| target.starts_with(*module));
     if !target.starts_with("skiff") {
@@ -135,12 +141,13 @@ struct TerminalLog {
     phase: StartPhase,
     awaited: Option<&'static str>,
     held: Vec<String>,
-    /// Recent lines, with the time of their first appearance.
+    /// The recent lines, each with the time when it first appeared.
     seen: HashMap<String, Instant>,
 }
 
 impl TerminalLog {
-    /// Returns a line if it is to be shown now.
+    /// Returns the line if it should be shown now. Returns `None` if the line is a repetition, is
+    /// dropped as routine, or is held back.
     fn filter_line(&mut self, line: String, is_routine: bool, now: Instant) -> Option<String> {
         self.seen.retain(|_, first_seen| now.duration_since(*first_seen) < REPEAT_AFTER);
         if is_routine && self.phase == StartPhase::Ready || self.seen.contains_key(&line) {

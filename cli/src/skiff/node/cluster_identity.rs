@@ -1,9 +1,11 @@
-//! Keeps a node in its cluster; `skiff move-node` puts it into another.
+//! Keeps a node from following another cluster by accident. `skiff move-node` moves a node to
+//! another cluster on purpose.
 //!
-//! A node removes the pods that its master does not know, so it must not follow a cluster that
-//! was founded anew with the same keys. It remembers the [id](cluster_id) in its first response,
-//! and names it in every request. To the rest of the node, a master of another cluster is one
-//! that fails: pods keep running, and the load balancer tries the others.
+//! A node removes the pods that its master does not know. It must therefore not follow a new
+//! cluster that was bootstrapped with the same keys. The node remembers the cluster's
+//! [id](cluster_id) from its first response, and sends that id in every request. To the rest of the
+//! node, a master of another cluster looks like a master that has failed: the pods keep running,
+//! and the load balancer tries the other masters.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -29,10 +31,10 @@ use crate::skiff::args::DATA_DIR;
 use crate::skiff::files::none_if_not_found;
 use crate::skiff::supervise::Supervisor;
 
-/// The file in the data directory.
+/// The file in the data directory that records the id of the node's cluster.
 const CLUSTER_ID_FILE: &str = "agent/pki/cluster-id.json";
 
-/// The cluster of a running node.
+/// Tracks which cluster a running node belongs to.
 pub(crate) struct NodeCluster {
     data_dir: PathBuf,
     state: Mutex<MembershipState>,
@@ -41,18 +43,21 @@ pub(crate) struct NodeCluster {
 
 struct MembershipState {
     recorded: Option<Record>,
-    /// The other cluster that was logged last.
+    /// The id of the foreign cluster that was logged most recently, so that the error is not logged
+    /// again for every request.
     reported: String,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Record {
     id: String,
-    /// Hash of the CA. A join with the token of another CA makes the record void.
+    /// The hash of the cluster's CA. The record no longer applies after the node joins with a token
+    /// of another CA.
     ca: String,
 }
 
-/// Restarts the agent: its caches and settings are those of the former cluster.
+/// The error that restarts the agent after `skiff move-node`. A restart is needed, because the
+/// agent's caches and settings belong to the former cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("this node was moved to another cluster")]
 pub(crate) struct NodeMoved;
@@ -66,7 +71,8 @@ impl NodeCluster {
         Ok(Arc::new(Self { data_dir: data_dir.to_owned(), state, moved: Notify::new() }))
     }
 
-    /// Wraps a client that trusts `ca_pem`, so that other clusters answer it only with 503.
+    /// Wraps a client that trusts `ca_pem`. The returned client replaces every response from
+    /// another cluster with the status 503.
     pub(crate) fn restrict_client(self: &Arc<Self>, client: Client, ca_pem: &str) -> Client {
         let cluster = Arc::clone(self);
         let ca = skiff_apiserver::pki::pin(ca_pem.as_bytes());
@@ -79,13 +85,13 @@ impl NodeCluster {
         Client::new(tower::service_fn(send), "default")
     }
 
-    /// Restarts the daemon after a move.
+    /// Adds a task that restarts the daemon after the node was moved to another cluster.
     pub(crate) fn restart_when_moved(self: Arc<Self>, supervisor: &mut Supervisor) {
         supervisor
             .spawn_cancellable("node", async move { Err(self.wait_until_moved().await.into()) });
     }
 
-    /// Waits until a master answers for the cluster that `skiff move-node` has named.
+    /// Waits until a master responds that belongs to the cluster given to `skiff move-node`.
     async fn wait_until_moved(&self) -> NodeMoved {
         self.moved.notified().await;
         tracing::warn!("{NodeMoved}, restarting");
@@ -104,10 +110,12 @@ impl NodeCluster {
         let id = match Stamp::read(response.headers()) {
             Some(stamp) => stamp.cluster,
             None if matches!(response.status().as_u16(), 401 | 500..) => return Ok(response),
-            // A master of an earlier release ignores the header.
+            // A master of an earlier release does not send its cluster's id. The id is the UID of
+            // the namespace `kube-system`, so read that namespace.
             None => {
                 let system = Api::<Namespace>::all(client).get("kube-system").await;
-                // As text: the caller would take a 404 for that of its own request.
+                // Convert the error to text. Otherwise the caller would mistake a 404 for the
+                // response to its own request.
                 let system = system.map_err(|error| format!("unknown cluster: {error}"))?;
                 system.metadata.uid.unwrap_or_default()
             }
@@ -121,11 +129,13 @@ impl NodeCluster {
         Ok(response)
     }
 
-    /// Accepts the cluster of a response if it is the node's own, or its first.
+    /// Accepts the cluster that sent a response if it is the node's cluster. If the node has no
+    /// cluster yet, it remembers this one. Fails for any other cluster.
     fn accept_cluster(&self, found: Record) -> anyhow::Result<()> {
         let mut state = self.state.lock();
         let Some(own_id) = state.cluster_id_for_ca(&found.ca) else {
-            // A node must start on a full disk, because it makes room.
+            // Only warn. A node must be able to start on a full disk, because the running node
+            // frees disk space.
             if let Err(error) = found.save(&self.data_dir) {
                 tracing::warn!("the next start will not know the node's cluster: {error:#}");
             }
@@ -173,7 +183,8 @@ impl Record {
     fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
         let file = data_dir.join(CLUSTER_ID_FILE);
         let text = serde_json::to_vec(self)?;
-        // The node of `skiff up` has no identity, so nothing else creates this directory.
+        // The node of `skiff up` stores no client certificate, so nothing else creates this
+        // directory.
         let dir = file.parent().unwrap_or(data_dir);
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created
@@ -182,8 +193,8 @@ impl Record {
     }
 }
 
-/// Move this node to a new cluster that has the same CA; its pods are removed, and the files of its
-/// volumes stay
+/// Move this node to a new cluster that has the same CA; this removes the node's pods, but keeps
+/// the files of its volumes
 #[derive(Debug, Parser)]
 #[command(name = "move-node")]
 pub(crate) struct MoveArgs {
@@ -202,7 +213,8 @@ fn parse_cluster_id(text: &str) -> anyhow::Result<String> {
     is_uid.then(|| text.to_lowercase()).context("expected the UID of the namespace kube-system")
 }
 
-/// Records the new cluster. A running agent reads the record when a master refuses it.
+/// Saves the id of the node's new cluster. A running agent reads the saved id when a master of
+/// another cluster responds to it.
 pub(crate) fn move_node(MoveArgs { id, data_dir }: MoveArgs) -> anyhow::Result<()> {
     let Some(former) = Record::read(&data_dir)? else {
         bail!(
@@ -225,7 +237,8 @@ mod tests {
 
     use super::*;
 
-    /// A master that answers every request with its `kube-system`.
+    /// Returns a client for a fake master, which responds to every request with its namespace
+    /// `kube-system`.
     fn fake_master(id: &'static str, sends_stamp: bool) -> Client {
         let answer = move |_: Request<Body>| async move {
             let mut response = Response::builder();

@@ -1,7 +1,9 @@
-//! Creates the Node of a lab's master with kubeadm's role label and taint.
+//! Creates the Node object for a lab's master, with the same role label and taint that kubeadm
+//! uses.
 //!
-//! The master does this before its agent registers, because an agent may not give itself a role.
-//! An existing Node stays as it is: removing the taint is a common exercise.
+//! The master creates the Node before its agent registers, because an agent is not allowed to give
+//! itself a role. An existing Node is left unchanged, because removing the taint is a common
+//! exercise.
 
 use std::time::Duration;
 
@@ -11,7 +13,8 @@ use serde_json::json;
 use skiff_client::{Api, chain};
 
 const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
-/// Pause after a refusal, such as during an election.
+/// The delay before another attempt after the API server has refused the Node, for example during
+/// an election.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) async fn ensure_node(admin: Client, name: &str) -> anyhow::Result<()> {

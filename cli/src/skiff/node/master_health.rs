@@ -1,4 +1,4 @@
-//! The health check with which a node's load balancer chooses a master.
+//! Checks the health of masters, so that a node's load balancer can choose a healthy master.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,7 +15,8 @@ use super::cluster_identity::NodeCluster;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Creates the load balancer of a node, which checks masters with its own credentials.
+/// Creates the load balancer through which a node reaches the masters. It checks each master with
+/// the node's credentials.
 pub(crate) fn master_load_balancer(
     given: Vec<SocketAddr>,
     token: Option<&str>,
@@ -40,7 +41,8 @@ pub(crate) fn master_load_balancer(
     LoadBalancer::with_health_check(given, is_healthy).with_reports()
 }
 
-/// Requests a master's `/readyz` with the node's certificate, or before its join with `token`.
+/// Requests a master's `/readyz`. The request uses the node's certificate, or the join token if the
+/// node has not joined yet.
 async fn request_readyz(
     master: SocketAddr,
     token: Option<String>,
@@ -48,7 +50,8 @@ async fn request_readyz(
     name: &str,
     cluster: Arc<NodeCluster>,
 ) -> anyhow::Result<()> {
-    // Behind NAT the certificate lacks the master's address, so this too uses the loopback.
+    // Behind NAT, the master's certificate lacks the address that the node uses. So this check
+    // connects through a loopback address, like the node's other requests.
     let frontend = LoadBalancer::new(vec![master]).listen().await?;
     let url = format!("https://{}", frontend.address);
     let ask = async {

@@ -1,4 +1,4 @@
-//! Starts a node: the agent for pods, and the proxy for services.
+//! Starts a node. The agent runs the node's pods, and the proxy implements Services.
 
 pub(crate) mod cluster_identity;
 pub(crate) mod control_plane_role;
@@ -21,31 +21,31 @@ use tokio::sync::watch;
 use super::args::{CommonArgs, NodeArgs};
 use super::supervise::Supervisor;
 
-/// Cluster of a node.
+/// The connection to the cluster that a node belongs to, and that cluster's settings.
 pub(super) struct ClusterConnection {
-    /// Client with the node's identity.
+    /// An API client that authenticates as the node.
     pub(super) client: Client,
     pub(super) ca_pem: String,
-    /// Its address ranges and DNS.
+    /// The cluster's address ranges and DNS settings.
     pub(super) info: ClusterSettings,
 }
 
-/// The machine that becomes a node.
+/// The name, addresses and options of the machine that becomes a node.
 pub(super) struct NodeMachine {
-    /// Reserves the network namespace for this node.
+    /// The lock that reserves the network namespace for this node.
     pub(super) lock: NamespaceLock,
     pub(super) name: String,
-    /// Addresses for other machines.
+    /// The IP addresses at which other machines reach this node.
     pub(super) ips: Ips,
     /// The value of `--bind-address`.
     pub(super) bind: Option<IpAddr>,
     pub(super) options: ContainerOptions,
-    /// From the master in this process.
+    /// Issues the node's serving certificates, if a master runs in the same process.
     pub(super) issuer: Option<skiff_agent::server::Issuer>,
 }
 
-/// Starts agent and proxy. The receiver becomes true when service addresses and
-/// DNS work.
+/// Starts the node's agent and proxy. The returned receiver becomes true when the addresses of
+/// Services and the cluster DNS work.
 pub(super) fn start_agent_and_proxy(
     machine: NodeMachine,
     data_dir: &Path,
@@ -55,7 +55,8 @@ pub(super) fn start_agent_and_proxy(
     supervisor: &mut Supervisor,
 ) -> watch::Receiver<bool> {
     let NodeMachine { lock, name, ips, bind, options, issuer } = machine;
-    // An IPv6 socket accepts both families.
+    // If the node has an IPv6 address, listen on the IPv6 wildcard, because such a socket accepts
+    // both IP families.
     let wildcard = ips.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
     let default = skiff_agent::Config::new(&name, data_dir);
     let agent = skiff_agent::Config {
@@ -74,10 +75,10 @@ pub(super) fn start_agent_and_proxy(
         reserved: node.resources.reserved(),
         max_pods: node.resources.max_pods,
         pod_pids: node.resources.pod_max_pids.filter(|limit| *limit > 0),
-        // The flag sets a limit for the whole pod, so there is none per
-        // container.
+        // `--pod-max-pids` sets a limit for the whole pod, which replaces the default limit for
+        // each container.
         container_pids: default.container_pids.filter(|_| node.resources.pod_max_pids.is_none()),
-        // Validated with the command line.
+        // This cannot fail, because the periods were validated when the command line was parsed.
         shutdown: node.shutdown.periods().unwrap_or_default(),
         server_ca_pem: cluster.ca_pem,
         lease_duration: Duration::from_secs(common.node_lease_seconds.into()),

@@ -1,4 +1,5 @@
-//! Name of the node, chosen at its first start and kept until the user gives another one.
+//! Chooses the node's name. The name is chosen at the first start, and is kept until the user gives
+//! another name.
 
 use std::path::Path;
 
@@ -9,8 +10,8 @@ use skiff_api::validation::names::dns1123_subdomain;
 use crate::skiff::args::NodeArgs;
 use crate::skiff::preflight;
 
-/// Returns the existing or the future name of the node of `data_dir`. Writes
-/// nothing.
+/// Returns the name of the node in `data_dir`, or the name that a new node will get. This function
+/// writes no files.
 pub(crate) async fn choose_node_name(args: &NodeArgs, data_dir: &Path) -> anyhow::Result<String> {
     let failed = || format!("cannot find out the node's name in {}", data_dir.display());
     let kept = name::kept(data_dir, &args.docker_socket).await.with_context(failed)?;
@@ -23,7 +24,7 @@ pub(crate) async fn choose_node_name(args: &NodeArgs, data_dir: &Path) -> anyhow
     Ok(chosen)
 }
 
-/// Warns a user who renames a node that its volumes stay with the `last` name.
+/// Warns a user who renames a node that its volumes remain bound to the previous name `last`.
 fn warn_that_volumes_keep_old_name(data_dir: &Path, last: &str) {
     let claims = skiff_agent::volume::claims::on_disk(data_dir);
     if !claims.is_empty() {
@@ -35,8 +36,8 @@ fn warn_that_volumes_keep_old_name(data_dir: &Path, last: &str) {
     }
 }
 
-/// Chooses the name. `given` is that of `--node-name`, `kept` the node's
-/// existing one. `default` returns the name before `skiff down`, or else the host name.
+/// Chooses the node's name. `given` is the value of `--node-name`, and `kept` is the node's current
+/// name. `default` returns the name that the node had before `skiff down`, or else the host name.
 fn plan_node_name(
     given: Option<&str>,
     kept: Option<String>,
@@ -56,7 +57,8 @@ fn plan_node_name(
     }
 }
 
-/// Returns the host name if a node can have it.
+/// Returns the host name if it is a valid name for a node. Otherwise, the error suggests a valid
+/// name.
 pub(crate) fn validate_host_name(host: String) -> anyhow::Result<String> {
     if dns1123_subdomain(&host).is_empty() {
         return Ok(host);

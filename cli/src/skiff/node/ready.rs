@@ -1,4 +1,4 @@
-//! Readiness of nodes: their condition in the API, and the cluster DNS.
+//! Waits until nodes and the cluster DNS are ready, and announces that a daemon is ready.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -22,8 +22,8 @@ use tracing::warn;
 /// Time after which a lost DNS query is repeated.
 const DNS_QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Prints that the daemon is ready, and tells the service manager, if one started
-/// it.
+/// Prints that the daemon is ready. If a service manager such as systemd has started the daemon,
+/// notifies the service manager too.
 pub(crate) fn announce_ready(text: &str) {
     println!("skiff: {text}");
     let notified = sd_notify::notify(&[NotifyState::Status(text), NotifyState::Ready]);
@@ -46,7 +46,8 @@ pub(crate) async fn wait_for_ready_nodes(client: Client, names: &[String]) -> an
     Ok(())
 }
 
-/// Waits for a heartbeat of a node after `since`. Its condition may be that of an earlier agent.
+/// Waits until a node renews its Lease at or after `since`. The node's Ready condition is not
+/// enough, because an earlier agent may have set it.
 pub(crate) async fn wait_for_heartbeat(client: Client, name: &str, since: jiff::Timestamp) {
     let by_name = Config::default().fields(&format!("metadata.name={name}"));
     let mut leases = Reflector::new(Api::<Lease>::namespaced(client, "kube-node-lease"), by_name);
@@ -78,6 +79,8 @@ pub(crate) async fn wait_for_cluster_dns(server: IpAddr, domain: &str) -> anyhow
     }
 }
 
+/// Sends a DNS query. Returns whether the server has responded with at least one record and no
+/// error.
 async fn is_query_answered(server: IpAddr, question: &[u8]) -> anyhow::Result<bool> {
     let socket = UdpSocket::bind((Family::of(server).unspecified(), 0)).await?;
     socket.connect(SocketAddr::new(server, 53)).await?;

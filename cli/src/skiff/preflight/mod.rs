@@ -1,4 +1,5 @@
-//! Checks before the first change. Each error explains how to fix it.
+//! Checks the machine before a daemon changes anything on it. Each error explains how to fix the
+//! problem.
 
 pub(crate) mod overlaps;
 pub(crate) mod reachability;
@@ -20,7 +21,8 @@ use skiff_files::data_dir::LOCK_FILE;
 
 use super::args::NodeArgs;
 
-/// Requires root, for interfaces, rules and containers.
+/// Fails unless this process runs as root, which it needs to manage network interfaces, firewall
+/// rules and containers.
 pub(super) fn require_root(command: &str) -> anyhow::Result<()> {
     if skiff_advice::is_root() {
         return Ok(());
@@ -29,7 +31,7 @@ pub(super) fn require_root(command: &str) -> anyhow::Result<()> {
     bail!("{command} changes network interfaces and rules, which needs root; run `{again}`")
 }
 
-/// Requires `nft`, for the rules of services.
+/// Fails unless the program `nft` is installed, which loads the firewall rules for Services.
 pub(super) fn require_nft() -> anyhow::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     if std::env::split_paths(&path).any(|dir| dir.join("nft").is_file()) {
@@ -38,7 +40,7 @@ pub(super) fn require_nft() -> anyhow::Result<()> {
     bail!("the program nft is missing; install it with `apt-get install nftables`")
 }
 
-/// Requires a running Docker of a kind that runs pods.
+/// Fails unless Docker is running and is a kind of Docker that can run pods.
 pub(super) fn require_docker(socket: &Path, data_dir: &Path) -> anyhow::Result<()> {
     if let Some(warning) = engine::examine(socket, data_dir)?.warning {
         eprintln!("warning: {warning}");
@@ -46,15 +48,15 @@ pub(super) fn require_docker(socket: &Path, data_dir: &Path) -> anyhow::Result<(
     Ok(())
 }
 
-/// Checks all requirements of a node, and reserves the network namespace for
-/// it.
+/// Checks all requirements of a node, and reserves the network namespace for the node.
 pub(super) async fn check_node_and_lock_namespace(
     args: &NodeArgs,
     bind: Option<IpAddr>,
     data_dir: &Path,
 ) -> anyhow::Result<NamespaceLock> {
     require_nft()?;
-    // Each waits for another program.
+    // Check the kernel modules and Docker in parallel, because each check waits for another
+    // process.
     let kernel = tokio::spawn(super::commands::check::need_kernel_modules());
     require_docker(&args.docker_socket, data_dir)?;
     kernel.await??;
@@ -68,7 +70,8 @@ pub(super) async fn check_node_and_lock_namespace(
     Ok(lock)
 }
 
-/// Requires that the API server's port is free at `bind`, or else on all addresses.
+/// Fails unless the API server's port is free on the address `bind`, or on all addresses if `bind`
+/// is `None`.
 pub(super) fn require_free_api_port(bind: Option<IpAddr>, port: u16) -> anyhow::Result<()> {
     require_free_port(bind, port, "--api-port")
 }
@@ -91,26 +94,26 @@ fn require_free_port(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Res
     }
 }
 
-/// A data directory locked for this process. The kernel releases the lock when
-/// the process ends in any way.
+/// A data directory that this process has locked. The kernel releases the lock when the process
+/// exits, even after a crash.
 #[derive(Debug)]
 pub(super) struct LockedDataDir {
-    /// The directory, absolute.
+    /// The absolute path of the data directory.
     pub(super) path: PathBuf,
     _lock: File,
 }
 
-/// Process that has locked a data directory.
+/// The process that has locked a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LockHolder {
-    /// A process of this machine.
+    /// A process on this machine, with its process id.
     Process(Pid),
-    /// A process without an id here: it is in another PID namespace, or on
-    /// another machine that shares the directory.
+    /// A process whose id is not visible here. It runs in another PID namespace, or on another
+    /// machine that shares the directory.
     Unseen,
 }
 
-/// Requires that no other process uses a data directory. Changes nothing.
+/// Fails if another process uses the data directory. This function does not take the lock.
 pub(super) fn require_unused_data_dir(path: &Path) -> anyhow::Result<()> {
     let by = match find_lock_holder(path) {
         None => return Ok(()),
@@ -141,7 +144,7 @@ impl LockedDataDir {
             .with_context(|| format!("cannot open {}", path.join(LOCK_FILE).display()))?;
         match fcntl(&lock, FcntlArg::F_SETLK(&write_lock_on_whole_file())) {
             Ok(_) => {
-                // A full disk must not prevent a start or a purge.
+                // Only warn, because a full disk must not prevent a start or a purge.
                 if let Err(error) = record_binary_path(&lock) {
                     tracing::warn!(%error, "cannot record this program in {LOCK_FILE}");
                 }
@@ -156,8 +159,9 @@ impl LockedDataDir {
     }
 }
 
-/// Adds this program's path to the lines of the lock file, unless it is there. `make down`
-/// erases only a cluster that no program but the demo's has run.
+/// Adds the path of the running binary to the lock file, unless the file already lists it.
+/// `make down` reads this list, and erases a cluster only if no binary other than the demo's has
+/// run it.
 fn record_binary_path(mut lock: &File) -> io::Result<()> {
     let binary_path = std::env::current_exe()?.display().to_string();
     let mut content = Vec::new();
@@ -169,7 +173,8 @@ fn record_binary_path(mut lock: &File) -> io::Result<()> {
     lock.sync_data()
 }
 
-/// Returns the other process that has locked a data directory. A holder that asks loses its lock.
+/// Returns the other process that has locked a data directory, if there is one. The lock's owner
+/// must not call this function, because closing the lock file here would release its lock.
 pub(super) fn find_lock_holder(path: &Path) -> Option<LockHolder> {
     let lock = File::options().read(true).write(true).open(path.join(LOCK_FILE)).ok()?;
     let mut query = write_lock_on_whole_file();
@@ -177,13 +182,13 @@ pub(super) fn find_lock_holder(path: &Path) -> Option<LockHolder> {
     (query.l_type != libc::F_UNLCK as libc::c_short).then(|| holder_from_pid(query.l_pid))
 }
 
-/// Converts the lock's process id. For `kill`, 0 and negative numbers mean
-/// process groups, never the holder.
+/// Converts the process id that the kernel reports for a lock. An id of 0 or less does not identify
+/// the holder, and `kill` would interpret it as a process group.
 fn holder_from_pid(pid: i32) -> LockHolder {
     if pid > 0 { LockHolder::Process(Pid::from_raw(pid)) } else { LockHolder::Unseen }
 }
 
-/// Whether Skiff has used this directory.
+/// Whether Skiff has ever used this directory as a data directory.
 pub(super) fn is_data_dir(path: &Path) -> bool {
     path.join(LOCK_FILE).is_file()
 }
@@ -198,7 +203,7 @@ fn write_lock_on_whole_file() -> libc::flock {
     }
 }
 
-/// Host name of this machine, in lower case.
+/// Returns the host name of this machine, in lower case.
 pub(super) fn host_name() -> anyhow::Result<String> {
     let name = nix::unistd::gethostname()?.to_string_lossy().to_lowercase();
     if name.is_empty() {
@@ -239,7 +244,7 @@ mod tests {
         assert_eq!(find_lock_holder(dir.path()), None);
         let taken = LockedDataDir::create_and_lock(&dir.path().join("data")).unwrap();
         assert!(taken.path.join(LOCK_FILE).exists());
-        // A lock does not conflict with its own process, so there is no holder.
+        // A process never conflicts with its own lock, so no other holder is reported.
         require_unused_data_dir(&taken.path).unwrap();
     }
 

@@ -1,7 +1,8 @@
-//! Overlaps between the cluster's address ranges and those that the machine uses.
+//! Detects overlaps between the cluster's address ranges and the networks that this machine uses.
 //!
-//! An overlap stops only a first start. A machine that is part of a cluster keeps starting, with
-//! a warning: its own routes win, and some pods or Services may be out of its reach.
+//! An overlap prevents only the first start. A machine that is already part of a cluster still
+//! starts, with a warning. The machine's own routes then take precedence, so it may not reach some
+//! pods or Services.
 
 use std::fmt;
 use std::path::Path;
@@ -15,7 +16,8 @@ use tracing::warn;
 
 use crate::skiff::args::ClusterArgs;
 
-/// A range of the cluster with something of the machine in it, or around it.
+/// One of the cluster's address ranges that overlaps a network or an address that this machine
+/// uses.
 #[derive(Debug)]
 pub(crate) struct Overlap<'a> {
     /// The flag that sets the range.
@@ -27,7 +29,8 @@ pub(crate) struct Overlap<'a> {
 const POD_RANGE_FLAG: &str = "--cluster-cidr";
 
 impl Overlap<'_> {
-    /// A wider route, such as one to 10.0.0.0/8, does not show that the range is in use.
+    /// Whether the used network lies completely inside the cluster's range. A wider route, such as
+    /// a route to 10.0.0.0/8, does not prove that the range is in use.
     fn is_inside_cluster_range(&self) -> bool {
         self.range.contains(&self.used.net())
     }
@@ -39,12 +42,13 @@ impl fmt::Display for Overlap<'_> {
     }
 }
 
-/// The ranges that the machine uses.
+/// Returns the address ranges that this machine uses.
 pub(crate) async fn ranges_used_by_machine() -> anyhow::Result<Vec<Used>> {
     survey::used().await.context("cannot read this machine's routes")
 }
 
-/// The overlaps with networks. In a running cluster, peers may be its own Services.
+/// Returns the overlaps with the machine's networks. Single peer addresses are left out, because in
+/// a running cluster they may be the cluster's own Services.
 pub(crate) fn overlaps_with_networks(ranges: Ranges, used: &[Used]) -> Vec<Overlap<'_>> {
     let mut overlaps = find_overlaps(ranges, used);
     overlaps.retain(|overlap| matches!(overlap.used, Used::Network(..)));
@@ -52,19 +56,20 @@ pub(crate) fn overlaps_with_networks(ranges: Ranges, used: &[Used]) -> Vec<Overl
     overlaps
 }
 
-/// Logs the overlaps with networks.
+/// Logs a warning for each of the cluster's ranges that overlaps one of the machine's networks.
 pub(crate) fn log_overlaps(ranges: Ranges, used: &[Used]) {
     for overlap in overlaps_with_networks(ranges, used) {
         warn!("{overlap}; an address that both use reaches only one of them");
     }
 }
 
-/// Refuses to create a cluster in ranges that the machine uses. Changes nothing.
+/// Refuses to bootstrap a new cluster with address ranges that this machine already uses. This
+/// function changes nothing.
 pub(crate) async fn check_new_cluster_ranges(
     data_dir: &Path,
     cluster: &ClusterArgs,
 ) -> anyhow::Result<()> {
-    // An etcd may hold a cluster already.
+    // Only a new cluster is checked. An external etcd may already contain a cluster.
     if cluster.store.store.is_some() || disk::has_cluster(data_dir) || disk::has_joined(data_dir) {
         return Ok(());
     }
@@ -78,14 +83,15 @@ pub(crate) async fn check_new_cluster_ranges(
     Ok(())
 }
 
-/// Refuses the first start of a node that uses addresses of the pods. The service range is no
-/// reason: the proxy lets the machine's own traffic pass.
+/// Refuses the first start of a node if the machine uses addresses in the pods' range. An overlap
+/// with the Services' range is allowed, because the proxy lets the machine's own traffic pass.
 pub(crate) fn check_new_node_ranges(
     data_dir: &Path,
     ranges: Ranges,
     used: &[Used],
 ) -> anyhow::Result<()> {
-    // The proxy and the pod network create this directory.
+    // The proxy and the pod network create this directory, so it is missing only before the node's
+    // first start.
     let is_first = !data_dir.join("network").exists();
     let found = find_overlaps(ranges, used)
         .into_iter()
@@ -122,7 +128,8 @@ mod tests {
         let new = tempfile::tempdir().unwrap();
         let old = tempfile::tempdir().unwrap();
         std::fs::create_dir(old.path().join("network")).unwrap();
-        // The refusal of a new node, and the number of warnings.
+        // Each case has what the machine uses, whether a new node is refused, and the number of
+        // warnings.
         let cases = [
             (network("192.168.0.0/24"), false, 0),
             (network("10.100.0.0/24"), false, 1),

@@ -1,5 +1,5 @@
-//! The way from this machine to a master: port, certificate and clock. `skiff
-//! check` shows it, and a node that cannot join explains its error with it.
+//! Checks whether this machine can reach a master's port, and whether the two clocks agree.
+//! `skiff check` shows the results. A node that cannot join uses them to explain its error.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,28 +10,30 @@ use kube::client::Body;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Time-out for a connection, and for an answer.
+/// The time-out for connecting to a master, and also for its response.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A firewall that drops packets looks silent, and one that rejects them unreachable.
+/// The advice to open a firewall. It applies to a silent port, because a firewall may drop packets.
+/// It also applies to an unreachable port, because a firewall may reject packets.
 const OPEN_FIREWALL_ADVICE: &str =
     "open the port in its firewall (`skiff check` there prints the command)";
 
-/// State of a master's port.
+/// The result of an attempt to connect to a master's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PortState {
-    /// Somebody listens.
+    /// A process accepts connections on the port.
     Open,
     /// The machine refuses connections.
     Closed,
-    /// There is no answer.
+    /// The connection attempt times out without a response.
     Silent,
-    /// There is no way to the machine.
+    /// The network reports that the machine cannot be reached.
     Unreachable,
 }
 
 impl PortState {
-    /// The problem and its fix, unless the port is open.
+    /// Returns a description of the problem and advice on how to fix it, or `None` if the port is
+    /// open.
     pub(crate) fn problem_and_fix(self, master: SocketAddr) -> Option<(String, String)> {
         let port = master.port();
         let host = master.ip();
@@ -59,7 +61,7 @@ impl PortState {
     }
 }
 
-/// Tries to connect to a master.
+/// Tries to connect to a master, and returns the state of its port.
 pub(crate) async fn probe_port(master: SocketAddr) -> PortState {
     match timeout(TIMEOUT, TcpStream::connect(master)).await {
         Ok(Ok(_)) => PortState::Open,
@@ -72,8 +74,8 @@ pub(crate) async fn probe_port(master: SocketAddr) -> PortState {
     }
 }
 
-/// Seconds by which this machine's clock is ahead of the server's; `None` if the
-/// server does not tell its time.
+/// Returns the number of seconds by which this machine's clock is ahead of the server's clock.
+/// Returns `None` if the server does not report its time.
 pub(crate) async fn seconds_ahead_of_server(client: &kube::Client) -> Option<i64> {
     let request = http::Request::get("/healthz").body(Body::empty()).ok()?;
     let response = timeout(TIMEOUT, client.send(request)).await.ok()?.ok()?;
@@ -82,7 +84,8 @@ pub(crate) async fn seconds_ahead_of_server(client: &kube::Client) -> Option<i64
     Some(Timestamp::now().as_second() - server_time.as_second())
 }
 
-/// The masters that cannot be reached, with the fix for each; empty if all can.
+/// Describes each master that cannot be reached, together with a fix. Returns an empty string if
+/// all masters can be reached.
 pub(crate) async fn describe_unreachable_masters(masters: &[SocketAddr]) -> String {
     let mut problems = Vec::new();
     for master in masters {
@@ -92,12 +95,13 @@ pub(crate) async fn describe_unreachable_masters(masters: &[SocketAddr]) -> Stri
     problems.join("; ")
 }
 
-/// The fix for a [`problem_of_pods`].
+/// The advice on how to fix the problem that [`pod_api_access_problem`] reports.
 pub(crate) const FIX_FOR_POD_API_ACCESS: &str =
     "start the master with a --node-ip that all nodes reach";
 
-/// The problem of a node that reaches a master as `given`, but none as `advertised`. The node
-/// works, while its pods cannot use the API.
+/// Describes the problem if this node reaches a master at a `given` address, but none at an
+/// `advertised` address. The node then works, but its pods cannot use the API, because pods connect
+/// to the advertised addresses.
 pub(crate) async fn pod_api_access_problem(
     given: &[SocketAddr],
     advertised: &[SocketAddr],

@@ -1,4 +1,6 @@
-//! `top routes` and `why METHOD URL`: both ask the gateway's pods through the API server.
+//! Implements `top routes` and `why METHOD URL`, which report on the gateway's routes.
+//!
+//! Both commands query the gateway's pods through the API server.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -39,7 +41,7 @@ pub(crate) async fn print_top_routes(
     args: &TopRoutesArgs,
 ) -> anyhow::Result<()> {
     let paths = admin_proxy_paths(session).await?;
-    // Without the token, the pods hide the names of users.
+    // The gateway's pods hide the names of users unless the request has the admin token.
     let token = if args.consumers {
         Some(fetch_admin_token(session).await.unwrap_or_default())
     } else {
@@ -76,7 +78,8 @@ pub(crate) async fn print_top_routes(
     Ok(())
 }
 
-/// The counters of a route, or of one consumer on it.
+/// The counters of a route. If a consumer's name is given, the counters cover only that consumer's
+/// requests.
 type StatsRow = (RouteStats, Option<String>);
 
 async fn fetch_route_stats(session: &Session, path: String) -> anyhow::Result<Vec<StatsRow>> {
@@ -96,6 +99,7 @@ async fn fetch_consumer_stats(
     Ok(consumers.into_iter().map(|stats| (stats.route, Some(stats.consumer))).collect())
 }
 
+/// Adds up the counters of all gateway pods, and formats the sums as a table.
 fn render_stats_table(routes: Vec<StatsRow>, args: &TopRoutesArgs) -> String {
     let mut sums: BTreeMap<_, Stats> = BTreeMap::new();
     for (RouteStats { kind, namespace, name, stats }, consumer) in routes {
@@ -133,7 +137,8 @@ fn render_stats_table(routes: Vec<StatsRow>, args: &TopRoutesArgs) -> String {
     align_columns(&rows)
 }
 
-/// Reads `[METHOD] URL`. Other words name a pod.
+/// Parses `[METHOD] URL` and the values of `--header` into a question for the gateway. Returns
+/// `None` if the last word is not a URL, because the words then refer to an object such as a pod.
 pub(crate) fn parse_request_question(
     words: &[String],
     headers: &[String],
@@ -157,6 +162,7 @@ pub(crate) fn parse_request_question(
     }))
 }
 
+/// Prints how the gateway would handle the request in `question`.
 pub(crate) async fn print_route_explanation(
     session: &Session,
     question: &Question,
@@ -181,7 +187,7 @@ async fn fetch_explanations(
     let paths = admin_proxy_paths(session).await?;
     let token = fetch_admin_token(session).await?;
     let mut answer = Ok(Vec::new());
-    // All pods have the same routes.
+    // All gateway pods have the same routes, so the first successful response is enough.
     for path in paths.into_iter().take(3) {
         let request = Request::post(path + "/explain").header(TOKEN_HEADER, &*token);
         answer = session.send_raw_request(request.body(serde_json::to_vec(question)?)?).await;
@@ -202,7 +208,7 @@ async fn fetch_admin_token(session: &Session) -> anyhow::Result<Vec<u8>> {
     skiff_json::bytes(&secret["data"]["token"]).context("the token is not base64")
 }
 
-/// Returns the proxy paths to the admin ports of the running gateway pods.
+/// Returns, for each running gateway pod, the API path that proxies to the pod's admin port.
 async fn admin_proxy_paths(session: &Session) -> anyhow::Result<Vec<String>> {
     let path = format!("/api/v1/namespaces/{NAMESPACE}/pods");
     let pods = session

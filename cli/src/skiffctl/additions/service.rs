@@ -1,5 +1,7 @@
-//! `service`: lists services and prints their URLs. For a lab and for Skiff's container these are
-//! loopback ports of the host.
+//! Implements `service`, which lists Services and prints their URLs.
+//!
+//! If the cluster runs in a lab or in Skiff's container, the URLs point to loopback ports of the
+//! host.
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
@@ -13,7 +15,7 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::align_columns;
 use crate::skiffctl::shared::target;
 
-/// `service`.
+/// The arguments of `skiffctl service`.
 #[derive(Debug, Args)]
 #[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
 pub(crate) struct ServiceArgs {
@@ -82,15 +84,17 @@ pub(crate) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
     Ok(())
 }
 
-/// The way from this machine to the services.
+/// The way in which this machine can reach the cluster's Services.
 enum ServiceAccess {
-    /// The host has no route into a lab, whose front proxy opens ports instead.
+    /// The cluster is a lab. The host has no route into a lab, so the lab's front proxy opens
+    /// loopback ports instead.
     Lab(FrontProxyClient),
-    /// The addresses of a node.
+    /// Services are reached through a node, which has these addresses.
     Node(Vec<String>),
 }
 
-/// Addresses of a ready node, through which node ports are reachable; external ones first.
+/// Returns the addresses of one node, at which node ports are reachable. Prefers a ready node, and
+/// lists external addresses first.
 async fn node_addresses(session: &Session) -> Option<Vec<String>> {
     let nodes = target::into_list_items(session.get("/api/v1/nodes").await.ok()?);
     let ready = |node: &&Value| conditions::is_true(conditions::of(&node["status"]), "Ready");
@@ -102,7 +106,8 @@ async fn node_addresses(session: &Session) -> Option<Vec<String>> {
     Some(all.filter_map(|address| address["address"].as_str().map(str::to_owned)).collect())
 }
 
-/// A row for each port of a service. Its URL is empty if it has none.
+/// Returns a table row for each port of a Service. The URL column is empty if the port has no
+/// address.
 async fn service_table_rows(
     service: &Value,
     access: &ServiceAccess,
@@ -141,7 +146,8 @@ async fn open_lab_loopback_port(
     Some(format!("127.0.0.1:{port}"))
 }
 
-/// The address on the host of Skiff's container, if Docker publishes the port.
+/// Returns the address at which the host of Skiff's container reaches the Service's port. Returns
+/// `None` unless Docker publishes that port.
 fn published_address(service: &Value, port: &Value, node: &[String]) -> Option<String> {
     let mut entries = items(&service["status"]["loadBalancer"]["ingress"]).iter();
     let is_balanced =
@@ -151,7 +157,8 @@ fn published_address(service: &Value, port: &Value, node: &[String]) -> Option<S
     (port["protocol"] == "TCP").then(|| format!("127.0.0.1:{number}"))
 }
 
-/// The `HOST:PORT` of a service's port that works from the most places.
+/// Returns the `HOST:PORT` of a Service's port that is reachable from the most places. Prefers an
+/// external address, then a node port, and then the cluster IP.
 fn most_reachable_address(service: &Value, port: &Value, node: &[String]) -> Option<String> {
     let spec = &service["spec"];
     let is_ipv6 = spec["ipFamilies"][0] == "IPv6";

@@ -1,4 +1,4 @@
-//! Searches for the object that `trace` or `why` was meant to find.
+//! Suggests which object the user probably meant, when `trace` or `why` cannot find an object.
 
 use futures::future::join_all;
 use skiff_observability::names::nearest;
@@ -7,13 +7,16 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::{errors, target};
 
-/// Kinds that people name without their type, or take for one another.
+/// The resources to search for an object of the same name. Users often leave out the type of these
+/// resources, or confuse them with each other.
 const OFTEN_CONFUSED_RESOURCES: [&str; 7] =
     ["deployments", "statefulsets", "daemonsets", "jobs", "cronjobs", "services", "pods"];
+/// The `Accept` header that requests only the metadata of the listed objects.
 const ACCEPT_METADATA_ONLY: &str =
     "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
 
-/// Adds a hint to the server's NotFound. Other errors pass.
+/// Adds a hint about a similar object to the server's `NotFound` error. Returns all other errors
+/// unchanged.
 pub(crate) async fn add_not_found_hint(
     session: &Session,
     kind: &Kind,
@@ -29,6 +32,8 @@ pub(crate) async fn add_not_found_hint(
     error
 }
 
+/// Looks for the name in other namespaces, then among other kinds, and then for a similar name.
+/// Returns the text to append to the error, or `None` if nothing matches.
 async fn similar_object_hint(session: &Session, kind: &Kind, name: &str) -> Option<String> {
     let namespace = &session.namespace;
     let kinds = session.kinds().await.ok()?;
@@ -58,7 +63,8 @@ async fn similar_object_hint(session: &Session, kind: &Kind, name: &str) -> Opti
     Some(did_you_mean(kind, nearest(name, names.iter().map(String::as_str))?))
 }
 
-/// One field of each listed object's metadata; none if the user may not list them.
+/// Lists the objects at `path`, and returns one metadata field of each object. The result is empty
+/// if the request fails, for example because the user may not list the objects.
 async fn list_metadata_field(session: &Session, path: &str, field: &str) -> Vec<String> {
     let objects = target::into_list_items(
         session.get_with_accept(path, ACCEPT_METADATA_ONLY).await.unwrap_or_default(),

@@ -1,4 +1,7 @@
-//! `trace`: prints the steps from a request to packets. The API server computes them.
+//! Implements `trace`, which prints the steps from the creation of an object to its network
+//! packets.
+//!
+//! The API server computes the steps, and this file only formats them.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -18,15 +21,17 @@ use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors::is_unknown_path;
 use crate::skiffctl::shared::output::escape_controls;
 
-/// Delay before a watch that has ended starts again.
+/// The delay before `trace --watch` reconnects after its stream has ended.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// A watch does not print waits that end within this time.
+/// `trace --watch` prints a new waiting step only if no update arrives within this time. That hides
+/// brief waits.
 const BRIEF_WAIT: Duration = Duration::from_secs(1);
-/// Room beside a name for the kind and the suffix of objects that appear later.
+/// The extra width of the `OBJECT` column, in addition to the traced name. It leaves room for the
+/// kind and the name suffix of objects that appear later.
 const OBJECT_COLUMN_EXTRA_WIDTH: usize = 22;
 const VERSION_MISMATCH: &str = "the server's answer is from another version; update skiffctl";
 
-/// `trace`.
+/// The arguments of `skiffctl trace`.
 #[derive(Debug, Args)]
 pub(crate) struct TraceArgs {
     /// POD, or TYPE/NAME of a workload, Service, Ingress, route, claim, autoscaler or disruption budget
@@ -83,13 +88,15 @@ pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<Ex
     printer.print(&diagnosis)?;
     let trace = diagnosis.trace;
     if printer.output.is_none() {
-        // Pods can be ready although the way to them is broken.
+        // Report a failure explicitly, because the summary can show ready pods although the network
+        // path to them is broken.
         let verdict = if trace.state == State::Failed { "A step has failed. " } else { "" };
         println!("\n{verdict}{}", escape_controls(&trace.summary));
     }
     Ok(if trace.state == State::Failed { ExitCode::from(FAILED) } else { ExitCode::SUCCESS })
 }
 
+/// Prints the updates of a trace until an error occurs. Reconnects whenever the stream ends.
 async fn watch_trace(
     session: &Session,
     path: &str,
@@ -101,7 +108,8 @@ async fn watch_trace(
             .await
             .map_err(explain_missing_trace_api)?;
         let mut lines = std::pin::pin!(stream.lines());
-        // If the server is gone, the next request says so.
+        // A read error only ends the inner loop. If the server is down, the next request reports
+        // that error.
         let mut next = lines.next().await;
         while let Some(Ok(line)) = next {
             let diagnosis: Diagnosis =
@@ -121,7 +129,8 @@ async fn watch_trace(
     }
 }
 
-/// Tells an unknown path from an unknown object.
+/// Replaces the error for an unknown API path by an error that says that the server has no traces.
+/// Other errors, such as an unknown object, are returned unchanged.
 fn explain_missing_trace_api(error: anyhow::Error) -> anyhow::Error {
     if is_unknown_path(&error) {
         return anyhow!("the server has no traces; it is no Skiff, or older");
@@ -129,15 +138,16 @@ fn explain_missing_trace_api(error: anyhow::Error) -> anyhow::Error {
     error
 }
 
-/// Prints the steps that are new since the last trace.
+/// Prints a trace. In the table format, it prints only the steps that are new or have changed since
+/// the previous update.
 #[derive(Default)]
 struct TracePrinter {
     output: Option<String>,
-    /// Width of the column of objects.
+    /// The width of the `OBJECT` column.
     object_column_width: usize,
-    /// The steps of the last trace by id.
+    /// The steps of the previous update, by step ID.
     previous_steps: BTreeMap<String, Step>,
-    /// Their excerpts of logs.
+    /// The log excerpts of the previous update, by step ID.
     previous_logs: BTreeMap<String, Excerpt>,
 }
 
@@ -153,6 +163,8 @@ impl TracePrinter {
         Ok(())
     }
 
+    /// Returns a copy of the diagnosis without the waiting steps that were not printed yet. JSON
+    /// and YAML output keeps all steps.
     fn without_new_waiting_steps(&self, diagnosis: &Diagnosis) -> Diagnosis {
         let mut diagnosis = diagnosis.clone();
         if self.output.is_none() {
@@ -194,7 +206,8 @@ impl TracePrinter {
         let mut steps = trace.steps.iter().filter(is_new).peekable();
         while let Some(step) = steps.next() {
             text += &complete(&self.format_step(step));
-            // Replicas often share their log and their advice.
+            // Replicas often have the same log and the same advice. So print each only after the
+            // last of the consecutive steps that share it.
             if let Some(log) = logs.get(&step.id)
                 && steps.peek().is_none_or(|next| logs.get(&next.id) != Some(log))
             {

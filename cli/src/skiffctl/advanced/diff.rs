@@ -1,4 +1,7 @@
-//! `diff`: shows what an `apply` would change, with the program `diff`.
+//! The `diff` command shows what `apply` would change.
+//!
+//! It writes the live objects and the results of a dry run into two directories, and compares the
+//! directories with the external `diff` tool.
 
 use std::io::IsTerminal;
 use std::os::unix::process::ExitStatusExt;
@@ -17,10 +20,11 @@ use crate::skiffctl::shared::errors::{FailedOperation, is_not_found, with_exit_c
 use crate::skiffctl::shared::select::Selector;
 use crate::skiffctl::shared::{manifest, output, target};
 
-/// Exit code when the comparison failed; 1 means that there are differences.
+/// The exit code if the comparison itself fails. The exit code 1 already means that there are
+/// differences.
 const COMPARISON_FAILED: u8 = 2;
 
-/// `diff`.
+/// The arguments of `skiffctl diff`.
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
     #[command(flatten)]
@@ -58,7 +62,8 @@ async fn compare_with_cluster(session: &Session, args: DiffArgs) -> anyhow::Resu
     run_diff_tool(&live, &merged)
 }
 
-/// Writes the objects as they are and as they would be.
+/// Writes each object to two directories. `live` gets the object as it is in the cluster, and
+/// `merged` gets the object as it would be after `apply`.
 async fn write_live_and_merged(
     session: &Session,
     args: &DiffArgs,
@@ -110,7 +115,8 @@ async fn write_live_and_merged(
     Ok(())
 }
 
-/// Hides the values of a secret, and shows which ones change.
+/// Replaces the values in two versions of a Secret with asterisks. The placeholders still show
+/// which values change.
 fn mask_secret_values(before: &mut Value, after: &mut Value) {
     let old = before["data"].clone();
     let new = after["data"].clone();
@@ -120,7 +126,8 @@ fn mask_secret_values(before: &mut Value, after: &mut Value) {
             let is_changed = !old[key].is_null() && !new[key].is_null() && old[key] != new[key];
             *value = if is_changed { changed_placeholder } else { "***" }.into();
         }
-        // The annotation repeats the values.
+        // The last-applied annotation contains a copy of the secret values, so remove the
+        // annotation.
         let annotations = object.pointer_mut("/metadata/annotations");
         if let Some(annotations) = annotations.and_then(Value::as_object_mut) {
             annotations.remove(apply::LAST_APPLIED);

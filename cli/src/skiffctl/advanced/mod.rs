@@ -1,4 +1,5 @@
-//! kubectl's advanced commands: manifests, patches and waiting.
+//! The commands that kubectl calls advanced. They apply and compare manifests, patch and replace
+//! objects, and wait for objects.
 
 pub(crate) mod apply;
 pub(crate) mod diff;

@@ -1,4 +1,4 @@
-//! `patch`: changes fields of an object.
+//! The `patch` command changes fields of an object.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -16,7 +16,7 @@ use crate::skiffctl::shared::write::{
     JSON_PATCH, MERGE_PATCH, ResultPrinter, STRATEGIC_MERGE_PATCH, field_manager_query,
 };
 
-/// `patch`.
+/// The arguments of `skiffctl patch`.
 #[derive(Debug, Args)]
 pub(crate) struct PatchArgs {
     /// TYPE NAME or TYPE/NAME
@@ -80,7 +80,8 @@ pub(crate) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
         } else {
             let path = path + &field_manager_query(&args.write, "patch");
             session.patch(&path, content_type, patch).await.map_err(|error| {
-                // Custom kinds have no strategic merge.
+                // The server rejects a strategic merge patch for a custom resource with the status
+                // 415 (Unsupported Media Type).
                 if api_status_of(&error).is_some_and(|status| status.code == 415) {
                     error.context(format!("{} needs --type=merge", found.type_and_name()))
                 } else {
@@ -101,7 +102,7 @@ pub(crate) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
     Ok(())
 }
 
-/// Applies a patch without the server.
+/// Applies a patch to a copy of the object, without contacting the server.
 fn apply_patch_locally(
     found: &FoundObject,
     patch: &Value,

@@ -1,4 +1,4 @@
-//! `replace`: replaces objects by those in files.
+//! The `replace` command replaces objects in the cluster with the objects from manifest files.
 
 use anyhow::{anyhow, bail};
 use clap::Args;
@@ -15,7 +15,7 @@ use crate::skiffctl::shared::recreate::{self, Replacement};
 use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::write::{ResultPrinter, field_manager_query};
 
-/// `replace`.
+/// The arguments of `skiffctl replace`.
 #[derive(Debug, Args)]
 pub(crate) struct ReplaceArgs {
     #[command(flatten)]
@@ -101,7 +101,8 @@ async fn replace_object(
     let put_path = format!("{path}{query}");
     let has_version = new.object["metadata"]["resourceVersion"].is_string();
     match session.request_json(Method::PUT, &put_path, Some(&new.object)).await {
-        // Custom kinds and a few others refuse an update without a version.
+        // The server rejects an update without a `resourceVersion` for custom resources and a few
+        // other kinds. In that case, retry below with the version of the live object.
         Err(error)
             if !has_version && api_status_of(&error).is_some_and(|refusal| refusal.code == 422) => {
         }
@@ -112,7 +113,8 @@ async fn replace_object(
     session.request_json(Method::PUT, &put_path, Some(&new.object)).await
 }
 
-/// Deletes nothing unless every object passes its check.
+/// Deletes the old objects and creates the new objects, for `--force`. Nothing is deleted unless
+/// every object first passes a check in a dry run.
 async fn replace_by_force(
     session: &Session,
     args: &ReplaceArgs,
@@ -137,7 +139,8 @@ async fn replace_by_force(
         checked.push(replacement);
         contexts.push(during);
     }
-    // With 0 the new pod could start while the old one still runs.
+    // Use a grace period of at least one second. With 0, the new pod could start while the old pod
+    // is still running.
     let grace = args.grace_period.filter(|seconds| *seconds >= 0).map(|seconds| seconds.max(1));
     let results = recreate::replace_all(session, &checked, query, grace).await;
     let mut failures = Failures::default();

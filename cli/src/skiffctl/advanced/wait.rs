@@ -1,4 +1,8 @@
-//! `wait`: waits until objects fulfil a condition. It polls only without the right to watch.
+//! The `wait` command waits until objects meet a condition. Other commands also use this module to
+//! wait for objects.
+//!
+//! The waits use watches. They poll only if the user is not allowed to watch, or if the connection
+//! to the server was lost.
 
 use std::time::Duration;
 
@@ -18,13 +22,14 @@ use crate::skiffctl::shared::errors::{
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::{duration, target};
 
-/// Time for the answer when `--timeout=0` looks only once.
+/// The time that the server gets to respond when `--timeout=0` checks the condition only once.
 const SINGLE_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time between two reads of an object that cannot be watched, or from a lost server.
+/// The delay between two reads of an object that cannot be watched. It is also the delay before the
+/// next attempt to reach a server after a watch has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// `wait`.
+/// The arguments of `skiffctl wait`.
 #[derive(Debug, Args)]
 pub(crate) struct WaitArgs {
     /// TYPE NAME…, TYPE/NAME… or TYPE
@@ -42,14 +47,16 @@ pub(crate) struct WaitArgs {
     output: Option<String>,
 }
 
-/// The state to wait for.
+/// The state to wait for, as given with `--for`.
 #[derive(Debug, PartialEq)]
 enum WaitGoal {
     Create,
     Delete,
-    /// Name and value of a condition, in lower case.
+    /// Wait for a status condition. Contains the condition's type and its expected status, both in
+    /// lower case.
     Condition(String, String),
-    /// A path, and its value; any if there is none.
+    /// Wait until the field at a JSONPath has the expected value. If the expected value is `None`,
+    /// the field only has to exist.
     Path(Template, Option<String>),
 }
 
@@ -113,7 +120,8 @@ pub(crate) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
     failures.into_result()
 }
 
-/// Waits until the selectors match an object. Names need no such wait.
+/// Waits until at least one object matches the selectors or `--all`. Returns immediately if the
+/// objects are specified by name or in files.
 async fn wait_for_first_match(session: &Session, args: &WaitArgs) -> anyhow::Result<()> {
     if args.select.has_files() || !args.select.has_selector_or_all() {
         return Ok(());
@@ -173,7 +181,7 @@ async fn find_awaited_objects(
         namespace: found.namespace,
         kind: found.kind,
     };
-    // Objects that may be missing are named only.
+    // With `--for=create` or `--for=delete`, it is not an error if a named object does not exist.
     let may_be_missing = goals.contains(&WaitGoal::Create) || goals.contains(&WaitGoal::Delete);
     let mut objects = Vec::new();
     let select = args.select.all_by_default().by_file_labels();
@@ -200,8 +208,10 @@ async fn find_awaited_objects(
     Ok(objects)
 }
 
-/// Waits for a goal. Returns the object, or `None` if it is not reached and
-/// `checks_once` is set.
+/// Waits until the object reaches the goal. Returns the object, or JSON `null` if the goal is its
+/// deletion.
+///
+/// If `checks_once` is set and the object has not reached the goal, returns `None` without waiting.
 async fn wait_for_goal(
     session: &Session,
     object: &AwaitedObject,
@@ -237,8 +247,10 @@ async fn wait_for_goal(
     .transpose()
 }
 
-/// Follows one object until `decide` returns a value. It gets `None` while the
-/// object does not exist.
+/// Watches one object until `decide` returns a value, and returns that value. `decide` receives
+/// each state of the object, or `None` while the object does not exist.
+///
+/// If `checks_once` is set, only the current state is checked, so the result can be `None`.
 pub(crate) async fn watch_object_until<T>(
     session: &Session,
     kind: &Kind,
@@ -252,7 +264,8 @@ pub(crate) async fn watch_object_until<T>(
     watch_collection_until(session, path, checks_once, decide).await
 }
 
-/// Follows a collection until `decide` has a result.
+/// Watches the collection at `path` until `decide` returns a value, and returns that value. If
+/// `checks_once` is set, only the current state is checked, so the result can be `None`.
 async fn watch_collection_until<T>(
     session: &Session,
     path: String,
@@ -268,8 +281,11 @@ async fn watch_collection_until<T>(
     Ok(decided)
 }
 
-/// The part of [`follow`] that is compiled once. After its first answer the server may go and
-/// come back.
+/// Lists and then watches the collection at `path` until `is_done` returns true. After the first
+/// list has succeeded, transient errors are retried, so the server may restart during the wait.
+///
+/// This is the non-generic part of [`watch_collection_until`], so that the loop is compiled only
+/// once.
 async fn list_and_watch(
     session: &Session,
     path: String,
@@ -317,7 +333,8 @@ async fn list_and_watch(
     }
 }
 
-/// Gives the workload or service TYPE/NAME some time to get its first pod.
+/// Waits until the workload or Service `type_and_name` (TYPE/NAME) has at least one pod. It is not
+/// an error if `limit` passes first.
 pub(crate) async fn until_any_pod(
     session: &Session,
     type_and_name: &str,
@@ -332,7 +349,8 @@ pub(crate) async fn until_any_pod(
     tokio::time::timeout(limit, first_pod).await.unwrap_or(Ok(None)).map(drop)
 }
 
-/// Waits until an object is removed. One with another UID is a new one.
+/// Waits until an object is removed. If an object has the same name but not the given `uid`, it is
+/// a new object, so the old object counts as removed.
 pub(crate) async fn until_gone(
     session: &Session,
     kind: &Kind,
@@ -346,7 +364,8 @@ pub(crate) async fn until_gone(
         _ => None,
     };
     match watch_object_until(session, kind, namespace, name, false, gone).await {
-        // A type is gone with its definition.
+        // Fall back to polling if watching is not allowed, or if the resource no longer exists
+        // because its CRD was deleted.
         Err(error) if is_forbidden_or_unsupported(&error) || is_not_found(&error) => {}
         watched => return watched.map(drop),
     }

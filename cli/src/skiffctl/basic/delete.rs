@@ -1,4 +1,4 @@
-//! `delete`: deletes objects, and waits until they are removed.
+//! The `delete` command deletes objects, and waits until they are removed.
 
 use std::io::{BufRead, Write};
 
@@ -19,7 +19,7 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::write::dry_run_suffix;
 use crate::skiffctl::shared::{duration, target};
 
-/// `delete`.
+/// The arguments of `skiffctl delete`.
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
     /// TYPE NAME… or TYPE/NAME…
@@ -127,12 +127,14 @@ pub(crate) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
         let limit = if limit.is_zero() { duration::FOREVER } else { limit };
         let deadline = skiff_clock::after(tokio::time::Instant::now(), limit);
         for (object, response) in &terminating {
-            // The answer is the object, or a status about it.
+            // The server responds with either the deleted object or a `Status`. Both contain the
+            // object's UID.
             let uid = response["metadata"]["uid"].as_str().or(response["details"]["uid"].as_str());
             let ObjectToDelete { kind, namespace, name, .. } = object;
             let gone = wait::until_gone(session, kind, namespace, name, uid);
             match tokio::time::timeout_at(deadline, gone).await {
-                // The right to delete is enough.
+                // If the user may delete the object but may not read it, skip the wait instead of
+                // failing.
                 Ok(Err(error)) if is_forbidden_or_unsupported(&error) => {}
                 Ok(gone) => gone?,
                 Err(_) => bail!("timed out waiting for the condition on {}/{name}", kind.plural),
@@ -172,7 +174,8 @@ fn build_delete_options(args: &DeleteArgs) -> Value {
         None => None,
     };
     if let Some(seconds) = grace {
-        // Without --force a pod needs a moment to end.
+        // Only `--force` allows a grace period of 0. Otherwise a pod gets at least one second to
+        // shut down.
         options.put(&["gracePeriodSeconds"], if args.force { seconds } else { seconds.max(1) });
     }
     options

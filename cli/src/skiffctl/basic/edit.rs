@@ -1,4 +1,4 @@
-//! `edit`: opens objects in an editor and sends the changes.
+//! The `edit` command opens objects in a text editor, and sends the changes to the server.
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -24,7 +24,7 @@ const FILE_HEADER: &str = "\
 #
 ";
 
-/// `edit`.
+/// The arguments of `skiffctl edit`.
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
     /// TYPE NAME… or TYPE/NAME…
@@ -56,11 +56,11 @@ pub(crate) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()>
                 session.get(&found.subresource_path(args.subresource.as_deref())).await?;
         }
     }
-    // Only the user can read the file, as secrets may be in it.
+    // The temporary file is readable only by the user, because it may contain Secrets.
     let suffix = format!(".{}", args.output);
     let file = tempfile::Builder::new().prefix("skiffctl-edit-").suffix(&suffix).tempfile()?;
     let edited = edit_until_accepted(session, &args, &originals, file.path()).await;
-    // Nobody wants to write the changes again.
+    // If the edit failed, keep the file, so that the user does not have to type the changes again.
     edited.map_err(|error| match file.keep() {
         Ok((_, path)) => {
             let stored = format!("a copy of your changes has been stored to {}", path.display());
@@ -70,7 +70,8 @@ pub(crate) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()>
     })
 }
 
-/// Opens the editor until the server accepts the objects or nothing changes.
+/// Opens the editor repeatedly, until the server accepts the objects or the user leaves the file
+/// unchanged.
 async fn edit_until_accepted(
     session: &Session,
     args: &EditArgs,
@@ -100,11 +101,12 @@ async fn edit_until_accepted(
             Err(error) => Err(error),
         };
         let Err(error) = sent else { return Ok(()) };
-        // A script would make the same mistake for ever.
+        // Without a terminal, do not reopen the editor, because a script would repeat the same
+        // mistake forever.
         if !std::io::stdin().is_terminal() {
             return Err(error);
         }
-        // The file is opened again with the reason above it.
+        // Open the file again, with the error message in the comment at the top.
         let error_message = errors::format_error(&error);
         header = format!("{FILE_HEADER}# {error_message}\n#\n");
         eprintln!("{error_message}");
@@ -133,7 +135,8 @@ fn render_for_editor(args: &EditArgs, originals: &[FoundObject]) -> anyhow::Resu
 fn open_editor(path: &Path) -> anyhow::Result<()> {
     let mut editors = ["KUBE_EDITOR", "EDITOR"].iter().filter_map(std::env::var_os);
     let editor = editors.find(|editor| !editor.is_empty()).unwrap_or_else(|| OsString::from("vi"));
-    // The variable may have arguments, which a shell splits.
+    // Start the editor through a shell, because the environment variable may also contain
+    // arguments.
     let status = Command::new("sh")
         .arg("-c")
         .arg(format!("{} \"$1\"", editor.display()))

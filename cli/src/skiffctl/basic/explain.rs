@@ -1,4 +1,5 @@
-//! `explain`: describes the fields of a type, from the server's OpenAPI documents.
+//! The `explain` command describes the fields of a resource type. The descriptions come from the
+//! server's OpenAPI documents.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -8,10 +9,10 @@ use skiff_api::untyped::items;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 
-/// Width of descriptions.
+/// The column at which descriptions are wrapped.
 const LINE_WIDTH: usize = 80;
 
-/// `explain`.
+/// The arguments of `skiffctl explain`.
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
     /// TYPE or TYPE.FIELD.FIELD
@@ -36,7 +37,8 @@ pub(crate) async fn run(session: &Session, args: ExplainArgs) -> anyhow::Result<
     Ok(())
 }
 
-/// Finds the type. Its name may contain a group (`ingresses.networking.k8s.io`).
+/// Splits the command's argument into a resource type and a path of fields. The type's name may
+/// itself contain dots, as in `ingresses.networking.k8s.io`.
 async fn resolve_kind_and_fields(
     session: &Session,
     args: &ExplainArgs,
@@ -50,7 +52,8 @@ async fn resolve_kind_and_fields(
             .with_context(|| format!("couldn't find resource for {version:?}, {}", words[0]))?;
         return Ok((found.clone(), words[1..].iter().map(|word| (*word).to_owned()).collect()));
     }
-    // The longest beginning that names a type wins, then the fields follow.
+    // The longest prefix of the words that is a known type is the type. The remaining words are
+    // field names.
     let found = (1..=words.len())
         .rev()
         .find_map(|length| Some((kinds.find(&words[..length].join(".")).ok()?, length)));
@@ -89,7 +92,8 @@ fn render_explanation(
         let field_schema =
             field_schema.with_context(|| format!("field {field:?} does not exist"))?;
         description = field_description(schemas, field_schema);
-        // The type has a description of its own.
+        // The field's type has a separate description. Append it, unless the field's description
+        // already contains it.
         let type_description =
             innermost_schema(schemas, field_schema)["description"].as_str().unwrap_or_default();
         if !description.is_empty() && !description.contains(type_description) {
@@ -124,7 +128,8 @@ fn append_field_list(
     enclosing_schemas: &[&Value],
     text: &mut String,
 ) {
-    // A type may contain itself.
+    // A type may contain itself. Stop if this schema is already being listed, so that the recursion
+    // ends.
     if enclosing_schemas.iter().any(|outer| std::ptr::eq(*outer, schema)) {
         return;
     }
@@ -163,7 +168,7 @@ fn render_enum_values(field: &Value, level: usize) -> String {
     format!("{}enum: {}\n", "  ".repeat(level), values.join(", "))
 }
 
-/// Follows a reference.
+/// Returns the schema that a `$ref` points to, or `schema` itself if it is not a reference.
 fn resolve_reference<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
     let reference = schema["$ref"].as_str().or(schema["allOf"][0]["$ref"].as_str());
     match reference.and_then(|reference| reference.rsplit('/').next()) {
@@ -172,8 +177,8 @@ fn resolve_reference<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
     }
 }
 
-/// The schema whose fields a path continues with: that of items, for lists and
-/// mappings.
+/// Returns the schema that defines the nested fields of `schema`. For a list or a mapping, this is
+/// the schema of its elements.
 fn innermost_schema<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
     let schema = resolve_reference(schemas, schema);
     match (&schema["items"], &schema["additionalProperties"]) {
@@ -191,12 +196,14 @@ fn field_description(schemas: &Value, field: &Value) -> String {
         .to_owned()
 }
 
-/// `string`, `[]Container`, `map[string]string`.
+/// Returns the name of a field's type in Go's notation, such as `string`, `[]Container` or
+/// `map[string]string`.
 fn field_type_name(schemas: &Value, field: &Value) -> String {
     let reference = field["$ref"].as_str().or(field["allOf"][0]["$ref"].as_str());
     if let Some(reference) = reference {
         let schema = resolve_reference(schemas, field);
-        // Times and quantities are texts with a name.
+        // Some named types, such as times, are only strings, and are shown as `string`. `Quantity`
+        // and `IntOrString` keep their names.
         let name = reference.rsplit(['.', '/']).next().unwrap_or_default();
         let is_plain = !schema["properties"].is_object() && schema["type"] == "string";
         return if is_plain && !["Quantity", "IntOrString"].contains(&name) {
@@ -215,12 +222,12 @@ fn field_type_name(schemas: &Value, field: &Value) -> String {
     }
 }
 
-/// Breaks text between words, and indents it.
+/// Wraps text between words, and indents each line by `indent` spaces.
 fn wrap_and_indent(text: &str, indent: usize) -> String {
     let mut wrapped = String::new();
     for paragraph in text.trim_end().split('\n') {
         let words = paragraph.trim_start();
-        // Lists are indented.
+        // Keep the paragraph's leading spaces, which indent the items of a list.
         let mut line = paragraph[..paragraph.len() - words.len()].to_owned();
         for word in words.split(' ') {
             let has_words = !line.trim_start().is_empty();

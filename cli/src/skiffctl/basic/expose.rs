@@ -1,4 +1,4 @@
-//! `expose`: creates a service for the pods of an object.
+//! The `expose` command creates a Service for the pods of an object, such as a Deployment.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -11,7 +11,7 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 use crate::skiffctl::shared::write::{ResultPrinter, create};
 
-/// `expose`.
+/// The arguments of `skiffctl expose`.
 #[derive(Debug, Args)]
 pub(crate) struct ExposeArgs {
     /// TYPE NAME or TYPE/NAME
@@ -80,11 +80,12 @@ pub(crate) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<(
     Ok(())
 }
 
-/// Plans the service for the pods of `object`.
+/// Builds the Service for the pods of `object`.
 fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result<Value> {
     let selector = match args.selector.as_ref().filter(|text| !text.is_empty()) {
         Some(text) => parse_key_values(text.split(','))?,
-        // Without the expressions the service would select more pods than the object.
+        // A Service's selector cannot contain `matchExpressions`. Leaving them out would select
+        // more pods than the object does.
         None if object["spec"]["selector"]["matchExpressions"].get(0).is_some() => {
             bail!("a service cannot select with the matchExpressions of {name}; use --selector")
         }
@@ -142,7 +143,8 @@ pub(super) fn parse_key_values<'a>(
     Ok(labels)
 }
 
-/// Returns a pod's own labels, or the selector of a workload or service.
+/// Returns the labels that select the object's pods: the labels of a pod, or the selector of a
+/// workload or Service. Returns `None` if there are no such labels.
 fn pod_selector_labels(object: &Value) -> Option<Map<String, Value>> {
     let selector = &object["spec"]["selector"];
     let labels = match object["kind"].as_str() {
@@ -152,7 +154,7 @@ fn pod_selector_labels(object: &Value) -> Option<Map<String, Value>> {
     labels.as_object().filter(|labels| !labels.is_empty()).cloned()
 }
 
-/// Plans a port for each number and protocol.
+/// Builds the Service's ports, with one entry for each combination of port number and protocol.
 fn plan_ports(args: &ExposeArgs, object: &Value) -> Vec<Value> {
     let mut declared = declared_ports(object);
     if let Some(wanted) = args.port.map(u64::from) {
@@ -183,7 +185,8 @@ fn plan_ports(args: &ExposeArgs, object: &Value) -> Vec<Value> {
     ports
 }
 
-/// Port numbers of the containers or of a service, each with its protocols.
+/// Returns the port numbers that the object's containers declare, or the port numbers of a Service.
+/// Each number comes with its protocols.
 fn declared_ports(object: &Value) -> Vec<(u64, Vec<&str>)> {
     let spec = object["spec"]["template"].get("spec").unwrap_or(&object["spec"]);
     let owners = items(&spec["containers"]).iter().chain([spec]);

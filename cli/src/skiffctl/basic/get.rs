@@ -1,4 +1,5 @@
-//! `get`: prints objects, as the server's table or completely.
+//! The `get` command prints objects, either as a table that the server builds or in a format such
+//! as YAML.
 
 use std::cmp::Ordering;
 
@@ -19,10 +20,11 @@ use crate::skiffctl::shared::output::{self, Format, cell_text, table_cell};
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target::{self, Target};
 
-/// Accepts a table, or plain objects from servers without tables.
+/// The `Accept` header that requests a table. A server that does not support tables may send plain
+/// objects instead.
 const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
-/// `get`.
+/// The arguments of `skiffctl get`.
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
     /// TYPE [NAME…], TYPE/NAME…, or TYPE,TYPE
@@ -100,7 +102,8 @@ pub(crate) async fn run(session: &Session, args: GetArgs) -> anyhow::Result<()> 
     }
 }
 
-/// Prints a response as it arrives.
+/// Requests `path` and prints the response unchanged. The response to a watch, or to a request that
+/// follows a log, is printed as it arrives.
 async fn print_raw_response(session: &Session, path: &str) -> anyhow::Result<()> {
     if !path.starts_with('/') {
         bail!("--raw {path:?} is not a path that begins with /");
@@ -116,7 +119,7 @@ async fn print_raw_response(session: &Session, path: &str) -> anyhow::Result<()>
     Ok(stdout.flush().await?)
 }
 
-/// Refuses flags that would have no effect.
+/// Rejects combinations of flags in which a flag would have no effect.
 fn check_flag_combinations(args: &GetArgs) -> anyhow::Result<()> {
     let watches = args.watch || args.watch_only;
     let selects =
@@ -137,12 +140,13 @@ fn check_flag_combinations(args: &GetArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the subresource differs from the object, which that of the status does not.
+/// Returns whether `--subresource` selects something other than the object itself. The `status`
+/// subresource does not count, because it returns the whole object.
 fn selects_separate_subresource(args: &GetArgs) -> bool {
     args.subresource.as_ref().is_some_and(|name| name != "status")
 }
 
-/// Path of a target, with the selectors.
+/// Returns the URL path of a target. The path of a list includes the selectors.
 fn target_path(args: &GetArgs, target: &Target) -> anyhow::Result<String> {
     let Some(name) = &target.name else {
         if selects_separate_subresource(args) {
@@ -171,7 +175,8 @@ async fn print_objects(
             Ok(list) => {
                 let api_version = target.kind.api_version();
                 objects.extend(target::into_list_items(list).into_iter().map(|mut item| {
-                    // Items of a typed list have no `apiVersion` and `kind`.
+                    // The server leaves out `apiVersion` and `kind` in the items of a list, so add
+                    // these fields.
                     item.put(&["apiVersion"], api_version.clone());
                     item.put(&["kind"], target.kind.kind.clone());
                     (target.kind.clone(), item)
@@ -193,7 +198,7 @@ async fn print_objects(
     failures.into_result()
 }
 
-/// Sorts by a path. Objects without the field come first.
+/// Sorts rows by the field at the JSONPath `path`. Objects that do not have the field come first.
 fn sort_by_json_path<T>(
     rows: &mut [T],
     path: &str,
@@ -203,8 +208,8 @@ fn sort_by_json_path<T>(
     if !rows.is_empty() && rows.iter().all(|row| template.first(object(row)).is_none()) {
         bail!("couldn't find any field with path {path:?} in the list of objects");
     }
-    // One comparison serves the whole column. Chosen for each pair, it would be no total
-    // order, on which sorting panics: `1k` < `1x` < `2` < `1k`.
+    // Choose one kind of comparison for the whole column. A separate choice for each pair of values
+    // would not be a total order (`1k` < `1x` < `2` < `1k`), and sorting could then panic.
     let field =
         |row: &T| template.first(object(row)).filter(|value| !value.is_null()).map(cell_text);
     let number = |row: &T| template.first(object(row)).and_then(Value::as_f64);
@@ -223,7 +228,8 @@ fn sort_by_json_path<T>(
     Ok(())
 }
 
-/// Compares text with the numbers in it: `web-2` comes before `web-10`.
+/// Compares two strings in natural order, in which digits are compared as numbers. For example,
+/// `web-2` comes before `web-10`.
 fn compare_naturally(mut left: &str, mut right: &str) -> Ordering {
     let leading_digits =
         |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -260,8 +266,8 @@ async fn print_tables(
     wide: bool,
     targets: &[Target],
 ) -> anyhow::Result<()> {
-    // Objects of one kind share a table. With several kinds the names have the
-    // kind as a prefix.
+    // Objects of the same kind share one table. If there are several kinds, each name gets its kind
+    // as a prefix.
     let mut groups: Vec<(Kind, Vec<Value>)> = Vec::new();
     let mut failures = Failures::default();
     for target in targets {
@@ -310,7 +316,8 @@ async fn print_tables(
     failures.into_result()
 }
 
-/// Asks for whole objects in the table if they are sorted by a field.
+/// Adds `includeObject=Object` to the path if `--sort-by` is set, because sorting by a field needs
+/// the whole objects in the table.
 fn include_objects_if_sorted(args: &GetArgs, path: String) -> String {
     match &args.sort_by {
         Some(_) => {
@@ -320,10 +327,12 @@ fn include_objects_if_sorted(args: &GetArgs, path: String) -> String {
     }
 }
 
-/// Columns to print: some of the server's, and additional ones.
+/// The columns to print. They are a selection of the server's columns, plus extra columns for the
+/// namespace and labels.
 struct TableLayout<'a> {
     args: &'a GetArgs,
     kind: &'a Kind,
+    /// The index and the header of each column from the server's table that is printed.
     server_columns: Vec<(usize, String)>,
     with_namespace: bool,
     with_kind: bool,
@@ -391,7 +400,7 @@ impl<'a> TableLayout<'a> {
     }
 }
 
-/// Prints the objects of one kind, then every change until interrupted.
+/// Prints the objects of one kind, and then prints every change until the command is interrupted.
 async fn watch_and_print(
     session: &Session,
     args: &GetArgs,
@@ -404,7 +413,7 @@ async fn watch_and_print(
     let list_path = match &target.name {
         // A single object is watched as a collection with a field selector.
         Some(name) => {
-            // Reports a missing object.
+            // Read the object first, so that the command fails if the object does not exist.
             session.get(&target.kind.object_path(&target.namespace, name)).await?;
             let path = target.kind.path(Some(&target.namespace));
             format!("{path}?fieldSelector={}", percent_encode(&format!("metadata.name={name}")))
@@ -441,19 +450,22 @@ async fn watch_and_print(
     Ok(())
 }
 
-/// Prints the events of a watch below one header.
+/// Prints the events of a watch. In a table, all events share one header.
 struct WatchPrinter<'a> {
     args: &'a GetArgs,
     kind: &'a Kind,
     format: &'a Format,
+    /// Whether the header is left out, because it was already printed or `--no-headers` is set.
     skips_header: bool,
     widths: Vec<usize>,
-    /// The columns of the list; the tables of a watch need not repeat them.
+    /// The column definitions from the initial list. They are kept because the tables in watch
+    /// events may leave them out.
     columns: Value,
 }
 
 impl WatchPrinter<'_> {
-    /// Prints a list, or the object of an event.
+    /// Prints the initial list, or the object of one watch event. `event` is the event's type, such
+    /// as `ADDED`.
     fn print_event(&mut self, value: Value, event: &str) -> anyhow::Result<()> {
         let Format::Table { wide } = *self.format else {
             let objects = if value["items"].is_array() {

@@ -1,4 +1,4 @@
-//! kubectl's basic commands: create, read, change and delete objects.
+//! The commands that kubectl calls basic. They create, read, change and delete objects.
 
 pub(crate) mod create;
 pub(crate) mod delete;

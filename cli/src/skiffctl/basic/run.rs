@@ -1,7 +1,7 @@
-//! `run`: runs an image in a pod, and connects to it on request.
+//! The `run` command runs an image in a new pod, and optionally attaches to the container.
 //!
-//! Unlike in kubectl, `-t` does not need `-i`, and an attached `--restart=OnFailure` ends at the
-//! first failure.
+//! It differs from kubectl in two ways. `-t` does not need `-i`. With `--restart=OnFailure`, an
+//! attached command exits when the container fails for the first time.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::skiffctl::shared::write::{self, ResultPrinter};
 use crate::skiffctl::shared::{duration, streams};
 use crate::skiffctl::troubleshooting::attach;
 
-/// `run`.
+/// The arguments of `skiffctl run`.
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
     /// The pod's name
@@ -155,14 +155,15 @@ pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
     session_result
 }
 
-/// Connects to the container as soon as it runs. Returns its exit code.
+/// Attaches to the container as soon as it runs. Returns the container's exit code, or success if
+/// the container is meant to keep running after the session.
 async fn attach_and_wait_for_exit(
     session: &Session,
     args: &RunArgs,
     pod: &FoundObject,
     limit: Duration,
 ) -> anyhow::Result<ExitCode> {
-    // `--overrides` may have changed the name.
+    // Take the name from the created pod, because `--overrides` may have changed it.
     let kind = &pod.kind;
     let name = pod.name();
     let pod = wait_for_pod_start(session, kind, name, limit).await?;
@@ -189,7 +190,8 @@ async fn attach_and_wait_for_exit(
     let code =
         wait::watch_object_until(session, kind, &session.namespace, name, false, ended).await?;
     let code = code.flatten().with_context(|| format!("pod {name} was deleted before its end"))?;
-    // With a terminal, the end of the input detaches. The exit code counts even without a log.
+    // With a terminal, the session detaches when the input ends, so print the remaining output from
+    // the log. Ignore errors, because the exit code is valid even if the log cannot be read.
     let _ = backlog.catch_up().await;
     if code != 0 {
         eprintln!("pod {}/{name} terminated (Error)", session.namespace);
@@ -197,7 +199,8 @@ async fn attach_and_wait_for_exit(
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-/// The code of a container that has ended, or whose pod has failed without it.
+/// Returns the container's exit code, or `None` if the container has not exited. If the pod has
+/// failed, but the container reports no error code, returns 1.
 fn container_exit_code(pod: &Value, container: &str) -> Option<i64> {
     let code = attach::container_state_of(pod, container)["terminated"]["exitCode"].as_i64();
     if pod["status"]["phase"] == "Failed" {
@@ -206,7 +209,8 @@ fn container_exit_code(pod: &Value, container: &str) -> Option<i64> {
     code
 }
 
-/// Waits until a pod runs or has ended. Explains what it waits for.
+/// Waits until a pod is running or has finished, and returns the pod. During the wait, it prints
+/// each unusual reason for the delay once.
 pub(crate) async fn wait_for_pod_start(
     session: &Session,
     kind: &Kind,
@@ -240,7 +244,7 @@ pub(crate) async fn wait_for_pod_start(
     }
 }
 
-/// Applies `--overrides`.
+/// Applies the patch from `--overrides` to the generated pod.
 fn apply_overrides(pod: &mut Value, text: &str, patch_type: &str) -> anyhow::Result<()> {
     let documents = skiff_yaml::read_all(text).context("invalid --overrides")?;
     let [patch] = documents.as_slice() else { bail!("--overrides is not one document") };
@@ -307,7 +311,8 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
     }))
 }
 
-/// Replaces the variables of a container by the `NAME=VALUE` pairs, if there are any.
+/// Replaces the container's environment variables with the given `NAME=VALUE` pairs. Does nothing
+/// if there are no pairs.
 pub(crate) fn set_env(container: &mut Value, pairs: &[String]) -> anyhow::Result<()> {
     let env = pairs.iter().map(|pair| {
         let (name, value) =

@@ -1,4 +1,4 @@
-//! `certificate`: approves or denies CertificateSigningRequests.
+//! The `certificate` command approves or denies CertificateSigningRequests.
 
 use anyhow::ensure;
 use clap::{Args, ValueEnum};
@@ -14,7 +14,7 @@ use crate::skiffctl::shared::target;
 
 const CSR_RESOURCE: &str = "certificatesigningrequests.certificates.k8s.io";
 
-/// `certificate`.
+/// The arguments of `skiffctl certificate`.
 #[derive(Debug, Args)]
 pub(crate) struct CertificateArgs {
     /// The answer to the requests

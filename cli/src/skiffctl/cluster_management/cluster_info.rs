@@ -1,4 +1,5 @@
-//! `cluster-info`: shows the addresses of the control plane and its services.
+//! The `cluster-info` command shows the addresses of the control plane and of the cluster's
+//! Services. `cluster-info dump` collects objects and logs for a problem report.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::output::{hide_managed_fields, json_text};
 use crate::skiffctl::shared::target;
 
-/// `cluster-info`.
+/// The arguments of `skiffctl cluster-info`.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterInfoArgs {
     #[command(subcommand)]
@@ -68,7 +69,7 @@ pub(crate) async fn run(session: &Session, args: ClusterInfoArgs) -> anyhow::Res
     Ok(())
 }
 
-/// Writes what a report of a problem needs. Secrets are left out.
+/// Writes the objects and container logs that help to diagnose a problem. Secrets are left out.
 async fn dump_objects_and_logs(
     session: &Session,
     directory: Option<PathBuf>,
@@ -127,7 +128,8 @@ async fn dump_objects_and_logs(
                         let log = session
                             .send_raw_request(http::Request::get(path).body(Vec::new())?)
                             .await;
-                        // A container that never ran has no log.
+                        // If the log cannot be read, for example because the container never ran,
+                        // write the error in place of the log.
                         let log = log.unwrap_or_else(|error| format!("{error:#}\n").into_bytes());
                         write(
                             format!("{namespace}/{name}/{container}.log"),

@@ -1,4 +1,5 @@
-//! `cordon` and `uncordon`: close a node to new pods, and open it again.
+//! The `cordon` command marks a node as unschedulable, so that it gets no new pods. The `uncordon`
+//! command makes the node schedulable again.
 
 use anyhow::bail;
 use clap::Args;
@@ -10,7 +11,7 @@ use crate::skiffctl::shared::select::{SelectArgs, Selector};
 use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::write::{dry_run_suffix, remove_field, update};
 
-/// `cordon` and `uncordon`.
+/// The arguments of `skiffctl cordon` and `skiffctl uncordon`.
 #[derive(Debug, Args)]
 pub(crate) struct CordonArgs {
     /// The nodes
@@ -42,7 +43,7 @@ async fn cordon_or_uncordon_nodes(
     Ok(())
 }
 
-/// Finds nodes by name or label.
+/// Finds nodes by their names or by a label selector.
 pub(crate) async fn find_nodes(
     session: &Session,
     names: &[String],
@@ -51,7 +52,7 @@ pub(crate) async fn find_nodes(
     if names.is_empty() && !selector.is_given() {
         bail!("name the nodes, or select them with -l");
     }
-    // Both `node-1` and `node/node-1` are names.
+    // Accept a node's name both as `node-1` and as `node/node-1`.
     let with_resource_type =
         |name: &String| if name.contains('/') { name.clone() } else { format!("nodes/{name}") };
     let words = if names.is_empty() {
@@ -68,7 +69,7 @@ pub(crate) async fn find_nodes(
     Ok(found)
 }
 
-/// Closes or opens a node, and says so.
+/// Cordons a node if `unschedulable` is true, and uncordons it otherwise. Prints the result.
 pub(crate) async fn set_unschedulable(
     session: &Session,
     node: &FoundObject,

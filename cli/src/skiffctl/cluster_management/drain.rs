@@ -1,11 +1,10 @@
-//! `drain`: closes a node and evicts its pods.
+//! The `drain` command cordons a node and evicts its pods.
 //!
-//! Evictions respect disruption budgets, so they are repeated until each budget
-//! allows them. Pods of DaemonSets stay, as their controller would replace them
-//! at once.
+//! Evictions respect PodDisruptionBudgets, so an eviction is retried until the budget allows it.
+//! Pods of DaemonSets are not evicted, because their controller would replace them immediately.
 //!
-//! Unlike kubectl, it trusts a pod's owner reference and does not check that the DaemonSet
-//! exists.
+//! Unlike kubectl, this command trusts a pod's owner reference, and does not check that the
+//! DaemonSet exists.
 
 use std::time::Duration;
 
@@ -29,12 +28,13 @@ use crate::skiffctl::shared::select::Selector;
 use crate::skiffctl::shared::write::dry_run_suffix;
 use crate::skiffctl::shared::{duration, target};
 
-/// Time between two attempts to evict a pod that a budget protects.
+/// The delay between two attempts to evict a pod that a PodDisruptionBudget protects.
 const EVICTION_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Annotation of static pods, which only their node can remove.
+/// The annotation that marks the mirror pod of a static pod. Only the pod's node can remove a
+/// static pod, so `drain` skips these pods.
 const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
-/// `drain`.
+/// The arguments of `skiffctl drain`.
 #[derive(Debug, Args)]
 pub(crate) struct DrainArgs {
     /// The nodes
@@ -121,14 +121,16 @@ async fn evict_pods_on_node(session: &Session, args: &DrainArgs, node: &str) -> 
     failures.into_result()
 }
 
-/// Pods to evict, and remarks about the others.
+/// The pods to evict, and warnings about pods that are skipped or are evicted only because of a
+/// flag.
 #[derive(Debug, Default)]
 struct EvictionPlan<'a> {
     pods_to_evict: Vec<&'a Value>,
     warnings: Vec<String>,
 }
 
-/// Decides which pods are evicted. Refuses pods that would be lost.
+/// Decides which pods to evict. Returns an error if a pod belongs to a DaemonSet, has `emptyDir`
+/// data or has no controller, unless the matching flag is set.
 fn plan_evictions<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<EvictionPlan<'a>> {
     const DAEMON_SET_REFUSAL: &str =
         "cannot delete DaemonSet-managed Pods (use --ignore-daemonsets to ignore)";
@@ -137,6 +139,7 @@ fn plan_evictions<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<Evi
     const NO_CONTROLLER_REFUSAL: &str =
         "cannot delete Pods that declare no controller (use --force to override)";
     let mut plan = EvictionPlan::default();
+    // Each remark has a text, whether it is an error, and the names of the pods that it is about.
     let mut remarks: Vec<(&str, bool, Vec<String>)> = Vec::new();
     let mut add_remark =
         |is_allowed: bool, warning: &'static str, refusal: &'static str, pod: &Value| {
@@ -194,7 +197,7 @@ fn plan_evictions<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<Evi
     Ok(plan)
 }
 
-/// Evicts a pod, and waits until it is gone.
+/// Evicts a pod, and waits until the pod is removed.
 async fn evict_pod_and_wait(
     session: &Session,
     args: &DrainArgs,
@@ -225,15 +228,16 @@ async fn evict_pod_and_wait(
         match sent {
             Ok(_) => break,
             Err(error) if is_not_found(&error) => break,
-            // The deletion of the namespace removes the pod.
+            // The pod's namespace is being deleted, which removes the pod anyway.
             Err(error) if api_status_of(&error).is_some_and(is_namespace_terminating) => break,
-            // Another pod may have taken the name.
+            // A conflict can mean that a new pod has the same name. In that case, the original pod
+            // is already gone.
             Err(error) if is_conflict(&error) => match session.get(&path).await {
                 Ok(live) if live["metadata"]["uid"] != pod["metadata"]["uid"] => break,
                 Err(missing) if is_not_found(&missing) => break,
                 _ => return Err(error),
             },
-            // A disruption budget does not allow it yet.
+            // A PodDisruptionBudget does not allow the eviction yet, so retry later.
             Err(error) if api_status_of(&error).is_some_and(|status| status.code == 429) => {
                 eprintln!(
                     "error when evicting pods/{name:?} -n {namespace:?} (will retry after 5s): {}",
@@ -247,7 +251,8 @@ async fn evict_pod_and_wait(
     if args.dry_run != DryRun::None {
         return Ok(());
     }
-    // The eviction has set the time of the deletion.
+    // Read the pod again, because the eviction has set its `deletionTimestamp`, from which the time
+    // limit for the wait is computed.
     let limit = match session.get(&path).await {
         Ok(pod) => remaining_deletion_wait(args, &pod, Timestamp::now()),
         Err(error) if is_not_found(&error) => None,
@@ -266,7 +271,8 @@ fn is_namespace_terminating(refusal: &kube::core::Status) -> bool {
     refusal.code == 403 && causes.any(|cause| cause.reason == "NamespaceTerminating")
 }
 
-/// Time until `--skip-wait-for-delete-timeout` gives up on a pod; `None` for never.
+/// Returns how much longer to wait for a terminating pod according to
+/// `--skip-wait-for-delete-timeout`. Returns `None` if there is no limit.
 fn remaining_deletion_wait(args: &DrainArgs, pod: &Value, now: Timestamp) -> Option<Duration> {
     let limit = Some(args.skip_wait_for_delete_timeout).filter(|seconds| *seconds > 0)?;
     let grace_period_end: Timestamp =

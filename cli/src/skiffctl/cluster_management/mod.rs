@@ -1,4 +1,5 @@
-//! kubectl's cluster management commands: nodes, certificates and resource usage.
+//! The commands that kubectl lists under cluster management. They manage nodes and certificates,
+//! and show resource usage.
 
 pub(crate) mod certificate;
 pub(crate) mod cluster_info;

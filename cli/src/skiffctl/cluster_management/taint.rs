@@ -1,4 +1,4 @@
-//! `taint`: sets and removes taints, which keep pods away from nodes.
+//! The `taint` command sets and removes taints, which keep pods away from nodes.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -12,10 +12,10 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 use crate::skiffctl::shared::write::{ResultPrinter, update};
 
-/// Effects of taints.
+/// The valid effects of a taint.
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-/// `taint`.
+/// The arguments of `skiffctl taint`.
 #[derive(Debug, Args)]
 pub(crate) struct TaintArgs {
     /// node NAME…, then KEY[=VALUE]:EFFECT to set, KEY[:EFFECT]- to remove
@@ -30,11 +30,12 @@ pub(crate) struct TaintArgs {
     overwrite: bool,
 }
 
-/// Taints to set and to remove.
+/// The taints to set on a node, and the taints to remove from it.
 #[derive(Debug, Default, PartialEq)]
 struct TaintChanges {
     set: Vec<Value>,
-    /// Keys, with an effect or for all.
+    /// The key and the effect of each taint to remove. If the effect is `None`, all taints with
+    /// that key are removed.
     removed: Vec<(String, Option<String>)>,
 }
 
@@ -106,7 +107,8 @@ fn has_key_and_effect(taint: &Value, key: &str, effect: Option<&str>) -> bool {
     taint["key"] == key && effect.is_none_or(|effect| taint["effect"] == effect)
 }
 
-/// Plans the taints of a node. Returns what happened.
+/// Applies the changes to a copy of the node. Returns the copy and the outcome to print: `tainted`,
+/// `untainted` or `modified`.
 fn plan_node_taints(
     node: &Value,
     changes: &TaintChanges,

@@ -1,4 +1,5 @@
-//! `top`: shows the use of CPU and memory, from the metrics API.
+//! The `top` command shows the CPU and memory usage of nodes and pods. The numbers come from the
+//! metrics API.
 
 use std::cmp::Reverse;
 
@@ -15,10 +16,10 @@ use crate::skiffctl::shared::errors::is_not_found;
 use crate::skiffctl::shared::select::{self, Selector};
 use crate::skiffctl::shared::{output, target};
 
-/// Root of the metrics API.
+/// The root path of the metrics API.
 const METRICS_API_PATH: &str = "/apis/metrics.k8s.io/v1beta1";
 
-/// `top`.
+/// The arguments of `skiffctl top`.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
     #[command(subcommand)]
@@ -71,7 +72,7 @@ struct TopFlags {
     use_protocol_buffers: bool,
 }
 
-/// CPU and memory in use.
+/// An amount of CPU and memory, such as the usage of a pod or the capacity of a node.
 #[derive(Clone, Copy)]
 struct ResourceUsage {
     cpu: Quantity,
@@ -92,7 +93,7 @@ impl ResourceUsage {
         Self { cpu: self.cpu + other.cpu, memory: self.memory + other.memory }
     }
 
-    /// Millicores and mebibytes, as `kubectl` prints them.
+    /// Formats the CPU in millicores and the memory in mebibytes, as `kubectl` prints them.
     fn to_table_cells(self) -> [String; 2] {
         [format!("{}m", self.cpu.millis()), format!("{}Mi", self.memory.bytes() / (1 << 20))]
     }
@@ -106,7 +107,7 @@ pub(crate) async fn run(session: &Session, args: TopArgs) -> anyhow::Result<()> 
     }
 }
 
-/// Reads metrics of one object, or of all that are selected.
+/// Reads the metrics of the named object, or of all objects that match the selectors.
 async fn read_metrics(
     session: &Session,
     collection: &str,

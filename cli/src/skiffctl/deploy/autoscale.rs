@@ -11,7 +11,7 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 use crate::skiffctl::shared::write::{ResultPrinter, create};
 
-/// `autoscale`.
+/// The arguments of `skiffctl autoscale`.
 #[derive(Debug, Args)]
 pub(crate) struct AutoscaleArgs {
     /// TYPE NAME or TYPE/NAME
@@ -58,6 +58,8 @@ pub(crate) async fn run(session: &Session, args: AutoscaleArgs) -> anyhow::Resul
     Ok(())
 }
 
+/// Builds the HorizontalPodAutoscaler. `reference` identifies the workload, and `name` is the
+/// workload's name.
 fn plan_autoscaler(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow::Result<Value> {
     if args.max < 1 {
         bail!("--max={} must be at least 1, max: {}", args.max, args.max);

@@ -1,4 +1,5 @@
-//! kubectl's deploy commands: rollouts and the number of replicas.
+//! The commands that kubectl calls "deploy commands". They control rollouts and the number of
+//! replicas.
 
 pub(crate) mod autoscale;
 pub(crate) mod rollout;

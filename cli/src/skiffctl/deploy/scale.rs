@@ -16,7 +16,7 @@ use crate::skiffctl::shared::write::{
     MAX_WRITE_ATTEMPTS, MERGE_PATCH, ResultPrinter, field_manager_query,
 };
 
-/// `scale`.
+/// The arguments of `skiffctl scale`.
 #[derive(Debug, Args)]
 pub(crate) struct ScaleArgs {
     /// TYPE NAME… or TYPE/NAME…
@@ -93,7 +93,8 @@ pub(crate) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<()
     failures.into_result()
 }
 
-/// Sets the replicas of one object if the preconditions hold at the time of the write.
+/// Sets the number of replicas of one object. Fails if `--current-replicas` or `--resource-version`
+/// does not match the object at the time of the write.
 async fn set_replicas(
     session: &Session,
     args: &ScaleArgs,

@@ -1,4 +1,5 @@
-//! `api-resources` and `api-versions`: show what the server knows.
+//! Implements `api-resources` and `api-versions`, which list the resource types and API versions
+//! that the server supports.
 
 use clap::Args;
 
@@ -6,7 +7,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::output::align_columns;
 
-/// `api-resources`.
+/// The arguments of `skiffctl api-resources`.
 #[derive(Debug, Args)]
 pub(crate) struct ApiResourcesArgs {
     /// Only namespaced types; with =false only cluster-wide ones
@@ -35,7 +36,7 @@ pub(crate) struct ApiResourcesArgs {
     cached: bool,
 }
 
-/// `api-versions`.
+/// The arguments of `skiffctl api-versions`, which has no flags.
 #[derive(Debug, Args)]
 pub(crate) struct ApiVersionsArgs {}
 
@@ -52,7 +53,8 @@ pub(crate) async fn run(session: &Session, args: ApiResourcesArgs) -> anyhow::Re
     let kinds = session.kinds().await?;
     let mut shown_kinds: Vec<&Kind> = Vec::new();
     for kind in kinds.0.iter().filter(is_wanted) {
-        // Only the preferred version of a group is shown.
+        // A type may exist in several versions. Show only the first, which is the group's preferred
+        // version.
         if !shown_kinds.iter().any(|known| known.plural_with_group() == kind.plural_with_group()) {
             shown_kinds.push(kind);
         }

@@ -1,11 +1,11 @@
-//! `options`: lists the flags that every verb takes.
+//! Implements `options`, which lists the global flags that every verb accepts.
 
 use clap::{Args, Command};
 
 use crate::skiffctl::args::GlobalArgs;
 use crate::skiffctl::shared::connect::Session;
 
-/// `options`.
+/// The arguments of `skiffctl options`, which has no flags.
 #[derive(Debug, Args)]
 pub(crate) struct OptionsArgs {}
 

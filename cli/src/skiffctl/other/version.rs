@@ -1,4 +1,4 @@
-//! `version`: shows the versions of this program and of the server.
+//! Implements `version`, which shows the versions of `skiffctl` and of the server.
 
 use clap::Args;
 use serde_json::json;
@@ -7,7 +7,7 @@ use skiff_api::untyped::Place as _;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::output::json_text;
 
-/// `version`.
+/// The arguments of `skiffctl version`.
 #[derive(Debug, Args)]
 pub(crate) struct VersionArgs {
     /// Show only the version of skiffctl

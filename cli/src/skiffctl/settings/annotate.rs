@@ -1,11 +1,11 @@
-//! `annotate`: sets and removes annotations.
+//! Implements `annotate`, which sets and removes annotations.
 
 use clap::Args;
 
 use super::label::{ChangeArgs, update_labels_or_annotations};
 use crate::skiffctl::shared::connect::Session;
 
-/// `annotate`.
+/// The arguments of `skiffctl annotate`.
 #[derive(Debug, Args)]
 pub(crate) struct AnnotateArgs {
     #[command(flatten)]

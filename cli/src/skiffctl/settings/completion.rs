@@ -1,7 +1,8 @@
-//! `completion`: completes verbs, flags, and the names of objects in the shell.
+//! Implements shell completion for verbs, flags and the names of objects.
 //!
-//! The script of a shell calls `skiffctl __complete` with the words of the line.
-//! So completions know the cluster, and follow the flags of this version.
+//! `skiffctl completion` prints a script for the shell. That script calls `skiffctl __complete`
+//! with the words of the command line. So the completions can include the cluster's objects, and
+//! always match the flags of the installed version.
 
 use std::io::Write;
 use std::time::Duration;
@@ -13,17 +14,18 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 
-/// Time for the server's answer: a prompt must not hang.
+/// The maximum time to wait for the server's response. It is short, so that the shell's prompt does
+/// not hang.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `completion`.
+/// The arguments of `skiffctl completion`.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionArgs {
     /// The shell
     shell: Shell,
 }
 
-/// Shells with a script.
+/// The shells for which `skiffctl` has a completion script.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Shell {
     Bash,
@@ -31,7 +33,7 @@ enum Shell {
     Fish,
 }
 
-/// `__complete`.
+/// The arguments of the hidden verb `__complete`, which the completion scripts call.
 #[derive(Debug, Args)]
 pub(crate) struct CompleteArgs {
     /// The words after `skiffctl`, the last one incomplete
@@ -39,7 +41,8 @@ pub(crate) struct CompleteArgs {
     words: Vec<String>,
 }
 
-/// The script of a shell by its name.
+/// Returns the completion script for the shell with this name, or `None` if the shell is not
+/// supported.
 pub(crate) fn script_for_shell_name(shell: &str) -> Option<&'static str> {
     Shell::from_str(shell, true).ok().map(completion_script)
 }
@@ -85,7 +88,8 @@ pub(crate) async fn run(_: &Session, args: CompletionArgs) -> anyhow::Result<()>
     Ok(std::io::stdout().write_all(completion_script(args.shell).as_bytes())?)
 }
 
-/// Prints candidates for the last word, with a description after a tab.
+/// Prints the completions for the last word, one on each line. If a completion has a description,
+/// it follows after a tab.
 pub(crate) async fn print_completions(session: &Session, args: CompleteArgs) -> anyhow::Result<()> {
     let mut words = args.words;
     let current = words.pop().unwrap_or_default();
@@ -95,7 +99,8 @@ pub(crate) async fn print_completions(session: &Session, args: CompleteArgs) -> 
     let candidates = match line.plan_completion(&current) {
         CompletionSource::Words(words) => words,
         wanted => {
-            // The flags of the line choose cluster and namespace.
+            // Global flags on the command line that is being completed can select another cluster
+            // or namespace.
             let global = line.connection_flags(&words);
             let opened;
             let session = if global.is_empty() {
@@ -124,25 +129,27 @@ pub(crate) async fn print_completions(session: &Session, args: CompleteArgs) -> 
     Ok(())
 }
 
-/// A candidate and its description.
+/// A possible completion and its description, which may be empty.
 type Candidate = (String, String);
 
-/// Candidates, or what to ask the server for.
+/// The source of the completions: either a list of words that is already known, or the data to
+/// fetch from the server or the kubeconfig.
 #[derive(Debug, PartialEq)]
 enum CompletionSource {
     Words(Vec<Candidate>),
     Types,
-    /// Names of a type; whether they begin with the type.
+    /// The names of the objects of a resource type. If the `bool` is true, each name gets the
+    /// prefix `TYPE/`.
     Names(String, bool),
     Contexts,
 }
 
-/// The words before the current one.
+/// The parsed words of a command line that come before the word that is being completed.
 struct PartialCommandLine<'a> {
     command: &'a Command,
     subcommand_path: Vec<&'a str>,
     positional: Vec<String>,
-    /// A flag whose value comes next.
+    /// The ID of the last flag, if the next word is the value of that flag.
     flag_awaiting_value: Option<String>,
 }
 
@@ -171,7 +178,7 @@ impl<'a> PartialCommandLine<'a> {
         line
     }
 
-    /// Name of a flag that takes a value.
+    /// Returns the ID of the flag that `word` refers to, but only if that flag takes a value.
     fn id_of_flag_with_value(&self, word: &str) -> Option<String> {
         let arg = self.command.get_arguments().find(|arg| {
             let long = arg.get_long().is_some_and(|long| word == format!("--{long}"));
@@ -181,7 +188,8 @@ impl<'a> PartialCommandLine<'a> {
         takes_value.then(|| arg.get_id().to_string())
     }
 
-    /// The global flags among the words.
+    /// Returns the global flags in `words` that select the cluster, the user or the namespace, each
+    /// as `--name=value`.
     fn connection_flags(&self, words: &[String]) -> Vec<String> {
         let names = ["kubeconfig", "context", "namespace", "cluster", "user", "server"];
         let mut flags = Vec::new();
@@ -199,6 +207,7 @@ impl<'a> PartialCommandLine<'a> {
         flags
     }
 
+    /// Decides where the completions for the word `current` come from.
     fn plan_completion(&self, current: &str) -> CompletionSource {
         if let Some(flag) = &self.flag_awaiting_value {
             return match flag.as_str() {
@@ -267,7 +276,7 @@ impl<'a> PartialCommandLine<'a> {
         }
     }
 
-    /// Possible values of a flag.
+    /// Returns the possible values of the flag with this ID.
     fn possible_flag_values(&self, flag: &str) -> Vec<Candidate> {
         if flag == "output" {
             let formats =
@@ -284,7 +293,7 @@ fn help_as_plain_text(text: Option<&clap::builder::StyledStr>) -> String {
     text.map(ToString::to_string).unwrap_or_default()
 }
 
-/// Asks the cluster or the kubeconfig for candidates.
+/// Fetches the possible completions from the API server or from the kubeconfig.
 async fn fetch_candidates(
     session: &Session,
     wanted: &CompletionSource,

@@ -1,4 +1,5 @@
-//! `label`: sets and removes labels. `annotate` does the same with annotations.
+//! Implements `label`, which sets and removes labels. `annotate` uses the same code for
+//! annotations.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -12,14 +13,14 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 use crate::skiffctl::shared::write::{ResultPrinter, update};
 
-/// `label`.
+/// The arguments of `skiffctl label`.
 #[derive(Debug, Args)]
 pub(crate) struct LabelArgs {
     #[command(flatten)]
     change: ChangeArgs,
 }
 
-/// Arguments of `label` and `annotate`.
+/// The arguments that `label` and `annotate` share.
 #[derive(Debug, Args)]
 pub(crate) struct ChangeArgs {
     /// TYPE NAME… or TYPE/NAME…, then KEY=VALUE to set and KEY- to remove
@@ -46,7 +47,8 @@ pub(crate) async fn run(session: &Session, args: LabelArgs) -> anyhow::Result<()
     update_labels_or_annotations(session, args.change, "label", "labels").await
 }
 
-/// Changes `field` of the objects' metadata, for the verb `verb`.
+/// Changes the labels or annotations of the selected objects. `field` is `labels` or `annotations`,
+/// and `verb` is the name of the calling verb.
 pub(crate) async fn update_labels_or_annotations(
     session: &Session,
     args: ChangeArgs,
@@ -91,7 +93,8 @@ pub(crate) async fn update_labels_or_annotations(
             continue;
         }
         if let Some(version) = version {
-            // The patch has to carry the version even if it is the one that was read.
+            // The patch must contain the resourceVersion even if it equals the version that was
+            // read. So remove it from the original object, against which the patch is computed.
             found.object.put(&["metadata", "resourceVersion"], Value::Null);
             after.put(&["metadata", "resourceVersion"], version);
         }
@@ -108,10 +111,10 @@ pub(crate) async fn update_labels_or_annotations(
     failures.into_result()
 }
 
-/// A value to set, or `None` to remove the key.
+/// A key and its new value. The value `None` removes the key.
 type KeyChange = (String, Option<String>);
 
-/// Separates the objects from `KEY=VALUE` and `KEY-`.
+/// Splits the command's words into the objects to change, and the changes (`KEY=VALUE` or `KEY-`).
 fn split_targets_and_changes(words: &[String]) -> anyhow::Result<(Vec<String>, Vec<KeyChange>)> {
     let is_change = |word: &String| word.contains('=') || word.ends_with('-');
     let start = words.iter().position(is_change).unwrap_or(words.len());
@@ -139,7 +142,8 @@ fn split_targets_and_changes(words: &[String]) -> anyhow::Result<(Vec<String>, V
     Ok((targets.to_vec(), changes))
 }
 
-/// Changes the labels (or annotations) of an object. Returns what happened.
+/// Returns a copy of the object with the changed labels or annotations, and the outcome to print,
+/// such as `labeled`.
 fn object_with_changes(
     object: &Value,
     field: &str,
@@ -174,7 +178,8 @@ fn object_with_changes(
         "labeled"
     };
     let mut changed = object.clone();
-    // An empty map stays: its removal would take along the keys that others add meanwhile.
+    // Keep the map even if it is now empty. A patch that removed the whole map would also remove
+    // the keys that other clients have added in the meantime.
     if after != before {
         changed.put(&["metadata", field], after);
     }

@@ -1,4 +1,5 @@
-//! kubectl's settings commands: labels, annotations and shell completion.
+//! Groups the verbs that `kubectl --help` lists as settings commands: `label`, `annotate` and
+//! `completion`.
 
 pub(crate) mod annotate;
 pub(crate) mod completion;

@@ -1,9 +1,13 @@
 //! Prints the output that a new container wrote before `run` or `debug` attached to it.
 //!
-//! An attachment carries only later output, so the rest comes from the log. The log is read
-//! before attaching, and again when a stream's first bytes arrive or the attachment ends. The
-//! second read closes the gap, and brings an unfinished line, which the log holds back. Neither
-//! source has positions, so equal lines at the moment of attaching may appear only once.
+//! An attach connection delivers only later output, so the earlier output comes from the
+//! container's log. The log is read before attaching. It is read again when the first bytes of a
+//! stream arrive, or when the connection closes. This second read returns the output that was
+//! written in between. It also returns an unfinished line, which the log delays.
+//!
+//! Neither the log nor the connection has byte positions, so the two are joined by their content.
+//! If a container repeats a line at the moment of attaching, the line may therefore appear only
+//! once.
 
 use tokio::io::{stderr, stdout};
 
@@ -11,10 +15,12 @@ use super::connect::Session;
 use super::discover::percent_encode;
 use super::process::write_and_flush;
 
+/// The output that a container wrote before the client attached to it.
 pub(crate) struct OutputBacklog<'a> {
     session: &'a Session,
     log_path: String,
-    /// Printed bytes of standard output and error; `None` once the attachment carries the stream.
+    /// The number of log bytes that were already printed, for standard output and for standard
+    /// error. An entry becomes `None` when the attach connection starts to deliver that stream.
     printed_bytes: [Option<usize>; 2],
 }
 
@@ -25,19 +31,23 @@ impl<'a> OutputBacklog<'a> {
         Self { session, log_path: path, printed_bytes: [Some(0); 2] }
     }
 
-    /// Prints the whole log of a container that has ended, as one stream like kubectl.
+    /// Prints the whole log of a container that has exited. As in kubectl, both streams are printed
+    /// to standard output.
     pub(crate) async fn print_all(&mut self) -> anyhow::Result<()> {
         self.printed_bytes = [None; 2];
         Ok(write_and_flush(&mut stdout(), &self.fetch_log("").await?).await?)
     }
 
-    /// Prints the news in the log for the streams that the attachment has not carried.
+    /// Prints the new part of the log, for each stream that the attach connection has not delivered
+    /// yet.
     pub(crate) async fn catch_up(&mut self) -> anyhow::Result<()> {
         self.print_missed_output(false, None).await?;
         self.print_missed_output(true, None).await
     }
 
-    /// Prints a stream's log, up to the `live` bytes from the attachment if there are any.
+    /// Prints the part of one stream's log that was not printed yet. `live` contains the first
+    /// bytes that the attach connection delivered for this stream, if any. Printing stops where
+    /// these bytes begin in the log.
     pub(crate) async fn print_missed_output(
         &mut self,
         is_stderr: bool,
@@ -56,7 +66,8 @@ impl<'a> OutputBacklog<'a> {
         if !is_stderr {
             write_and_flush(&mut stdout(), missed).await?;
         } else if !missed.is_empty() && !self.fetch_log("&stream=Stdout").await?.starts_with(&log) {
-            // The condition is for kubelets, which answer both requests with both streams.
+            // A kubelet ignores the `stream` parameter and returns both streams for both requests.
+            // The condition above detects this, so that no output is printed twice.
             write_and_flush(&mut stderr(), missed).await?;
         }
         Ok(())
@@ -68,9 +79,11 @@ impl<'a> OutputBacklog<'a> {
     }
 }
 
-/// The part of `log` that precedes `live`. The log may have all, some or none of `live`.
+/// Returns the part of `log` that comes before the `live` bytes from the attach connection. The log
+/// may contain all, some or none of these bytes.
 fn log_before_live_bytes<'a>(log: &'a [u8], live: &[u8]) -> &'a [u8] {
-    // A log keeps only text intact, and may split a character of a long line.
+    // Compare only the valid UTF-8 at the start. A log replaces other bytes, and it may split a
+    // character of a long line.
     let text = live.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let live_begins_at = |start: &usize| {
         let pairs = log[*start..].iter().zip(text.as_bytes());

@@ -19,34 +19,41 @@ use super::discover::{Kind, Kinds};
 use super::{duration, kubeconfig, origin, request};
 use crate::skiffctl::args::{DryRun, GlobalArgs};
 
-/// Number of repetitions of a request that the server asks for.
+/// The maximum number of retries of a request. A request is retried only if the server asks for it
+/// with a `Retry-After` header.
 const MAX_RETRIES: usize = 10;
-/// Names this program in traces and audit logs. The client does not add it, since proxies use that.
+/// The `User-Agent` header, which identifies `skiffctl` in traces and audit logs. The session adds
+/// it to each request. The shared client must not add it, because `skiffctl`'s proxies use the same
+/// client for the requests of other clients.
 const SKIFFCTL_USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("skiffctl/v", env!("CARGO_PKG_VERSION")));
 
-/// Client, namespace, and the server's resource types.
+/// One command's connection to the API server. It contains the client, the default namespace and
+/// the server's resource types.
 pub(crate) struct Session {
-    /// Flags of every verb.
+    /// The global flags, which every command accepts.
     pub(crate) global: GlobalArgs,
-    /// Namespace from the command line or the context.
+    /// The namespace from the command line, or else from the kubeconfig's context, or else
+    /// `default`.
     pub(crate) namespace: String,
-    /// Holds for every request of the command.
+    /// The dry-run mode, which applies to every request of the command.
     dry_run: DryRun,
-    /// Server and credentials; the reason if there are none.
+    /// The server's address and the credentials, or the reason why they could not be loaded.
     config: Result<kube::Config, String>,
-    /// Built for the first request, so that `completion` and `--local` need no login.
+    /// The HTTP client. It is built only when the first request is sent, so that `completion` and
+    /// `--local` work without a login.
     client: OnceLock<Result<Client, String>>,
     kinds: tokio::sync::OnceCell<Kinds>,
-    /// Types that the manifests so far define; the server may not have them yet.
+    /// The resource types from the CRDs in the manifests that were read so far. The server may not
+    /// know these types yet.
     kinds_from_crds: Mutex<Kinds>,
-    /// Warnings that were printed.
+    /// The server's warnings that were already printed. Each warning is printed only once.
     printed_warnings: Mutex<BTreeSet<String>>,
 }
 
 impl Session {
-    /// Reads the kubeconfig. Without a usable one, the first request fails: some
-    /// commands send none.
+    /// Reads the kubeconfig and creates a session. Some commands send no request, so a missing or
+    /// broken kubeconfig is not an error here. The first request reports that error instead.
     pub(crate) async fn open(global: &GlobalArgs, dry_run: DryRun) -> Self {
         let opened = kubeconfig::resolve_client_config(global).await;
         Self::new(
@@ -56,7 +63,9 @@ impl Session {
         )
     }
 
-    /// A session for `config`, which reads the files itself. A pipe can be read only once.
+    /// Creates a session that does not read the kubeconfig. `skiffctl config` needs such a session
+    /// because it reads the kubeconfig itself. The kubeconfig may be a pipe, which can be read only
+    /// once.
     pub(crate) fn offline(global: &GlobalArgs) -> Self {
         Self::new(global, DryRun::Client, Err(anyhow!("this command asks no server")))
     }
@@ -81,8 +90,9 @@ impl Session {
         }
     }
 
-    /// A session for one more command on this connection; it reads the types anew.
-    /// `namespace`, unless it is empty, is the default for objects that name none.
+    /// Creates a session for another command that uses the same client. The new session fetches the
+    /// resource types again. If `namespace` is not empty, it becomes the default for objects that
+    /// specify no namespace.
     pub(crate) fn for_next_command(&self, namespace: &str, dry_run: DryRun) -> Self {
         let mut global = self.global.clone();
         global.namespace = None;
@@ -91,12 +101,13 @@ impl Session {
         Self { namespace: namespace.to_owned(), client: self.client.clone(), ..fresh }
     }
 
-    /// The server's warnings since the last call.
+    /// Returns the warnings that the server has sent since the last call of this method.
     pub(crate) fn take_warnings(&self) -> BTreeSet<String> {
         std::mem::take(&mut *self.printed_warnings.lock())
     }
 
-    /// The bare client, for streams and proxies. It knows no dry run, so none gets it.
+    /// Returns the underlying client, for streams and proxies. Fails during a dry run, because
+    /// requests through this client would bypass the dry run.
     pub(crate) fn client(&self) -> anyhow::Result<&Client> {
         if self.dry_run != DryRun::None {
             bail!("this command needs a direct connection; run it without --dry-run");
@@ -114,18 +125,19 @@ impl Session {
         self.config.as_ref().map(|config| &config.cluster_url).map_err(|why| anyhow!("{why}"))
     }
 
-    /// Whether warnings have to fail the command.
+    /// Returns `true` if `--warnings-as-errors` is set and the server has sent a warning.
     pub(crate) fn must_fail_for_warnings(&self) -> bool {
         self.global.warnings_as_errors && !self.printed_warnings.lock().is_empty()
     }
 
-    /// The server's resource types, requested once.
+    /// Returns the server's resource types. They are fetched on the first call and then cached.
     pub(crate) async fn kinds(&self) -> anyhow::Result<&Kinds> {
         self.kinds.get_or_try_init(|| Kinds::fetch(self)).await
     }
 
-    /// Type of an object. With `local` only built-in types are known. Otherwise a
-    /// CustomResourceDefinition makes its kind known for the objects that follow it.
+    /// Returns the resource type of an object. If `local` is set, the server is not contacted, and
+    /// only built-in types are known. Otherwise the session also remembers each CRD that it sees
+    /// here, so that later objects can have the kind that the CRD defines.
     pub(crate) async fn kind_of(&self, object: &Value, local: bool) -> anyhow::Result<Kind> {
         if !local {
             let served = self.kinds().await?;
@@ -166,12 +178,12 @@ impl Session {
         self.request_json(Method::GET, path, None).await
     }
 
-    /// Sends a GET request with an `Accept` header.
+    /// Sends a GET request with the given `Accept` header, and returns its JSON response.
     pub(crate) async fn get_with_accept(&self, path: &str, accept: &str) -> anyhow::Result<Value> {
         self.send_with_media_types(Method::GET, path, "application/json", accept, None).await
     }
 
-    /// Sends a patch of this content type.
+    /// Sends a PATCH request with the given content type, and returns its JSON response.
     pub(crate) async fn patch(
         &self,
         path: &str,
@@ -188,7 +200,7 @@ impl Session {
         .await
     }
 
-    /// Sends a GET request with a streaming response.
+    /// Sends a GET request, and returns the response body as a stream.
     pub(crate) async fn get_stream(
         &self,
         path: &str,
@@ -204,7 +216,8 @@ impl Session {
         opened.map_err(|error| self.explain_request_error(error))
     }
 
-    /// Watches a collection from a resource version on, until `--request-timeout`.
+    /// Watches a collection for changes after the resource version `version`. If
+    /// `--request-timeout` is set, the server closes the watch after that time.
     pub(crate) async fn watch(
         &self,
         list_path: &str,
@@ -219,7 +232,7 @@ impl Session {
         self.get_stream(&path, accept).await
     }
 
-    /// Gives up on a request after `--request-timeout`.
+    /// Waits for `request`. Fails if the request takes longer than `--request-timeout`.
     pub(crate) async fn with_request_timeout<T>(
         &self,
         request: impl Future<Output = T>,
@@ -290,7 +303,8 @@ impl Session {
         Err(self.explain_request_error(kube::Error::Api(Box::new(api_status))))
     }
 
-    /// Prints the server's warnings, each one once.
+    /// Prints the server's warnings from the response headers. A warning that was already printed
+    /// is skipped.
     fn print_server_warnings(&self, headers: &HeaderMap) {
         for header in headers.get_all(http::header::WARNING) {
             let Some(text) = header.to_str().ok().and_then(warning_text) else { continue };
@@ -300,7 +314,8 @@ impl Session {
         }
     }
 
-    /// Names the server in an error of the connection, and the expiry in a 401.
+    /// Adds helpful details to the error of a request. A connection error gets the server's
+    /// address. A 401 response gets the expiry date of the credentials, if they have expired.
     fn explain_request_error(&self, error: kube::Error) -> anyhow::Error {
         if let kube::Error::Api(status) = &error {
             let config = self.config.as_ref().ok().filter(|_| status.code == 401);
@@ -327,8 +342,8 @@ impl Session {
     }
 }
 
-/// The pause before a repetition, if the server asks for one. Any other failed write may
-/// have had its effect.
+/// Returns how long to wait before a retry, if the server asks for a retry with a `Retry-After`
+/// header. No other request is retried, because a failed write may still have taken effect.
 fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     let seconds = response.headers().get(http::header::RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
     matches!(response.status().as_u16(), 429 | 500..).then(|| Duration::from_secs(seconds))
@@ -342,7 +357,7 @@ fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static)
     error.source().map_or(error, root_cause)
 }
 
-/// Prints a warning, with colour in a terminal.
+/// Prints a warning to standard error. The prefix is coloured if standard error is a terminal.
 pub(crate) fn warn(text: &str) {
     let text = super::output::escape_controls(text);
     if std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none() {
@@ -352,7 +367,7 @@ pub(crate) fn warn(text: &str) {
     }
 }
 
-/// Returns the text of a header such as `299 - "text"`.
+/// Returns the quoted text in a `Warning` header such as `299 - "text"`.
 fn warning_text(header: &str) -> Option<String> {
     let (_, quoted) = header.split_once('"')?;
     let mut text = String::new();
@@ -369,9 +384,9 @@ fn warning_text(header: &str) -> Option<String> {
 
 /// Downloads a file, for `-f URL`.
 pub(crate) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
-    /// Number of redirections that are followed.
+    /// The maximum number of requests in a chain of HTTP redirects.
     const MAX_REDIRECTS: usize = 10;
-    /// Limit for a whole download.
+    /// The time limit for the whole download, including redirects.
     const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
     let mut url: http::Uri = url.parse().with_context(|| format!("{url:?} is not a URL"))?;
     let fetched = async {
@@ -403,7 +418,7 @@ pub(crate) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
         .context("no complete answer within a minute")?
 }
 
-/// Scheme and host of a URL.
+/// Returns a URL that contains only the scheme, the host and the port of `url`.
 fn url_origin(url: &http::Uri) -> anyhow::Result<http::Uri> {
     let host = url.authority().context("the URL has no host")?;
     Ok(format!("{}://{host}/", url.scheme_str().unwrap_or("https")).parse()?)

@@ -1,4 +1,5 @@
-//! Resource types of the server, from aggregated discovery.
+//! Finds out which resource types the API server offers, and looks them up by name. The list comes
+//! from the server's aggregated discovery API.
 
 use anyhow::{Context, bail};
 use serde_json::Value;
@@ -8,11 +9,12 @@ use skiff_api::untyped::items;
 
 use super::connect::Session;
 
-/// Accepts aggregated discovery in one document, with plain JSON as a fallback.
+/// The `Accept` header that requests aggregated discovery, in which one document lists all resource
+/// types. Plain JSON is accepted as a fallback.
 const ACCEPT_AGGREGATED_DISCOVERY: &str =
     "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json";
 
-/// A resource type.
+/// A resource type in one API version, such as `deployments` in `apps/v1`.
 #[derive(Debug, Clone)]
 pub(crate) struct Kind {
     pub(crate) group: String,
@@ -25,8 +27,9 @@ pub(crate) struct Kind {
     pub(crate) namespaced: bool,
     pub(crate) subresources: Vec<String>,
     pub(crate) verbs: Vec<String>,
-    /// Whether `api-resources` lists it. The server supports versions that
-    /// Kubernetes has dropped for old manifests, but does not list them.
+    /// Whether `skiffctl api-resources` lists this type. So that old manifests still work, the
+    /// server supports some API versions that Kubernetes has removed. These versions are not
+    /// listed.
     pub(crate) is_listed: bool,
 }
 
@@ -35,7 +38,7 @@ pub(crate) struct Kind {
 pub(crate) struct Kinds(pub(crate) Vec<Kind>);
 
 impl Kind {
-    /// `v1` or `apps/v1`.
+    /// Returns the value for an object's `apiVersion` field, such as `v1` or `apps/v1`.
     pub(crate) fn api_version(&self) -> String {
         if self.group.is_empty() {
             self.version.clone()
@@ -44,22 +47,22 @@ impl Kind {
         }
     }
 
-    /// `pods` or `deployments.apps`, as commands print it.
+    /// Returns the plural name with the API group, such as `pods` or `deployments.apps`.
     pub(crate) fn plural_with_group(&self) -> String {
         self.with_group(&self.plural)
     }
 
-    /// `pod` or `deployment.apps`, as commands print it.
+    /// Returns the lower-case kind with the API group, such as `pod` or `deployment.apps`.
     pub(crate) fn singular_with_group(&self) -> String {
         self.with_group(&self.kind.to_lowercase())
     }
 
-    /// `NAME.GROUP`, or only the name in the core group.
+    /// Returns `NAME.GROUP`. The core group has no name, so its types get only `NAME`.
     fn with_group(&self, name: &str) -> String {
         if self.group.is_empty() { name.to_owned() } else { format!("{name}.{}", self.group) }
     }
 
-    /// Kind from the built-in catalogue, for commands that ask no server.
+    /// Looks up a type in the built-in catalogue, for commands that do not contact the server.
     pub(crate) fn built_in(api_version: &str, kind: &str) -> Option<Self> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let outline = Outline::find_kind(group, version, kind)?;
@@ -79,14 +82,15 @@ impl Kind {
         })
     }
 
-    /// Kinds of a CustomResourceDefinition, one for each version; none for other objects.
+    /// Returns the resource types that a CRD defines, one for each version. The list is empty if
+    /// `object` is not a CRD.
     pub(crate) fn defined_by_crd(object: &Value) -> Vec<Self> {
         if object["kind"] != "CustomResourceDefinition" {
             return Vec::new();
         }
         let spec = &object["spec"];
         let names = &object["spec"]["names"];
-        // `v1beta1` may name its only version in `spec.version`.
+        // A CRD in the old `v1beta1` format may specify its only version in `spec.version`.
         let versions = items(&spec["versions"]).iter().map(|version| &version["name"]);
         let versions = versions.chain([&spec["version"]]).filter_map(Value::as_str);
         let kinds = versions.map(|version| Self {
@@ -105,7 +109,8 @@ impl Kind {
         kinds.collect()
     }
 
-    /// Whether a word is one of the type's names, in lower case.
+    /// Returns `true` if the lower-case `word` is the plural, the singular, a short name or the
+    /// kind of this type.
     pub(crate) fn is_named(&self, word: &str) -> bool {
         self.plural == word
             || self.singular == word
@@ -113,12 +118,14 @@ impl Kind {
             || self.kind.to_lowercase() == word
     }
 
-    /// `deployment.apps/web`, as commands print it.
+    /// Returns the text with which commands refer to an object of this type, such as
+    /// `deployment.apps/web`.
     pub(crate) fn type_and_name(&self, name: &str) -> String {
         format!("{}/{name}", self.singular_with_group())
     }
 
-    /// Path of the collection, in all namespaces if none is given.
+    /// Returns the URL path of this type's objects in `namespace`, or in all namespaces if
+    /// `namespace` is `None`.
     pub(crate) fn path(&self, namespace: Option<&str>) -> String {
         let root = if self.group.is_empty() { "/api" } else { "/apis" };
         let namespace = match namespace.filter(|_| self.namespaced) {
@@ -132,13 +139,13 @@ impl Kind {
         format!("{}/{}", self.path(Some(namespace)), percent_encode(name))
     }
 
-    /// The path of the objects of a namespace that match a label selector.
+    /// Returns the URL path that lists the objects in `namespace` that match a label selector.
     pub(crate) fn selector_path(&self, namespace: &str, selector: &str) -> String {
         format!("{}?labelSelector={}", self.path(Some(namespace)), percent_encode(selector))
     }
 }
 
-/// Encodes a value for a path or query.
+/// Percent-encodes a value, so that it can be part of a URL's path or query.
 pub(crate) fn percent_encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -181,20 +188,22 @@ impl Kinds {
         let named = || self.0.iter().filter(|kind| kind.is_named(name));
         let found = named()
             .filter(|kind| matches_qualifier(kind))
-            // A full name wins over another type's short name.
+            // Prefer a type whose plural or singular matches to a type whose short name matches.
             .min_by_key(|kind| kind.plural != name && kind.singular != name)
             .or_else(|| named().find(|kind| kind.group.starts_with(qualifier)));
         found.with_context(|| format!("the server doesn't have a resource type {word:?}"))
     }
 
-    /// Returns the types of a category such as `all`, or a single type.
+    /// If `word` is a category such as `all`, returns the types in that category. Otherwise returns
+    /// the single type that has this name.
     pub(crate) fn find_category_or_type(&self, word: &str) -> anyhow::Result<Vec<&Kind>> {
         let mut members: Vec<&Kind> = self
             .0
             .iter()
             .filter(|kind| kind.categories.iter().any(|category| category == word))
             .collect();
-        // A type counts once, in its preferred version.
+        // A type may exist in several versions. Keep only the first, which is the preferred
+        // version.
         let mut seen = std::collections::BTreeSet::new();
         members.retain(|kind| seen.insert(kind.plural_with_group()));
         if members.is_empty() { self.find(word).map(|kind| vec![kind]) } else { Ok(members) }

@@ -1,26 +1,28 @@
-//! Durations as `kubectl` takes them: `90s`, `5m`, `1h30m`, `1.5s`; and days: `7d`.
+//! Parses the durations in flags. It accepts kubectl's forms, such as `90s`, `5m`, `1h30m` and
+//! `1.5s`, and also days, such as `7d`.
 
 use std::time::Duration;
 
 use anyhow::Context;
 
-/// Limit for waiting without one: a week, as in `kubectl`.
+/// The timeout that is used when the user asks to wait without a limit. As in kubectl, it is one
+/// week.
 pub(crate) const FOREVER: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Parses a duration. A bare `0` is allowed.
+/// Parses a duration. Zero may be written as `0`, without a unit.
 pub(crate) fn parse(text: &str) -> anyhow::Result<Duration> {
     skiff_duration::parse(text)
         .with_context(|| format!("{text:?} is not a duration such as 30s, 5m or 1h30m"))
 }
 
-/// The same, rounded up to whole seconds.
+/// Parses a duration, and rounds it up to whole seconds.
 pub(crate) fn parse_seconds(text: &str) -> anyhow::Result<u64> {
     let duration = parse(text)?;
     Ok(duration.as_secs().saturating_add(u64::from(duration.subsec_nanos() > 0)))
 }
 
-/// The time-out of a command that waits: 0 looks once, a negative one waits for a
-/// week.
+/// Parses the timeout of a command that waits. A negative timeout means one week. With a timeout of
+/// 0, the command checks only once.
 pub(crate) fn parse_timeout(text: &str) -> anyhow::Result<Duration> {
     if text.starts_with('-') { Ok(FOREVER) } else { parse(text) }
 }

@@ -1,20 +1,21 @@
-//! Words failures like `kubectl`, in one line that names file and object.
+//! Formats errors in kubectl's style: one line that includes the file and the object.
 
 use kube::core::Status;
 use serde::de::IgnoredAny;
 
-/// The work during which an error happened, such as `error when creating
-/// "web.yaml"`.
+/// Error context that says which operation failed, such as `error when creating "web.yaml"`.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct FailedOperation(pub(crate) String);
 
-/// The mistake in a file that is behind an error of the server. It follows the server's message.
+/// Error context that explains the cause of an error from the server, such as a mistake in a
+/// manifest. The advice is printed after the server's message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Advice(pub(crate) String);
 
-/// An error with an exit code other than 1. Without a message nothing is printed.
+/// An error that makes the process exit with a code other than 1. If `message` is empty, nothing is
+/// printed.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct ErrorWithExitCode {
@@ -22,7 +23,7 @@ pub(crate) struct ErrorWithExitCode {
     pub(crate) message: String,
 }
 
-/// Gives an error another exit code.
+/// Returns an error that has the same message as `error`, but makes the process exit with `code`.
 pub(crate) fn with_exit_code(code: u8, error: &anyhow::Error) -> anyhow::Error {
     ErrorWithExitCode { code, message: message_without_prefix(error) }.into()
 }
@@ -31,7 +32,8 @@ pub(crate) fn exit_code_of(error: &anyhow::Error) -> u8 {
     error.downcast_ref::<ErrorWithExitCode>().map_or(crate::skiffctl::FAILED, |error| error.code)
 }
 
-/// Fixes by the words of rustls' errors, whose type the layers of the client hide.
+/// Phrases in the certificate errors of rustls, each with the fix to suggest. The errors are
+/// recognized by their text, because the layers of the HTTP client hide their type.
 const CERTIFICATE_FIXES: [(&str, &str); 3] = [
     (
         "certificate not valid for name",
@@ -42,13 +44,14 @@ const CERTIFICATE_FIXES: [(&str, &str); 3] = [
 ];
 const OTHER_CLUSTER_FIX: &str = "if the kubeconfig is of another or a former cluster, root on a master makes a new one with `skiff kubeconfig`";
 
-/// Formats an error on one line, and errors of the server like `kubectl`.
+/// Formats an error as one line for the user. Errors from the server are formatted as kubectl
+/// formats them.
 pub(crate) fn format_error(error: &anyhow::Error) -> String {
     let needs_prefix = api_status_of(error).is_none_or(|status| status.reason == "Unauthorized");
     format!("{}{}", if needs_prefix { "error: " } else { "" }, message_without_prefix(error))
 }
 
-/// The same without the prefix `error: `.
+/// Formats an error as one line for the user, without the prefix `error: `.
 pub(crate) fn message_without_prefix(error: &anyhow::Error) -> String {
     let mut text = match api_status_of(error) {
         Some(status) => shorten_quoted_values(&format_server_error(status, error.downcast_ref())),
@@ -64,7 +67,8 @@ pub(crate) fn message_without_prefix(error: &anyhow::Error) -> String {
     super::output::escape_controls(&text.replace('\n', " ")).into_owned()
 }
 
-/// Shortens the long values that the server quotes. For a patch that is the whole object.
+/// Shortens the long values that the server quotes in an error message. If a patch is invalid, the
+/// quoted value is the whole object.
 fn shorten_quoted_values(message: &str) -> String {
     const VALUE_PREFIX: &str = "Invalid value: ";
     const MAX_BYTES: usize = 300;
@@ -112,7 +116,8 @@ fn format_server_error(status: &Status, during: Option<&FailedOperation>) -> Str
     }
 }
 
-/// The server's answer, if the error is one.
+/// Returns the `Status` that the API server sent, or `None` if the error did not come from the
+/// server.
 pub(crate) fn api_status_of(error: &anyhow::Error) -> Option<&Status> {
     match error.downcast_ref::<kube::Error>() {
         Some(kube::Error::Api(status)) => Some(status),
@@ -125,24 +130,27 @@ pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     api_status_of(error).is_some_and(|status| status.code == 404)
 }
 
-/// Whether the server lacks the path itself: its 404 names no object.
+/// Returns `true` if the server does not serve the request's path at all. Such a 404 response
+/// contains no object name.
 pub(crate) fn is_unknown_path(error: &anyhow::Error) -> bool {
     let details = api_status_of(error).and_then(|status| status.details.as_ref());
     is_not_found(error) && details.is_none_or(|details| details.name.is_empty())
 }
 
-/// Whether the user may not make the request, or the resource lacks its verb.
+/// Returns `true` if the user may not make the request (403), or if the resource does not support
+/// the verb (405).
 pub(crate) fn is_forbidden_or_unsupported(error: &anyhow::Error) -> bool {
     api_status_of(error).is_some_and(|status| matches!(status.code, 403 | 405))
 }
 
-/// Whether somebody else wrote first, or the object exists.
+/// Returns `true` for a 409 response: another client changed the object first, or the object
+/// already exists.
 pub(crate) fn is_conflict(error: &anyhow::Error) -> bool {
     api_status_of(error).is_some_and(|status| status.code == 409)
 }
 
-/// Failures of a command that goes on with the other objects. The last one is
-/// returned, earlier ones are printed.
+/// Collects the errors of a command that continues with the other objects after one object fails.
+/// The last error becomes the command's result. Earlier errors are printed.
 #[derive(Default)]
 pub(crate) struct Failures(Option<anyhow::Error>);
 

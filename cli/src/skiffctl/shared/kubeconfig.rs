@@ -1,7 +1,7 @@
 //! Builds the client from the kubeconfig files and the flags that override them.
 //!
-//! The client library parses the files, and does not follow Kubernetes' YAML rules. A credential
-//! plug-in can run twice for one command.
+//! The `kube` library parses the files, and its parser does not follow Kubernetes' YAML rules. A
+//! credential plug-in may run twice for one command.
 
 use std::path::{Path, PathBuf};
 
@@ -16,13 +16,14 @@ use skiff_advice::{DATA_DIR, LAB_DIR, Scope, quote};
 use crate::advice;
 use crate::skiffctl::args::GlobalArgs;
 
-/// Default path of Skiff's own kubeconfig.
+/// The default path of the admin kubeconfig on a Skiff master.
 const SKIFF_KUBECONFIG: &str = "/var/lib/skiff/admin.kubeconfig";
 
-/// Name of the kubeconfig in the directory of a master or a lab.
+/// The file name of the admin kubeconfig in the directory of a master or a lab.
 const ADMIN_FILE: &str = "admin.kubeconfig";
 
-/// Lets the commands in messages reach the same cluster and namespace as this one.
+/// Messages often suggest `skiffctl` commands. This function records the flags that those commands
+/// need to reach the same cluster and namespace as the running command.
 pub(crate) fn declare_advice_scope(global: &GlobalArgs) {
     let flags = [
         global.kubeconfig.as_ref().map(|file| format!(" --kubeconfig {}", quote(file))),
@@ -36,7 +37,8 @@ pub(crate) fn declare_advice_scope(global: &GlobalArgs) {
     skiff_advice::declare(vec![Scope::new(&["skiffctl"], skiff_advice::is_root(), flags)]);
 }
 
-/// Returns the server, the credentials and the context's namespace.
+/// Returns the client's configuration: the server's address, the credentials and the context's
+/// namespace.
 pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result<kube::Config> {
     let options = KubeConfigOptions {
         context: non_empty(&global.context),
@@ -60,7 +62,7 @@ pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result
             )
         }
         None => match (&global.server, kube::Config::incluster()) {
-            // In a pod the service account replaces the file.
+            // Inside a pod, the pod's service account is used instead of a kubeconfig.
             (_, Ok(config)) => config,
             (Some(server), _) => kube::Config::new(server.parse()?),
             _ => {
@@ -87,7 +89,8 @@ pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result
             let values = [name.to_owned(), name.to_lowercase()].map(std::env::var);
             values.into_iter().flatten().find(|text| !text.is_empty()).unwrap_or_default()
         };
-        // The kubeconfig's own `proxy-url` has no exceptions.
+        // `NO_PROXY` applies only to a proxy from `HTTPS_PROXY`, not to the `proxy-url` in the
+        // kubeconfig.
         let is_from_environment =
             config.proxy_url == read_variable("HTTPS_PROXY").parse::<http::Uri>().ok();
         if is_from_environment && bypasses_proxy(&config.cluster_url, &read_variable("NO_PROXY")) {
@@ -109,7 +112,8 @@ pub(crate) fn build_client(config: &kube::Config) -> anyhow::Result<Client> {
             (kube::Error::RustlsTls(_), Some(identity)) => {
                 Ok(skiff_client::connect_through(config.clone(), Some(identity))?)
             }
-            // The error's own text has the plug-in's variables, which may be secrets.
+            // Do not print the original error. It contains the plug-in's environment variables,
+            // which may be secrets.
             (kube::Error::Auth(kube::client::AuthError::AuthExecRun { out, .. }), _) => bail!(
                 "the kubeconfig's credential plug-in failed ({}); log in again. {}",
                 out.status,
@@ -120,7 +124,8 @@ pub(crate) fn build_client(config: &kube::Config) -> anyhow::Result<Client> {
     })
 }
 
-/// Explains a 401, if the user's certificate or token has expired.
+/// Returns an explanation for a 401 response if the user's certificate or token has expired.
+/// Otherwise returns `None`.
 pub(crate) fn expiry_advice(config: &kube::Config) -> Option<String> {
     let seconds = match read_client_identity(config) {
         Some(key) => {
@@ -140,10 +145,12 @@ pub(crate) fn expiry_advice(config: &kube::Config) -> Option<String> {
     Some(format!("the kubeconfig expired on {}; {fix}", expired_at.strftime("%F")))
 }
 
-/// Whether `HTTPS_PROXY` does not apply to a server. `kube` applies it to all.
+/// Returns `true` if `server` must be reached without the proxy from `HTTPS_PROXY`. `exceptions` is
+/// the value of `NO_PROXY`. The `kube` library itself would use the proxy for every server.
 fn bypasses_proxy(server: &http::Uri, exceptions: &str) -> bool {
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
-    // The matcher lacks kubectl's forms `HOST:PORT` and `*.DOMAIN`.
+    // kubectl also accepts the forms `HOST:PORT` and `*.DOMAIN`. hyper's `Matcher` does not, so
+    // convert them first.
     let port = format!(":{}", server.port_u16().unwrap_or(443));
     let entries = Vec::from_iter(exceptions.split(',').map(str::trim).map(|entry| {
         let entry = entry.strip_suffix(&port).unwrap_or(entry).trim_matches(['[', ']']);
@@ -156,12 +163,13 @@ fn bypasses_proxy(server: &http::Uri, exceptions: &str) -> bool {
         || rules.intercept(server).is_none()
 }
 
-/// An empty flag counts as not given.
+/// Returns the value of a flag or a kubeconfig field. An empty value counts as not set.
 fn non_empty(flag: &Option<String>) -> Option<String> {
     flag.clone().filter(|text| !text.is_empty())
 }
 
-/// Checks `--user`, and lets `--server` or `--cluster` stand in for a current context.
+/// Checks that the kubeconfig contains the user from `--user`. If the kubeconfig has no current
+/// context, but `--server` or `--cluster` is set, adds an empty context so that the flag is enough.
 fn check_user_and_add_context(
     mut file: Kubeconfig,
     global: &GlobalArgs,
@@ -183,7 +191,8 @@ fn check_user_and_add_context(
     Ok(file)
 }
 
-/// Reads the user's certificate and key as kubectl does, which is more lenient than `kube`.
+/// Reads the user's client certificate and private key. Like kubectl, this function accepts more
+/// formats than the `kube` library does.
 fn read_client_identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
     let user = serde_json::to_value(&config.auth_info).ok()?;
     let read = |field: &str| match user[format!("{field}-data")].as_str() {
@@ -209,7 +218,8 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
         global.insecure_skip_tls_verify.unwrap_or(config.accept_invalid_certs);
     config.tls_server_name = non_empty(&global.tls_server_name).or(config.tls_server_name.take());
     let user = &mut config.auth_info;
-    // `kube` would send the line break at the end of the file.
+    // The `kube` library would send the line break at the end of a token file as part of the token,
+    // so remove the line break here.
     if let Some(Ok(text)) = user.token_file.as_ref().map(std::fs::read_to_string)
         && text.ends_with('\n')
     {
@@ -229,7 +239,8 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
         user.client_key_data = None;
     }
     if non_empty(&user.client_certificate).or(non_empty(&user.client_certificate_data)).is_some() {
-        // `kube` would prefer the plug-in's certificate, and so act as another user.
+        // Disable the credential plug-in. The `kube` library would prefer the plug-in's certificate
+        // to this certificate, and would then act as another user.
         user.exec = None;
     }
     let as_user = non_empty(&global.as_user);
@@ -244,8 +255,8 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     choose_scheme_and_protect_credentials(config)
 }
 
-/// Chooses TLS for an address without a scheme if there are settings for it. Without TLS
-/// no credentials are sent.
+/// Adds a scheme to a server address that has none: `https` if the configuration has TLS settings,
+/// and `http` otherwise. Removes the credentials if the connection does not use TLS.
 fn choose_scheme_and_protect_credentials(config: &mut kube::Config) -> anyhow::Result<()> {
     let user = &mut config.auth_info;
     if config.cluster_url.scheme().is_none() {
@@ -262,7 +273,7 @@ fn choose_scheme_and_protect_credentials(config: &mut kube::Config) -> anyhow::R
     Ok(())
 }
 
-/// Keeps only the user to act as.
+/// Removes all credentials of `user`, and keeps only the impersonation settings.
 fn drop_credentials(user: &mut AuthInfo) {
     *user = AuthInfo {
         impersonate: user.impersonate.take(),
@@ -273,8 +284,9 @@ fn drop_credentials(user: &mut AuthInfo) {
     };
 }
 
-/// Paths of the kubeconfig files: the flag's, the variable's, the one in the home
-/// directory, or Skiff's own.
+/// Returns the paths of the kubeconfig files. They come from the first of these sources that is
+/// available: `--kubeconfig`, the `KUBECONFIG` variable, `~/.kube/config`, or the admin kubeconfig
+/// of a master.
 pub(crate) fn kubeconfig_paths(global: &GlobalArgs) -> Vec<PathBuf> {
     if let Some(path) = &global.kubeconfig {
         return vec![path.clone()];
@@ -290,11 +302,12 @@ pub(crate) fn kubeconfig_paths(global: &GlobalArgs) -> Vec<PathBuf> {
     }
 }
 
-/// Loads and merges the kubeconfig files.
+/// Loads and merges the kubeconfig files. Returns `None` if no file exists.
 pub(crate) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
     let read = |path: &Path| {
         check_read_permission(path, global)?;
-        // An empty current context must not hide that of a later file.
+        // Treat an empty `current-context` as not set, so that it does not override the current
+        // context of a later file.
         Kubeconfig::read_from(path)
             .map(|file| Kubeconfig { current_context: non_empty(&file.current_context), ..file })
             .with_context(|| format!("cannot read the kubeconfig {}", path.display()))
@@ -303,7 +316,7 @@ pub(crate) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
         return read(path).map(Some);
     }
     let mut merged: Option<Kubeconfig> = None;
-    // A variable may name files that do not exist yet.
+    // `KUBECONFIG` may list files that do not exist yet. Skip those files.
     for path in kubeconfig_paths(global).iter().filter(|path| path.exists()) {
         let file = read(path)?;
         merged = Some(match merged {
@@ -314,9 +327,11 @@ pub(crate) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
     Ok(merged)
 }
 
-/// Explains a `KUBECONFIG` or a home directory that has led to no file.
+/// Looks for the reason why no kubeconfig was found. Fails if the user may not read one of the
+/// paths, or if `KUBECONFIG` is set but refers to no existing file.
 fn diagnose_missing_kubeconfig(global: &GlobalArgs) -> anyhow::Result<()> {
-    // A closed directory hides its files.
+    // A file seems to be missing if the user may not enter its directory, so check the permissions
+    // first.
     kubeconfig_paths(global).iter().try_for_each(|path| check_read_permission(path, global))?;
     match kubeconfig_variable() {
         Some(files) => bail!(advice::stale_kubeconfig_message(Path::new(&files))),
@@ -329,7 +344,8 @@ fn kubeconfig_variable() -> Option<std::ffi::OsString> {
     std::env::var_os("KUBECONFIG").filter(|paths| !paths.is_empty())
 }
 
-/// Tells a user who may not read a kubeconfig how to get one. Opening it would disturb a pipe.
+/// Fails with advice if the user may not read the kubeconfig at `path`. The check does not open the
+/// file, because the file may be a pipe that can be read only once.
 fn check_read_permission(path: &Path, global: &GlobalArgs) -> anyhow::Result<()> {
     if access(path, AccessFlags::R_OK) == Err(nix::errno::Errno::EACCES) {
         bail!(
@@ -345,7 +361,9 @@ fn check_read_permission(path: &Path, global: &GlobalArgs) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Advice for an unreadable kubeconfig. The flag and the variable would hide a new one.
+/// Returns advice for a user who may not read the kubeconfig at `path`. `--kubeconfig` and
+/// `KUBECONFIG` take precedence over a new `~/.kube/config`, so the advice says to remove them if
+/// they are set.
 fn unreadable_kubeconfig_advice(path: &Path, has_flag: bool, has_variable: bool) -> String {
     let path = std::path::absolute(path).unwrap_or_default();
     let Some(dir) = path.parent().filter(|_| path.ends_with(ADMIN_FILE)) else {

@@ -16,7 +16,7 @@ use super::origin::{Origin, Source, explain_with_text_mistake};
 use crate::skiffctl::advanced::kustomize;
 use crate::skiffctl::args::FileArgs;
 
-/// Extensions of files that are read from a directory.
+/// The extensions of the files that are read as manifests when `-f` refers to a directory.
 const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// An object and the file that it comes from.
@@ -28,7 +28,8 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// [`Session::kind_of`], with the line and a suggestion in the error.
+    /// Returns the object's resource type, as [`Session::kind_of`] does. If the kind is unknown,
+    /// the error also gives the line in the file and a suggestion.
     pub(crate) async fn kind(&self, session: &Session, local: bool) -> anyhow::Result<Kind> {
         let served = if local { None } else { Some(session.kinds().await?) };
         session.kind_of(&self.object, local).await.map_err(|error| match served {
@@ -37,13 +38,14 @@ impl Manifest {
         })
     }
 
-    /// File and line of a field; only the file if the line is unknown.
+    /// Returns the file and line of the field at `path`, or only the file if the line is unknown.
     fn field_location(&self, path: &str) -> String {
         self.origin.field_location(path).unwrap_or_else(|| self.source.clone())
     }
 
-    /// Whether the labels in the file match. One that is not text must not count as missing:
-    /// `--prune` would delete its object.
+    /// Returns `true` if the labels in the manifest match `selector`. Fails if the selector reads a
+    /// label whose value is not a string. If that label counted as missing instead, `--prune` would
+    /// delete the object.
     pub(crate) fn matches_selector(&self, selector: &LabelSelector) -> anyhow::Result<bool> {
         let labels = &self.object["metadata"]["labels"];
         let is_misread = Cell::new(false);
@@ -66,12 +68,12 @@ impl Manifest {
     }
 }
 
-/// A file without objects, by its name.
+/// The error for a file that contains no objects. The field is the name of the file.
 #[derive(Debug, thiserror::Error)]
 #[error("{0} holds no objects")]
 pub(crate) struct NoObjectsError(String);
 
-/// Loads all objects of all files in order, with the items of lists.
+/// Loads the objects of all files, in order. A `List` is replaced by its items.
 pub(crate) async fn load(session: &Session, files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
     let mut manifests = load_without_name_checks(files).await?;
     for manifest in &mut manifests {
@@ -83,9 +85,12 @@ pub(crate) async fn load(session: &Session, files: &FileArgs) -> anyhow::Result<
     Ok(manifests)
 }
 
-/// Refuses a name or namespace that is not text, which every verb would take for a missing one.
-/// The command's own `namespace` needs no quotes, since it tells the spelling: YAML reads
-/// `010` as 8 and `no` as false.
+/// Rejects an object whose name or namespace is not a string, because every command would treat
+/// such a value as missing.
+///
+/// YAML reads an unquoted `010` as 8 and `no` as false. If YAML reads the command's `namespace` as
+/// the same value, the intended spelling is known. The object then gets that namespace, and is not
+/// rejected.
 pub(crate) fn check_name_and_namespace(object: &mut Value, namespace: &str) -> anyhow::Result<()> {
     if let Some(object_namespace) = object.pointer_mut("/metadata/namespace")
         && !is_string_or_null(object_namespace)
@@ -109,7 +114,7 @@ fn is_string_or_null(value: &Value) -> bool {
     value.is_string() || value.is_null()
 }
 
-/// `ConfigMap "web"`.
+/// Formats an object's kind and name for a message, such as `ConfigMap "web"`.
 fn kind_and_quoted_name(object: &Value) -> String {
     format!("{} {}", text(&object["kind"]), object["metadata"]["name"])
 }
@@ -166,7 +171,8 @@ fn parse_and_add_manifests(
 ) -> anyhow::Result<()> {
     let context = || format!("error parsing {source}");
     let documents = parse_documents(text).with_context(context)?;
-    // Patches, charts and their values can have one of these.
+    // A document counts as a Kubernetes object only if it has at least two of these fields.
+    // Patches, Helm charts and their values files may have one of them.
     let fields = ["apiVersion", "kind", "metadata", "spec"];
     let looks_like_object =
         |document: &Value| fields.into_iter().filter_map(|name| document.get(name)).count() > 1;
@@ -184,12 +190,12 @@ fn parse_and_add_manifests(
     Ok(())
 }
 
-/// Reads a text file, or standard input for `-`.
+/// Reads a text file, or standard input if `path` is `-`.
 pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
     Ok(skiff_yaml::decode(&read_bytes(path)?)?)
 }
 
-/// Reads a file, or standard input for `-`.
+/// Reads the bytes of a file, or of standard input if `path` is `-`.
 pub(crate) fn read_bytes(path: &Path) -> std::io::Result<Vec<u8>> {
     if path != Path::new("-") {
         return fs::read(path);
@@ -216,8 +222,11 @@ fn manifest_files_at(path: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf
     Ok(files)
 }
 
-/// Lists the manifests of a directory, in order. `--prune` would delete the objects of a
-/// subdirectory that is left out, so an unreadable one is an error, and a link can be.
+/// Lists the manifest files in a directory, sorted by name.
+///
+/// If a subdirectory were skipped silently, `--prune` would delete its objects. An unreadable
+/// subdirectory is therefore an error. A symbolic link to a directory is not followed. It causes an
+/// error in strict mode, and a warning otherwise.
 fn manifest_files_in_directory(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory).and_then(Iterator::collect);
     let mut entries: Vec<fs::DirEntry> =
@@ -249,22 +258,24 @@ fn manifest_files_in_directory(directory: &Path, args: &FileArgs) -> anyhow::Res
     Ok(files)
 }
 
-/// Parses the objects in the text of an editor.
+/// Parses the objects in a text that has no file name, such as the text from an editor.
 pub(crate) fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
     Ok(parse_with_origins(text)?.into_iter().map(|manifest| manifest.object).collect())
 }
 
-/// The same with the place of each object.
+/// Parses the objects in a text that has no file name, and records the position of each object in
+/// the text.
 pub(crate) fn parse_with_origins(text: &str) -> anyhow::Result<Vec<Manifest>> {
     manifests_from_documents(&Source::new("", text), parse_documents(text)?, &|_| true)
 }
 
-/// Parses YAML documents or JSON.
+/// Parses a text as a sequence of YAML documents, or as JSON.
 pub(crate) fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
     skiff_yaml::read_all(text).map_err(|error| explain_with_text_mistake(text, error.into()))
 }
 
-/// The objects in those `documents` of a source that are to be read.
+/// Converts the parsed `documents` of `source` into manifests that know their position in the text.
+/// Skips each document for which `should_read` returns `false`.
 pub(crate) fn manifests_from_documents(
     source: &Source,
     documents: Vec<Value>,
@@ -284,7 +295,7 @@ pub(crate) fn manifests_from_documents(
     Ok(manifests)
 }
 
-/// The objects in documents, with the items of lists in their place.
+/// Returns the objects in `documents`. A `List` is replaced by its items.
 pub(crate) fn objects_in_documents(documents: Vec<Value>) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
     for document in documents {
@@ -304,7 +315,8 @@ fn push_object_or_list_items(mut object: Value, objects: &mut Vec<Value>) -> any
     if kind.ends_with("List") && object["items"].is_array() {
         let Value::Array(items) = object.place(&["items"]).take() else { return Ok(()) };
         return items.into_iter().try_for_each(|mut item| {
-            // Items of a typed list have no `apiVersion` and `kind`.
+            // The items of a typed list, such as a `PodList`, have no `apiVersion` and `kind`.
+            // Derive both fields from the list.
             if item["kind"].is_null() && item["apiVersion"].is_null() {
                 item.put(&["kind"], kind.strip_suffix("List").unwrap_or_default());
                 item.put(&["apiVersion"], object["apiVersion"].clone());

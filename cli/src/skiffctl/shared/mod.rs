@@ -1,9 +1,10 @@
-//! The machinery that verbs share, in the order in which a command uses it.
+//! Code that the commands of `skiffctl` share. A command uses the modules in this order:
 //!
-//! `kubeconfig` finds the cluster, `connect` reaches it, and `request` guards each request.
-//! `discover` finds the resource types; `select`, `target` and `manifest` find the objects.
-//! `write` sends changes, `output` prints results, and `errors` words failures.
-//! `origin` adds the line of the file to them.
+//! 1. `kubeconfig` finds the cluster, and `connect` sends requests to it. `request` checks each
+//!    request before it is sent.
+//! 2. `discover` finds the resource types. `select`, `target` and `manifest` find the objects.
+//! 3. `write` sends changes, `output` prints results, and `errors` formats failures.
+//! 4. `origin` adds the line of the manifest file to an error.
 
 pub(crate) mod backlog;
 pub(crate) mod connect;

@@ -1,7 +1,8 @@
-//! Remembers the place of an object in its file, and adds that place and a remedy to errors.
+//! Remembers where an object is in its manifest file, and adds that position and a suggested fix to
+//! errors.
 //!
-//! The server's message stays as it is. [`skiff_yaml::mistakes`] reads the text again, only
-//! after a failure; this file tells it which fields to look at.
+//! The server's message is never changed. Only after a failure, [`skiff_yaml::mistakes`] reads the
+//! manifest again to look for the cause. This module tells it which fields to examine.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -20,26 +21,29 @@ use super::errors::{self, Advice};
 use super::kubeconfig::kubeconfig_paths;
 use crate::skiffctl::args::GlobalArgs;
 
-/// Mappings of labels and quantities. Errors in them name no field, or none that a file has.
+/// The fields that contain maps of labels or quantities. The server's errors about these maps refer
+/// to no field, or to a field path that does not exist in the manifest.
 const LABEL_AND_QUANTITY_MAPS: [&str; 8] =
     ["labels", "matchLabels", "selector", "nodeSelector", "limits", "requests", "hard", "capacity"];
 
-/// Fields that take a number or text, so that a quoted number passes the decoder.
+/// The fields that accept an integer or a string. The server's decoder accepts a quoted number in
+/// these fields, so only validation can reject it.
 const INT_OR_STRING_FIELDS: [&str; 5] =
     [".port", ".targetPort", ".maxSurge", ".maxUnavailable", ".minAvailable"];
 
-/// Reasons for a refusal that no character in the value explains.
+/// The reasons of validation errors that a wrong character in the value cannot have caused.
 const REASONS_UNRELATED_TO_CHARACTERS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueTooLong", "FieldValueTooMany"];
 
-/// A text with manifests.
+/// A text that contains manifests, together with the name of its file.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
-    /// Empty for the text of an editor.
+    /// The name of the file. It is empty if the text comes from an editor.
     pub(crate) name: String,
     text: Rc<str>,
     is_kustomize: bool,
-    /// Read at the first failure, and only once: all objects of a large file may fail.
+    /// The objects of each document, with their line numbers. They are parsed when the first error
+    /// occurs, and then cached, because every object of a large file may fail.
     objects: Rc<OnceCell<Vec<Vec<Written>>>>,
 }
 
@@ -48,17 +52,19 @@ impl Source {
         Self { name: name.into(), text: text.into(), is_kustomize: false, objects: Rc::default() }
     }
 
-    /// A resource or a patch of a kustomization.
+    /// Creates the source for a resource file or a patch of a kustomization.
     pub(crate) fn for_kustomization(name: &str, text: &str) -> Self {
         Self { is_kustomize: true, ..Self::new(name, text) }
     }
 
-    /// The origin of an object, by the indexes of its document and of its item in a list.
+    /// Returns the origin of one object. `document` is the index of its YAML document. `item` is
+    /// its index in that document's `List`, or 0 if the document is not a list.
     pub(crate) fn origin(&self, document: usize, item: usize) -> Origin {
         Origin(vec![(self.clone(), document, item)])
     }
 
-    /// Replaces the error about a document that is no object by its cause.
+    /// Explains why a document is not a valid object. Returns the mistake in the text if one is
+    /// found, and otherwise the original `error`.
     pub(crate) fn explain_invalid_document(
         &self,
         document: usize,
@@ -79,13 +85,14 @@ impl Source {
         objects.get(document)?.get(item)
     }
 
-    /// `web.yaml: line 3…`.
+    /// Puts the file name, if there is one, before `text`, as in `web.yaml: line 3`.
     fn prefix_with_file_name(&self, text: &str) -> String {
         if self.name.is_empty() { text.into() } else { format!("{}: {text}", self.name) }
     }
 }
 
-/// The places of an object and of its patches. A generated object has none.
+/// The positions of an object and of its patches in their files. Each entry contains the source,
+/// the index of the document and the index of the list item. A generated object has no entries.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Origin(Vec<(Source, usize, usize)>);
 
@@ -94,15 +101,17 @@ impl Origin {
         self.0.extend(patch.0);
     }
 
-    /// File and line of a field, such as `web.yaml: line 3`.
+    /// Returns the file and line of the field at `path`, such as `web.yaml: line 3`.
     pub(crate) fn field_location(&self, path: &str) -> Option<String> {
         let (source, written) = self.written_object_and_patches().next()?;
         Some(source.prefix_with_file_name(&format!("line {}", written.line(path))))
     }
 
-    /// Adds the mistake in the file that is behind an error about the object, if it has one.
+    /// Looks for a mistake in the object's manifest that explains `error`. If there is such a
+    /// mistake, adds it to the error.
     pub(crate) fn add_mistake_to_error(&self, error: anyhow::Error) -> anyhow::Error {
-        // Server-side apply refuses a value of the wrong type with 500.
+        // The status 500 is included because server-side apply uses it to reject a value of the
+        // wrong type.
         let rejection =
             errors::api_status_of(&error).filter(|status| matches!(status.code, 400 | 422 | 500));
         let object = self
@@ -116,7 +125,7 @@ impl Origin {
         append_advice(error, advice)
     }
 
-    /// Adds the likely meaning to the error about an `object` whose kind is not `served`.
+    /// Adds a suggestion to the error about an `object` whose kind is not among the `served` types.
     pub(crate) fn explain_unknown_kind(
         &self,
         error: anyhow::Error,
@@ -139,7 +148,8 @@ impl Origin {
         })
     }
 
-    /// The last patch comes first, since its values win.
+    /// Returns the first mistake that `find` reports in the object or its patches. The search
+    /// starts at the last patch, because its values override all earlier values.
     fn find_mistake(&self, find: &dyn Fn(&Written) -> Option<skiff_yaml::Error>) -> Option<String> {
         let mut places = self.written_object_and_patches().rev();
         places.find_map(|(source, written)| {
@@ -148,8 +158,9 @@ impl Origin {
     }
 }
 
-/// Replaces a parser's error by the common mistake that has caused it, if one has. If the text
-/// is valid YAML, the error may have another cause, so it stays.
+/// Explains an error with a common mistake in `text`, if the text has such a mistake. If the text
+/// is not valid YAML, the mistake replaces the error. If the text is valid, the error may have
+/// another cause, so the mistake is only appended.
 pub(crate) fn explain_with_text_mistake(text: &str, error: anyhow::Error) -> anyhow::Error {
     match mistakes::in_text(text) {
         Some(mistake) if skiff_yaml::read_all(text).is_err() => mistake.into(),
@@ -157,7 +168,8 @@ pub(crate) fn explain_with_text_mistake(text: &str, error: anyhow::Error) -> any
     }
 }
 
-/// Names the mistake in a kubeconfig that could not be used. A pipe cannot be read again.
+/// Looks for a mistake in the kubeconfig files that explains `error`, and reports that mistake.
+/// Only regular files are examined, because a pipe cannot be read a second time.
 pub(crate) fn explain_kubeconfig_error(global: &GlobalArgs, error: anyhow::Error) -> anyhow::Error {
     for path in kubeconfig_paths(global).iter().filter(|path| path.is_file()) {
         let Ok(text) = super::manifest::read(path) else { continue };
@@ -185,7 +197,8 @@ fn append_advice(error: anyhow::Error, advice: Option<String>) -> anyhow::Error 
     }
 }
 
-/// The mistake for which the server has refused `object`. `written` may be one of its patches.
+/// Finds the mistake in `written` that made the server reject `object`. `written` is either the
+/// object itself or one of its patches.
 fn find_cause_of_rejection(
     written: &Written,
     object: &Value,
@@ -195,7 +208,8 @@ fn find_cause_of_rejection(
     let (group, version) = version.split_once('/').unwrap_or(("", version));
     let fields = Outline::find_kind(group, version, text(&object["kind"])).and_then(Outline::shape);
 
-    // Validation names fields. The decoder names none, or the whole patch.
+    // A validation error refers to specific fields. A decoding error refers to no field, or to the
+    // whole patch.
     let causes = status.details.iter().flat_map(|details| &details.causes);
     let causes =
         Vec::from_iter(causes.filter(|cause| !matches!(cause.field.as_str(), "" | "patch")));
@@ -225,7 +239,8 @@ fn find_cause_of_rejection(
     }
 }
 
-/// A value of the wrong type, or an unknown field. Of a custom kind only the metadata is known.
+/// Finds a value of the wrong type, or an unknown field. For a custom resource, `fields` is `None`,
+/// and only the metadata is checked.
 fn find_decoding_mistake(
     written: &Written,
     fields: Option<&'static Struct>,
@@ -233,13 +248,14 @@ fn find_decoding_mistake(
 ) -> Option<skiff_yaml::Error> {
     let (object, fields) = match fields {
         Some(fields) => (written.value(), fields),
-        // Every kind has a Pod's metadata.
+        // The metadata has the same fields in every kind, so check it against the schema of a Pod.
         None => (json!({"metadata": written.value()["metadata"]}), Struct::named("core.v1.Pod")?),
     };
     if let Some(wrong) = shape::wrong_type(&object, fields) {
         return written.wrong_type(&wrong.path, &wrong.wanted);
     }
-    // The server may allow more, by `--validate` or in an old version.
+    // Report an unknown field only if the server's message mentions it. The server may accept other
+    // unknown fields, because of `--validate` or in an old API version.
     let is_mentioned =
         |path: &&String| path.rsplit('.').next().is_some_and(|key| status.message.contains(key));
     shape::unknown_fields(&object, fields)
@@ -248,12 +264,14 @@ fn find_decoding_mistake(
         .map(|path| written.unknown_field(path))
 }
 
-/// The field to correct in an object of an unknown kind, and the advice.
+/// Suggests a fix for an object whose kind is unknown. Returns the field to correct, and the
+/// advice.
 fn suggest_known_kind(object: &Value, served: &[Kind]) -> (&'static str, String) {
     let version = text(&object["apiVersion"]);
     let name = text(&object["kind"]);
     let group = version.split_once('/').map_or("", |(group, _)| group);
-    // Kinds of other projects often have the names of built-in ones.
+    // Custom kinds often have the same name as a built-in kind. Do not suggest a served kind if the
+    // API group seems to belong to another project.
     let is_custom = group.contains('.')
         && served.iter().all(|kind| kind.group != group)
         && nearest(group, served.iter().map(|kind| kind.group.as_str())).is_none();

@@ -1,4 +1,5 @@
-//! Output formats: tables, whole objects, and selected fields.
+//! Prints objects in the formats that `--output` selects: tables, whole objects, or selected
+//! fields.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -15,12 +16,13 @@ use super::go_template;
 
 #[derive(Debug)]
 pub(crate) enum Format {
-    /// Table with the server's columns.
+    /// A table whose columns the server chooses.
     Table {
-        /// Whether columns of low priority are included.
+        /// Whether the extra columns of `-o wide` are included.
         wide: bool,
     },
-    /// Complete objects; `whole` includes managed fields.
+    /// Complete objects as JSON. `metadata.managedFields` is included only if `show_managed_fields`
+    /// is set.
     Json {
         show_managed_fields: bool,
     },
@@ -29,11 +31,11 @@ pub(crate) enum Format {
     },
     Name,
     JsonPath(Template),
-    /// The values of a path as a JSON list.
+    /// The values that a JSONPath expression selects, printed as a JSON list.
     JsonPathAsJson(Template),
     Go(go_template::Template),
     Columns {
-        /// Headers and paths.
+        /// The header and the JSONPath expression of each column.
         columns: Vec<(String, Template)>,
         show_headers: bool,
     },
@@ -75,7 +77,7 @@ impl Format {
         })
     }
 
-    /// Includes managed fields if `shown`.
+    /// Sets whether the JSON and YAML formats include `metadata.managedFields`.
     pub(crate) fn with_managed_fields(self, shown: bool) -> Self {
         match self {
             Self::Json { .. } => Self::Json { show_managed_fields: shown },
@@ -84,7 +86,7 @@ impl Format {
         }
     }
 
-    /// Leaves out the header of custom columns.
+    /// Turns off the header row of the `custom-columns` format. Other formats are unchanged.
     pub(crate) fn without_headers(self) -> Self {
         match self {
             Self::Columns { columns, .. } => Self::Columns { columns, show_headers: false },
@@ -92,13 +94,15 @@ impl Format {
         }
     }
 
-    /// Prints objects: a single one (`unwrap_single`) as itself, otherwise a list.
+    /// Prints `objects` in this format. If `unwrap_single` is set and there is exactly one object,
+    /// that object is printed directly. Otherwise the objects are wrapped in a `List`.
     pub(crate) fn print(
         &self,
         mut objects: Vec<(Kind, Value)>,
         unwrap_single: bool,
     ) -> anyhow::Result<()> {
-        // A command prints one header, and separates its documents.
+        // A command may call this method several times. Only the first call prints the table
+        // header, and later calls print `---` before their YAML document.
         static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
         let is_first = !HAS_PRINTED.swap(true, Ordering::Relaxed);
         if matches!(
@@ -158,19 +162,20 @@ pub(crate) fn json_text(mut value: Value) -> anyhow::Result<String> {
     Ok(String::from_utf8(bytes)? + "\n")
 }
 
-/// Removes the managers of fields, which are often half of an object.
+/// Removes `metadata.managedFields`, which often makes up half of an object's text.
 pub(crate) fn hide_managed_fields(object: &mut Value) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");
     }
 }
 
-/// Decodes the values of secrets.
+/// Decodes base64 text, such as a value in a Secret. Returns `None` if the text is not valid
+/// base64.
 pub(crate) fn from_base64(text: &str) -> Option<Vec<u8>> {
     skiff_json::base64(text.trim())
 }
 
-/// Encodes the values of secrets.
+/// Encodes bytes as base64, for example for a value in a Secret.
 pub(crate) fn to_base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
@@ -193,7 +198,8 @@ fn parse_custom_columns(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
         .collect()
 }
 
-/// Reads columns from a file: a line of headers, and one of paths.
+/// Parses a file of custom columns. Its first line contains the headers, and its second line
+/// contains the JSONPath expressions.
 fn parse_custom_columns_file(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
     let mut lines = text.lines().map(str::split_whitespace);
     let header_line = lines.next();
@@ -211,9 +217,8 @@ fn parse_custom_columns_file(text: &str) -> anyhow::Result<Vec<(String, Template
     headers.iter().zip(&paths).map(column).collect()
 }
 
-/// Replaces control characters by visible ones, such as `^[` for an escape,
-/// because they would control the terminal. Events and other objects may
-/// contain them.
+/// Replaces control characters with visible text, such as `^[` for the escape character. Events and
+/// other objects may contain control characters, and the terminal would interpret them as commands.
 pub(crate) fn escape_controls(text: &str) -> Cow<'_, str> {
     let needs_escaping = |c: char| c.is_control() && c != '\n' && c != '\t';
     if !text.contains(needs_escaping) {
@@ -266,7 +271,7 @@ pub(crate) fn table_cell(value: &Value) -> String {
     }
 }
 
-/// Formats a simple value.
+/// Formats a JSON value for a table cell. A string has no quotes, and null becomes `<none>`.
 pub(crate) fn cell_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

@@ -1,20 +1,23 @@
-//! Finds changes of others that a patch would undo.
+//! Detects whether a patch would overwrite a change that another client has made.
 
 use serde_json::Value;
 
-/// Returns the path of a field to which two patches give different values.
+/// Returns the path of a field that the two patches set to different values, or `None` if the
+/// patches do not conflict.
 pub(crate) fn find_conflicting_field(our_patch: &Value, their_patch: &Value) -> Option<String> {
     let Some((our_fields, their_fields)) = our_patch.as_object().zip(their_patch.as_object())
     else {
         return (our_patch != their_patch).then(String::new);
     };
-    // One side deletes a list item that the other changes.
+    // Different `$patch` directives mean that one patch deletes a list item that the other patch
+    // changes.
     if our_patch["$patch"] != their_patch["$patch"] {
         return Some(String::new());
     }
     our_fields.iter().filter(|(key, _)| !key.starts_with('$')).find_map(|(key, our_value)| {
         let their_value = their_fields.get(key)?;
-        // Only merged lists have an order, and its entries consist of the merge key.
+        // Only a list that is merged by key has a `$setElementOrder` directive. Each entry of this
+        // directive contains only the merge key, so the first entry shows the key's name.
         let order = our_patch[format!("$setElementOrder/{key}")].get(0);
         let nested_path = match (our_value.as_array(), their_value.as_array(), order) {
             (Some(our_items), Some(their_items), Some(entry)) => {

@@ -1,7 +1,10 @@
-//! One connection to a pod's port, over the numbered channels of a WebSocket.
+//! Forwards one TCP connection to a pod's port. The data travels over a WebSocket, in messages
+//! whose first byte is a channel number.
 //!
-//! kube's forwarder is not used, because it drops the pod's answer once the client has ended its
-//! request. Skiff's agent takes that end as a signal; with any other server it ends both ways.
+//! The port forwarder of the `kube` library is not used, because it drops the pod's response as
+//! soon as the client has finished sending. Skiff's agent supports a half-close, in which only the
+//! direction from the client to the pod is closed. With any other server, both directions close
+//! when the client has finished sending.
 
 use std::{pin::pin, time::Duration};
 
@@ -21,11 +24,12 @@ const DATA_CHANNEL: u8 = 0;
 const ERROR_CHANNEL: u8 = 1;
 const CLOSE_SIGNAL: u8 = 255;
 
-/// Size of a message to the pod, in bytes.
+/// The maximum size of one WebSocket message to the pod, in bytes.
 const CHUNK_SIZE: usize = 32 * 1024;
-/// Time for which a client may go on sending after the pod has closed.
+/// How long a client may continue to send after the pod has closed the connection.
 const LINGER: Duration = Duration::from_secs(5);
-/// Time without data after the end of a request, after which the client counts as gone.
+/// After the client has finished sending, the connection is closed if the pod sends nothing for
+/// this long. The client is then assumed to have disconnected.
 const HALF_CLOSED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) async fn open(pods: &kube::Api<Pod>, pod: &str, port: u16) -> kube::Result<Connection> {
@@ -37,7 +41,8 @@ pub(crate) async fn open(pods: &kube::Api<Pod>, pod: &str, port: u16) -> kube::R
     pods.clone().into_client().connect(request).await
 }
 
-/// Copies bytes between a client and a pod until both have closed.
+/// Copies bytes in both directions between a client and a pod's port, until both sides have closed
+/// the connection.
 pub(crate) async fn forward(
     pods: &kube::Api<Pod>,
     pod: &str,
@@ -54,7 +59,8 @@ async fn copy_in_both_directions(
 ) -> anyhow::Result<()> {
     let (mut to_pod, mut from_pod) = socket.split();
     let (mut from_client, mut to_client) = tokio::io::split(client);
-    // The server may offer the close signal, and then repeats the port on both channels.
+    // Read the server's opening messages. A server that supports half-close first sends the close
+    // signal. Every server then sends the port number on the data channel and on the error channel.
     let mut end_of_request = Message::Close(None);
     loop {
         match from_pod.next().await.context("the server opened no stream")??.into_data()[..] {
@@ -65,7 +71,8 @@ async fn copy_in_both_directions(
     }
     let sending = async {
         let mut buffer = vec![DATA_CHANNEL; CHUNK_SIZE];
-        // Reads on after the pod has closed: unread data would reset the client's connection.
+        // Keep reading even after the pod has closed. If data remained unread, the kernel would
+        // reset the client's connection.
         while let Ok(length @ 1..) = from_client.read(&mut buffer[1..]).await {
             let _ = to_pod.send(Message::binary(buffer[..=length].to_vec())).await;
         }
@@ -98,7 +105,7 @@ async fn copy_in_both_directions(
         result = receiving => result,
         () = sending.as_mut().then(|()| idle_timeout) => Ok(()),
     };
-    // Fails if the client has gone.
+    // The error is ignored, because the shutdown fails if the client has already disconnected.
     let _ = to_client.shutdown().await;
     let _ = timeout(LINGER, sending).await;
     result

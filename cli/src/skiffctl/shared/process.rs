@@ -1,8 +1,10 @@
-//! Connection to a process in a container: a WebSocket whose messages start with a channel.
+//! Connects to a process in a container. The connection is a WebSocket, and the first byte of each
+//! message is a channel number, such as that of standard input.
 //!
-//! Sending never delays receiving, because a filter such as `gzip` reads only while its output
-//! is taken. `kube`'s `AttachedProcess` does both in turns, and leaves its outputs open when the
-//! connection breaks.
+//! Sending and receiving run concurrently. This is necessary because a filter such as `gzip` reads
+//! its input only while its output is being read. The `AttachedProcess` of the `kube` library is
+//! not used, because it alternates between sending and receiving. It also leaves its output streams
+//! open when the connection breaks.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -28,10 +30,11 @@ const STATUS: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
-/// Size of a piece of input, in bytes.
+/// The maximum number of bytes of standard input in one WebSocket message.
 const CHUNK_SIZE: usize = 32 * 1024;
 
-/// Idle time before a ping, which keeps load balancers from closing the connection.
+/// A ping is sent after this time without input, so that load balancers do not close the connection
+/// as idle.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -40,12 +43,14 @@ pub(crate) struct ConnectionBroken;
 
 pub(crate) struct ContainerProcess<S = TokioIo<Upgraded>> {
     socket: WebSocketStream<S>,
-    /// The message that ends standard input; `None` without an open one.
+    /// The message that tells the server that standard input has ended. It is `None` if standard
+    /// input is not connected, or has already ended.
     end_of_input: Option<Message>,
 }
 
 impl ContainerProcess {
-    /// Starts a command, or attaches to the main process without one.
+    /// Starts `command` in a container. If `command` is empty, attaches to the container's main
+    /// process instead.
     pub(crate) async fn open(
         session: &Session,
         namespace: &str,
@@ -72,7 +77,8 @@ impl ContainerProcess {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> ContainerProcess<S> {
-    /// Forwards the streams until the process ends. Returns its status.
+    /// Forwards the standard streams until the process exits. Returns the `Status` object in which
+    /// the server reports the result.
     pub(crate) async fn run(
         self,
         stdin: impl AsyncRead + Unpin,
@@ -83,7 +89,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ContainerProcess<S> {
         self.run_with_backlog(None, stdin, sizes, stdout, stderr).await
     }
 
-    /// The same, with the `backlog` before the first bytes of each stream.
+    /// Forwards the standard streams until the process exits, as [`Self::run`] does. Before the
+    /// first bytes of each output stream, it also prints the earlier output from `backlog`.
     pub(crate) async fn run_with_backlog(
         self,
         mut backlog: Option<&mut OutputBacklog<'_>>,
@@ -108,7 +115,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ContainerProcess<S> {
                     }
                     () = tokio::time::sleep(PING_INTERVAL) => Message::Ping(Default::default()),
                 };
-                // The process may have ended without reading everything; its status decides.
+                // A failed send is not an error, because the process may have exited without
+                // reading all its input. The process's status decides the result.
                 if sink.send(message).await.is_err() {
                     return anyhow::Ok(());
                 }
@@ -120,7 +128,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ContainerProcess<S> {
                 if let (Some(backlog), [channel @ (STDOUT | STDERR), _, ..]) =
                     (&mut backlog, &bytes[..])
                 {
-                    // A user who may not read logs can still attach.
+                    // Ignore errors, because a user without permission to read logs may still
+                    // attach.
                     let _ =
                         backlog.print_missed_output(*channel == STDERR, Some(&bytes[1..])).await;
                 }
@@ -145,7 +154,8 @@ fn channel_message(channel: u8, data: &[u8]) -> Message {
     Message::binary([&[channel][..], data].concat())
 }
 
-/// Writes at once: a prompt has no line break.
+/// Writes `data` and flushes it immediately. Otherwise a prompt, which has no line break, would
+/// remain in the buffer.
 pub(super) async fn write_and_flush(
     output: &mut (impl AsyncWrite + Unpin),
     data: &[u8],

@@ -1,7 +1,7 @@
-//! Deletes objects and creates them anew, for `apply --force` and `replace --force`.
+//! Deletes objects and creates them again, for `apply --force` and `replace --force`.
 //!
-//! A deletion takes dependents and data with it. So the server checks all new objects
-//! first, and if a creation still fails, the old object is created again.
+//! A deletion also removes the object's dependents and data. The server therefore first checks all
+//! new objects in a dry run. If a creation still fails, the old object is created again.
 
 use std::time::Duration;
 
@@ -18,16 +18,17 @@ use super::target::FoundObject;
 use super::write;
 use crate::skiffctl::advanced::wait;
 
-/// Time for the old objects to go, as in kubectl.
+/// How long to wait until the old objects are deleted. kubectl uses the same time.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// An object to create, and the one that has its name now.
+/// A new object to create, and the existing object with the same name, if there is one.
 pub(crate) struct Replacement {
     pub(crate) old: Option<FoundObject>,
     pub(crate) new: FoundObject,
 }
 
-/// Replaces `old` by `new`. `query` has the options of the creation.
+/// Deletes the `old` object and creates the `new` object. `query` is the URL query for the create
+/// request.
 pub(crate) async fn replace_one(
     session: &Session,
     old: FoundObject,
@@ -40,7 +41,9 @@ pub(crate) async fn replace_one(
     replace_all(session, &[replacement], query, None).await.remove(0)
 }
 
-/// Tries the creation and the deletion in a dry run. `earlier` will be created first.
+/// Tries the creation and the deletion in a server dry run. `earlier` contains the replacements
+/// that will be carried out before this one. A rejection is ignored if the old object causes it, or
+/// if an earlier replacement will remove its cause.
 pub(crate) async fn check_with_dry_run(
     session: &Session,
     replacement: &Replacement,
@@ -82,8 +85,9 @@ pub(crate) async fn check_with_dry_run(
     }
 }
 
-/// Carries out checked replacements, and returns a result for each. All deletions come
-/// before the first wait, because one object can hold another, as a pod does its claim.
+/// Carries out replacements that have passed the dry run, and returns one result for each. All old
+/// objects are deleted before the function waits for any of them, because one object can block the
+/// deletion of another. For example, a pod blocks the deletion of its claim.
 pub(crate) async fn replace_all(
     session: &Session,
     replacements: &[Replacement],
@@ -102,7 +106,8 @@ pub(crate) async fn replace_all(
         if let (Some(old), Ok(())) = (&replacement.old, deletion) {
             let uid = old.object["metadata"]["uid"].as_str();
             let gone = wait::until_gone(session, &old.kind, &old.namespace, old.name(), uid);
-            // The creation shows whether the name is free.
+            // A failed wait is only a warning. If the old object still exists, the creation below
+            // will fail.
             if let Err(error) =
                 timeout_at(deadline, gone).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
             {
@@ -143,7 +148,8 @@ async fn create_or_restore(
     }
 }
 
-/// Creates an object that may have been read from a server.
+/// Creates an object. The object may have been read from a server, so its `resourceVersion` and
+/// `uid` are removed first.
 async fn create_without_version_and_uid(
     session: &Session,
     found: &FoundObject,
@@ -158,21 +164,24 @@ async fn create_without_version_and_uid(
     session.request_json(Method::POST, &path, Some(&object)).await
 }
 
-/// Whether a refusal is about something that the old object may hold: its name, its
-/// share of a quota, an address, a node port, or the rank of the default class.
+/// Returns `true` if the server rejected the new object because of something that the old object
+/// may still occupy. That can be the name, a share of a quota, an IP address, a node port, or the
+/// role of the default class.
 fn may_be_caused_by_old_object(rejection: &kube::core::Status) -> bool {
     const PHRASES: [&str; 3] = ["exceeded quota", "already allocated", "already marked as default"];
     rejection.reason == "AlreadyExists"
         || PHRASES.iter().any(|text| rejection.message.contains(text))
 }
 
-/// Whether a refusal says that the object `name` does not exist.
+/// Returns `true` if the server's error message says that the object `name` does not exist.
 fn reports_missing_object(message: &str, name: &str) -> bool {
     message.contains(&format!("{name:?} not found"))
         || message.contains(&format!("with name {name} was found"))
 }
 
-/// Whether a quota refuses a claim that needs more of it than the old claim frees.
+/// Returns `true` if a quota rejected a PersistentVolumeClaim, and deleting the old claim may not
+/// free enough of the quota. This is the case if the new claim is larger, or has another storage
+/// class.
 fn new_claim_exceeds_quota(message: &str, old: &Value, new: &Value) -> bool {
     if new["kind"] != "PersistentVolumeClaim" || !message.contains("exceeded quota") {
         return false;
@@ -184,7 +193,8 @@ fn new_claim_exceeds_quota(message: &str, old: &Value, new: &Value) -> bool {
     let old_class = old["spec"]["storageClassName"].as_str().unwrap_or_default();
     let changes_class = match new["spec"]["storageClassName"].as_str() {
         Some(class) => class != old_class,
-        // It gets the default class, which a quota for that class names.
+        // A claim without a class gets the default class. If a quota for that class rejected the
+        // claim, the class's name is in the message.
         None => message
             .split([' ', ','])
             .filter_map(|word| word.split_once(".storageclass."))

@@ -1,7 +1,7 @@
-//! Rules for every request, whichever verb sends it.
+//! Safety checks for every request, whichever command sends it.
 //!
-//! The session applies them on the way out. So a verb can neither forget a dry run,
-//! nor address a collection with an empty name.
+//! The session applies these checks just before it sends a request. A command therefore cannot
+//! forget a dry run. It also cannot address a whole collection by mistake because a name is empty.
 
 use anyhow::bail;
 use http::{Method, Request};
@@ -10,7 +10,8 @@ use skiff_api::untyped::Place as _;
 
 use crate::skiffctl::args::DryRun;
 
-/// Refuses a name or namespace that would address something else in a path.
+/// Rejects a name or namespace that would change the meaning of a URL path, such as an empty name,
+/// `..`, or a name with `/`.
 pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
     if name.trim().is_empty() {
         bail!("resource name may not be empty; is a variable unset?");
@@ -21,7 +22,7 @@ pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks each segment of an encoded path as a name.
+/// Decodes each segment of a URL path, and checks it with [`check_name`].
 pub(crate) fn check_path(path: &str) -> anyhow::Result<()> {
     let path = path.split_once('?').map_or(path, |(path, _query)| path);
     path.split('/').skip(1).try_for_each(|segment| {
@@ -30,7 +31,8 @@ pub(crate) fn check_path(path: &str) -> anyhow::Result<()> {
     })
 }
 
-/// Marks a write as a server dry run, or refuses it in a client dry run.
+/// Applies the dry-run mode to a request that writes. A server dry run adds `dryRun=All` to the
+/// request. A client dry run rejects the request.
 pub(crate) fn enforce_dry_run(
     dry_run: DryRun,
     request: &mut Request<Vec<u8>>,
@@ -44,7 +46,8 @@ pub(crate) fn enforce_dry_run(
     }
     let separator = if uri.query().is_some() { '&' } else { '?' };
     *request.uri_mut() = format!("{uri}{separator}dryRun=All").parse()?;
-    // Kubernetes ignores the query of a deletion that has a body.
+    // If a DELETE request has a body, Kubernetes ignores the options in the URL query. The body
+    // must therefore request the dry run too.
     if request.method() == Method::DELETE && !request.body().is_empty() {
         let mut options: Value = serde_json::from_slice(request.body())?;
         options.put(&["dryRun"], json!(["All"]));

@@ -1,7 +1,7 @@
-//! Flags that select objects: `-f`, `-l`, `--field-selector`, `--all` and `-A`.
+//! The flags that select objects: `-f`, `-l`, `--field-selector`, `--all` and `-A`.
 //!
-//! They are private to this file. A verb gets its targets from
-//! [`SelectArgs::targets`], which applies each flag or refuses the combination.
+//! The values of these flags are private to this file. A command gets its targets from
+//! [`SelectArgs::targets`], which either applies each flag or rejects the combination of flags.
 
 use std::str::FromStr;
 
@@ -17,8 +17,8 @@ use super::request::check_name;
 use super::target::{self, Target};
 use crate::skiffctl::args::FileArgs;
 
-/// A label or field selector. A blank one counts as not given: it would match
-/// everything, and is most often an unset variable.
+/// A label selector or field selector from a flag. A blank selector counts as not set. It would
+/// match every object, and it usually comes from a shell variable that is unset.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Selector(Option<String>);
 
@@ -43,13 +43,14 @@ impl Selector {
         self.0.is_some()
     }
 
-    /// Parses it as a label selector.
+    /// Parses this selector as a label selector.
     pub(crate) fn to_label_selector(&self) -> anyhow::Result<LabelSelector> {
         Ok(LabelSelector::parse(self.text().unwrap_or_default())?)
     }
 }
 
-/// Query of a list; empty without selectors.
+/// Returns the URL query for a list request with these selectors. It is empty if neither selector
+/// is set.
 pub(crate) fn selector_query(labels: &Selector, fields: &Selector) -> String {
     let terms: Vec<String> = [("labelSelector", labels), ("fieldSelector", fields)]
         .iter()
@@ -58,7 +59,7 @@ pub(crate) fn selector_query(labels: &Selector, fields: &Selector) -> String {
     if terms.is_empty() { String::new() } else { format!("?{}", terms.join("&")) }
 }
 
-/// Selection of objects other than by name.
+/// The flags that select objects by files, labels or fields instead of by name.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct SelectArgs {
     /// Objects named by files.
@@ -82,8 +83,10 @@ pub(crate) struct SelectArgs {
     /// Look in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
+    /// Whether a type without a name selects all objects of that type.
     #[arg(skip)]
     type_means_all: bool,
+    /// Whether `-l` is compared with the labels in the files, not with those in the cluster.
     #[arg(skip)]
     by_file_labels: bool,
 }
@@ -97,18 +100,20 @@ impl SelectArgs {
         Self { selector: selector.clone(), ..Self::default() }
     }
 
-    /// Lets a type alone mean all of its objects, as in `get pods`.
+    /// Returns a copy in which a type without a name selects all objects of that type, as in
+    /// `get pods`.
     pub(crate) fn all_by_default(&self) -> Self {
         Self { type_means_all: true, all: false, ..self.clone() }
     }
 
-    /// Lets names and selectors narrow `--all` instead of contradicting it.
+    /// Returns a copy in which `--all` may be combined with names and selectors. They then narrow
+    /// the selection instead of causing an error.
     pub(crate) fn allow_narrowing_all(&self) -> Self {
         if self.all { self.all_by_default() } else { self.clone() }
     }
 
-    /// Compares `-l` with the labels in the files instead of those in the cluster.
-    /// The verbs of `kubectl` differ in this.
+    /// Returns a copy in which `-l` is compared with the labels in the files, not with the labels
+    /// in the cluster. Only some of kubectl's commands work this way.
     pub(crate) fn by_file_labels(&self) -> Self {
         Self { by_file_labels: true, ..self.clone() }
     }
@@ -121,19 +126,19 @@ impl SelectArgs {
         !self.files.is_empty()
     }
 
-    /// Whether a selector or `--all` chooses the objects.
+    /// Returns `true` if the user has set a selector or `--all`.
     pub(crate) fn has_selector_or_all(&self) -> bool {
         self.all || self.has_selector()
     }
 
-    /// Path of the selected objects of a type.
+    /// Returns the URL path and query that list the selected objects of a type.
     pub(crate) fn list_path(&self, kind: &Kind, namespace: &str) -> String {
         kind.path((!self.all_namespaces).then_some(namespace))
             + &selector_query(&self.selector, &self.field_selector)
     }
 
-    /// Resolves the flags and `TYPE NAME…`. A target without a name stands for the
-    /// objects at [`Self::list_path`].
+    /// Converts the flags and the arguments `TYPE NAME…` into targets. A target without a name
+    /// stands for all objects that [`Self::list_path`] lists.
     pub(crate) async fn targets(
         &self,
         session: &Session,
@@ -143,7 +148,8 @@ impl SelectArgs {
         Ok(targets.into_iter().map(|(target, _)| target).collect())
     }
 
-    /// The same with the place of each target that comes from a file.
+    /// Returns the same targets as [`Self::targets`]. Each target that comes from a file also has
+    /// its position in that file.
     pub(crate) async fn targets_with_origins(
         &self,
         session: &Session,
@@ -164,7 +170,8 @@ impl SelectArgs {
         Ok(targets.into_iter().map(|target| (target, Origin::default())).collect())
     }
 
-    /// Loads the selected objects of the files. With `local` no server is asked.
+    /// Loads the objects in the files, and keeps those that match the label selector. If `local` is
+    /// set, the server is not contacted.
     pub(crate) async fn load_selected_manifests(
         &self,
         session: &Session,

@@ -1,5 +1,5 @@
-//! Connects this terminal, or the program's standard streams, to a process in a
-//! container, for `exec`, `attach`, `run -it` and `debug`.
+//! Connects the user's terminal, or the standard streams of `skiffctl`, to a process in a
+//! container. The commands `exec`, `attach`, `run -it` and `debug` use this module.
 
 use std::process::ExitCode;
 
@@ -18,15 +18,16 @@ use super::backlog::OutputBacklog;
 use super::connect::Session;
 use super::process::ContainerProcess;
 
-/// Annotation that names the container for commands that name none.
+/// The pod annotation that specifies which container to use if a command does not specify one.
 const DEFAULT_CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
 pub(crate) fn pod_api(session: &Session, namespace: &str) -> anyhow::Result<Api<Pod>> {
     Ok(Api::namespaced(session.client()?.clone(), namespace))
 }
 
-/// Chooses the container: the wanted one, the annotated one, or the first. Says so
-/// if there are others.
+/// Chooses one of a pod's containers: the `wanted` container, or else the default container from
+/// the annotation, or else the first container. If the first of several containers is chosen,
+/// prints a note unless `quiet` is set.
 pub(crate) fn choose_container(
     pod: &Value,
     wanted: Option<&str>,
@@ -63,7 +64,8 @@ pub(crate) fn choose_container(
     Ok((*first).to_owned())
 }
 
-/// Whether to use a terminal: if it is wanted and standard input is one.
+/// Returns `true` if the user wants a TTY and standard input is a terminal. Prints a note if a TTY
+/// is wanted but cannot be used.
 pub(crate) fn should_use_tty(wanted: bool) -> bool {
     let tty = wanted && termios::tcgetattr(std::io::stdin()).is_ok();
     if wanted && !tty {
@@ -72,13 +74,15 @@ pub(crate) fn should_use_tty(wanted: bool) -> bool {
     tty
 }
 
-/// Parameters of a connection to a container.
+/// Builds the parameters for an exec or attach connection to a container.
 pub(crate) fn attach_params(container: &str, stdin: bool, tty: bool) -> AttachParams {
-    // A terminal has one output.
+    // A terminal merges standard output and standard error, so a TTY needs no separate stream for
+    // errors.
     AttachParams::default().container(container).stdin(stdin).stdout(true).stderr(!tty).tty(tty)
 }
 
-/// Forwards the streams until the process ends. Returns its exit code.
+/// Forwards the standard streams of `skiffctl` to `process` until the process exits. Returns the
+/// exit code of the process.
 pub(crate) async fn forward_standard_streams(
     process: ContainerProcess,
     tty: bool,
@@ -93,7 +97,8 @@ pub(crate) async fn forward_standard_streams(
     )
 }
 
-/// Exit code of a command from the status that ends its connection.
+/// Reads a command's exit code from the `Status` object that the server sends when the command has
+/// exited.
 pub(crate) fn exit_code_from_status(status: &Value) -> anyhow::Result<ExitCode> {
     if status["status"] == "Success" {
         return Ok(ExitCode::SUCCESS);
@@ -111,7 +116,7 @@ pub(crate) fn exit_code_from_status(status: &Value) -> anyhow::Result<ExitCode> 
     }
 }
 
-/// A terminal in raw mode. Dropping it restores the earlier settings.
+/// Keeps the terminal in raw mode. Dropping this value restores the terminal's earlier settings.
 struct RawTerminal(Termios);
 
 impl RawTerminal {
@@ -126,7 +131,7 @@ impl RawTerminal {
 
 impl Drop for RawTerminal {
     fn drop(&mut self) {
-        // The terminal may be closed; then there is nothing to restore.
+        // Ignore errors. If the terminal was closed, there is nothing to restore.
         let _ = termios::tcsetattr(std::io::stdin(), SetArg::TCSANOW, &self.0);
     }
 }

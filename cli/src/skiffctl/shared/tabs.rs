@@ -1,11 +1,13 @@
-//! Elastic tab stops, as Go's `text/tabwriter` sets them, which `kubectl` uses:
-//! text before a tab forms a column with the lines above and below that have a tab
-//! at the same place.
+//! Aligns text into columns at its tabs ("elastic tab stops"). kubectl does the same with Go's
+//! `text/tabwriter`.
+//!
+//! The text before a tab is a cell. It forms a column with the cells at the same position in the
+//! neighbouring lines.
 
-/// Spaces between a column's longest cell and the next column.
+/// The number of spaces between a column's longest cell and the next column.
 const PADDING: usize = 2;
 
-/// Replaces tabs by spaces.
+/// Replaces each tab with enough spaces to align the columns.
 pub(crate) fn align(text: &str) -> String {
     let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
     let mut aligned = String::with_capacity(text.len() * 2);
@@ -13,7 +15,8 @@ pub(crate) fn align(text: &str) -> String {
     aligned
 }
 
-/// Formats lines whose first columns have these widths.
+/// Appends the aligned `lines` to `text`. `widths` contains the widths of the first columns, which
+/// are already known. Each recursive call measures one more column.
 fn align_block(lines: &[Vec<&str>], widths: &mut Vec<usize>, text: &mut String) {
     let column = widths.len();
     let has_column = |line: &Vec<&str>| column + 1 < line.len();

@@ -1,5 +1,5 @@
-//! Finds the objects of a command: `TYPE NAME…`, `TYPE/NAME…`, only `TYPE` with
-//! selectors, or files.
+//! Finds the objects that a command works on. The user can specify them as `TYPE NAME…`, as
+//! `TYPE/NAME…`, as a `TYPE` with selectors, or with files.
 
 use anyhow::{Context, bail};
 use jiff::Timestamp;
@@ -12,7 +12,8 @@ use super::discover::{Kind, percent_encode};
 use super::request::check_name;
 use super::select::SelectArgs;
 
-/// A type, and one of its objects or all of them.
+/// A reference to one object of a resource type, or to all selected objects of that type if `name`
+/// is `None`.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     pub(crate) kind: Kind,
@@ -20,7 +21,7 @@ pub(crate) struct Target {
     pub(crate) name: Option<String>,
 }
 
-/// An object that a command works on.
+/// An object that a command works on, together with its resource type and namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct FoundObject {
     pub(crate) kind: Kind,
@@ -37,7 +38,7 @@ impl FoundObject {
         self.kind.object_path(&self.namespace, self.name())
     }
 
-    /// Path of a subresource, or of the object itself.
+    /// Returns the URL path of `subresource`, or of the object itself if no subresource is given.
     pub(crate) fn subresource_path(&self, subresource: Option<&str>) -> String {
         match subresource.filter(|name| !name.is_empty()) {
             Some(name) => format!("{}/{}", self.path(), percent_encode(name)),
@@ -45,14 +46,14 @@ impl FoundObject {
         }
     }
 
-    /// `deployment.apps/web`.
+    /// Returns the text with which commands refer to this object, such as `deployment.apps/web`.
     pub(crate) fn type_and_name(&self) -> String {
         self.kind.type_and_name(self.name())
     }
 }
 
-/// Finds the objects that words, files or selectors name, and reads them from the
-/// server. With `local` the files are all there is.
+/// Finds the objects that the arguments, files or selectors specify, and reads them from the
+/// server. If `local` is set, the objects come from the files, and the server is not contacted.
 pub(crate) async fn find_objects(
     session: &Session,
     words: &[String],
@@ -80,8 +81,8 @@ pub(crate) async fn find_objects(
     Ok(found)
 }
 
-/// Checks `--resource-version`, which is that of one object. An empty one counts as
-/// not given.
+/// Returns the value of `--resource-version`, or `None` if the value is empty. Fails if the flag is
+/// set and several objects are selected, because a resource version belongs to one object.
 pub(crate) fn check_resource_version_flag<'a>(
     version: Option<&'a str>,
     found: &[FoundObject],
@@ -102,7 +103,8 @@ pub(crate) async fn list_selected(
 ) -> anyhow::Result<Vec<FoundObject>> {
     let path = select.list_path(kind, namespace);
     let typed = |mut object: Value| {
-        // Items of a typed list have no `apiVersion` and `kind`.
+        // The items of a typed list, such as a `PodList`, have no `apiVersion` and `kind`, so add
+        // both fields.
         object.put(&["apiVersion"], kind.api_version());
         object.put(&["kind"], kind.kind.clone());
         let namespace = text(&object["metadata"]["namespace"]).to_owned();
@@ -111,7 +113,8 @@ pub(crate) async fn list_selected(
     Ok(into_list_items(session.get(&path).await?).into_iter().map(typed).collect())
 }
 
-/// Namespace of an object from a file. It must not contradict `--namespace`.
+/// Returns the namespace for an object from a file. Fails if the object specifies a different
+/// namespace than `--namespace` does.
 pub(crate) fn namespace_of(
     session: &Session,
     kind: &Kind,
@@ -173,16 +176,20 @@ pub(crate) async fn parse_targets(
     Ok(targets)
 }
 
-/// Use of a pod, which decides between the pods of a workload.
+/// The purpose for which a command needs a pod. The purpose influences which of a workload's pods
+/// is chosen.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum PodPurpose {
-    /// The pod that has restarted most often is the most interesting one.
+    /// The command reads logs. It prefers the pod with the most restarts, whose log is the most
+    /// interesting.
     Logs,
-    /// The pod that has run longest is the most likely to stay.
+    /// The command opens a stream, as `exec` does. It prefers the pod that has run the longest,
+    /// because that pod is the most likely to keep running.
     Stream,
 }
 
-/// Finds a pod by its name, or by TYPE/NAME of its owner.
+/// Finds a pod by its name, or by the `TYPE/NAME` of its workload or Service. If several pods
+/// match, returns the best pod for `purpose`.
 pub(crate) async fn find_best_pod(
     session: &Session,
     word: &str,
@@ -199,7 +206,8 @@ pub(crate) async fn find_best_pod(
     Ok(pod)
 }
 
-/// Finds all pods that a name, or TYPE/NAME of an owner, means.
+/// Finds the pods that `word` refers to. `word` is a pod's name, or the `TYPE/NAME` of a workload
+/// or Service.
 pub(crate) async fn find_pods(session: &Session, word: &str) -> anyhow::Result<Vec<Value>> {
     let kinds = session.kinds().await?;
     let pods = kinds.find("pods")?;
@@ -215,7 +223,7 @@ pub(crate) async fn find_pods(session: &Session, word: &str) -> anyhow::Result<V
     Ok(into_list_items(session.get(&pods.selector_path(&session.namespace, &selector)).await?))
 }
 
-/// Sort key of pods: the most useful ones first, in the order of `kubectl`.
+/// Returns a sort key that puts the most useful pods first, in the same order as kubectl.
 fn pod_sort_key(pod: &Value, purpose: PodPurpose) -> impl Ord + use<> {
     let phase = match pod["status"]["phase"].as_str() {
         Some("Running") => 0,
@@ -250,14 +258,15 @@ pub(crate) fn into_list_items(list: Value) -> Vec<Value> {
     }
 }
 
-/// Returns the label selector of a workload or service as text.
+/// Returns the label selector of a workload or Service as text, or `None` if the selector is
+/// missing or empty.
 pub(crate) fn selector_of(object: &Value) -> Option<String> {
     let selector = &object["spec"]["selector"];
     selector_text(selector).filter(|text| !text.is_empty())
 }
 
-/// Formats a label selector, or the plain labels that services and replication
-/// controllers have.
+/// Formats a label selector as text. Also accepts the plain map of labels that Services and
+/// ReplicationControllers use as their selector.
 pub(crate) fn selector_text(selector: &Value) -> Option<String> {
     let fields = selector.as_object()?;
     let structured = fields.contains_key("matchLabels") || fields.contains_key("matchExpressions");

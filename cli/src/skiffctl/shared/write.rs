@@ -1,4 +1,4 @@
-//! Sends creations, changes and deletions, and reports the results.
+//! Sends the requests that create, change and delete objects, and prints their results.
 
 use anyhow::bail;
 use http::Method;
@@ -16,16 +16,17 @@ use super::overwrite::find_conflicting_field;
 use super::target::FoundObject;
 use crate::skiffctl::args::{DryRun, WriteArgs};
 
-/// Content types of patches.
+/// The content type of a JSON merge patch. The next constants are the content types of the other
+/// patch formats.
 pub(crate) const MERGE_PATCH: &str = "application/merge-patch+json";
 pub(crate) const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
 pub(crate) const JSON_PATCH: &str = "application/json-patch+json";
 
-/// Number of attempts after conflicts with other writers.
+/// The maximum number of attempts for a write that conflicts with the writes of other clients.
 pub(crate) const MAX_WRITE_ATTEMPTS: u32 = 5;
 
-/// Prints the results of a command that writes: a line for each object, or the
-/// objects themselves.
+/// Prints the results of a command that changes objects. It prints one line for each object, or the
+/// objects themselves if `--output` is set.
 pub(crate) struct ResultPrinter {
     format: Option<Format>,
     dry_run: DryRun,
@@ -43,12 +44,12 @@ impl ResultPrinter {
         Ok(Self { format, dry_run: write.dry_run })
     }
 
-    /// Whether objects are printed instead of lines.
+    /// Returns `true` if `--output` is set, so that objects are printed instead of result lines.
     pub(crate) fn prints_objects(&self) -> bool {
         self.format.is_some()
     }
 
-    /// Prints the objects of a whole command as one document, if objects are printed.
+    /// Prints all objects of a command as one document. Does nothing unless `--output` is set.
     pub(crate) fn print_list(&self, all: &[FoundObject]) -> anyhow::Result<()> {
         let Some(format) = self.format.as_ref().filter(|_| !all.is_empty()) else { return Ok(()) };
         format.print(
@@ -57,7 +58,8 @@ impl ResultPrinter {
         )
     }
 
-    /// Reports that `object` was `done`, such as `created`.
+    /// Prints the result for one object. `done` says what happened to the object, such as
+    /// `created`.
     pub(crate) fn print_result(
         &self,
         kind: &Kind,
@@ -75,7 +77,7 @@ impl ResultPrinter {
     }
 }
 
-/// Marks the lines of a command that changes nothing.
+/// Returns the text that is appended to each result line during a dry run.
 pub(crate) fn dry_run_suffix(dry_run: DryRun) -> &'static str {
     match dry_run {
         DryRun::None => "",
@@ -84,28 +86,32 @@ pub(crate) fn dry_run_suffix(dry_run: DryRun) -> &'static str {
     }
 }
 
-/// Query of a write. `verb` is part of the default field manager.
+/// Returns the URL query that sets the field manager of a write request. The default manager is
+/// `skiffctl-` followed by `verb`.
 pub(crate) fn field_manager_query(write: &WriteArgs, verb: &str) -> String {
     let manager = write.field_manager.clone().unwrap_or_else(|| format!("skiffctl-{verb}"));
     format!("?fieldManager={}", percent_encode(&manager))
 }
 
-/// Removes the version from an exported object, with which it could not be created.
+/// Removes `metadata.resourceVersion`. An exported object has this field, but the server does not
+/// create an object that has it.
 pub(crate) fn remove_resource_version(object: &mut Value) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("resourceVersion");
     }
 }
 
-/// Removes a field. A value that is no mapping stays as it is.
+/// Removes `field` from a JSON object. Does nothing if `mapping` is not a JSON object.
 pub(crate) fn remove_field(mapping: &mut Value, field: &str) {
     if let Value::Object(fields) = mapping {
         fields.remove(field);
     }
 }
 
-/// Creates a generated object, unless the command only shows it. Then it gets the empty fields
-/// that kubectl prints, such as `resources: {}`, which courses tell students to fill.
+/// Creates an object that a command has generated.
+///
+/// In a client dry run, nothing is sent. The object is returned with the empty fields that kubectl
+/// also prints, such as `resources: {}`, because courses tell students to fill in these fields.
 pub(crate) async fn create(
     session: &Session,
     write: &WriteArgs,
@@ -116,7 +122,8 @@ pub(crate) async fn create(
 ) -> anyhow::Result<Value> {
     if write.dry_run == DryRun::Client {
         let mut canonical = object.clone();
-        // A template may have placeholders where the type wants a quantity.
+        // The object may contain a placeholder where the schema expects a quantity. Such an object
+        // cannot be canonicalized, so it is returned unchanged.
         return match shape_of(kind).filter(|shape| canonicalize(&mut canonical, shape).is_ok()) {
             Some(shape) => Ok(serde_json::to_value(Full(&canonical, Shape::Struct(shape)))?),
             None => Ok(object),
@@ -126,8 +133,8 @@ pub(crate) async fn create(
     session.request_json(Method::POST, &path, Some(&object)).await
 }
 
-/// Changes an object to `after` with a patch of the differences. Fields that
-/// others change meanwhile stay.
+/// Changes an object to `after` by sending a patch of the differences. The patch preserves the
+/// fields that other clients change at the same time.
 pub(crate) async fn update(
     session: &Session,
     write: &WriteArgs,
@@ -149,8 +156,10 @@ pub(crate) async fn update(
     .await
 }
 
-/// Sends a [`difference`] from `found`. A list with a repeated key is replaced as a whole,
-/// so such a patch is sent only if it undoes no change since the read.
+/// Sends a patch that [`patch_between`] has computed from `found`.
+///
+/// If a list has a duplicate merge key, the patch replaces the whole list. Such a patch is sent
+/// only if it does not overwrite a change that another client has made since `found` was read.
 pub(crate) async fn send_patch(
     session: &Session,
     found: &FoundObject,
@@ -190,8 +199,8 @@ fn replaces_list(patch: &Value) -> bool {
     }
 }
 
-/// Deletes exactly the object that was read, never a later one of its name. It may be
-/// gone already.
+/// Deletes exactly the object that was read, and never a newer object with the same name. Succeeds
+/// if the object is already deleted.
 pub(crate) async fn delete(
     session: &Session,
     found: &FoundObject,
@@ -208,13 +217,15 @@ pub(crate) async fn delete(
     }
 }
 
-/// Computes the patch from one state of an object to another, and its content
-/// type: a strategic merge for known types, otherwise a merge patch.
+/// Computes the patch that changes an object from `before` to `after`. Returns the patch and its
+/// content type. Built-in types get a strategic merge patch, and other types get a JSON merge
+/// patch.
 pub(crate) fn patch_between(kind: &Kind, before: &Value, after: &Value) -> (Value, &'static str) {
     three_way_patch(kind, before, after, before)
 }
 
-/// The same for a live object that differs from `before`: changes of others stay.
+/// Computes the three-way patch that applies the change from `before` to `after` to the `live`
+/// object. The patch preserves the other changes in `live`. Returns the patch and its content type.
 pub(crate) fn three_way_patch(
     kind: &Kind,
     before: &Value,

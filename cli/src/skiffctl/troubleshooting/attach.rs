@@ -13,7 +13,7 @@ use crate::skiffctl::shared::process::ContainerProcess;
 use crate::skiffctl::shared::target::{self, PodPurpose};
 use crate::skiffctl::shared::{errors, streams};
 
-/// `attach`.
+/// The arguments of `skiffctl attach`.
 #[derive(Debug, Args)]
 pub(crate) struct AttachArgs {
     /// POD or TYPE/NAME
@@ -53,7 +53,8 @@ async fn attach(
     tty: bool,
     quiet: bool,
 ) -> anyhow::Result<ExitCode> {
-    // Without input, a raw terminal would swallow Ctrl-C.
+    // Use a TTY only together with standard input. Otherwise the terminal would be in raw mode, and
+    // Ctrl-C would have no effect.
     let tty = streams::should_use_tty(tty && stdin);
     let params = streams::attach_params(container, stdin, tty);
     let process = ContainerProcess::open(session, &session.namespace, pod, &[], &params).await?;
@@ -63,8 +64,8 @@ async fn attach(
     streams::forward_standard_streams(process, tty, backlog).await
 }
 
-/// Attaches to a container that was just started for this command, and shows its output from
-/// the beginning. It may have ended already; then its log is complete.
+/// Attaches to a container that was just started for this command, and shows its output from the
+/// beginning. If the container has already exited, prints its complete log instead.
 pub(crate) async fn attach_or_print_log(
     session: &Session,
     backlog: &mut OutputBacklog<'_>,
@@ -77,7 +78,7 @@ pub(crate) async fn attach_or_print_log(
     if container_state_of(pod, container)["terminated"].is_object() {
         return backlog.print_all().await.map(|()| ExitCode::SUCCESS);
     }
-    // A user who may not read logs can still attach.
+    // Ignore errors, because a user without permission to read logs may still attach.
     let _ = backlog.catch_up().await;
     let name = text(&pod["metadata"]["name"]);
     let attached = attach(session, Some(backlog), name, container, stdin, tty, quiet).await;
@@ -88,7 +89,8 @@ pub(crate) async fn attach_or_print_log(
     }
 }
 
-/// The state of an ordinary or ephemeral container; null before it has one.
+/// Returns the `state` of a regular or ephemeral container, or null if the container has no status
+/// yet.
 pub(crate) fn container_state_of<'a>(pod: &'a Value, container: &str) -> &'a Value {
     let lists = ["containerStatuses", "ephemeralContainerStatuses"];
     let mut all = lists.iter().flat_map(|list| items(&pod["status"][*list]));

@@ -1,4 +1,4 @@
-//! `auth`: asks the server who you are and what you may do.
+//! `auth`: asks the server who the current user is, and what this user may do.
 
 use std::process::ExitCode;
 
@@ -12,7 +12,7 @@ use super::describe::policy_rule_rows;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::{Format, align_columns, cell_text};
 
-/// `auth`.
+/// The arguments of `skiffctl auth`.
 #[derive(Debug, Args)]
 pub(crate) struct AuthArgs {
     #[command(subcommand)]
@@ -79,7 +79,7 @@ pub(crate) async fn run(session: &Session, args: AuthArgs) -> anyhow::Result<Exi
     }
 }
 
-/// The action of a review.
+/// Builds the `spec` of a SelfSubjectAccessReview, which describes the action to check.
 async fn access_review_spec(
     session: &Session,
     words: &[String],
@@ -115,7 +115,8 @@ async fn access_review_spec(
                     warn(&format!("resource '{}' is not namespace scoped", kind.plural));
                 }
             }
-            // `pods/log` is a subresource, `pods/web-0` a name.
+            // The part after the slash is a subresource if the type has one of that name
+            // (`pods/log`). Otherwise it is an object's name (`pods/web-0`).
             if kind.subresources.iter().any(|known| known == after_slash) {
                 subresource = after_slash.to_owned();
             } else if !after_slash.is_empty() {
@@ -129,7 +130,8 @@ async fn access_review_spec(
             name.push_str(after_slash);
         }
     }
-    // Roles in a namespace also apply to the namespace itself.
+    // The Roles in a namespace also apply to the Namespace object itself, so check the action
+    // within that namespace.
     if attributes["resource"] == "namespaces" {
         attributes.put(&["namespace"], name.clone());
     }

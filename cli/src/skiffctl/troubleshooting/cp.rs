@@ -1,6 +1,6 @@
-//! `cp`: copies files to and from containers, with the container's `tar`.
+//! `cp`: copies files to and from containers. It runs the `tar` command in the container.
 //!
-//! Unlike in kubectl, `--retries` restarts a download from the beginning.
+//! With `--retries`, a broken download restarts from the beginning. This differs from kubectl.
 
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
@@ -15,7 +15,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::process::{ConnectionBroken, ContainerProcess};
 use crate::skiffctl::shared::streams;
 
-/// `cp`.
+/// The arguments of `skiffctl cp`.
 #[derive(Debug, Args)]
 pub(crate) struct CpArgs {
     /// A local path, or [NAMESPACE/]POD:PATH
@@ -37,7 +37,7 @@ pub(crate) struct CpArgs {
 #[error("tar in the container failed: {0}")]
 struct TarFailed(String);
 
-/// A path in a pod.
+/// A path inside a pod, parsed from `[NAMESPACE/]POD:PATH`.
 #[derive(Debug, PartialEq)]
 struct RemotePath {
     namespace: Option<String>,
@@ -65,13 +65,13 @@ pub(crate) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Parses `[NAMESPACE/]POD:PATH`; `None` for a local path.
+/// Parses `[NAMESPACE/]POD:PATH`. Returns `None` if `text` is a local path.
 fn parse_remote_path(text: &str) -> anyhow::Result<Option<RemotePath>> {
     if text.is_empty() {
         bail!("a path may not be empty; the working directory is `.`");
     }
     let Some((pod, path)) = text.split_once(':') else { return Ok(None) };
-    // Local paths may contain colons.
+    // A path that begins with `.` or `/` is local, even if it contains a colon.
     if pod.starts_with(['.', '/']) {
         return Ok(None);
     }
@@ -129,7 +129,7 @@ async fn download(
     let path = from.path.trim_end_matches('/');
     let path = if path.is_empty() { "/" } else { path };
     let (reader, writer) = std::io::pipe()?;
-    // `tar` stores only what follows the last `..`.
+    // If a path contains `..`, `tar` stores only the part after the last `..` in the archive.
     let stored = path.rsplit("/../").next().unwrap_or(path);
     let prefix = normalize_archive_path(stored);
     let to = to.to_owned();
@@ -138,7 +138,8 @@ async fn download(
     let sent =
         run_in_container(session, args, from, &words, None, pipe_end_as_async_file(writer)).await;
     match (sent, unpacking.await?) {
-        // A failed write means that unpacking ended; it knows why.
+        // An I/O error means that writing to the pipe failed because unpacking stopped. The error
+        // from unpacking is the real cause.
         (Err(error), Err(cause)) if error.is::<std::io::Error>() => Err(cause),
         (Err(error), _) | (_, Err(error)) => Err(error),
         (Ok(()), Ok(false)) => bail!("{} has no file {path}", from.pod),
@@ -146,16 +147,17 @@ async fn download(
     }
 }
 
-/// A path as `tar` stores it: relative, without `.` and `..`.
+/// Converts a path to the form that `tar` stores: a relative path without `.` and `..` components.
 fn normalize_archive_path(path: &str) -> PathBuf {
     let parts = Path::new(path).components();
     parts.filter(|part| matches!(part, Component::Normal(_))).collect()
 }
 
-/// Unpacks files below `prefix` to `to`. Returns whether there were any.
+/// Unpacks the archive's entries under `prefix` into the destination `to`. Returns `false` if the
+/// archive is empty.
 ///
-/// A container may send any names and links. So only directories and regular
-/// files are made, below the destination alone.
+/// A hostile container can send any paths and links. The function therefore creates only
+/// directories and regular files, and only inside the destination.
 fn unpack_archive(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result<bool> {
     let mut archive = tar::Archive::new(reader);
     let mut has_entries = false;
@@ -165,7 +167,7 @@ fn unpack_archive(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result
         let Ok(relative_path) = path.strip_prefix(prefix) else { bail!("tar contents corrupted") };
         let mut target = to.to_owned();
         if relative_path.as_os_str().is_empty() {
-            // A file into an existing directory keeps its name.
+            // A single file that is copied into an existing directory keeps its name.
             if entry.header().entry_type().is_file() && to.is_dir() {
                 target.extend(prefix.file_name().map(Path::new));
             }
@@ -194,7 +196,8 @@ fn unpack_archive(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result
             eprintln!("warning: skipping {}, which is no regular file", path.display());
         }
     }
-    // Padding follows the last entry.
+    // Padding follows the last entry of the archive. Read it, so that the sender can finish
+    // writing.
     std::io::copy(&mut archive.into_inner(), &mut std::io::sink())?;
     Ok(has_entries)
 }
@@ -215,7 +218,8 @@ async fn upload(
             tested => tested.is_ok(),
         };
     if is_directory {
-        // The name as it is spelt: `site/.` is the content, and a link keeps its own.
+        // Use the last component of the source exactly as the user wrote it. Then `site/.` copies
+        // the directory's contents, and a symbolic link keeps its own name.
         let from = if from.ends_with("..") { from.canonicalize()? } else { from.to_owned() };
         let from = from.to_string_lossy();
         let name =
@@ -240,19 +244,21 @@ async fn upload(
     packing.await?
 }
 
-/// Writes an archive of a file or directory, named `name`.
+/// Writes a tar archive of the file or directory `from`. Inside the archive, the file or directory
+/// is called `name`.
 fn pack_archive(writer: impl Write, from: &Path, name: &str) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(writer);
     archive.follow_symlinks(false);
-    // The `tar` of BusyBox knows no sparse files.
+    // The `tar` of BusyBox does not support sparse files.
     archive.sparse(false);
     let packed = append_tree(&mut archive, &from.canonicalize()?, Path::new(name));
     packed.with_context(|| format!("cannot read {}", from.display()))?;
     Ok(archive.into_inner()?.flush()?)
 }
 
-/// Adds a tree. Only an empty directory gets an entry, because `tar` would give an existing
-/// one the local owner and mode.
+/// Adds a file or a directory tree to the archive. A directory gets its own entry only if it is
+/// empty. With such an entry, `tar` would give an existing directory in the container the local
+/// owner and mode.
 fn append_tree(
     archive: &mut tar::Builder<impl Write>,
     from: &Path,
@@ -300,7 +306,8 @@ mod tests {
         let mut builder = tar::Builder::new(Vec::new());
         for (path, kind) in entries {
             let mut header = tar::Header::new_gnu();
-            // `set_path` refuses what a hostile container may send.
+            // Write the path directly into the header, because `set_path` rejects the paths that a
+            // hostile container may send.
             header.as_mut_bytes()[..path.len()].copy_from_slice(path.as_bytes());
             header.set_entry_type(*kind);
             header.set_mode(0o644);

@@ -19,10 +19,10 @@ use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::target::FoundObject;
 use crate::skiffctl::shared::write;
 
-/// Time for the container to start.
+/// How long to wait for the debug container to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `debug`.
+/// The arguments of `skiffctl debug`.
 #[derive(Debug, Args)]
 pub(crate) struct DebugArgs {
     /// POD, pod/NAME or node/NAME
@@ -123,7 +123,8 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
         let state = attach::container_state_of(pod?, &container);
         pod.filter(|_| state["running"].is_object() || state["terminated"].is_object()).cloned()
     };
-    // An ephemeral container also runs in a pod that is stuck in its init containers.
+    // Wait for the pod to start only if this command created the pod. An ephemeral container can
+    // also run in an existing pod that is stuck in its init containers.
     if pod != name {
         run::wait_for_pod_start(session, pods, &pod, START_TIMEOUT).await?;
     }
@@ -158,7 +159,8 @@ async fn create_debug_pod(
     Ok(name)
 }
 
-/// End of a new name, which hardly ever exists yet.
+/// Returns five pseudo-random characters for the end of a new name, so that the name is very
+/// unlikely to exist already.
 fn random_name_suffix() -> String {
     const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut seed = jiff::Timestamp::now().as_nanosecond() as usize ^ (std::process::id() as usize);
@@ -170,7 +172,7 @@ fn random_name_suffix() -> String {
     (0..5).map(|_| letter()).collect()
 }
 
-/// Security settings of a profile.
+/// Returns the `securityContext` for a `--profile` value, or null if the profile needs none.
 fn security_context(profile: &str, on_node: bool) -> Value {
     match profile {
         "sysadmin" => json!({"privileged": true}),
@@ -184,7 +186,8 @@ fn security_context(profile: &str, on_node: bool) -> Value {
     }
 }
 
-/// Adds the rights of a profile to a container's own. The two strict profiles replace them.
+/// Adds the privileges of a profile to a container's `securityContext`. The profiles `baseline` and
+/// `restricted` replace the existing `securityContext` instead.
 fn add_profile_to_container(profile: &str, container: &mut Value) {
     if let ("baseline" | "restricted", Some(fields)) = (profile, container.as_object_mut()) {
         fields.remove("securityContext");
@@ -199,7 +202,7 @@ fn add_profile_to_container(profile: &str, container: &mut Value) {
     }
 }
 
-/// The new container.
+/// Builds the new debug container from the flags.
 fn plan_container(args: &DebugArgs, suffix: &str) -> anyhow::Result<Value> {
     let image =
         args.image.as_deref().context("you must specify --image when not using --copy-to")?;
@@ -209,7 +212,7 @@ fn plan_container(args: &DebugArgs, suffix: &str) -> anyhow::Result<Value> {
     Ok(container)
 }
 
-/// Applies the flags to a new container, or to that of a copy.
+/// Applies the flags to a new container, or to an existing container in a copy of the pod.
 fn configure_container(args: &DebugArgs, container: &mut Value) -> anyhow::Result<()> {
     let fields = [
         ("stdin", args.stdin.then(|| true.into())),
@@ -227,7 +230,8 @@ fn configure_container(args: &DebugArgs, container: &mut Value) -> anyhow::Resul
     run::set_env(container, &args.env)
 }
 
-/// A pod with the node's namespaces and files, as far as the profile allows.
+/// Builds the pod that debugs a node. If the profile allows it, the pod shares the node's Linux
+/// namespaces and mounts the node's file system at `/host`.
 fn plan_node_debug_pod(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value> {
     if args.copy_to.is_some() || args.of.is_some() {
         bail!("--copy-to and --target are for pods, and {node} is a node");
@@ -259,7 +263,8 @@ fn plan_node_debug_pod(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Re
     Ok(pod)
 }
 
-/// A copy of a pod, in which a container is changed or added. Returns its name.
+/// Builds a copy of a pod in which one container is changed or added. Returns the copy and the name
+/// of that container.
 fn plan_pod_copy(
     args: &DebugArgs,
     pod: &Value,
@@ -277,11 +282,11 @@ fn plan_pod_copy(
     let containers =
         spec.place(&["containers"]).as_array_mut().context("the pod has no containers")?;
     for container in containers.iter_mut() {
-        // Probes would restart a container that is debugged.
+        // Remove the probes, because they could restart the container during debugging.
         for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
             write::remove_field(container, probe);
         }
-        // A container's name wins over `*`.
+        // Apply `*=IMAGE` first, so that an entry with the container's name overrides it.
         let (wildcards, named): (Vec<_>, Vec<_>) =
             args.set_image.iter().partition(|change| change.starts_with('*'));
         for change in wildcards.into_iter().chain(named) {
@@ -324,11 +329,12 @@ fn plan_pod_copy(
     };
     let annotations = &pod["metadata"]["annotations"];
     let mut metadata = json!({"name": copy});
-    // With the annotation of `apply`, the next `--prune` would delete the copy.
+    // Only the `legacy` profile copies the annotations. If the copy had the annotation of `apply`,
+    // the next `--prune` would delete the copy.
     if annotations.is_object() && args.profile == "legacy" {
         metadata.put(&["annotations"], annotations.clone());
     }
-    // Without labels, no controller and no service takes the copy for its own.
+    // The copy has no labels, so that no controller adopts it and no Service sends traffic to it.
     Ok((json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}), name))
 }
 

@@ -1,4 +1,4 @@
-//! `events`: shows events, oldest first.
+//! `events`: prints Events, oldest first.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -13,7 +13,7 @@ use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::output::{self, Format, cell_text};
 use crate::skiffctl::shared::target;
 
-/// `events`.
+/// The arguments of `skiffctl events`.
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
     /// Only events about this object, as TYPE/NAME
@@ -126,7 +126,8 @@ fn event_row(event: &Value, with_namespace: bool) -> Vec<String> {
     row
 }
 
-/// Time since the last occurrence, with the number of occurrences.
+/// Formats the time since an Event last occurred. If the Event was repeated, adds how often and
+/// over which period, as in `2m (x5 over 10m)`.
 fn format_event_age(event: &Value) -> String {
     let since = |time: Option<Timestamp>| {
         time.map_or("<unknown>".into(), |time| {
@@ -143,7 +144,7 @@ fn format_event_age(event: &Value) -> String {
     last
 }
 
-/// Time of an event's last occurrence.
+/// Returns the time at which an Event last occurred.
 pub(crate) fn last_seen(event: &Value) -> Option<Timestamp> {
     let times = [
         &event["series"]["lastObservedTime"],

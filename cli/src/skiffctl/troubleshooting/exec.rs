@@ -11,7 +11,7 @@ use crate::skiffctl::shared::process::ContainerProcess;
 use crate::skiffctl::shared::streams;
 use crate::skiffctl::shared::target::{self, PodPurpose};
 
-/// `exec`.
+/// The arguments of `skiffctl exec`.
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
     /// POD or TYPE/NAME

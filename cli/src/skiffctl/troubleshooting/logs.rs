@@ -13,7 +13,7 @@ use crate::skiffctl::shared::select::Selector;
 use crate::skiffctl::shared::target::{self, PodPurpose};
 use crate::skiffctl::shared::{duration, streams};
 
-/// `logs`.
+/// The arguments of `skiffctl logs`.
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
     /// POD or TYPE/NAME
@@ -130,7 +130,7 @@ fn pod_name(pod: &Value) -> anyhow::Result<String> {
     Ok(pod["metadata"]["name"].as_str().context("the pod has no name")?.to_owned())
 }
 
-/// Returns the containers to print.
+/// Returns the names of the pod's containers whose logs are to be printed.
 fn selected_containers(args: &LogsArgs, pod: &Value) -> anyhow::Result<Vec<String>> {
     if args.all_containers {
         let lists = ["initContainers", "containers", "ephemeralContainers"];
@@ -157,7 +157,8 @@ async fn print_container_log(
     );
     let mut stream = session.get_stream(&path, "*/*").await?;
     let has_prefix = args.prefix || args.all_pods;
-    // Logs that are followed together must not cut into each other's lines.
+    // Print whole lines if each line needs a prefix, or if several logs may be followed at once.
+    // Otherwise the lines of different logs could mix.
     if has_prefix || (args.follow && (args.all_containers || args.selector.is_given())) {
         let mut line =
             if has_prefix { format!("[pod/{pod}/{container}] ").into_bytes() } else { Vec::new() };
@@ -182,8 +183,8 @@ async fn print_container_log(
 }
 
 fn log_query(args: &LogsArgs, container: &str) -> anyhow::Result<String> {
-    // As `kubectl`: the last lines for a selector, the whole log for a named
-    // pod.
+    // As in kubectl, the default is the last 10 lines if a selector chooses the pods, and the whole
+    // log for a named pod.
     let tail = args.tail.or(args.selector.is_given().then_some(10)).filter(|lines| *lines >= 0);
     let since = args.since.as_deref().map(duration::parse_seconds).transpose()?;
     let pairs = [

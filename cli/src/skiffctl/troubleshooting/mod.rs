@@ -1,4 +1,5 @@
-//! kubectl's troubleshooting and debugging commands.
+//! The commands that kubectl calls "troubleshooting and debugging commands", such as `logs`, `exec`
+//! and `describe`.
 
 pub(crate) mod attach;
 pub(crate) mod auth;

@@ -11,7 +11,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::target::{self, PodPurpose};
 use crate::skiffctl::shared::{duration, pod_port, streams};
 
-/// `port-forward`.
+/// The arguments of `skiffctl port-forward`.
 #[derive(Debug, Args)]
 pub(crate) struct PortForwardArgs {
     /// POD or TYPE/NAME
@@ -27,7 +27,7 @@ pub(crate) struct PortForwardArgs {
     pod_running_timeout: String,
 }
 
-/// A local port, and the pod's port.
+/// A local port, and the pod's port to which its connections are forwarded.
 #[derive(Debug, PartialEq)]
 pub(crate) struct PortMapping {
     local: u16,
@@ -86,7 +86,8 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
     served.map(drop)
 }
 
-/// Binds a port on every address. For `localhost` one of both families is enough.
+/// Listens on the local port at every address. `localhost` stands for both `127.0.0.1` and `::1`,
+/// and it is enough if one of the two can be bound. Returns each listener with the pod's port.
 async fn listen_on_addresses(
     addresses: &[String],
     forward: &PortMapping,
@@ -103,7 +104,7 @@ async fn listen_on_addresses(
             match crate::published::listen(host, local).and_then(TcpListener::from_std) {
                 Ok(listener) => {
                     let bound = listener.local_addr()?;
-                    // Both families use one port.
+                    // If the kernel chose the port, use the same port for the remaining addresses.
                     local = bound.port();
                     println!("Forwarding from {bound} -> {}", forward.remote);
                     listeners.push((listener, forward.remote));
@@ -119,8 +120,9 @@ async fn listen_on_addresses(
     Ok(listeners)
 }
 
-/// Finds the pod's port for `LOCAL:REMOTE`, where the remote port may be one of a
-/// service, and a name.
+/// Parses a port argument such as `LOCAL:REMOTE`, and finds the pod's port. `REMOTE` can be a
+/// number or a name. If `service` is given, `REMOTE` is a port of that Service, and is translated
+/// to its target port.
 pub(crate) fn plan_forward(
     text: &str,
     service: Option<&Value>,

@@ -1,8 +1,8 @@
 //! `proxy`: serves the API on a local port, with the user's credentials.
 //!
-//! Whoever reaches the port acts as the user. So it listens on the loopback
-//! address, and refuses requests that name another host: a web page could send
-//! them from the user's browser.
+//! Anyone who can reach this port acts as the user. By default, the proxy therefore listens only on
+//! the loopback address. It also rejects requests whose `Host` header refers to another host,
+//! because a web page could send such requests from the user's browser.
 
 use std::convert::Infallible;
 
@@ -18,11 +18,11 @@ use tokio::net::TcpListener;
 
 use crate::skiffctl::shared::connect::Session;
 
-/// Headers that concern one connection only.
+/// The headers that apply to only one connection, and that the proxy therefore does not forward.
 const HOP_BY_HOP: [header::HeaderName; 5] =
     [header::CONNECTION, header::TRANSFER_ENCODING, header::TE, header::TRAILER, header::HOST];
 
-/// `proxy`.
+/// The arguments of `skiffctl proxy`.
 #[derive(Debug, Args)]
 pub(crate) struct ProxyArgs {
     /// The port; 0 means any free one
@@ -59,7 +59,7 @@ pub(crate) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()
             async move { Ok::<_, Infallible>(handle_request(&client, is_filter_enabled, request).await) }
         });
         let serving = async move {
-            // An error here means that the client went away.
+            // An error here means that the client has disconnected, so it is ignored.
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
                 .with_upgrades()
@@ -91,7 +91,8 @@ fn error_response(status: StatusCode, message: &str) -> ProxyResponse {
     response
 }
 
-/// Refuses foreign hosts, and paths that run commands.
+/// Rejects a request if its `Host` header is not localhost, or if its path would run a command in a
+/// container (`exec` or `attach`).
 fn check_host_and_path(path: &str, headers: &HeaderMap) -> anyhow::Result<()> {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = match host.rsplit_once(':') {
@@ -113,7 +114,8 @@ fn check_host_and_path(path: &str, headers: &HeaderMap) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes the headers of one connection, except those of an upgrade if it `allow_upgrades`.
+/// Removes the hop-by-hop headers. If `allow_upgrades` is set, keeps the headers that request a
+/// protocol upgrade.
 fn remove_hop_by_hop_headers(headers: &mut HeaderMap, allow_upgrades: bool) {
     let protocol = headers.remove(header::UPGRADE).filter(|_| allow_upgrades);
     HOP_BY_HOP.iter().for_each(|name| drop(headers.remove(name)));
@@ -123,7 +125,8 @@ fn remove_hop_by_hop_headers(headers: &mut HeaderMap, allow_upgrades: bool) {
     }
 }
 
-/// The filter allows no `allow_upgrades`, since any web page may open a WebSocket to localhost.
+/// Forwards a request to the API server. `allow_upgrades` is `false` while the filter is enabled,
+/// because any web page can open a WebSocket to localhost.
 async fn forward_to_api_server(
     client: &Client,
     allow_upgrades: bool,
@@ -131,7 +134,7 @@ async fn forward_to_api_server(
 ) -> anyhow::Result<ProxyResponse> {
     let client_upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
-    // The client adds the server's address.
+    // Keep only the path and query. The `kube` client adds the server's address.
     parts.uri = parts.uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
     remove_hop_by_hop_headers(&mut parts.headers, allow_upgrades);
     parts.headers.remove(header::CONTENT_LENGTH);
@@ -141,7 +144,8 @@ async fn forward_to_api_server(
     let mut response = client.send(Request::from_parts(parts, body.into())).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let mut server_side = TokioIo::new(hyper::upgrade::on(&mut response).await?);
-        // A failure closes both connections, which tells their owners.
+        // Errors are ignored. A failure closes both connections, so the client and the server both
+        // notice it.
         tokio::spawn(async move {
             let mut client_side = TokioIo::new(client_upgrade.await.ok()?);
             tokio::io::copy_bidirectional(&mut client_side, &mut server_side).await.ok()

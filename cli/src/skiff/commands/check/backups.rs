@@ -1,4 +1,5 @@
-//! Checks of scheduled backups: missing, failed, and without the cluster's one recovery key.
+//! Checks the scheduled backups. Reports backups that are missing, that have failed, or that do not
+//! use the one recovery key that all masters should share.
 
 use std::path::Path;
 
@@ -19,7 +20,8 @@ use crate::skiff::commands::install;
 
 const SUBJECT: &str = "backups";
 
-/// Asks the masters, through that of `dir`.
+/// Checks the backups of all masters. Their reports are requested through the master whose data
+/// directory is `dir`.
 pub(super) async fn findings(dir: &Path) -> Vec<Finding> {
     let fetch_reports = async {
         let client = access::admin_client(dir)?;
@@ -28,7 +30,7 @@ pub(super) async fn findings(dir: &Path) -> Vec<Finding> {
             serde_json::from_str(&timeout(REQUEST_TIMEOUT, client.request_text(request)).await??)?;
         let failed =
             ListParams::default().fields(&format!("reason={FAILED},involvedObject.kind=Node"));
-        // Unlike the reports, these need a quorum.
+        // Listing Events needs a quorum, but the reports do not. So an error here is ignored.
         let events =
             timeout(REQUEST_TIMEOUT, Api::<Event>::namespaced(client, "default").list(&failed))
                 .await;
@@ -41,7 +43,8 @@ pub(super) async fn findings(dir: &Path) -> Vec<Finding> {
     findings_from_reports(&reports, &events, key.as_deref(), Timestamp::now())
 }
 
-/// The first report is that of this machine, whose recovery key has the fingerprint `key`.
+/// Turns the masters' backup reports into findings. The first report is from this machine, and
+/// `key` is the fingerprint of this machine's recovery key.
 fn findings_from_reports(
     reports: &[Report],
     failures: &[Event],
@@ -133,7 +136,8 @@ fn check_recovery_keys_match(reports: &[Report], local_key: Option<&str>) -> Opt
     Some(Finding::warning(SUBJECT, problem, fix))
 }
 
-/// Only the files tell about an installed master that does not run.
+/// Reports that an installed master makes no backups, because it is not running. A stopped master
+/// sends no report, so this looks for the newest file in its backup directory.
 fn stopped_master_finding(dir: &Path) -> Option<Finding> {
     install::master_dir().filter(|installed| installed == dir)?;
     let backups = install::master_setting("backup-dir")?;

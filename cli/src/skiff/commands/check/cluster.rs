@@ -1,4 +1,4 @@
-//! Checks of a cluster: masters, nodes, certificates, pods, services, claims.
+//! Checks the state of a cluster: its masters, nodes, certificates, pods, Services and claims.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,20 +15,21 @@ use skiff_pod_network::internal_ips;
 use super::finding::{Finding, Level};
 use crate::skiff::certificates::{Certificate, format_time_between};
 
-/// Seconds by which the clock of a node may be off. Its lease is a quarter of 40
-/// seconds old when it is renewed.
+/// The number of seconds by which the renewal time in a node's Lease may differ from this machine's
+/// clock. The limit allows for the age of the Lease, which is renewed every 10 seconds (a quarter
+/// of its 40 seconds).
 const MAX_CLOCK_SKEW_SECONDS: i64 = 20;
 
-/// Age of a pod from which it counts as stuck.
+/// A pod with a problem counts as stuck only if it is older than this number of seconds.
 const STUCK_AFTER_SECONDS: i64 = 30;
 
-/// Time in seconds before its end at which a certificate should have been renewed.
+/// A certificate should have been renewed at the latest this many seconds before it expires.
 const RENEWAL_MARGIN_SECONDS: i64 = 30 * 86400;
 
-/// Time of a durable write above which a disk slows the cluster down.
+/// If a durable write takes more microseconds than this, the disk slows the cluster down.
 const SLOW_SYNC_MICROS: u64 = 30_000;
 
-/// Findings of one kind that are listed.
+/// The maximum number of problems that are listed for one kind of object.
 const MAX_LISTED_PROBLEMS: usize = 8;
 
 pub(super) struct ClusterState {
@@ -37,7 +38,7 @@ pub(super) struct ClusterState {
     pub(super) certificates: Vec<Certificate>,
     pub(super) nodes: Vec<Node>,
     pub(super) leases: Vec<Lease>,
-    /// Nodes whose agent a master cannot reach, with its error.
+    /// The nodes whose agent the master cannot reach. Maps each node's name to the error message.
     pub(super) unreachable_agents: BTreeMap<String, String>,
     pub(super) pods: Vec<Pod>,
     pub(super) services: Vec<Service>,
@@ -45,7 +46,7 @@ pub(super) struct ClusterState {
     pub(super) claims: Vec<PersistentVolumeClaim>,
 }
 
-/// Judges a cluster.
+/// Checks the state of a cluster, and returns the findings.
 pub(super) fn findings(cluster: &ClusterState) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(cluster.group.iter().flat_map(check_masters));
@@ -73,7 +74,8 @@ pub(super) fn findings(cluster: &ClusterState) -> Vec<Finding> {
     findings
 }
 
-/// The finding for masters without a leader. With the state in etcd there are no members.
+/// Returns an error finding if the masters have no leader. A cluster that stores its state in etcd
+/// has no Raft members, and gets no such finding.
 pub(super) fn lost_quorum_finding(group: &Group) -> Option<Finding> {
     let voters = group.members.iter().filter(|member| member.voter).count();
     let is_lost = group.member != 0 && !group.members.iter().any(|member| member.leader);
@@ -86,13 +88,14 @@ pub(super) fn lost_quorum_finding(group: &Group) -> Option<Finding> {
     })
 }
 
-/// The subject of a finding about an object in a namespace.
+/// Formats the subject of a finding about a namespaced object, such as `pod default/web`.
 fn object_subject(kind: &str, meta: &ObjectMeta) -> String {
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     format!("{kind} {namespace}/{}", meta.name.as_deref().unwrap_or_default())
 }
 
-/// The problems of one kind of object, or one line if there are none.
+/// Returns the most severe problems of one kind of object. If there are no problems, returns one
+/// finding which says that all objects are fine.
 fn summarize_problems(
     kind: &str,
     state: &str,
@@ -114,7 +117,7 @@ fn summarize_problems(
 
 fn check_masters(group: &Group) -> Vec<Finding> {
     let mut findings = Vec::new();
-    // With the state in etcd there are no members.
+    // A cluster that stores its state in etcd has no Raft members to check.
     if group.member == 0 {
         return findings;
     }
@@ -217,7 +220,7 @@ fn node_problems(cluster: &ClusterState) -> Vec<Finding> {
     findings
 }
 
-/// Running nodes with the address of another one.
+/// Reports each running node that has the same address as another running node.
 fn duplicate_address_findings(nodes: &[Node]) -> Vec<Finding> {
     let mut owners = HashMap::new();
     let running = nodes.iter().filter(|node| is_ready(node) && !is_hollow(node));
@@ -231,7 +234,7 @@ fn duplicate_address_findings(nodes: &[Node]) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Fixes for the reasons for which containers wait.
+/// The reasons for which a container can be waiting, each with its severity and a suggested fix.
 const WAITING_REASON_FIXES: [(&str, Level, &str); 9] = [
     ("ErrImagePull", Level::Error, "check the name, or load the image: `skiffctl image load FILE`"),
     (
@@ -291,10 +294,11 @@ fn pod_problem(pod: &Pod, now: Timestamp) -> Option<Finding> {
     ))
 }
 
-/// Describes a container between two back-offs: its last run failed early, and this one has
-/// failed too or has not outlasted it yet.
+/// Describes a container that is in a crash loop, but is not waiting in a back-off right now. Its
+/// previous run failed early, and its current run has failed too, or has not lasted longer yet.
+/// Returns `None` for any other container.
 fn describe_crash_loop(container: &ContainerStatus, now: Timestamp) -> Option<String> {
-    /// Seconds that an exit may take to reach the pod's status.
+    /// The number of seconds that may pass before a container's exit appears in the pod's status.
     const STATUS_DELAY_SECONDS: i64 = 5;
     let ContainerStatus { name, restart_count, state, last_state, .. } = container;
     let state = state.as_ref()?;
@@ -345,8 +349,8 @@ fn services_without_endpoints(services: &[Service], slices: &[EndpointSlice]) ->
     findings
 }
 
-/// Claims without their volume. A pending one may wait for its first pod, whose
-/// own finding names it.
+/// Reports the claims whose volume was deleted. Pending claims are not reported, because a claim
+/// may be waiting for its first pod. If that pod is stuck, its finding mentions the claim.
 fn lost_claim_findings(claims: &[PersistentVolumeClaim]) -> Vec<Finding> {
     let is_lost = |claim: &&PersistentVolumeClaim| {
         let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());

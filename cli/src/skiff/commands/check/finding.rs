@@ -1,4 +1,4 @@
-//! Result of one check, with the cure of a problem.
+//! The result of one check of `skiff check`. A finding that reports a problem also has a fix.
 
 use std::fmt::Write;
 
@@ -8,22 +8,22 @@ use serde::Serialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Level {
-    /// All is well.
+    /// The check found no problem.
     Ok,
-    /// Works, but not always or not for long.
+    /// The checked thing works now, but it may fail in some cases or in the future.
     Warning,
-    /// Does not work.
+    /// The checked thing does not work.
     Error,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
-    /// The checked thing, such as `docker` or `node web-1`.
+    /// The thing that was checked, such as `docker` or `node web-1`.
     pub(super) subject: String,
     pub(super) level: Level,
-    /// Its state.
+    /// Describes the state in which the check found the subject.
     pub(super) message: String,
-    /// The way out of a problem.
+    /// The suggested fix, if the finding is a problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cure: Option<String>,
 }
@@ -51,7 +51,7 @@ impl Finding {
     }
 }
 
-/// Findings as lines of text, each cure below its problem.
+/// Formats the findings as a text table. Each fix is on its own line, below its problem.
 pub(super) fn format_table(findings: &[Finding]) -> String {
     let width = findings.iter().map(|finding| finding.subject.chars().count()).max().unwrap_or(0);
     let mut text = String::new();

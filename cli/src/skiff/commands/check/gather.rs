@@ -1,4 +1,5 @@
-//! Reads the state of this machine. Changes nothing, but the kernel may load modules.
+//! Collects facts about this machine for `skiff check`. This changes nothing, except that the
+//! kernel may load modules.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -21,11 +22,12 @@ use crate::skiff::args::CheckArgs;
 use crate::skiff::node::name;
 use crate::skiff::preflight;
 
-/// Commands that install a package, each beginning with its program.
+/// The commands that install a package on different distributions. The first word of each is the
+/// name of the package manager's binary.
 const INSTALL_COMMANDS: [&str; 5] =
     ["apt-get install", "dnf install", "zypper install", "pacman -S", "apk add"];
 
-/// Reads the state of this machine, which may join the master at `server`.
+/// Collects the facts about this machine. `server` is the master that the machine joins, if any.
 pub(super) fn machine_facts(
     args: &CheckArgs,
     flags: &ProcessFlags,
@@ -74,12 +76,12 @@ pub(super) fn machine_facts(
     }
 }
 
-/// A file's text; empty if it cannot be read.
+/// Returns the text of a file, or an empty string if the file cannot be read.
 pub(super) fn read_or_empty(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-/// The command that installs packages on this distribution.
+/// Returns the command that installs packages on this distribution.
 pub(super) fn install_command() -> &'static str {
     let exists = |command: &&str| {
         let program = command.split(' ').next().unwrap_or_default();
@@ -88,14 +90,15 @@ pub(super) fn install_command() -> &'static str {
     INSTALL_COMMANDS.into_iter().find(exists).unwrap_or(INSTALL_COMMANDS[0])
 }
 
-/// Whether a program listens on a TCP port.
+/// Returns whether another process already listens on this TCP port.
 pub(super) fn is_tcp_port_taken(port: u16) -> bool {
     TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
         .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 fn lacks_apparmor_parser() -> bool {
-    // Without the first directory, as in a container, Docker does not use AppArmor.
+    // Docker uses AppArmor only if this directory exists. In a container, for example, it does not
+    // exist.
     Path::new("/sys/kernel/security/apparmor").exists()
         && read_or_empty("/sys/module/apparmor/parameters/enabled").starts_with('Y')
         && !is_in_sbin("apparmor_parser")
@@ -119,7 +122,8 @@ fn taken_ports() -> Vec<(String, &'static str)> {
 }
 
 fn is_tunnel_port_taken() -> bool {
-    // Skiff's tunnel outlasts its agent, and gets its address only after it has the port.
+    // Skiff's VXLAN interface remains after the agent stops. The interface gets its address only
+    // after it has bound the port, so an address shows that Skiff itself uses the port.
     let addresses = local::addresses().unwrap_or_default();
     let is_ours = addresses.iter().any(|(interface, _)| interface == "skiffvx0");
     !is_ours
@@ -127,7 +131,8 @@ fn is_tunnel_port_taken() -> bool {
             .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
-/// Whether a time service keeps the kernel's clock right.
+/// Returns whether a time service synchronizes the kernel's clock, or `None` if the kernel does not
+/// report this.
 fn is_clock_synchronized() -> Option<bool> {
     // SAFETY: all-zero bytes are a valid `timex`, and mode 0 only reads (adjtimex(2)).
     let mut time: libc::timex = unsafe { std::mem::zeroed() };
@@ -147,12 +152,13 @@ fn total_memory_mib(meminfo: &str) -> u64 {
     kib.unwrap_or(0) >> 10
 }
 
-/// The directory, or the one in which it will be made.
+/// Returns `dir` if it exists, or else its nearest ancestor that exists.
 fn nearest_existing_dir(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."))
 }
 
-/// Free part of the disk that holds `dir`, or will: of its space or its inodes, whichever is less.
+/// Returns how much is free, in percent, on the disk that contains or will contain `dir`. This is
+/// the share of free space or of free inodes, whichever is smaller.
 fn free_disk_percent(dir: &Path) -> Option<u64> {
     let disk = nix::sys::statvfs::statvfs(nearest_existing_dir(dir)).ok()?;
     let parts = [(disk.blocks_available(), disk.blocks()), (disk.files_available(), disk.files())];

@@ -1,6 +1,7 @@
-//! Checks of a machine: kernel, cgroups, Docker, security modules, ports, time, DNS, addresses.
+//! Checks whether a machine can run Skiff: its kernel, cgroups, Docker, security modules, ports,
+//! clock, DNS and addresses.
 //!
-//! A fact that could not be read is a warning, never ok.
+//! If a fact could not be read, the finding is a warning. It is never reported as ok.
 
 use std::io;
 use std::net::IpAddr;
@@ -13,23 +14,23 @@ use skiff_pod_network::features::OPTIONAL_MODULES;
 
 use super::finding::{Finding, Level};
 
-/// The first Linux with `openat2`, which keeps paths within their volumes.
+/// The first Linux version with `openat2`, which Skiff uses to keep paths inside their volumes.
 const OLDEST_LINUX: [u32; 2] = [5, 6];
 
-/// Memory in MiB below which pods find no room beside Docker and Skiff.
+/// With less memory than this, in MiB, Docker and Skiff leave no room for pods.
 const MIN_MEMORY_MIB: u64 = 400;
 
-/// Part of the disk, in percent, at which nodes evict pods.
+/// A node evicts pods if the free part of its disk falls below this percentage.
 const MIN_FREE_DISK_PERCENT: u64 = 10;
 
 #[derive(Debug)]
 pub(super) struct MachineFacts {
     pub(super) is_root: bool,
-    /// Whether a Skiff runs here, which then uses the ports.
+    /// Whether Skiff is running on this machine. If it is, Skiff itself occupies its ports.
     pub(super) is_skiff_running: bool,
-    /// Whether it has joined a cluster, and is no master.
+    /// Whether this machine has joined a cluster, and is not a master.
     pub(super) is_node: bool,
-    /// The command that installs a package.
+    /// The command that installs a package on this distribution, such as `apt-get install`.
     pub(super) installer: &'static str,
     pub(super) kernel: String,
     pub(super) has_nft: bool,
@@ -37,33 +38,38 @@ pub(super) struct MachineFacts {
     pub(super) has_nfs_server: bool,
     pub(super) missing_modules: io::Result<Vec<&'static str>>,
     pub(super) missing_controllers: io::Result<Vec<Controller>>,
-    /// Docker's version, and the reason that some pods cannot run on it.
+    /// Docker's version, with a warning if some pods cannot run on it. An error means that Docker
+    /// cannot be used at all.
     pub(super) docker: Result<(String, Option<Unfit>), Unfit>,
-    /// Whether the pods' files can be labelled; `None` unless SELinux is enforcing.
+    /// The result of testing whether the pods' files can get SELinux labels. This is `None` unless
+    /// SELinux is enforcing.
     pub(super) selinux: Option<io::Result<()>>,
-    /// A place that Skiff writes to, on a read-only file system.
+    /// A path that Skiff must write to, but that is on a read-only file system.
     pub(super) read_only_path: Option<PathBuf>,
-    /// Whether the kernel has AppArmor on, and the program that Docker needs for it is missing.
+    /// Whether AppArmor is enabled in the kernel, but `apparmor_parser`, which Docker needs, is
+    /// missing.
     pub(super) lacks_apparmor_parser: bool,
-    /// Ports with their purpose that other programs use.
+    /// The ports that Skiff needs but that are already in use, each with what Skiff needs it for.
     pub(super) taken_ports: Vec<(String, &'static str)>,
-    /// Whether something else has the tunnel's port. An agent starts nevertheless.
+    /// Whether something other than Skiff uses the port of the VXLAN tunnel. The agent starts even
+    /// then.
     pub(super) is_tunnel_port_taken: bool,
     /// Whether the clock is synchronized; `None` if unknown.
     pub(super) is_synchronized: Option<bool>,
     pub(super) name_servers: usize,
-    /// Whether the host name can be a node's name.
+    /// The name that the node will get, or the reason why the host name is not a valid node name.
     pub(super) host_name: anyhow::Result<String>,
-    /// Address for other machines.
+    /// The address at which other machines reach this machine.
     pub(super) address: anyhow::Result<IpAddr>,
-    /// Whether other virtual machines have the same.
+    /// Whether a hypervisor's NAT gives the same address to other virtual machines.
     pub(super) is_address_shared: bool,
     pub(super) memory_mib: u64,
-    /// Free part of the fuller disk of the data directory's and Docker's, in percent.
+    /// The free part of the disk, in percent. If the data directory and Docker's files are on
+    /// different disks, this is the value of the fuller disk.
     pub(super) free_disk_percent: Option<u64>,
 }
 
-/// Judges a machine.
+/// Checks the facts about a machine, and returns the findings.
 pub(super) fn findings(machine: &MachineFacts) -> Vec<Finding> {
     let mut findings = vec![check_kernel(machine), check_docker(machine)];
     findings.extend(check_cgroups(machine));
@@ -144,7 +150,8 @@ fn check_kernel(machine: &MachineFacts) -> Finding {
     }
 }
 
-/// Explains the `missing` modules of the kernel with this `version`.
+/// Builds the finding for a kernel that lacks the `missing` modules. The suggested fix depends on
+/// the kernel's `version`.
 pub(super) fn missing_modules_finding(version: &str, installer: &str, missing: &[&str]) -> Finding {
     let fix = if missing == ["nft_socket"] {
         "the mesh works without it; give servers a readiness probe, and wait for their Service"
@@ -215,7 +222,8 @@ fn check_security_modules(machine: &MachineFacts) -> impl Iterator<Item = Findin
     apparmor.into_iter().chain(selinux)
 }
 
-/// Only a warning: other volumes work without it.
+/// Checks that the NFS tools are installed. A missing tool is only a warning, because other kinds
+/// of volumes work without NFS.
 fn check_nfs_tools(machine: &MachineFacts) -> Finding {
     let message = match (machine.has_nfs_client, machine.has_nfs_server) {
         (true, true) => return Finding::ok("nfs", "client and server are installed"),
@@ -248,7 +256,8 @@ fn check_ports(machine: &MachineFacts) -> Vec<Finding> {
     taken.collect()
 }
 
-/// Only a warning: direct routes need no tunnel, and VXLAN interfaces can share a port.
+/// Reports if the port of the VXLAN tunnel is in use. This is only a warning, because direct routes
+/// need no tunnel, and several VXLAN interfaces can share a port.
 fn check_tunnel_port(machine: &MachineFacts) -> Option<Finding> {
     let message = format!("{TUNNEL_PORT}/udp is in use: pods in other networks may be unreachable");
     let fix =

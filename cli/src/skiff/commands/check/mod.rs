@@ -1,7 +1,8 @@
-//! `skiff check`: finds out why a machine cannot join, or a cluster misbehaves.
+//! `skiff check`: finds out why a machine cannot join a cluster, or why a cluster misbehaves.
 //!
-//! [`gather`] reads this machine, and [`machine`] judges it; [`firewall`] does both for its rules.
-//! With a master here, [`cluster`] judges the state of its API. Each problem has its fix.
+//! [`gather`] collects facts about this machine, and [`machine_facts`] turns them into findings.
+//! [`firewall`] does both for the firewall rules. If this machine is a master, [`cluster`] also
+//! checks the objects in the API. Each problem is reported together with a fix.
 
 mod backups;
 mod cluster;
@@ -43,30 +44,31 @@ use finding::{Finding, Level};
 use firewall::MachineNetwork;
 use running::ProcessFlags;
 
-/// Time-out for a node's answer through a master.
+/// Time-out for one request to a master, including a request that the master forwards to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time-out for reading the whole cluster.
+/// Time-out for reading the state of the whole cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Subjects that matter only where pods run.
+/// The subjects of findings that matter only on a machine that runs pods.
 const NODE_ONLY_SUBJECTS: [&str; 7] =
     ["docker", "cgroups", "apparmor", "selinux", "nfs", "tunnel", "name"];
 
-/// The fix for a token that does not work.
+/// The fix that is suggested if a join token does not work.
 const NEW_TOKEN_FIX: &str = "copy the line that `skiff token create` prints on that master";
 
-/// Seconds by which a clock may differ from a master's.
+/// The number of seconds by which this machine's clock may differ from a master's clock.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 10;
 
-/// Requires the kernel modules without which a node has no pods or Services.
+/// Fails if the kernel lacks a module that a node needs for pods or Services.
 pub(crate) async fn need_kernel_modules() -> anyhow::Result<()> {
     if features::accepts_basic_rules().await {
         return Ok(());
     }
     let ipv4 = Cidrs::from(ipnet::IpNet::default());
     let probe_result = tokio::task::spawn_blocking(move || features::missing_modules(ipv4)).await?;
-    // Without a result, the first rule that fails tells more.
+    // If the probe itself failed, continue. The first firewall rule that fails later gives a more
+    // useful error.
     let mut missing = probe_result.unwrap_or_default();
     missing
         .retain(|module| features::OPTIONAL_MODULES.iter().all(|(optional, _)| optional != module));
@@ -79,8 +81,8 @@ pub(crate) async fn need_kernel_modules() -> anyhow::Result<()> {
     anyhow::bail!("{}; {}", finding.message, finding.cure.unwrap_or_default())
 }
 
-/// Checks this machine, the way to a master if one is given, and the cluster of a
-/// master that runs here. The exit code is 1 if something does not work.
+/// Checks this machine, and its connection to a master if one is given. If this machine is a
+/// master, also checks the cluster. The exit code is 1 if any finding is an error.
 pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     let given = args.server.as_deref().map(agent::server_addresses).transpose()?;
     let is_master = access::is_master_dir(&args.master.data_dir);
@@ -138,7 +140,8 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Warns whenever rules that a running agent leaves alone begin to stop packets.
+/// Runs beside the agent, and logs a warning whenever the host's firewall begins to block the
+/// cluster's packets. This concerns only rules that the agent does not change itself.
 pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyhow::Result<()> {
     let mut last_fix = None;
     loop {
@@ -159,12 +162,13 @@ pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyho
             );
         }
         last_fix = finding.cure;
-        // Docker changes its rules for every published port.
+        // Pause before the next check, because Docker changes its rules for every published port.
         tokio::time::sleep(REQUEST_TIMEOUT).await;
     }
 }
 
-/// The cluster's nodes, as the agent of a machine that has joined may read them.
+/// Lists the cluster's nodes with the credentials of this machine's agent. Returns `None` if the
+/// machine has not joined, or if no master responds.
 async fn list_nodes_as_agent(dir: &Path, masters: &[SocketAddr]) -> Option<Vec<Node>> {
     let name = &skiff_agent::name::read(dir).ok()??;
     let lists = masters.iter().map(|master| async move {
@@ -174,7 +178,8 @@ async fn list_nodes_as_agent(dir: &Path, masters: &[SocketAddr]) -> Option<Vec<N
     join_all(lists).await.into_iter().flatten().next()
 }
 
-/// Tries the masters' ports. A running agent may have `joined_urls` them at other URLs.
+/// Checks that the ports of the masters are reachable. `joined_urls` are the URLs through which a
+/// running agent has joined, which may differ from the addresses in `masters`.
 async fn probe_masters(masters: &[SocketAddr], joined_urls: Option<String>) -> Vec<Finding> {
     let joined_addresses = joined_urls.and_then(|urls| agent::server_addresses(&urls).ok());
     let pod_problem =
@@ -191,11 +196,12 @@ async fn probe_masters(masters: &[SocketAddr], joined_urls: Option<String>) -> V
     join_all(probes).await
 }
 
-/// The cluster of the master on this machine, and its findings.
+/// Checks the cluster of this machine's master. Returns the cluster's state, if it could be read,
+/// and the findings.
 async fn check_local_cluster(args: &CheckArgs) -> (Option<ClusterState>, Vec<Finding>) {
     let check = async {
         let group = read_raft_group(args).await?;
-        // Without a quorum no list is answered.
+        // Without a quorum, the master cannot serve list requests, so stop here.
         if let Some(lost) = cluster::lost_quorum_finding(&group) {
             return Ok((None, vec![lost]));
         }
@@ -216,7 +222,7 @@ async fn check_local_cluster(args: &CheckArgs) -> (Option<ClusterState>, Vec<Fin
     (None, vec![Finding::error("cluster", why, fix)])
 }
 
-/// This machine's addresses, ports and peers.
+/// Collects this machine's addresses, ports and peers for the firewall check.
 fn firewall_site(
     address: Option<Ips>,
     flags: &ProcessFlags,
@@ -234,7 +240,8 @@ fn firewall_site(
     let node_ips = known.and_then(|known| address::of_node(known, pods).ok());
     let addresses = pods.families().map(|family| {
         let ip = node_ips.and_then(|ips| ips.get(family)).unwrap_or(family.unspecified());
-        // An address may have a label such as eth0:1.
+        // The interface name of an address may be a label such as `eth0:1`. Use only the part
+        // before the colon.
         let name = interface(ip).and_then(|label| label.split(':').next());
         (name.unwrap_or("?").to_owned(), ip)
     });
@@ -257,8 +264,8 @@ fn firewall_site(
     }
 }
 
-/// Compares the machine's networks with the ranges of its cluster, or of a new one. Returns the
-/// pods' range, too.
+/// Checks whether the machine's networks overlap the IP ranges of its cluster, or those that a new
+/// cluster would get. Returns the pod IP ranges and the findings.
 async fn check_ip_ranges(
     args: &CheckArgs,
     family: Family,
@@ -293,7 +300,8 @@ async fn check_ip_ranges(
     Ok((ranges.cluster, warnings.collect()))
 }
 
-/// Checks the master's certificate by the token, the token's secret, and the master's clock.
+/// Checks that the join token matches the master's certificate, that the master accepts the token,
+/// and that the master's clock agrees with this machine's clock.
 async fn check_token_and_clock(url: &str, token: &str) -> Vec<Finding> {
     let client = match skiff_agent::token_client(url, token).await {
         Ok(client) => client,
@@ -329,7 +337,8 @@ async fn check_token_and_clock(url: &str, token: &str) -> Vec<Finding> {
     findings
 }
 
-/// The masters. Only the leader knows whether the others answer, so a follower tries their ports.
+/// Reads the members of the Raft group. Only the leader knows whether the other members respond, so
+/// on a follower this function probes their ports.
 async fn read_raft_group(args: &CheckArgs) -> anyhow::Result<Group> {
     let mut group = member::fetch_raft_group(&args.master.data_dir).await?;
     for other in group.members.iter_mut().filter(|member| member.id != group.member) {
@@ -374,7 +383,8 @@ where
     Ok(Api::<K>::all(client.clone()).list(&ListParams::default()).await?)
 }
 
-/// The error of a master that asks a node's agent.
+/// Requests the health of a node's agent through the master. Returns the error message if the
+/// request fails.
 async fn agent_health_error(client: &Client, node: &str) -> Option<String> {
     let path = format!("/api/v1/nodes/{node}/proxy/healthz");
     let request = http::Request::get(path).body(Vec::new()).ok()?;

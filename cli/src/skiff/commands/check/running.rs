@@ -1,4 +1,5 @@
-//! Flags of the Skiff that runs here, so that the check judges its address and ports.
+//! Reads the flags of the Skiff process that runs on this machine, so that `skiff check` tests the
+//! address and ports that this process really uses.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -6,7 +7,8 @@ use std::str::FromStr;
 use crate::skiff::args::config_file;
 use crate::skiff::preflight::{self, LockHolder};
 
-/// Command line and environment of the process that uses a data directory; empty without one.
+/// The command line and environment of the Skiff process that uses a data directory. All fields are
+/// empty if no process uses the directory.
 #[derive(Default)]
 pub(super) struct ProcessFlags {
     proc_dir: String,
@@ -22,8 +24,10 @@ impl ProcessFlags {
         Self::from_proc_dir(format!("/proc/{pid}"))
     }
 
-    /// The flags of this process. It must not ask for the holder of its own directory: closing
-    /// the lock file would release its lock.
+    /// Reads the flags of the current process.
+    ///
+    /// A process must not look itself up through the lock of its own data directory. That lookup
+    /// closes the lock file, which would release the process's lock.
     pub(super) fn for_current_process() -> Self {
         Self::from_proc_dir("/proc/self".to_owned())
     }
@@ -33,7 +37,8 @@ impl ProcessFlags {
         Self { arguments: read("cmdline"), variables: read("environ"), proc_dir }
     }
 
-    /// The value of a flag, from the command line, its variable or the config file.
+    /// Returns the value of a flag. Looks first at the command line, then at the flag's environment
+    /// variable, and then in the config file.
     pub(super) fn get<T: FromStr>(&self, flag: &str) -> Option<T> {
         let in_file = || {
             let file =
@@ -43,7 +48,7 @@ impl ProcessFlags {
         self.argument_or_variable(flag).map(str::to_owned).or_else(in_file)?.parse().ok()
     }
 
-    /// Whether the process is `skiff server`, which runs no pods.
+    /// Returns whether the process is `skiff server`, which runs no pods.
     pub(super) fn is_server(&self) -> bool {
         self.arguments.split('\0').nth(1) == Some("server")
     }

@@ -1,8 +1,9 @@
-//! Files of an installation: programs, systemd units, man pages and completions.
+//! Writes and removes the files of an installation: binaries, systemd units, man pages and shell
+//! completions.
 //!
-//! `PREFIX/share/skiff/installed` lists the files, and the directories that did
-//! not exist before. It is written before the first of them, so that an
-//! interrupted installation can be removed, too.
+//! The file `PREFIX/share/skiff/installed` lists the installed files, and the directories that did
+//! not exist before. Skiff writes this list first, so that even an interrupted installation can be
+//! removed.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -22,37 +23,39 @@ use super::service::Service;
 use crate::skiff::files::none_if_not_found;
 use crate::{manual, skiff, skiffctl};
 
-/// The list of installed paths, below the prefix.
+/// The file that lists all installed paths. Its path is relative to the prefix.
 const RECORD_FILE: &str = "share/skiff/installed";
 
-/// Shells with completions, and the place of a program's completions.
+/// The shells that get completions. Each entry has the shell, the directory of its completion
+/// files, and the texts before and after the command's name in the file name.
 const SHELL_COMPLETIONS: [(Shell, &str, &str, &str); 3] = [
     (Shell::Bash, "share/bash-completion/completions/", "", ""),
     (Shell::Zsh, "share/zsh/site-functions/", "_", ""),
     (Shell::Fish, "share/fish/vendor_completions.d/", "", ".fish"),
 ];
 
-/// A file to install.
+/// One file of an installation, with the content that it should have.
 pub(super) struct InstalledFile {
-    /// Its path below the prefix.
+    /// The file's path, relative to the installation prefix.
     pub(super) path: PathBuf,
     content: FileContent,
 }
 
 enum FileContent {
-    /// A copy of a program.
+    /// A copy of the binary at this path.
     Program(PathBuf),
-    /// A symbolic link.
+    /// A symbolic link to this target.
     Link(&'static str),
     Data(Vec<u8>),
 }
 
-/// All files of an installation below `prefix`. `program` is the running one.
+/// Lists all files of an installation below `prefix`. `program` is the path of the running binary.
 pub(super) fn plan_files(prefix: &Path, program: &Path) -> anyhow::Result<Vec<InstalledFile>> {
     let mut files = Vec::new();
     let mut add = |path: String, content| files.push(InstalledFile { path: path.into(), content });
     add("bin/skiff".to_owned(), FileContent::Program(program.to_owned()));
-    // Under this name `skiff` is `skiffctl`, which saves a second program.
+    // The `skiff` binary acts as `skiffctl` if it is started under that name, so a link replaces a
+    // second binary.
     add("bin/skiffctl".to_owned(), FileContent::Link("skiff"));
     for service in Service::ALL {
         let text = service.unit_text(&prefix.join("bin/skiff"));
@@ -64,7 +67,8 @@ pub(super) fn plan_files(prefix: &Path, program: &Path) -> anyhow::Result<Vec<In
     for program in [skiff::args::Cli::command(), skiffctl::args::Cli::command()] {
         let name = program.get_name().to_owned();
         for (shell, dir, before, after) in SHELL_COMPLETIONS {
-            // Those of skiffctl ask the program itself, which knows the cluster.
+            // The completions of `skiffctl` call `skiffctl` itself, because it can look up names in
+            // the cluster.
             let text =
                 match skiffctl::settings::completion::script_for_shell_name(&shell.to_string()) {
                     Some(script) if name == "skiffctl" => script.as_bytes().to_vec(),
@@ -79,7 +83,8 @@ pub(super) fn plan_files(prefix: &Path, program: &Path) -> anyhow::Result<Vec<In
     Ok(files)
 }
 
-/// Compresses without a time stamp, so that equal pages are equal files.
+/// Compresses `text` with gzip. The result has no timestamp, so equal man pages give identical
+/// files.
 fn gzip_reproducibly(text: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(text)?;
@@ -87,14 +92,15 @@ fn gzip_reproducibly(text: &[u8]) -> std::io::Result<Vec<u8>> {
 }
 
 impl InstalledFile {
-    /// Whether `path` has this content.
+    /// Returns whether the file at `path` already has the desired content.
     fn is_up_to_date_at(&self, path: &Path) -> bool {
         match &self.content {
             FileContent::Data(data) => fs::read(path).is_ok_and(|present| present == *data),
             FileContent::Link(to) => {
                 fs::read_link(path).is_ok_and(|present| present == Path::new(to))
             }
-            // The copy has the time of the original.
+            // An installed binary gets the modification time of its original, so comparing size and
+            // time is enough.
             FileContent::Program(program) => {
                 let size_and_time = |path: &Path| {
                     let file = fs::metadata(path).ok()?;
@@ -105,16 +111,17 @@ impl InstalledFile {
         }
     }
 
-    /// Writes the file atomically: a program may be running.
+    /// Writes the file to `path` atomically, because the old binary at that path may be running.
     fn write(&self, path: &Path) -> std::io::Result<()> {
-        // Two installations at once would share the temporary file.
+        // Lock the directory, because two concurrent installations would use the same temporary
+        // file.
         let dir = fs::File::open(path.parent().unwrap_or(path))?;
         dir.lock()?;
         let temporary = path.with_extension("new");
         let program = match &self.content {
             FileContent::Data(data) => return skiff_files::replace(path, data, Access::Public),
             FileContent::Link(to) => {
-                // From an interrupted installation.
+                // An interrupted installation may have left the temporary file behind.
                 let _ = fs::remove_file(&temporary);
                 std::os::unix::fs::symlink(to, &temporary)?;
                 return skiff_files::rename(&temporary, path);
@@ -130,8 +137,8 @@ impl InstalledFile {
     }
 }
 
-/// Writes the files that differ below `dir`, and returns them. With `record`
-/// the paths are listed for [`remove`].
+/// Writes the files that are missing or different below `dir`, and returns their paths. If `record`
+/// is true, the paths are also listed for [`remove_files`].
 pub(super) fn ensure_files(
     files: &[InstalledFile],
     dir: &Path,
@@ -156,16 +163,17 @@ pub(super) fn ensure_files(
     Ok(changed.iter().map(|file| dir.join(&file.path)).collect())
 }
 
-/// The files below a prefix before an installation, for the way back.
+/// The files that were below a prefix before an installation, saved for a rollback.
 pub(super) struct FormerFiles {
     prefix: PathBuf,
     files: Vec<InstalledFile>,
-    /// An open program outlasts its replacement, and leaves no copy after an interruption.
+    /// Open handles of the old binaries. An open file stays readable after it is replaced, so no
+    /// backup copy is needed, and an interruption leaves none behind.
     programs: Vec<fs::File>,
 }
 
 impl FormerFiles {
-    /// Remembers the files that `planned` will replace.
+    /// Remembers the existing files that the `planned` files will replace.
     pub(super) fn read(planned: &[InstalledFile], prefix: &Path) -> anyhow::Result<Self> {
         let mut former =
             Self { prefix: prefix.to_owned(), files: Vec::new(), programs: Vec::new() };
@@ -187,7 +195,8 @@ impl FormerFiles {
         Ok(former)
     }
 
-    /// Puts them back. If there were none, the new ones go: their units would hide a package's.
+    /// Restores the saved files. If there were none, removes the new files instead, because their
+    /// systemd units would hide the units of a package.
     pub(super) fn restore(&self) -> anyhow::Result<()> {
         match self.files.is_empty() {
             true => remove_files(&self.prefix).map(drop),
@@ -196,7 +205,8 @@ impl FormerFiles {
     }
 }
 
-/// Adds the files, and the directories that do not exist, to the list.
+/// Adds the paths of `files` to the record of installed paths, together with their parent
+/// directories that do not exist yet.
 fn write_record(files: &[InstalledFile], dir: &Path) -> anyhow::Result<()> {
     let record = dir.join(RECORD_FILE);
     let mut paths = read_recorded_paths(dir)?;
@@ -221,16 +231,17 @@ fn read_recorded_paths(prefix: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
     Ok(text.lines().map(PathBuf::from).collect())
 }
 
-/// Whether [`ensure_files`] has listed files below `prefix`.
+/// Returns whether [`ensure_files`] has written a record of installed paths below `prefix`.
 pub(super) fn has_record(prefix: &Path) -> bool {
     prefix.join(RECORD_FILE).exists()
 }
 
-/// Removes the files that [`ensure_files`] wrote below `prefix`, and then the
-/// directories that it created, if they are empty. Returns the number of files.
+/// Removes the files that [`ensure_files`] wrote below `prefix`. Then removes the directories that
+/// it created, if they are empty. Returns the number of removed files.
 pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
     let paths = read_recorded_paths(prefix)?;
-    // The list and this program go last: until then the removal can be repeated.
+    // Remove the record and the `skiff` binary last, so that an interrupted removal can be
+    // repeated.
     let last = [prefix.join(RECORD_FILE), prefix.join("bin/skiff")];
     let (dirs, files): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.is_dir());
     let files = files.iter().filter(|path| !last.contains(path)).chain(&last);
@@ -244,14 +255,16 @@ pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
             }
         }
     }
-    // The longest paths first, which are inside others. Others may have put files there.
+    // The reverse order removes subdirectories before their parents. Errors are ignored, because
+    // other software may have put files into a directory.
     for dir in dirs.iter().rev() {
         let _ = fs::remove_dir(dir);
     }
     Ok(removed)
 }
 
-/// Writes a file of a service, or removes it and then its directory if that is empty.
+/// Writes `text` to a file of a service. If `text` is `None`, removes the file, and also its
+/// directory if that is then empty.
 pub(super) fn write_or_remove(
     path: &Path,
     text: Option<&str>,
@@ -294,7 +307,8 @@ mod tests {
         let program = programs.path().join("skiff");
         fs::write(&program, "program").unwrap();
         let prefix = prefix.path();
-        // An empty directory, and one with a file of others.
+        // Before the installation, there is an empty directory, and a directory with a file of
+        // other software.
         fs::create_dir_all(prefix.join("share/man")).unwrap();
         fs::create_dir_all(prefix.join("bin")).unwrap();
         fs::write(prefix.join("bin/other"), "").unwrap();

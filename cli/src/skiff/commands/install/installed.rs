@@ -1,4 +1,5 @@
-//! The service of a data directory, for the commands that repair or erase it.
+//! Finds and controls the systemd service that uses a data directory. The commands that repair or
+//! erase a data directory need this.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,19 +10,21 @@ use super::service::Service;
 use super::{files, installed_data_dir, read_settings, settings, systemd};
 use crate::skiff::args::config_file;
 
-/// A flag's name without dashes, and its new value or `None` to drop it.
+/// A change to a service's flags: the flag's name without dashes, and its new value. A value of
+/// `None` removes the flag.
 pub(crate) type FlagChange = (&'static str, Option<String>);
 
-/// An installed service.
+/// A systemd service that `skiff install` has set up on this machine.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct InstalledService(pub(super) Service);
 
 impl InstalledService {
-    /// Drops the flags that belong to a former group.
+    /// The changes that remove the flags with which a master joined its former Raft group.
     pub(crate) const REMOVE_JOIN_FLAGS: [FlagChange; 3] =
         [("join", None), ("token", None), ("peer", None)];
 
-    /// The services that use a directory, masters first.
+    /// Returns the installed services whose data directory is `dir`. The services of masters come
+    /// first.
     pub(crate) fn all_using_dir(dir: &Path) -> impl Iterator<Item = Self> {
         let is_same = move |service_dir: &Path| {
             service_dir == dir || skiff_files::is_same_place(service_dir, dir)
@@ -33,14 +36,15 @@ impl InstalledService {
         Service::ALL.into_iter().filter(uses_dir).map(Self)
     }
 
-    /// The first of them. Fails if its settings cannot be read.
+    /// Returns the first installed service whose data directory is `dir`. Fails if that service's
+    /// settings cannot be read.
     pub(crate) fn first_using_dir(dir: &Path) -> anyhow::Result<Option<Self>> {
         let Some(installed) = Self::all_using_dir(dir).next() else { return Ok(None) };
         read_settings(installed.0)?;
         Ok(Some(installed))
     }
 
-    /// The command of `skiff` that it runs.
+    /// Returns the subcommand of `skiff` that this service runs.
     pub(crate) fn command(self) -> &'static str {
         self.0.command()
     }
@@ -49,7 +53,8 @@ impl InstalledService {
         self.0 != Service::Agent
     }
 
-    /// The value of a flag, from the settings or their config file.
+    /// Returns the value of a flag. The value comes from the service's settings, or from the config
+    /// file that they refer to.
     pub(crate) fn flag_value(self, name: &str) -> Option<String> {
         let text = read_settings(self.0).ok()??;
         let value = |name| settings::variable_value(&text, &settings::variable_for_flag(name));
@@ -60,7 +65,8 @@ impl InstalledService {
         config_file::read_flag_value(Path::new(&config), name).ok()?
     }
 
-    /// Changes the settings of a master.
+    /// Applies `changes` to the settings of a master's service. Does nothing for an agent's
+    /// service.
     pub(crate) fn change_master_flags(self, changes: &[FlagChange]) -> anyhow::Result<Self> {
         let Some(mut text) = read_settings(self.0)?.filter(|_| self.is_master()) else {
             return Ok(self);
@@ -85,19 +91,21 @@ impl InstalledService {
         Ok(self)
     }
 
-    /// Stops it until its next start or boot. Returns whether it was active.
+    /// Stops the service, but leaves it enabled for the next boot. Returns whether the service was
+    /// active.
     pub(crate) async fn pause(self) -> anyhow::Result<bool> {
         let was_active = systemd::read_unit_state(self.0).await?.active;
         systemd::pause(self.0).await?;
         Ok(was_active)
     }
 
-    /// Ends a pause, without waiting.
+    /// Starts a paused service again, without waiting until it is ready.
     pub(crate) async fn resume(self) -> anyhow::Result<()> {
         systemd::resume(self.0).await
     }
 
-    /// Starts it, also at boot, and waits at most `limit` for its ready line.
+    /// Starts the service and enables it at boot. Waits at most `limit` for the service to become
+    /// ready.
     pub(crate) async fn start(self, limit: Duration) -> anyhow::Result<()> {
         for step in systemd::plan_steps(true, false, systemd::read_unit_state(self.0).await?) {
             let done = systemd::apply_step(self.0, step, limit).await?;
@@ -106,12 +114,12 @@ impl InstalledService {
         Ok(())
     }
 
-    /// Its unit, if that starts at boot.
+    /// Returns the name of the service's unit, if the unit is enabled to start at boot.
     pub(crate) async fn enabled_unit(self) -> anyhow::Result<Option<&'static str>> {
         Ok(systemd::read_unit_state(self.0).await?.enabled.then(|| self.0.unit_name()))
     }
 
-    /// Stops it, also at boot.
+    /// Stops the service, and disables its start at boot.
     pub(crate) async fn disable(self) -> anyhow::Result<()> {
         if systemd::read_unit_state(self.0).await? != systemd::UnitState::default() {
             systemd::stop_and_disable(self.0).await?;

@@ -1,12 +1,13 @@
-//! `skiff install` and `skiff uninstall`.
+//! `skiff install` and `skiff uninstall`: add Skiff to a machine as a systemd service, and remove
+//! it again.
 //!
-//! [`files`] are the programs, units, man pages and completions; a package has
-//! the same ones. A [`service`] runs `skiff up`, `server` or `agent` at every
-//! boot with its [`settings`], through [`systemd`]. [`uninstall`] removes all of
-//! it, and what the services made.
+//! [`files`] writes the binaries, unit files, man pages and shell completions. A distribution
+//! package contains the same files. A [`service`] runs `skiff up`, `server` or `agent` at every
+//! boot, with the flags in its [`settings`]. [`systemd`] starts and stops the services.
+//! [`uninstall`] removes all of this, and everything that the services created.
 //!
-//! Both commands can be repeated, also after an interruption, and print each
-//! change. If a service does not start, the former program, settings and states come back.
+//! Both commands are safe to repeat, even after an interruption, and they print each change. If a
+//! service does not start, the previous binary, settings and service states are restored.
 
 mod files;
 mod installed;
@@ -31,18 +32,19 @@ use service::Service;
 pub(crate) use systemd::START_TIMEOUT;
 pub(crate) use uninstall::run as uninstall;
 
-/// Prefix of a program that a package manager installed.
+/// The installation prefix that a package manager uses.
 const PACKAGE_PREFIX: &str = "/usr";
-/// Prefix of other programs.
+/// The default installation prefix if Skiff does not come from a package.
 const LOCAL_PREFIX: &str = "/usr/local";
-/// Variable of the join token.
+/// The environment variable that contains the join token.
 const TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
 
-/// Installs the program, and starts a service if one is given.
+/// Installs Skiff's files, and starts a service if the command line specifies one.
 pub(crate) async fn install(args: InstallArgs) -> anyhow::Result<()> {
     let program = current_binary()?;
     if let Some(root) = &args.root {
-        // For a package, whose manager keeps the list of files.
+        // `--root` is used to build a package. The package manager keeps its own list of the files,
+        // so Skiff does not record them.
         let prefix = args.prefix.as_deref().unwrap_or(Path::new(PACKAGE_PREFIX));
         let staged = root.join(prefix.strip_prefix("/").unwrap_or(prefix));
         let files = files::plan_files(prefix, &program)?;
@@ -77,24 +79,26 @@ pub(crate) async fn install(args: InstallArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Data directory of the installed master.
+/// Returns the data directory of the installed master service, if there is one.
 pub(crate) fn master_dir() -> Option<PathBuf> {
     installed_data_dir(Service::Up).or_else(|| installed_data_dir(Service::Server))
 }
 
-/// The installed master's value of a flag, from its settings or their config file.
+/// Returns the value that the installed master service has for `flag`. The value comes from the
+/// service's settings, or from the config file that they refer to.
 pub(crate) fn master_setting(flag: &str) -> Option<String> {
     [Service::Up, Service::Server]
         .into_iter()
         .find_map(|service| InstalledService(service).flag_value(flag))
 }
 
-/// Data directory of the installed node.
+/// Returns the data directory of the installed service that runs a node, if there is one.
 pub(crate) fn node_dir() -> Option<PathBuf> {
     installed_data_dir(Service::Agent).or_else(|| installed_data_dir(Service::Up))
 }
 
-/// Checks what the service of a restored master needs, before the restore changes anything.
+/// Checks that a restored master can be installed as a service. This runs before the restore
+/// changes anything.
 pub(crate) fn check_service_for_restore(command: &str, data_dir: &Path) -> anyhow::Result<()> {
     let wanted = if command == "up" { Service::Up } else { Service::Server };
     check_machine_allows_service(wanted, true)?;
@@ -106,7 +110,8 @@ pub(crate) fn check_service_for_restore(command: &str, data_dir: &Path) -> anyho
     if wanted == Service::Up { preflight::require_nft() } else { Ok(()) }
 }
 
-/// Flags by name as arguments of a command, without those that it does not have.
+/// Converts pairs of flag name and value into command-line arguments for `skiff COMMAND`. Flags
+/// that the command does not have are left out.
 pub(crate) fn flags_to_arguments(command: &str, flags: &[(String, String)]) -> Vec<String> {
     let skiff = Cli::command();
     let argument = |(name, value): &(String, String)| {
@@ -120,7 +125,8 @@ pub(crate) fn flags_to_arguments(command: &str, flags: &[(String, String)]) -> V
     flags.iter().filter_map(argument).collect()
 }
 
-/// Data directory of a service that is installed; the default if its settings are unreadable.
+/// Returns the data directory of a service, or `None` if the service is not installed. If its
+/// settings cannot be read, returns the default directory.
 fn installed_data_dir(service: Service) -> Option<PathBuf> {
     let text = read_settings(service).transpose()?.unwrap_or_default();
     Some(settings::data_dir(&text, DATA_DIR).unwrap_or_else(|_| DATA_DIR.to_owned()).into())
@@ -132,7 +138,8 @@ fn read_settings(service: Service) -> anyhow::Result<Option<String>> {
     text.transpose().with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Checks that this machine can have a service; see [`Service::conflict`].
+/// Checks that the `wanted` service can be installed on this machine. For the meaning of
+/// `has_cluster`, see [`Service::conflict`].
 fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::Result<()> {
     preflight::require_root("skiff install")?;
     if !systemd::is_running() {
@@ -161,7 +168,7 @@ fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::R
     Ok(())
 }
 
-/// Checks what a service needs, before the first change.
+/// Checks the requirements of a service, before the installation changes anything.
 async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<()> {
     let wanted = Service::from(command);
     check_machine_allows_service(
@@ -175,7 +182,8 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
     };
     if let Some((node, given)) = node {
         preflight::require_nft()?;
-        // Without the flag, the service keeps its earlier directory.
+        // If `--data-dir` is not given, the service keeps the data directory from its earlier
+        // settings.
         let text = std::fs::read_to_string(wanted.settings_path()).unwrap_or_default();
         let earlier_dir =
             settings::data_dir(&text, DATA_DIR).ok().filter(|_| given == Path::new(DATA_DIR));
@@ -187,24 +195,27 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
     let (common, cluster) = match command {
         ServiceCommand::Up(args) if !is_install_up_with_join() => (&args.common, &args.cluster),
         ServiceCommand::Server(args) if args.join.is_none() => (&args.common, &args.cluster),
-        // The service learns the ranges when it joins.
+        // A joining machine learns the cluster's IP ranges only when it joins, so they cannot be
+        // checked now.
         _ => return Ok(()),
     };
-    // Earlier settings may name another data directory; the service checks for itself.
+    // Earlier settings may specify another data directory. In that case the service checks the IP
+    // ranges itself when it starts.
     if wanted.settings_path().exists() {
         return Ok(());
     }
     overlaps::check_new_cluster_ranges(&common.data_dir, cluster).await
 }
 
-/// Whether the command line is `skiff install up --join`.
+/// Returns whether the command line is `skiff install up --join`.
 fn is_install_up_with_join() -> bool {
     let matches = Cli::command().get_matches_from(std::env::args_os());
     let up = matches.subcommand().and_then(|(_, install)| install.subcommand_matches("up"));
     up.is_some_and(|up| up.contains_id("join"))
 }
 
-/// The flags of the command line, and the variables that it unsets.
+/// Reads the service's flags from the command line. Returns the variables to set, and the names of
+/// the variables that `--unset` removes.
 fn settings_from_command_line(
     service: Service,
 ) -> anyhow::Result<(Vec<settings::Variable>, Vec<String>)> {
@@ -222,7 +233,8 @@ fn settings_from_command_line(
     let Some(command) = command else { return Ok(Default::default()) };
     let Some((_, given)) = given else { return Ok(Default::default()) };
     let variables = settings::given_variables(command, given)?;
-    // The server's own warning goes to the journal, which nobody reads at this moment.
+    // The server logs the same warning, but to the journal, which nobody reads during the
+    // installation.
     if variables.iter().any(|(name, path)| name == "SKIFF_AUDIT_LOG_PATH" && path != "-") {
         eprintln!("warning: the audit log only grows; use logrotate with copytruncate");
     }
@@ -230,7 +242,8 @@ fn settings_from_command_line(
     Ok((variables, settings::variables_to_unset(command, given, &text)?))
 }
 
-/// Writes flags to the service's file. Returns whether the service has to restart for them.
+/// Writes the flags to the service's settings file. Returns whether the service must restart to use
+/// them.
 fn ensure_settings(
     service: Service,
     given: &[settings::Variable],
@@ -246,17 +259,20 @@ fn ensure_settings(
     if present.as_ref() == Some(&text) {
         return Ok(false);
     }
-    // A token may be among the flags.
+    // The file is private, because the flags may include a join token.
     files::write_or_remove(&path, Some(&text), Access::Private)?;
     println!("skiff: wrote {}", path.display());
-    // A master does not restart only to forget its token, since that can cost the quorum.
+    // Do not restart a master only to remove its token, because the restart could cost the cluster
+    // its quorum.
     let forgets_token =
         present.is_some_and(|old| settings::without_variable(&old, TOKEN_VARIABLE) == text);
     Ok(service == Service::Agent || !forgets_token)
 }
 
-/// Whether a service's settings have a join token that it no longer needs. A thief could join
-/// with it as any other node, and read that node's Secrets, or fetch the keys as a master.
+/// Returns whether a service's settings contain a join token that the service no longer needs.
+///
+/// Such a token is a risk. A thief could use it to join as any other node and read that node's
+/// Secrets, or to join as a master and fetch the cluster's keys.
 fn has_unneeded_token(service: Service, text: &str) -> bool {
     let has_joined: fn(&Path, &str) -> bool =
         if service == Service::Agent { skiff_agent::has_joined } else { join::is_spent };
@@ -266,7 +282,7 @@ fn has_unneeded_token(service: Service, text: &str) -> bool {
     }
 }
 
-/// A service before this installation.
+/// The settings and state that a service had before this installation, saved for a rollback.
 #[derive(Clone)]
 struct FormerService {
     service: Service,
@@ -274,8 +290,8 @@ struct FormerService {
     state: systemd::UnitState,
 }
 
-/// Starts the wanted service, and restarts those whose files were replaced; if one fails, all
-/// stay as they were. Returns whether there was anything to do.
+/// Starts the `wanted` service, and restarts the services whose files were replaced. If any service
+/// fails to start, all of them are rolled back. Returns whether anything was changed.
 async fn ensure_services(
     wanted: Option<Service>,
     active_prefix: &Path,
@@ -319,12 +335,15 @@ async fn ensure_services(
             }
             let new_flags = is_wanted && ensure_settings(service, &given, &unset)?;
             has_changed |= read_settings(service)? != settings;
-            // Without its files, a former master would found an empty cluster.
+            // A failed join may be undone only in a directory that had no cluster before. The undo
+            // removes the master's files, and without them a former master would bootstrap an empty
+            // cluster.
             joining_dir = installed_data_dir(service)
                 .filter(|dir| !disk::has_cluster(dir) && !dir.join("pki").exists());
             let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
             joining_dir = None;
-            // The join makes the token needless. A restart takes it out of the environment.
+            // After the join, the token is no longer needed. Remove it from the settings, and
+            // restart the service so that the token also leaves the process's environment.
             if started && is_wanted && ensure_settings(service, &given, &unset)? {
                 ensure_running(service, true, true).await?;
             }
@@ -337,7 +356,8 @@ async fn ensure_services(
         {
             error = anyhow::anyhow!("{error:#}; {undo_error:#}");
         }
-        // A machine without services keeps the program, for `skiff check`.
+        // If this was the machine's first service, keep the new binary, so that the user can run
+        // `skiff check`.
         match roll_back_installation(&touched, replaced.filter(|_| had_service || !is_first)).await
         {
             Ok(()) if is_first => bail!("{error:#}; the service is not installed"),
@@ -350,7 +370,8 @@ async fn ensure_services(
     Ok(has_changed)
 }
 
-/// Puts files and services back. A step that fails does not keep the others from being tried.
+/// Restores the previous files and services. If one step fails, the other steps are still tried,
+/// and the first error is returned.
 async fn roll_back_installation(
     services: &[FormerService],
     replaced: Option<&files::FormerFiles>,
@@ -373,8 +394,8 @@ async fn roll_back_installation(
     outcome
 }
 
-/// Starts the wanted service, or restarts one that runs with an old program or old flags.
-/// Returns whether there was anything to do.
+/// Starts the service if it is wanted. Restarts a running service if its binary or flags have
+/// `changed`. Returns whether any step was needed.
 async fn ensure_running(service: Service, is_wanted: bool, changed: bool) -> anyhow::Result<bool> {
     ensure_mounts(service).await?;
     let steps = systemd::plan_steps(is_wanted, changed, systemd::read_unit_state(service).await?);
@@ -394,8 +415,8 @@ async fn ensure_mounts(service: Service) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Warns if a service runs another program than that below `active_prefix`: systemd prefers the units in
-/// `/usr/local` to those of a package.
+/// Warns if a service runs another copy of Skiff than the one below `active_prefix`. This can
+/// happen because systemd prefers the unit files in `/usr/local` to those of a package.
 async fn warn_of_other_copy(service: Service, active_prefix: &Path) {
     let Some(other) = systemd::binary_prefix_of(service).await else { return };
     if !skiff_files::is_same_place(&other, active_prefix) {
@@ -421,12 +442,13 @@ fn print_written_files(changed: &[PathBuf]) {
     }
 }
 
-/// The running program.
+/// Returns the path of the binary that is running now.
 fn current_binary() -> anyhow::Result<PathBuf> {
     std::env::current_exe().context("cannot find my own program file")
 }
 
-/// Prefix for the files; `None` if they belong to a package.
+/// Chooses the prefix below which the files are installed. Returns `None` if the running binary
+/// belongs to a package, which already provides the files.
 fn choose_prefix(given: Option<PathBuf>, program: &Path) -> Option<PathBuf> {
     match given {
         Some(prefix) => Some(std::path::absolute(&prefix).unwrap_or(prefix)),

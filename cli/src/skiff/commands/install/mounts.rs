@@ -1,7 +1,7 @@
-//! Makes a service wait for the disks of its data.
+//! Makes a systemd service wait until the disks with its data are mounted.
 //!
-//! The unit names the default data directory. A drop-in names any other, and the targets of
-//! links, which systemd does not follow.
+//! The unit file lists only the default data directory. A systemd drop-in file adds any other data
+//! directory. It also adds the targets of symbolic links, because systemd does not follow links.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,8 +13,8 @@ use super::files::write_or_remove;
 use super::service::Service;
 use crate::skiff::args::DATA_DIR;
 
-/// Writes or removes the drop-in of a service with this data directory, or with none. Returns
-/// whether it has changed.
+/// Writes the drop-in file that makes a service wait for the mounts of `data_dir`. Removes the file
+/// if it is not needed, or if `data_dir` is `None`. Returns whether the file has changed.
 pub(super) fn ensure_drop_in(service: Service, data_dir: Option<&Path>) -> anyhow::Result<bool> {
     let dir = Path::new("/etc/systemd/system").join(format!("{}.d", service.unit_name()));
     let path = dir.join("skiff-mounts.conf");
@@ -29,7 +29,8 @@ pub(super) fn ensure_drop_in(service: Service, data_dir: Option<&Path>) -> anyho
 fn drop_in_text(data_dir: &Path) -> Option<String> {
     let mut paths = BTreeSet::new();
     for path in [data_dir.to_owned(), data_dir.join("store"), data_dir.join("volumes")] {
-        // A link leads nowhere while its disk is not mounted.
+        // While the target's disk is not mounted, a link cannot be resolved. Then use the path that
+        // the link contains.
         paths.extend(path.canonicalize().or_else(|_| path.read_link()));
         paths.insert(path);
     }

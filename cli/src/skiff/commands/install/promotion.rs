@@ -1,4 +1,5 @@
-//! Services that become masters: a node's service hands over, and a failed join is undone.
+//! Turns an installed node into a master: the service of `skiff up` replaces the agent's service.
+//! This module also undoes the join of a new master that fails to start.
 
 use std::path::Path;
 
@@ -12,7 +13,8 @@ use super::{
 use crate::skiff::commands::down;
 use crate::skiff::preflight::LockedDataDir;
 
-/// The agent's service, if `wanted` takes its place.
+/// Returns the agent's service with its current settings and state, if the `wanted` service
+/// replaces it.
 pub(super) async fn agent_to_replace(wanted: Service) -> anyhow::Result<Option<FormerService>> {
     let service = Service::Agent;
     match read_settings(service)?.filter(|_| wanted == Service::Up) {
@@ -25,7 +27,8 @@ pub(super) async fn agent_to_replace(wanted: Service) -> anyhow::Result<Option<F
     }
 }
 
-/// Stops the agent, and gives its settings to `skiff up`. Its pods keep running.
+/// Copies the agent's settings to the service of `skiff up`, and stops the agent. The node's pods
+/// keep running.
 pub(super) async fn hand_over_from_agent(
     agent: &FormerService,
     given: &[settings::Variable],
@@ -44,14 +47,14 @@ pub(super) async fn hand_over_from_agent(
     systemd::stop_and_disable(Service::Agent).await
 }
 
-/// Removes the agent's service, once `skiff up` has started.
+/// Removes the agent's service. Call this after `skiff up` has started.
 pub(super) async fn remove_replaced_agent() -> anyhow::Result<()> {
     files::write_or_remove(&Service::Agent.settings_path(), None, Access::Private)?;
     println!("skiff: {} has replaced {}", Service::Up.unit_name(), Service::Agent.unit_name());
     ensure_mounts(Service::Agent).await
 }
 
-/// Takes a master that has joined and does not start out of its group.
+/// Removes a master from its Raft group again, if it has joined but then failed to start.
 pub(super) async fn undo_join(service: Service, data_dir: &Path) -> anyhow::Result<()> {
     systemd::pause(service).await?;
     let _locked = LockedDataDir::create_and_lock(data_dir)?;

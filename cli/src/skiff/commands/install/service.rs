@@ -5,17 +5,17 @@ use std::path::{Path, PathBuf};
 use crate::skiff::EXIT_NEEDS_REPAIR;
 use crate::skiff::args::{DATA_DIR, ServiceCommand};
 
-/// Directory of the services' settings.
+/// The directory that contains the settings files of the services.
 const SETTINGS_DIR: &str = "/etc/skiff";
 
-/// A command that runs as a service.
+/// A subcommand of `skiff` that can run as a systemd service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Service {
-    /// `skiff up`.
+    /// Runs `skiff up`, which is both a master and a node.
     Up,
-    /// `skiff server`.
+    /// Runs `skiff server`, which is a master without a node.
     Server,
-    /// `skiff agent`.
+    /// Runs `skiff agent`, which is only a node.
     Agent,
 }
 
@@ -32,7 +32,7 @@ impl From<&ServiceCommand> for Service {
 impl Service {
     pub(super) const ALL: [Self; 3] = [Self::Up, Self::Server, Self::Agent];
 
-    /// The command of `skiff` that it runs.
+    /// Returns the subcommand of `skiff` that this service runs.
     pub(super) fn command(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -49,19 +49,23 @@ impl Service {
         }
     }
 
-    /// File with its flags as variables. It exists while the service is installed.
+    /// Returns the path of the file that stores the service's flags as environment variables. The
+    /// file exists exactly while the service is installed.
     pub(super) fn settings_path(self) -> PathBuf {
         Path::new(SETTINGS_DIR).join(format!("{}.env", self.command()))
     }
 
-    /// Whether it cannot run beside `other`: a machine is one node, and has one
-    /// API server on a port.
+    /// Returns whether this service cannot run on the same machine as `other`. A machine can be
+    /// only one node, and only one API server can listen on its port.
     pub(super) fn excludes(self, other: Self) -> bool {
         self != other && (self == Self::Up || other == Self::Up)
     }
 
-    /// The reason why it cannot be added to the `installed` services, with the way out. `skiff up`
-    /// takes the agent's place if it `has_cluster` to join or to resume.
+    /// Explains why this service cannot be added to the `installed` services, and suggests a fix.
+    /// Returns `None` if there is no conflict.
+    ///
+    /// `skiff up` may replace an installed agent if `has_cluster` is true, which means that there
+    /// is a cluster to join or to resume.
     pub(super) fn conflict(self, installed: &[Self], has_cluster: bool) -> Option<String> {
         let other = *installed.iter().find(|other| self.excludes(**other))?;
         let text = format!(
@@ -78,7 +82,7 @@ impl Service {
         }
     }
 
-    /// Text of its unit, for a program at `program`.
+    /// Returns the text of the service's unit file. `program` is the path of the `skiff` binary.
     pub(super) fn unit_text(self, program: &Path) -> String {
         let command = self.command();
         let (description, docker, order_comment) = match self {

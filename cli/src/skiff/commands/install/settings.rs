@@ -1,12 +1,12 @@
-//! Flags of a service, kept as variables in a file that systemd reads.
+//! Stores the flags of a service as environment variables, in a file that systemd reads.
 //!
 //! ```text
 //! SKIFF_API_PORT="7443"
 //! SKIFF_NODE_LABELS="disk=ssd,rack=3"
 //! ```
 //!
-//! Flags that are given again replace their line; all other lines stay, so the
-//! file can be edited by hand.
+//! If a flag is given again, only its line is replaced. All other lines are kept, so users can edit
+//! the file by hand.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -17,21 +17,22 @@ use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 
 use crate::skiff::args::config_file;
 
-/// A variable and its value.
+/// The name and the value of an environment variable.
 pub(super) type Variable = (String, String);
 
-/// First lines of a new file.
+/// The comment at the top of a new settings file.
 const HEADER: &str = "# Flags of the service, as variables (SKIFF_API_PORT for --api-port).\n";
 
 const UNSET_FLAG: &str = "unset";
 
-/// The flag `--unset` of the services.
+/// Builds the flag `--unset`, which removes a flag from an installed service.
 pub(crate) fn unset_flag() -> Arg {
     let flag = Arg::new(UNSET_FLAG).long(UNSET_FLAG).value_name("FLAG").action(ArgAction::Append);
     flag.value_delimiter(',').help("Remove a flag from the service, such as node-labels")
 }
 
-/// The variables of the flags that `--unset` names. `text` has the service's settings.
+/// Returns the names of the variables for the flags that are listed in `--unset`. `text` is the
+/// content of the service's settings file. Fails if removing them would change the data directory.
 pub(super) fn variables_to_unset(
     command: &Command,
     matches: &ArgMatches,
@@ -62,7 +63,8 @@ pub(super) fn variables_to_unset(
     Ok(variables)
 }
 
-/// The flags that were given on the command line or by variables.
+/// Converts the flags that the user gave, on the command line or in the environment, into variables
+/// for the settings file.
 pub(crate) fn given_variables(
     command: &Command,
     matches: &ArgMatches,
@@ -70,7 +72,8 @@ pub(crate) fn given_variables(
     let mut variables = Vec::new();
     for flag in command.get_arguments().filter(|flag| flag.get_id() != UNSET_FLAG) {
         let id = flag.get_id().as_str();
-        // Only flags of the command have values; `--help` has none.
+        // Built-in flags such as `--help` have no value in `matches`, so test for the flag before
+        // asking for its source.
         let source = matches.try_get_raw(id).ok().and_then(|_| matches.value_source(id));
         if !matches!(source, Some(ValueSource::CommandLine | ValueSource::EnvVariable)) {
             continue;
@@ -89,7 +92,8 @@ pub(crate) fn given_variables(
     Ok(variables)
 }
 
-/// Text of a value. A path becomes absolute, because services start in `/`.
+/// Converts a flag's value into text for the settings file. A path is made absolute, because
+/// services start in `/`.
 fn value_to_text(value: &OsStr, is_path: bool) -> anyhow::Result<String> {
     let value = match is_path && value != "-" {
         true => std::path::absolute(value)?.into_os_string(),
@@ -101,7 +105,8 @@ fn value_to_text(value: &OsStr, is_path: bool) -> anyhow::Result<String> {
     }
 }
 
-/// The file's next content.
+/// Returns the new content of the settings file: the `present` content with the `given` variables
+/// set.
 pub(super) fn merge_variables(present: Option<&str>, given: &[Variable]) -> String {
     let mut lines: Vec<String> = match present {
         Some(text) => text.lines().map(str::to_owned).collect(),
@@ -113,7 +118,7 @@ pub(super) fn merge_variables(present: Option<&str>, given: &[Variable]) -> Stri
             .iter_mut()
             .find(|line| parse_assignment(line).is_some_and(|(found, _)| found == name))
         {
-            // An equal value keeps its spelling.
+            // If the value is unchanged, keep the line as the user wrote it.
             Some(found)
                 if parse_assignment(found).is_some_and(|(_, present)| present == *value) => {}
             Some(found) => *found = line,
@@ -123,28 +128,28 @@ pub(super) fn merge_variables(present: Option<&str>, given: &[Variable]) -> Stri
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
 
-/// The variable of a flag.
+/// Returns the name of a flag's environment variable, such as `SKIFF_API_PORT` for `api-port`.
 pub(super) fn variable_for_flag(flag: &str) -> String {
     format!("SKIFF_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// The file without a variable.
+/// Returns the settings `text` without the lines that set the variable `name`.
 pub(super) fn without_variable(text: &str, name: &str) -> String {
     let others =
         text.lines().filter(|line| parse_assignment(line).is_none_or(|(found, _)| found != name));
     others.map(|line| format!("{line}\n")).collect()
 }
 
-/// Value of a variable in a file.
+/// Returns the value of the variable `name` in the settings `text`.
 pub(super) fn variable_value(text: &str, name: &str) -> Option<String> {
-    // The last assignment counts, as for systemd.
+    // If a variable is set more than once, the last assignment counts, as it does for systemd.
     let mut assignments = text.lines().rev().filter_map(parse_assignment);
     let (_, value) = assignments.find(|(variable, _)| *variable == name)?;
     Some(value)
 }
 
-/// Data directory of a service with these settings. It may also be in the file
-/// that `SKIFF_CONFIG` names.
+/// Returns the data directory of a service with the settings `text`. The directory may also be set
+/// in the config file that `SKIFF_CONFIG` refers to.
 pub(super) fn data_dir(text: &str, default: &str) -> anyhow::Result<String> {
     if let Some(dir) = variable_value(text, "SKIFF_DATA_DIR") {
         return Ok(dir);
@@ -155,7 +160,7 @@ pub(super) fn data_dir(text: &str, default: &str) -> anyhow::Result<String> {
     Ok(dir.unwrap_or_else(|| default.to_owned()))
 }
 
-/// Reads `NAME="value"`.
+/// Parses a line of the form `NAME="value"`. Returns `None` for comments and for lines without `=`.
 fn parse_assignment(line: &str) -> Option<(&str, String)> {
     let (name, value) = line.trim().split_once('=')?;
     if name.starts_with(['#', ';']) {

@@ -1,4 +1,5 @@
-//! Starts and stops services: a plan, and the calls of `systemctl`.
+//! Starts and stops systemd services. [`plan_steps`] decides what to do, and the other functions
+//! call `systemctl`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,33 +10,34 @@ use tokio::time::timeout;
 
 use super::service::Service;
 
-/// Exists while systemd runs the machine.
+/// A directory that exists only if systemd is the machine's init system.
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
-/// Time-out for a service to become ready.
+/// How long to wait for a started service to become ready.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct UnitState {
-    /// Starts at boot.
+    /// Whether systemd starts the service at boot.
     pub(super) enabled: bool,
-    /// Runs, or tries to start.
+    /// Whether the service is running, or is trying to start.
     pub(super) active: bool,
 }
 
-/// A change of a service.
+/// One action that `systemctl` performs on a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ServiceStep {
-    /// Let it start at boot.
+    /// Makes the service start at boot.
     Enable,
     Start,
-    /// Start it again, with its new program or flags.
+    /// Restarts the service, so that it uses its new binary or flags.
     Restart,
 }
 
-/// Plans the changes of a service. `wanted` is the service that was asked for;
-/// others are only restarted. `changed` tells whether it has a new program, unit
-/// or flags.
+/// Plans the steps for one service.
+///
+/// `wanted` is true if the user asked to install this service. Other services are never enabled or
+/// started, only restarted. `changed` is true if the service has a new binary, unit file or flags.
 pub(super) fn plan_steps(wanted: bool, changed: bool, state: UnitState) -> Vec<ServiceStep> {
     let mut steps = Vec::new();
     if wanted && !state.enabled {
@@ -49,7 +51,7 @@ pub(super) fn plan_steps(wanted: bool, changed: bool, state: UnitState) -> Vec<S
     steps
 }
 
-/// Whether systemd runs this machine.
+/// Returns whether systemd is this machine's init system.
 pub(super) fn is_running() -> bool {
     Path::new(SYSTEMD_RUNTIME_DIR).is_dir()
 }
@@ -62,20 +64,22 @@ pub(super) async fn read_unit_state(service: Service) -> anyhow::Result<UnitStat
     })
 }
 
-/// Path of the unit that systemd uses for a service.
+/// Returns the path of the unit file that systemd uses for a service. The path is empty if systemd
+/// finds no such unit.
 pub(super) async fn unit_path(service: Service) -> anyhow::Result<String> {
     read_unit_property(service, "FragmentPath").await
 }
 
-/// Prefix of the program that a service runs, if its unit tells.
+/// Returns the installation prefix of the binary that a service runs, or `None` if its unit file
+/// does not show the prefix.
 pub(super) async fn binary_prefix_of(service: Service) -> Option<PathBuf> {
     let unit = std::fs::read_to_string(unit_path(service).await.ok()?).ok()?;
     let command = unit.lines().rev().find_map(|line| line.strip_prefix("ExecStart="))?;
     Some(command.split_once("/bin/skiff ")?.0.into())
 }
 
-/// Executes a step. A start waits until the service is ready. Returns the outcome, with what
-/// the service says about itself.
+/// Executes one step. After a start or restart, waits at most `limit` for the service to become
+/// ready. Returns a message about the outcome, which includes the service's own status text.
 pub(super) async fn apply_step(
     service: Service,
     step: ServiceStep,
@@ -103,7 +107,8 @@ pub(super) async fn apply_step(
     }
 }
 
-/// Returns a service to an earlier state. systemd goes on trying one that does not start.
+/// Returns a service to an earlier `state`. A service that was not active is stopped, because
+/// systemd would otherwise keep trying to start it.
 pub(super) async fn restore_state(service: Service, state: UnitState) -> anyhow::Result<()> {
     let verb = if state.enabled { "enable" } else { "disable" };
     systemctl(&[verb, "--quiet", service.unit_name()]).await?;
@@ -116,39 +121,41 @@ pub(super) async fn restore_state(service: Service, state: UnitState) -> anyhow:
     Ok(())
 }
 
-/// Lets the links of an enabled service lead to the unit that systemd finds now.
+/// Enables a service again, so that systemd's symbolic links point to the unit file that is now in
+/// effect.
 pub(super) async fn reenable(service: Service) -> anyhow::Result<()> {
     systemctl(&["reenable", "--quiet", service.unit_name()]).await.map(drop)
 }
 
-/// Stops a service, for good.
+/// Stops a service, and disables its start at boot.
 pub(super) async fn stop_and_disable(service: Service) -> anyhow::Result<()> {
     systemctl(&["disable", "--quiet", "--now", service.unit_name()]).await?;
     reset_failed_state(service).await;
     Ok(())
 }
 
-/// Stops a service until its next start.
+/// Stops a service, but does not disable its start at boot.
 pub(super) async fn pause(service: Service) -> anyhow::Result<()> {
     systemctl(&["stop", service.unit_name()]).await.map(drop)
 }
 
-/// Starts a service, without waiting for it.
+/// Starts a service, without waiting until it is ready.
 pub(super) async fn resume(service: Service) -> anyhow::Result<()> {
     systemctl(&["start", "--no-block", service.unit_name()]).await.map(drop)
 }
 
 pub(super) async fn reset_failed_state(service: Service) {
-    // The unit may be unknown by now.
+    // Ignore errors, because the unit may have been removed already.
     let _ = systemctl(&["reset-failed", service.unit_name()]).await;
 }
 
-/// Lets systemd read changed units.
+/// Makes systemd read changed unit files again.
 pub(super) async fn reload_units() -> anyhow::Result<()> {
     systemctl(&["daemon-reload"]).await.map(drop)
 }
 
-/// The error with which a service ended.
+/// Returns the last error that the service wrote to the journal. If there is none, returns a hint
+/// to read the journal.
 async fn last_error(unit: &str) -> String {
     let arguments = ["--unit", unit, "--output", "cat", "--lines", "50", "--no-pager"];
     let log = Command::new("journalctl").args(arguments).output().await;

@@ -1,7 +1,7 @@
-//! `skiff uninstall`: removes services, what they made, and installed files.
+//! `skiff uninstall`: removes the services, everything that they created, and the installed files.
 //!
-//! A machine may have two copies of Skiff, such as one from `make install` and a package. The
-//! removal of one that is named leaves the services to the other.
+//! A machine may have two copies of Skiff, such as one from `make install` and one from a package.
+//! If the user selects one copy to remove, the services are left to the other copy.
 
 use std::path::Path;
 
@@ -14,10 +14,11 @@ use super::{PACKAGE_PREFIX, choose_prefix, current_binary, files, mounts, settin
 use crate::skiff::args::{DATA_DIR, DOCKER_SOCKET, DownArgs, UninstallArgs};
 use crate::skiff::preflight;
 
-/// Removes everything. An interrupted removal can be repeated.
+/// Removes the services and the installed files. If the removal is interrupted, it can be repeated.
 pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let prefix = choose_prefix(args.prefix.clone(), &current_binary()?);
-    // Without a list of its own there, the files below /usr are a package's.
+    // The files below `/usr` belong to a package, unless Skiff has its own record of installed
+    // paths there.
     let prefix = prefix
         .filter(|dir| !is_same_place(dir, Path::new(PACKAGE_PREFIX)) || files::has_record(dir));
     let is_copy_selected = args.prefix.is_some() || prefix.is_none();
@@ -76,7 +77,8 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     if !has_removed {
         println!("skiff: nothing to remove");
     }
-    // Only clusters of services are removed without being named.
+    // Only the data of installed services is erased automatically. If other data remains in the
+    // default directory, tell the user how to erase it.
     let has_service = Service::ALL.iter().any(|service| service.settings_path().exists());
     if !args.keep_data && !has_service && preflight::is_data_dir(Path::new(DATA_DIR)) {
         let first = if current_binary()?.exists() { "" } else { "with another copy of Skiff, " };
@@ -95,7 +97,8 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
         .with_context(|| format!("cannot read {}", path.display()))?;
     let data_dir = settings::data_dir(&text, DATA_DIR)?;
     let socket = settings::variable_value(&text, "SKIFF_DOCKER_SOCKET");
-    // A purge stops the service itself, once its master has left the group.
+    // Stop the service here only if its data is kept. A purge stops the service itself, after the
+    // master has left its Raft group.
     if systemd::is_running() && keep_data {
         systemd::stop_and_disable(service).await?;
     }
@@ -107,7 +110,8 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
     down::run_without_summary(down, false).await?;
     systemd::reset_failed_state(service).await;
     mounts::ensure_drop_in(service, None)?;
-    // Last, because this file tells that there is something to remove.
+    // Remove the settings file last, because a repeated `skiff uninstall` recognizes the service by
+    // this file.
     files::write_or_remove(&path, None, Access::Private)?;
     let is_kept = keep_data || skiff_files::data_dir::holds_store(Path::new(&data_dir));
     let what = if is_kept { "is kept" } else { "is removed" };

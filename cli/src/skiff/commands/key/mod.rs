@@ -1,4 +1,5 @@
-//! `skiff key`: shows and rotates the key that encrypts Secrets, and sets the recovery key.
+//! `skiff key`: shows and rotates the key that encrypts Secrets, and sets the recovery key for
+//! backups.
 
 mod paths;
 
@@ -18,10 +19,12 @@ use crate::skiff::access;
 use crate::skiff::args::MasterArgs;
 use paths::Paths;
 
-/// Time-out for the master's response: more than its own for a request.
+/// How long to wait for the master's response. This is longer than the master's own time-out for a
+/// request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(70);
 
-/// `skiff key`. It is no variant of `Command`, which other crates match exhaustively.
+/// Arguments of `skiff key`. The command is not a variant of `Command`, because other crates match
+/// that enum exhaustively.
 #[derive(Debug, Parser)]
 #[command(name = "key", about = "Manage the keys of Secrets and of backups", long_about = None)]
 pub(crate) struct KeyArgs {
@@ -85,7 +88,8 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives the key in `file` to the master in `dir`, or to all masters of a lab. They need not run.
+/// Saves the recovery key from `file` on the master in `dir`, or on all masters of a lab. The
+/// masters do not need to be running.
 fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()> {
     let keys = access::find_keys_dir(dir)?;
     let masters = master_dirs(dir)?;
@@ -116,7 +120,7 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
     );
     let mut replaced = Vec::new();
     for master in &masters {
-        // A damaged copy is replaced too.
+        // If the master's copy of the key is damaged, ignore the error and overwrite the copy.
         let former = RecoveryKey::of_master(master).ok().flatten();
         if former.as_ref().is_some_and(|former| *former != key) {
             let saved_copy = skiff_lifecycle::disk::former::keep_keys(master)?.join(KEY_FILE);
@@ -156,8 +160,10 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
     Ok(())
 }
 
-/// Keeps the masters' key if the missing `file` may be that key's file, which the user has moved
-/// away. Returns false if the file's name is new, or if there is no key to keep.
+/// Keeps the masters' current recovery key if the missing `file` may be the file of that key, which
+/// the user has moved away. Returns true in that case.
+///
+/// Returns false if the file's name is new, or if the masters have no key to keep.
 fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Result<bool> {
     let shown = file.display();
     let replace = format!("`skiff key recovery {} --replace`", quote(file));
@@ -178,7 +184,7 @@ fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Resul
         return Ok(false);
     }
 
-    // A master that was added to a lab has no key yet.
+    // A master that was added to a lab later has no recovery key yet, so give it the kept key.
     for (master, copy) in masters.iter().zip(&copies) {
         if !matches!(copy, Ok(Some(_))) {
             key.save(master)?;
@@ -196,7 +202,8 @@ fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Resul
     Ok(true)
 }
 
-/// Reads an existing key file, for the cluster whose other keys are in `keys`.
+/// Reads a recovery key from an existing file. Refuses a key that encrypts or has encrypted
+/// Secrets. `keys` is the directory with the cluster's other keys.
 fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<RecoveryKey> {
     const ADVICE: &str = "for a new recovery key, name a file that does not exist";
     let shown = file.display();
@@ -214,7 +221,8 @@ fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<Recove
     Ok(key)
 }
 
-/// The data directories of a lab's masters, or `dir` itself.
+/// Returns the data directories of the lab's masters if `dir` is a lab. Otherwise returns only
+/// `dir`.
 fn master_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let Some(lab) = access::find_lab(dir)? else { return Ok(vec![dir.to_owned()]) };
     Ok(lab
@@ -238,7 +246,7 @@ async fn send_key_request(
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => {
             bail!("this master's release cannot rotate the key; upgrade every master first")
         }
-        // A write without an answer may still take effect.
+        // After a server error, the write may still take effect.
         Err(kube::Error::Api(status)) if status.code >= 500 => {
             bail!("{}; `skiff key status` shows whether the key has changed", status.message)
         }
@@ -301,7 +309,7 @@ mod tests {
         assert!(!changes_key("first", false), "the line of a former key");
         assert!(changes_key("second", true));
 
-        // An earlier release has recorded no path.
+        // Simulate a master from an earlier release, which did not record any paths.
         std::fs::remove_file(master.join("recovery.paths")).unwrap();
         assert!(!changes_key("first", false));
         assert!(!changes_key("second", false));

@@ -1,10 +1,12 @@
-//! `DATA/recovery.paths`: the files that `skiff key recovery` was given on this master.
+//! Records the key files that were passed to `skiff key recovery` on this master. The record is
+//! stored in `DATA/recovery.paths`.
 //!
-//! The user moves the key's file off the machine. Only this record can then tell a repeated
-//! command, which must keep the key, from a command with a new file name, which replaces it.
+//! The user moves the key file off the machine, so the file no longer exists when the command runs
+//! again. Only this record can then distinguish two cases. A repeated command must keep the key,
+//! but a command with a new file name replaces the key.
 //!
-//! The record also keeps the paths of former keys. An old setup script that runs again must not
-//! replace a newer key either.
+//! The record also keeps the paths of former keys, so that an old setup script that runs again does
+//! not replace a newer key.
 
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
@@ -16,21 +18,21 @@ use skiff_files::Access;
 
 const RECORD_FILE: &str = "recovery.paths";
 
-/// The number of paths that are kept. One command adds up to three.
+/// The maximum number of paths that the record keeps. One command adds up to three.
 const MAX_PATHS: usize = 100;
 
-/// The record of one master.
+/// The paths that were passed to `skiff key recovery` on one master.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Paths {
-    /// The fingerprint of the key that the last command has set.
+    /// The fingerprint of the recovery key that the most recent command has set.
     key: String,
-    /// Oldest first.
+    /// The recorded paths, oldest first.
     paths: Vec<String>,
 }
 
 impl Paths {
-    /// A record that is missing or damaged knows no path.
+    /// Reads the record in `data_dir`. A missing or damaged record is treated as empty.
     pub(super) fn read(data_dir: &Path) -> anyhow::Result<Self> {
         let file = data_dir.join(RECORD_FILE);
         match std::fs::read(&file) {
@@ -40,17 +42,19 @@ impl Paths {
         }
     }
 
-    /// Whether an earlier command has named this file.
+    /// Returns whether `file` was passed to an earlier `skiff key recovery` command.
     pub(super) fn contains(&self, file: &Path) -> bool {
         path_spellings(file).iter().any(|spelling| self.paths.contains(spelling))
     }
 
-    /// Whether the record has a path of `key`. An earlier release and a restore record none.
+    /// Returns whether the record includes a path of `key`. It does not if the key was set by an
+    /// earlier release of Skiff, or by a restore.
     pub(super) fn has_path_of_key(&self, key: &RecoveryKey) -> bool {
         self.key == key.id()
     }
 
-    /// Records that a command has named `file`, and has put `new_key` in force, if any.
+    /// Records that `file` was passed to the command. `new_key` is the recovery key that the
+    /// command has set, if any.
     pub(super) fn add(
         data_dir: &Path,
         file: &Path,
@@ -72,8 +76,11 @@ impl Paths {
     }
 }
 
-/// The path as it was typed, as an absolute path, and without links. The first form recognizes
-/// the same line in another working directory. The others recognize another way to the same file.
+/// Returns up to three forms of a path: as it was typed, as an absolute path, and with links
+/// resolved.
+///
+/// The first form recognizes the same command line in another working directory. The other forms
+/// recognize a different path to the same file.
 fn path_spellings(file: &Path) -> Vec<String> {
     let typed = PathBuf::from_iter(file.components().filter(|part| *part != Component::CurDir));
     let absolute = std::path::absolute(file).ok();

@@ -1,4 +1,5 @@
-//! Finds the paths of Ingresses that another Ingress serves, by the gateway's own translation.
+//! Finds Ingresses that have lost a path to another Ingress. The check uses the same translation of
+//! Ingresses as the gateway itself.
 //!
 //! Ingresses are not compared with the routes of Gateways.
 
@@ -7,25 +8,27 @@ use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_gateway_control::check::{Input, Name, check};
 
-/// The reason of the gateway's warning.
+/// The reason of the warning Event that the gateway records for a path conflict.
 pub(super) const PATH_CONFLICT_REASON: &str = "PathConflict";
 
-/// Returns each Ingress that has lost a path, with the cause. `objects` are all Ingresses and
-/// their classes, and `events` those with the [`REASON`].
+/// Returns each Ingress that has lost a path, with a message that explains the conflict. `objects`
+/// are all Ingresses and IngressClasses. `events` are the Events that report path conflicts.
 ///
-/// Events alone would not do: they expire after an hour, and outlive their cause.
+/// The Events alone are not enough, because they expire after an hour, and they remain after a
+/// conflict is resolved.
 pub(super) fn find_path_conflicts(
     mut objects: Vec<Value>,
     events: &[Value],
 ) -> Vec<(Name, String)> {
-    // The gateway remembers who had a host first, which whole seconds of age do not always tell.
+    // The gateway remembers which Ingress used a host first. Creation times have only whole seconds
+    // and do not always show that, so sort Ingresses with a conflict Event last.
     objects.sort_by_cached_key(|object| {
         let has_lost =
             events.iter().any(|event| event["involvedObject"]["uid"] == meta::uid(object));
         (has_lost, meta::text(object, "creationTimestamp").to_owned())
     });
     for object in &mut objects {
-        // The check then takes the order for the age.
+        // Without timestamps, the check treats objects that come earlier in the list as older.
         object.put(&["metadata", "creationTimestamp"], Value::Null);
     }
     let mut input = Input::default();

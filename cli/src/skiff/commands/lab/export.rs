@@ -1,9 +1,9 @@
-//! `skiff lab export vagrant`: writes a running lab as a folder with which Vagrant
-//! makes the same cluster on virtual machines.
+//! `skiff lab export vagrant`: writes a running lab into a folder, from which Vagrant creates the
+//! same cluster on virtual machines.
 //!
-//! The folder gets this program, the machines with their labels, and the users' objects.
-//! Objects made by controllers and the server are left out, because the new cluster
-//! makes its own.
+//! The folder contains the `skiff` binary, the list of machines with their labels, and the objects
+//! that users created. Objects that controllers or the API server created are left out, because the
+//! new cluster creates them again.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -26,7 +26,8 @@ const PROVISION_SCRIPT: &str = include_str!("../../../../../packaging/provision"
 
 const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// Collections with objects of users, in the order in which they are created again.
+/// The API paths of the collections that contain users' objects, in the order in which the new
+/// cluster creates the objects.
 const USER_COLLECTION_PATHS: [&str; 34] = [
     "/api/v1/namespaces",
     CRDS_PATH,
@@ -64,8 +65,8 @@ const USER_COLLECTION_PATHS: [&str; 34] = [
     "/apis/networking.k8s.io/v1/networkpolicies",
 ];
 
-/// Collections that come after all others: their servers do not run yet in the new
-/// cluster, and would hold up other objects.
+/// The API paths of admission policies, webhooks and API services. They are created last, because
+/// their servers do not run yet in the new cluster, so they would block other objects.
 const EXTENSION_COLLECTION_PATHS: [&str; 7] = [
     "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies",
     "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings",
@@ -76,8 +77,8 @@ const EXTENSION_COLLECTION_PATHS: [&str; 7] = [
     "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations",
 ];
 
-/// Beginnings of the labels and annotations that a cluster or `kubectl` sets. Most others
-/// under `kubernetes.io`, such as `app.kubernetes.io/name`, are the user's.
+/// The prefixes of the labels and annotations that the cluster or `kubectl` sets. Most other keys
+/// under `kubernetes.io`, such as `app.kubernetes.io/name`, are set by users.
 const GENERATED_KEY_PREFIXES: [&str; 10] = [
     "batch.kubernetes.io/",
     "controller-uid",
@@ -91,7 +92,7 @@ const GENERATED_KEY_PREFIXES: [&str; 10] = [
     "volume.kubernetes.io/",
 ];
 
-/// Writes the folder, which must not exist.
+/// Exports the lab into `folder`, which must not exist yet.
 pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
     if folder.exists() {
         bail!("{} exists; choose another folder", folder.display());
@@ -122,7 +123,7 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
             files.push((format!("manifests/{number:04}-{name}.yaml"), documents.join("---\n")));
         }
     }
-    // Secrets are among the manifests.
+    // Only the owner may read the folder, because the manifests include Secrets.
     let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
     created.with_context(|| format!("cannot make {}", folder.display()))?;
     for (name, text) in &files {
@@ -134,7 +135,8 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
         write().with_context(|| format!("cannot write {}", path.display()))?;
     }
     fs::set_permissions(folder.join("provision"), Permissions::from_mode(0o755))?;
-    // A public box has no Skiff, and the folder has no source to build it from.
+    // Copy the running binary too. A public Vagrant box does not include Skiff, and the folder has
+    // no source code to build it from.
     let program = folder.join(format!("skiff-{}", std::env::consts::ARCH));
     fs::copy("/proc/self/exe", &program)
         .with_context(|| format!("cannot write {}", program.display()))?;
@@ -148,7 +150,7 @@ fn machines_as_json(lab: &Lab, nodes: &[Node]) -> Value {
         let labels = node.and_then(|node| node.metadata.labels.as_ref());
         labels.into_iter().flatten().filter(|(key, _)| is_user_node_label(key)).collect()
     };
-    // Hollow nodes are no machines.
+    // Hollow nodes are only simulated, so they get no virtual machine.
     let machines = lab.plan.machines.iter().filter(|machine| machine.role != Role::Hollow);
     let machines = machines.map(|machine| {
         json!({"name": machine.name, "role": machine.role, "labels": labels(&machine.name)})
@@ -156,7 +158,8 @@ fn machines_as_json(lab: &Lab, nodes: &[Node]) -> Value {
     machines.collect()
 }
 
-/// The collection of a custom kind, in a version that is served.
+/// Returns the API path that lists the custom resources of a CRD. The path uses a served version,
+/// preferably the storage version.
 fn custom_resource_path(crd: &Value) -> Option<String> {
     let spec = &crd["spec"];
     let served = spec["versions"].as_array()?.iter().filter(|version| version["served"] == true);
@@ -168,7 +171,8 @@ fn custom_resource_path(crd: &Value) -> Option<String> {
     ))
 }
 
-/// Objects in a collection, each with its kind. One that this server lacks is empty.
+/// Lists the objects at `path`, and adds `apiVersion` and `kind` to each. Returns an empty list if
+/// the API server does not serve the path.
 async fn list_objects_with_kind(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
     let request = http::Request::get(path).body(Vec::new())?;
     let mut list: Value = match client.request(request).await {
@@ -185,12 +189,13 @@ async fn list_objects_with_kind(client: &Client, path: &str) -> anyhow::Result<V
     Ok(items)
 }
 
-/// Whether the cluster itself sets this label or annotation.
+/// Returns whether the cluster or `kubectl` sets the label or annotation `key`, rather than a user.
 fn is_generated_key(key: &str) -> bool {
     GENERATED_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Whether a label of a node is the user's, and one that its agent may set.
+/// Returns whether a node label was chosen by the user, and is one that the node's agent is allowed
+/// to set.
 fn is_user_node_label(key: &str) -> bool {
     let domain = format!(".{}", key.split('/').next().unwrap_or_default());
     domain == ".topology.kubernetes.io"
@@ -199,7 +204,8 @@ fn is_user_node_label(key: &str) -> bool {
             .any(|reserved| domain.ends_with(reserved))
 }
 
-/// The object as a manifest for another cluster; `None` if that makes it itself.
+/// Converts an object into a manifest for another cluster. Returns `None` if that cluster creates
+/// the object itself.
 fn to_portable_manifest(mut object: Value) -> Option<Value> {
     let kind = &*object["kind"].as_str()?.to_owned();
     let meta = object.place(&["metadata"]).take();
@@ -254,7 +260,8 @@ fn to_portable_manifest(mut object: Value) -> Option<Value> {
     Some(object)
 }
 
-/// Removes what the old cluster chose: addresses, nodes, volumes and selectors.
+/// Removes the fields of `spec` that the old cluster filled in, such as addresses, node names,
+/// volume bindings and selectors.
 fn remove_cluster_assigned_fields(kind: &str, spec: &mut Map<String, Value>) {
     let fields: &[&str] = match kind {
         "Service" if spec.get("clusterIP") != Some(&json!("None")) => &["clusterIP", "clusterIPs"],
@@ -275,7 +282,8 @@ fn remove_cluster_assigned_fields(kind: &str, spec: &mut Map<String, Value>) {
     {
         labels.retain(|key, _| !is_generated_key(key));
     }
-    // Each pod gets a volume with its token.
+    // The API server adds a volume with a ServiceAccount token to each pod. Remove it, because the
+    // new cluster adds its own.
     let is_token = |entry: &Value| {
         entry["name"].as_str().is_some_and(|name| name.starts_with("kube-api-access-"))
     };

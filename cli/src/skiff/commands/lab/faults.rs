@@ -1,11 +1,12 @@
-//! `skiff lab kill`, `stop`, `start`, `partition` and `heal`: causes and ends faults, and says so.
+//! `skiff lab kill`, `stop`, `start`, `partition` and `heal`: simulate faults of a lab's machines,
+//! and undo them. Each command prints what it has done.
 
 use skiff_lab::saved::need_whole;
 use skiff_lab::{Lab, Machine};
 
 use super::power;
 
-/// The ways in which a machine goes down.
+/// The ways in which a lab's machine can be taken down.
 pub(super) enum ShutdownKind {
     Stop,
     Kill,
@@ -61,7 +62,7 @@ pub(super) fn heal(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tells the `changed` machines from those that were in the wanted `state` before.
+/// Describes which machines were `changed`, and which were already in the desired `state`.
 fn describe_changed_machines(
     verb: &str,
     all: &[Machine],

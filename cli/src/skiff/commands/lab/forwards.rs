@@ -1,4 +1,4 @@
-//! Plans the loopback ports of Services, Ingresses and Gateways.
+//! Plans which addresses of Services, Ingresses and Gateways get a loopback port on the host.
 
 use serde_json::Value;
 use skiff_api::gateway::{INGRESS_SERVICE, NAMESPACE, service_name};
@@ -6,10 +6,11 @@ use skiff_api::untyped::{items, text};
 
 use crate::ports::{Site, Target, guess_url_scheme};
 
-/// One address of an object, to which a loopback port is forwarded.
+/// One address of a Service, Ingress or Gateway. A loopback port of the host is forwarded to this
+/// address.
 #[derive(Debug, PartialEq)]
 pub(super) struct PortForward {
-    /// The port or host name, as the object has it.
+    /// The address inside the lab, for display: a port, or a host name with a port.
     pub(super) label: String,
     pub(super) scheme: &'static str,
     pub(super) target: Target,
@@ -36,7 +37,8 @@ pub(super) fn plan_for_ingress(ingress: &Value) -> Vec<PortForward> {
     unique_hosts_or(hosts, "").into_iter().map(forward).collect()
 }
 
-/// `routes` are the HTTPRoutes of all namespaces.
+/// Plans the forwards for the listeners of a Gateway. `routes` are the HTTPRoutes of all
+/// namespaces.
 pub(super) fn plan_for_gateway(gateway: &Value, routes: &[Value]) -> Vec<PortForward> {
     let [namespace, name] = ["namespace", "name"].map(|field| text(&gateway["metadata"][field]));
     let service = service_name(name);
@@ -84,7 +86,8 @@ pub(super) fn plan_for_gateway(gateway: &Value, routes: &[Value]) -> Vec<PortFor
     forwards
 }
 
-/// The forward for a host, which is empty for all hosts. `any` stands in for a wildcard.
+/// Builds the forward for an HTTP or HTTPS `host`. An empty `host` means all hosts. A wildcard in
+/// the name is replaced by the word `any`.
 fn http_forward(namespace: &str, service: &str, port: u16, host: &str, tls: bool) -> PortForward {
     let site = (!host.is_empty()).then(|| Site { host: host.replace('*', "any"), tls });
     PortForward {

@@ -1,4 +1,4 @@
-//! `skiff lab hollow`: the process of a lab's hollow nodes, started by `lab up`.
+//! `skiff lab hollow`: the process that simulates a lab's hollow nodes. `skiff lab up` starts it.
 
 use std::collections::BTreeSet;
 
@@ -13,16 +13,19 @@ use tokio_util::sync::CancellationToken;
 use super::masters::master_load_balancer;
 use crate::skiff::access;
 
-/// The taints that a node loses soon after it is ready. Those of users stay.
+/// The taints that are removed from a node soon after it becomes ready. Taints that users have set
+/// are kept, so they are not waited for.
 const TEMPORARY_TAINTS: [&str; 2] =
     ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// Runs the hollow nodes as the administrator. The lab's URL leads to a port of the
-/// host, so the way to the masters is a load balancer in the machine's namespace.
+/// Runs the hollow nodes with the administrator's credentials.
+///
+/// The lab's API URL points to a port of the host, which is not reachable from the machine's
+/// network namespace. So the nodes reach the masters through a load balancer in that namespace.
 pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
     let frontend = master_load_balancer(lab.plan.dir.clone(), lab.servers()).listen().await?;
     let server = format!("https://{}", frontend.address);
-    // A paused lab knows the writes of agents by this program name.
+    // In slow motion, the API server recognizes the writes of agents by the client name `kubelet`.
     let client = access::client_for_user(
         &access::read_admin_credentials(&lab.plan.dir)?,
         &server,
@@ -36,7 +39,7 @@ pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
     }
 }
 
-/// Waits until this many hollow nodes take pods.
+/// Waits until `count` hollow nodes are ready to accept pods.
 pub(super) async fn wait_until_ready(client: Client, count: u32) -> anyhow::Result<()> {
     let hollow = Config::default().labels(HOLLOW);
     let mut nodes = Reflector::new(Api::<Node>::all(client), hollow);

@@ -1,4 +1,4 @@
-//! Health of a lab's masters, and the ways to a healthy one.
+//! Checks the health of a lab's masters, and builds clients that reach a healthy master.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -22,16 +22,16 @@ use crate::skiff::access;
 
 /// Time-out for status requests to the API.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time-out for running masters to agree on a leader.
+/// How long to wait for the running masters to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Whether a member of the Raft group runs on this machine.
+/// Returns whether the Raft `member` runs on the lab's `machine`.
 pub(super) fn is_member_on_machine(member: &Member, machine: &Machine) -> bool {
     member.address.parse().is_ok_and(|address: SocketAddr| address.ip() == machine.address)
 }
 
-/// Returns the masters whose `/readyz` succeeds, requested in the lab's
-/// network.
+/// Returns the names of the masters whose `/readyz` check succeeds. The requests are sent from
+/// inside the lab's network.
 pub(super) fn serving_master_names(lab: &Lab) -> anyhow::Result<BTreeSet<String>> {
     let dir = lab.plan.dir.clone();
     let masters = lab.plan.masters().filter(|master| lab.pid(master).is_some());
@@ -51,7 +51,8 @@ pub(super) async fn is_healthy(client: &Client) -> bool {
     matches!(timeout(STATUS_TIMEOUT, client.request_text(request)).await, Ok(Ok(_)))
 }
 
-/// The administrator's client of a lab that serves. Waits out an election.
+/// Returns an administrator's client once the lab's API is healthy. Waits if the masters are
+/// electing a leader, and fails if no master serves.
 pub(super) async fn wait_for_healthy_api(lab: &Lab) -> anyhow::Result<Client> {
     skiff_lab::saved::need_whole(lab)?;
     let no_master_error = "no master of the lab serves; `skiff lab up` starts them, `skiff lab heal` ends a partition";
@@ -66,7 +67,8 @@ pub(super) async fn wait_for_healthy_api(lab: &Lab) -> anyhow::Result<Client> {
     Ok(client)
 }
 
-/// This program as `skiffctl`, for the lab's administrator.
+/// Builds a command that runs this binary as `skiffctl`, with the credentials of the lab's
+/// administrator.
 pub(super) fn admin_skiffctl_command(lab: &Lab) -> anyhow::Result<Command> {
     let admin = access::read_admin_credentials(&lab.plan.dir)?;
     let kubeconfig = lab.plan.dir.join("internal.kubeconfig");
@@ -78,10 +80,10 @@ pub(super) fn admin_skiffctl_command(lab: &Lab) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// A load balancer for the healthy masters of the lab in `dir`.
+/// Builds a load balancer that forwards connections to the healthy masters of the lab in `dir`.
 pub(super) fn master_load_balancer(dir: PathBuf, masters: Vec<SocketAddr>) -> LoadBalancer {
-    // Clients are reused with their connections. A failed client is replaced,
-    // because the lab may have been recreated with other keys.
+    // The health checks reuse their clients, and so their connections. A client whose check fails
+    // is replaced, because the lab may have been recreated with other keys.
     let clients: Arc<Mutex<HashMap<SocketAddr, Client>>> = Arc::default();
     LoadBalancer::with_health_check(masters, move |master| {
         let dir = dir.clone();
@@ -90,7 +92,8 @@ pub(super) fn master_load_balancer(dir: PathBuf, masters: Vec<SocketAddr>) -> Lo
             let known = clients.lock().get(&master).cloned();
             let client = known
                 .map_or_else(|| access::admin_client_at(&dir, &format!("https://{master}")), Ok);
-            // Without the keys of the first master there is no check.
+            // Until the first master has created its keys, no check is possible, so assume that the
+            // master is healthy.
             let Ok(client) = client else { return true };
             let ready = is_healthy(&client).await;
             if ready {

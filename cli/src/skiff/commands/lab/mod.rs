@@ -1,9 +1,12 @@
-//! `skiff lab`: runs test clusters of many machines on this one.
+//! `skiff lab`: runs a test cluster of many simulated machines on this computer.
 //!
-//! `up` starts machines, `resize` adds and removes them, `faults` ends or partitions them, `power`
-//! cuts or freezes them, and `states` saves and resets them. `open` asks the process `front` for
-//! the loopback ports that `forwards` plans, and warns of `conflicts`.
-//! The crate `skiff_lab` has the namespaces, processes and files.
+//! - `up` starts the machines, and `resize` adds and removes machines.
+//! - `faults` stops, kills and partitions machines. `power` cuts their power or freezes them.
+//! - `states` saves the lab, and resets it to a saved state.
+//! - `open` makes Services reachable on loopback ports. `forwards` plans these ports, the `front`
+//!   process serves them, and `conflicts` finds Ingresses that compete for a path.
+//!
+//! The crate `skiff_lab` manages the network namespaces, processes and files.
 
 mod up;
 
@@ -40,7 +43,7 @@ use crate::skiff::args::{DownArgs, LabArgs, LabCommand, Machines};
 use crate::skiff::{preflight, run_with_text_log};
 use faults::ShutdownKind;
 
-/// Commands that run one at a time.
+/// The subcommands that take the lab's lock, so that only one of them runs at a time.
 const EXCLUSIVE_COMMANDS: [&str; 8] =
     ["up", "start", "add", "remove", "save", "reset", "thaw", "down"];
 
@@ -57,7 +60,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let lock = is_exclusive.then(|| power::lock_lab(dir, &program)).transpose()?;
     if MoreCommand::has_subcommand(command) {
         let lab = Lab::open(&std::path::absolute(dir)?, &program)?;
-        // A reset opens copies of running stores, whose logs have no clean end.
+        // A reset opens copies of stores that were running, so their Raft logs have no clean end.
+        // Hide the warnings about that.
         let log = "warn,raft_engine=error,skiff_store=error";
         run_with_text_log(
             log,
@@ -181,7 +185,7 @@ async fn run_more_command(
             );
             states::reset(&lab, lock?, &state.name).await
         }
-        // Taking the lock has done it.
+        // Nothing is left to do, because taking the lab's lock has already thawed the lab.
         MoreCommand::Thaw => Ok(()),
         MoreCommand::Clean { node } => tear_down_node(&lab, lab.machine(&node)?).await,
     }
@@ -196,15 +200,15 @@ async fn tear_down_node(lab: &Lab, node: &Machine) -> anyhow::Result<()> {
     super::down::run_without_summary(DownArgs { data_dir, docker_socket, purge: false }, true).await
 }
 
-/// The machines of a command line, each once.
+/// Looks up the machines that are listed on the command line. Repeated names are ignored.
 fn look_up_machines(lab: &Lab, machines: &Machines) -> anyhow::Result<Vec<Machine>> {
     let mut seen = std::collections::BTreeSet::new();
     let names = machines.names.iter().filter(|name| seen.insert(*name));
     names.map(|name| Ok(lab.machine(name)?.clone())).collect()
 }
 
-/// Replaces this process by the command, which so has the terminal, signals and
-/// exit code.
+/// Runs `command` on the machine `name`. The command replaces this process, so it gets the terminal
+/// and the signals, and determines the exit code.
 fn exec_on_machine(
     lab: &Lab,
     name: &str,

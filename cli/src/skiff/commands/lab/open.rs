@@ -1,4 +1,5 @@
-//! `skiff lab open` and `close`: loopback ports for Services, Ingresses, Gateways and the dashboard.
+//! `skiff lab open` and `close`: make a lab's Services, Ingresses, Gateways and dashboard reachable
+//! on loopback ports of the host, and close these ports again.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +16,15 @@ use crate::ports::{FrontProxyClient, Request};
 use crate::skiff::args::lab::OpenArgs;
 use crate::skiffctl::shared::output::align_columns;
 
-/// The spellings of each kind, and the path of its objects.
+/// The kinds that can be opened. Each entry has the names that a user may type, and the API path
+/// that lists the objects.
 const OPENABLE_KINDS: [([&str; 3], &str); 3] = [
     (["service", "services", "svc"], "/api/v1/services"),
     (["ingress", "ingresses", "ing"], "/apis/networking.k8s.io/v1/ingresses"),
     (["gateway", "gateways", "gtw"], "/apis/gateway.networking.k8s.io/v1/gateways"),
 ];
 const HTTP_ROUTES_PATH: &str = "/apis/gateway.networking.k8s.io/v1/httproutes";
-/// Time for the gateway's pods or the dashboard to start.
+/// How long to wait for the gateway's pods or the dashboard to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -30,7 +32,8 @@ struct OpenableObject {
     kind: &'static str,
     namespace: String,
     name: String,
-    /// Empty until the gateway serves an Ingress or Gateway.
+    /// The addresses to forward. For an Ingress or Gateway, this is empty until the gateway serves
+    /// the object.
     forwards: Vec<PortForward>,
 }
 
@@ -68,7 +71,8 @@ pub(super) async fn open(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
 pub(super) async fn close(lab: &Lab) -> anyhow::Result<()> {
     lab.stop_on_host("dashboard")?;
     if !front::is_running(lab) {
-        // Its port may lead to another lab by now.
+        // The front proxy is not running. Do not send a request to its port, because another lab
+        // may use that port by now.
         let file = lab.plan.dir.join(front::PORTS_FILE);
         return skiff_files::remove_tree(&file)
             .with_context(|| format!("cannot remove {}", file.display()));
@@ -76,7 +80,8 @@ pub(super) async fn close(lab: &Lab) -> anyhow::Result<()> {
     front::ensure_running(lab).await?.send_request(&Request::Close).await.map(drop)
 }
 
-/// Tells if the address of an Ingress shows another application, as when a class shares a host.
+/// Warns if the address of an Ingress leads to another application. This happens, for example, when
+/// the students of a class use the same host name.
 async fn warn_of_conflicts(client: &Client, shown: &[OpenableObject]) -> anyhow::Result<()> {
     let shown = Vec::from_iter(shown.iter().filter(|object| object.kind == "ingress"));
     if shown.is_empty() {
@@ -109,7 +114,8 @@ async fn warn_of_conflicts(client: &Client, shown: &[OpenableObject]) -> anyhow:
     Ok(())
 }
 
-/// Returns the rows of the table. The first address gets the `wanted` port.
+/// Opens a loopback port for each address of the `objects`, and returns the rows of the output
+/// table. The first address gets the `wanted` port.
 async fn open_ports(
     front: FrontProxyClient,
     objects: Vec<OpenableObject>,
@@ -134,7 +140,8 @@ async fn open_ports(
     Ok(rows)
 }
 
-/// Finds an object, and waits for the gateway's pods, which start with the first that needs them.
+/// Finds the object `name`, and waits until it has an address. The wait is needed because the
+/// gateway's pods start only when the first object needs them.
 async fn wait_for_served_object(
     client: &Client,
     name: &str,
@@ -159,7 +166,8 @@ async fn wait_for_served_object(
     }
 }
 
-/// Picks `[KIND/]NAME`. Services go first, and so does `default` among several namespaces.
+/// Chooses the object that `wanted` refers to, in the form `[KIND/]NAME`. If several objects match,
+/// prefers a Service, and prefers the namespace `default`.
 fn choose_object(
     mut all: Vec<OpenableObject>,
     wanted: &str,
@@ -217,13 +225,14 @@ async fn list_openable_objects(client: &Client) -> anyhow::Result<Vec<OpenableOb
 
 async fn list_or_empty(client: &Client, path: &str) -> anyhow::Result<Vec<Value>> {
     match client.request::<Value>(http::Request::get(path).body(Vec::new())?).await {
-        // Users may delete the definitions of the Gateway API.
+        // The resource may not exist, because users can delete the CRDs of the Gateway API.
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
         list => Ok(list?["items"].as_array().cloned().unwrap_or_default()),
     }
 }
 
-/// Keeps `skiffctl dashboard` running. Its log has the address with the token, and so is private.
+/// Starts `skiffctl dashboard` in the background if necessary, and prints its URL. The dashboard's
+/// log file is private, because it contains the URL with the access token.
 async fn open_dashboard(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
     let [log, pid_file] = ["dashboard.log", "dashboard.pid"].map(|file| lab.plan.dir.join(file));
     if process::running(&pid_file).is_none() || args.port.is_some() || args.namespace.is_some() {

@@ -1,7 +1,9 @@
-//! Acts on whole machines, containers included: cuts their power, or freezes them for a copy.
+//! Cuts the power of a lab's machines, or freezes them while their data is copied. Both actions
+//! include the machines' containers.
 //!
-//! A frozen lab has a marker, and the next command that takes the lab's lock thaws it. One such
-//! command already waits for the lock, in case the freezing one is killed.
+//! A frozen lab has a marker file, and the next command that takes the lab's lock thaws the lab.
+//! Before freezing, Skiff starts a helper process that waits for this lock. So the lab is thawed
+//! even if the freezing command is killed.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::process::CommandExt;
@@ -16,7 +18,8 @@ use skiff_lab::{Lab, Machine};
 
 const FROZEN_MARKER_FILE: &str = "frozen";
 
-/// Waits until no other command changes the lab, and keeps them out while the file is open.
+/// Takes the lab's lock, and waits if another command is changing the lab. The lock is held while
+/// the returned file is open. Also thaws the lab if it was left frozen.
 pub(super) fn lock_lab(dir: &Path, program: &Path) -> anyhow::Result<File> {
     let file = File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
     if let Err(TryLockError::WouldBlock) = file.try_lock() {
@@ -32,7 +35,8 @@ pub(super) fn lock_lab(dir: &Path, program: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
-/// `lab kill --power`. The network goes first, so that no peer sees a connection close.
+/// Simulates a power cut for `lab kill --power`. The network is disconnected first, so that no
+/// other machine sees a connection close.
 ///
 /// Volumes in memory are lost. Commands that `lab exec` has started keep running.
 pub(super) async fn cut_power(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
@@ -55,7 +59,8 @@ pub(super) async fn cut_power(lab: &Lab, machines: &[Machine]) -> anyhow::Result
     Ok(())
 }
 
-/// Does `work` while nothing writes to the machines' data. The caller has the lab's lock.
+/// Runs `work` while the lab is frozen, so that nothing writes to the machines' data. The caller
+/// must hold the lab's lock.
 pub(super) async fn run_while_frozen<T>(lab: &Lab, work: impl FnOnce() -> T) -> anyhow::Result<T> {
     let mut rescuer = Command::new(std::env::current_exe()?);
     rescuer.args(["lab", "thaw", "--dir"]).arg(&lab.plan.dir).process_group(0);
@@ -70,7 +75,7 @@ pub(super) async fn run_while_frozen<T>(lab: &Lab, work: impl FnOnce() -> T) -> 
 async fn freeze(lab: &Lab) -> anyhow::Result<()> {
     File::create(lab.plan.dir.join(FROZEN_MARKER_FILE))
         .context("cannot write in the lab's directory")?;
-    // Agents stop before their containers and go on after them, so that no probe fails.
+    // Agents are frozen before their containers, and thawed after them, so that no probe fails.
     lab.plan.machines.iter().try_for_each(|machine| lab.set_frozen(machine, true))?;
     set_containers_paused(lab, true).await
 }
@@ -82,7 +87,8 @@ async fn thaw(lab: &Lab) -> anyhow::Result<()> {
     Ok(skiff_files::remove_tree(&lab.plan.dir.join(FROZEN_MARKER_FILE))?)
 }
 
-/// Only volumes need paused containers, but a shared volume has writers on every node.
+/// Pauses or unpauses the containers on all nodes. This is needed only if the lab has volumes. All
+/// nodes are included, because pods on any node may write to a shared volume.
 async fn set_containers_paused(lab: &Lab, paused: bool) -> anyhow::Result<()> {
     if lab.nodes().all(|node| volume_names_on_node(lab, node).is_empty()) {
         return Ok(());
@@ -97,7 +103,7 @@ async fn set_containers_paused(lab: &Lab, paused: bool) -> anyhow::Result<()> {
     results.into_iter().try_for_each(|result| result.map(drop))
 }
 
-/// The names of the volumes whose files a node has.
+/// Returns the names of the volumes whose files are stored on `node`.
 pub(super) fn volume_names_on_node(
     lab: &Lab,
     node: &Machine,
@@ -108,7 +114,8 @@ pub(super) fn volume_names_on_node(
     names.filter(|name| !name.starts_with('.')).collect()
 }
 
-/// Acts on all running containers of a node at once, and returns their number.
+/// Runs `act` on all running containers of a node concurrently. Returns the number of these
+/// containers.
 async fn for_each_running_container(
     lab: &Lab,
     node: &Machine,

@@ -1,7 +1,7 @@
-//! `skiff lab add` and `remove`: machines join a running lab and leave it.
+//! `skiff lab add` and `remove`: add machines to a running lab, and remove machines from it.
 //!
-//! A removal erases the machine's data. It needs `--force` for a machine with a volume's files, and
-//! the other masters must keep a quorum.
+//! A removal erases the machine's data, so it needs `--force` if the machine stores the files of a
+//! volume. A master is removed only if the other masters keep a quorum.
 
 use std::io::{IsTerminal, stderr, stdin};
 use std::time::{Duration, Instant};
@@ -21,10 +21,11 @@ use super::{front, power, slow, up};
 use crate::skiff::access::ignore_status_code;
 use crate::skiff::commands::{member, user};
 
-/// Flags of `skiffctl drain`. A class does not wait for programs that ignore SIGTERM.
+/// The flags for `skiffctl drain`. The grace period is short, so that students do not have to wait
+/// for processes that ignore SIGTERM.
 const DRAIN_FLAGS: &str =
     "--ignore-daemonsets --delete-emptydir-data --force --grace-period=5 --timeout=60s";
-/// Time for which the removal of a master is repeated.
+/// How long to retry the removal of a master from its Raft group.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<()> {
@@ -71,13 +72,14 @@ pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> a
         let client = wait_for_healthy_api(&lab).await?;
         eprintln!("skiff: removing {} from the lab in {}", machine.name, lab.plan.dir.display());
         if machine.role == Role::Master && lab.is_node(machine) {
-            // A refusal must come before the drain.
+            // Check the quorum before the drain, so that a refused removal evicts no pods.
             removable_member_id(&lab, machine).await?;
         }
         if !force {
             drain(&lab, &client, machine).await?;
         }
-        // The containers end before their pods are deleted, so that none runs beside its successor.
+        // Stop the containers before deleting their pods, so that no container runs at the same
+        // time as its replacement.
         if machine.role == Role::Master {
             leave_group(&lab, machine).await?;
         } else {
@@ -99,7 +101,8 @@ pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> a
     Ok(())
 }
 
-/// Asks before pods of users go for good. Scripts are not asked, and get the drain's warning.
+/// Asks the user to confirm if the removal would permanently delete users' pods that have no
+/// controller. Scripts are not asked, and get only the warning of the drain.
 async fn confirm_loss_of_pods(client: &Client, machines: &[Machine]) -> anyhow::Result<()> {
     let users = user::user_namespaces(client).await?;
     let pods = Api::<Pod>::all(client.clone()).list(&ListParams::default()).await?;
@@ -131,7 +134,8 @@ fn need_no_volumes(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Repeats the request: the answer of a master that removes itself may be lost.
+/// Removes a master from the Raft group. Retries after errors, because the response may be lost
+/// when a master removes itself.
 async fn leave_group(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
@@ -150,7 +154,8 @@ async fn request_member_removal(lab: &Lab, master: &Machine) -> anyhow::Result<(
         .with_context(|| format!("cannot remove {}", master.name))
 }
 
-/// The id of a master that is still a member. Fails if the others would have no quorum.
+/// Returns the Raft member id of `master`, or `None` if it is no longer a member. Fails if the
+/// other masters would have no quorum without it.
 async fn removable_member_id(lab: &Lab, master: &Machine) -> anyhow::Result<Option<u64>> {
     let name = &master.name;
     let members = member::fetch_raft_group(&lab.plan.dir).await?.members;
@@ -165,7 +170,8 @@ async fn removable_member_id(lab: &Lab, master: &Machine) -> anyhow::Result<Opti
     Ok(Some(member.id))
 }
 
-/// Tells the processes that know the masters only from the plan, and waits for a leader.
+/// Makes the front proxy and the hollow nodes use the current list of masters, which they read only
+/// from the lab's plan. Then waits until the masters have a leader.
 async fn propagate_master_list(lab: &Lab) -> anyhow::Result<()> {
     front::ensure_running(lab).await?;
     if let Some(hollow) = lab.plan.machine("hollow").filter(|hollow| lab.pid(hollow).is_some()) {
@@ -175,7 +181,7 @@ async fn propagate_master_list(lab: &Lab) -> anyhow::Result<()> {
     wait_for_healthy_api(lab).await.map(drop)
 }
 
-/// Drains a machine that works as a node.
+/// Drains a machine if it is running and is a ready node. Does nothing for other machines.
 async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<()> {
     let api = Api::<Node>::all(client.clone());
     let name = &machine.name;
@@ -194,13 +200,14 @@ async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<
             drained.success(),
             "{name} is not drained, and stays cordoned; --force removes it all the same, and erases any volumes on it"
         );
-        // It may have got one while other machines were drained.
+        // Check again, because this node may have received a volume while other machines were
+        // drained.
         need_no_volumes(lab, machine).with_context(|| format!("{name} stays cordoned"))?;
     }
     Ok(())
 }
 
-/// Deletes a machine's Nodes and their pods.
+/// Deletes the Node objects of a machine, and the pods on those nodes.
 async fn delete_nodes(client: &Client, machine: &Machine) -> anyhow::Result<()> {
     let api = Api::<Node>::all(client.clone());
     let name = &machine.name;
@@ -215,7 +222,8 @@ async fn delete_nodes(client: &Client, machine: &Machine) -> anyhow::Result<()> 
     for name in &names {
         ignore_status_code(404, api.delete(name, &at_once).await)?;
     }
-    // The garbage collector would wait 40 seconds for the node's return.
+    // Delete the pods here, because the garbage collector would first wait 40 seconds for the node
+    // to return.
     for pod in Api::<Pod>::all(client.clone()).list(&all).await? {
         if pod.spec.iter().flat_map(|spec| &spec.node_name).any(|node| names.contains(node)) {
             let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! `skiff lab pause`, `step` and `resume`: steers a lab's slow motion, and prints its steps.
+//! `skiff lab pause`, `step` and `resume`: control a lab's slow motion, and print its steps.
 
 use std::io::{IsTerminal, Write, stdout};
 use std::time::Duration;
@@ -15,12 +15,14 @@ use super::masters::STATUS_TIMEOUT;
 use super::step_text::StepLayout;
 use crate::skiff::access;
 
-/// Time-out of an operation. A step waits for an action, and then for its end.
+/// Time-out for one slow-motion request. It is long, because a step first waits for an action, and
+/// then for that action to finish.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for the components to react to a step, before their next actions are listed.
+/// How long the components may react to a step before their next actions are listed.
 const REACTION_DELAY: Duration = Duration::from_millis(150);
 
-/// Runs the operation `pause` or `resume` on `parts`, or on all.
+/// Pauses or resumes `parts` of the lab, or all parts if the list is empty. `operation` is `pause`
+/// or `resume`.
 pub(super) async fn pause_or_resume(
     lab: &Lab,
     operation: &str,
@@ -32,7 +34,8 @@ pub(super) async fn pause_or_resume(
     Ok(())
 }
 
-/// Takes `count` steps, or as many as there are.
+/// Takes up to `count` steps of slow motion, and prints each step. Stops early if no action is
+/// waiting.
 pub(super) async fn step(
     lab: &Lab,
     count: u32,
@@ -54,7 +57,7 @@ pub(super) async fn step(
         let text =
             if as_json { json!(step).to_string() } else { layout.format_step(&step).join("\n") };
         used_lines = text.lines().count();
-        // Steps that nobody reads are not taken.
+        // If stdout is closed, stop taking steps, because nobody would see them.
         if writeln!(stdout(), "{text}").is_err() {
             return Ok(());
         }
@@ -71,7 +74,8 @@ pub(super) async fn step(
     Ok(())
 }
 
-/// The paused parts; none if no master answers.
+/// Requests which parts of the lab are paused. If no master responds, the result lists no paused
+/// parts.
 pub(super) async fn fetch_slow_motion_mode(lab: &Lab) -> Mode {
     let ask = async {
         let request = http::Request::get(PATH).body(Vec::new()).ok()?;

@@ -1,4 +1,4 @@
-//! `skiff lab save` and `reset`: keep a state of the lab, and return to it.
+//! `skiff lab save` and `reset`: save the state of a lab, and later return the lab to that state.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -28,7 +28,8 @@ use crate::skiff::certificates::format_time_between;
 use crate::skiff::revocations;
 use crate::skiffctl::shared::output::align_columns;
 
-/// Time for which a reset waits for the pods that were ready.
+/// How long a reset waits for the nodes to return, and for the pods that were ready to become ready
+/// again.
 const PODS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Result<()> {
@@ -70,7 +71,7 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     let states = States::of(lab, lock);
     let began = Instant::now();
     up::need_docker(lab)?;
-    // A router that does not start must fail the reset before it begins.
+    // Start the lab's router first, so that a failure stops the reset before anything is changed.
     lab.connect(&[])?;
     let later = Later::of_record(revocations::read_lab_revocations(&lab.plan.dir)?);
     let lab = &mut states.restore(name)?;
@@ -86,7 +87,7 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     states.finish_reset()?;
     let restarted = Timestamp::now();
     if lab.plan.masters().any(|master| lab.is_node(master)) {
-        // So far they have run without their agents.
+        // Restart the masters, because so far they have run without their agents.
         lab.plan.masters().try_for_each(|master| lab.stop(master))?;
         client = up::start_masters(lab, &lab.plan.machines).await?;
     }
@@ -119,8 +120,9 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     Ok(())
 }
 
-/// Changes the saved stores as `skiff restore` does: revoked access stays revoked, and clients that
-/// have seen the discarded changes must list again.
+/// Prepares the saved stores in the same way as `skiff restore`. Access that was revoked since the
+/// save stays revoked. The revisions are advanced, so that clients that have seen the discarded
+/// changes must list their objects again.
 fn prepare_stores(lab: &Lab, later: &Later) -> anyhow::Result<Plan> {
     let mut stores = Vec::new();
     for dir in
@@ -137,8 +139,11 @@ fn prepare_stores(lab: &Lab, later: &Later) -> anyhow::Result<Plan> {
     Ok(access)
 }
 
-/// Makes the nodes' pods pending again, and returns those that were ready. Their containers are
-/// gone, which the agents would count as crashes, and fail the pods that may not restart.
+/// Sets the pods on the lab's nodes back to `Pending`. Returns the keys of the pods that were
+/// ready.
+///
+/// After a reset, the pods' containers no longer exist. Without this step, the agents would count
+/// that as a crash, and pods that may not restart would fail.
 async fn reset_pods_to_pending(lab: &Lab, client: &Client) -> kube::Result<BTreeSet<String>> {
     let mut pods = Api::<Pod>::all(client.clone()).list(&ListParams::default()).await?;
     pods.retain(|pod| {
@@ -167,7 +172,8 @@ async fn reset_pods_to_pending(lab: &Lab, client: &Client) -> kube::Result<BTree
     Ok(pods.iter().filter(|pod| is_ready(pod)).map(pod_key).collect())
 }
 
-/// Takes nodes out of `silent` as they renew their leases. Their saved conditions prove nothing.
+/// Waits until all nodes in `silent` have renewed their Leases, and removes each node from the set
+/// when it has. The nodes' conditions cannot be used, because they come from the saved state.
 async fn wait_for_heartbeats(client: Client, silent: &mut BTreeSet<String>, since: Timestamp) {
     let mut leases =
         Reflector::new(Api::<Lease>::namespaced(client, "kube-node-lease"), Default::default());
@@ -180,7 +186,8 @@ async fn wait_for_heartbeats(client: Client, silent: &mut BTreeSet<String>, sinc
     }
 }
 
-/// Takes pods out of `missing` as they become ready, end or go.
+/// Waits until `missing` is empty. A pod is removed from the set when it becomes ready, finishes or
+/// is deleted.
 async fn wait_for_pods(client: Client, missing: &mut BTreeSet<String>) {
     let mut pods = Reflector::new(Api::<Pod>::all(client), Default::default()).keyed(pod_key);
     while !missing.is_empty() {

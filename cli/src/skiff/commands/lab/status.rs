@@ -10,7 +10,7 @@ use super::masters::{STATUS_TIMEOUT, is_member_on_machine, serving_master_names}
 use crate::skiff::access;
 use crate::skiff::commands::member;
 
-/// One row of `lab status`.
+/// One row in the output of `skiff lab status`, which describes one machine.
 #[derive(serde::Serialize)]
 struct Row<'a> {
     name: &'a str,
@@ -23,7 +23,7 @@ struct Row<'a> {
 }
 
 pub(super) async fn run(lab: &Lab, json: bool) -> anyhow::Result<()> {
-    // Without a running master the machines are still listed.
+    // Ignore errors here, so that the machines are listed even if no master is running.
     let nodes = timeout(STATUS_TIMEOUT, async {
         let client = access::admin_client(&lab.plan.dir)?;
         anyhow::Ok(Api::<Node>::all(client).list(&Default::default()).await?)

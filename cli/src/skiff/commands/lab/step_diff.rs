@@ -1,9 +1,11 @@
-//! Shortens the diff of a step of slow motion to the fields that teach.
+//! Shortens the diff of a slow-motion step to the fields that matter most to a learner.
 //!
-//! It reads the lines that the server sends: a sign, a space and a line of YAML.
+//! The input is the diff that the API server sends. Each line has a sign (`+`, `-` or a space), a
+//! space, and a line of YAML.
 
-/// The summary of a new object: a label, the path of a mapping, and its keys. `*` shows all
-/// entries as `key=value`, and the items of a list have an empty key.
+/// The fields that appear in the summary of a new object. Each entry has a label, the path of a
+/// YAML mapping, and the keys to show. The key `*` shows all entries as `key=value`. An empty key
+/// selects the items of a list.
 const NEW_OBJECT_SUMMARY_FIELDS: [(&str, &str, &str); 21] = [
     ("owner", "metadata.ownerReferences", "kind name"),
     ("replicas", "spec", "replicas"),
@@ -28,27 +30,30 @@ const NEW_OBJECT_SUMMARY_FIELDS: [(&str, &str, &str); 21] = [
     ("data", "data", "*"),
 ];
 
-/// The fields and conditions of a status that are named first.
+/// The status fields and conditions that come first in the summary of a status change, in this
+/// order.
 const PREFERRED_STATUS_FIELDS: [&str; 7] =
     ["phase", "Ready", "Available", "availableReplicas", "readyReplicas", "replicas", "podIP"];
 
-/// Number of changes that the summary of a status names.
+/// The maximum number of changes that the summary of a status change lists.
 const MAX_LISTED_CHANGES: usize = 3;
 
-/// A line of a diff, with its place in the object.
+/// One line of a diff, with its position in the object's structure.
 struct DiffLine<'a> {
     text: &'a str,
-    /// The keys above it, joined by dots.
+    /// The path of the keys that enclose this line, joined by dots, such as `spec.template`.
     parent: String,
-    /// The key at the top, such as `spec`.
+    /// The top-level key to which this line belongs, such as `spec`.
     section: &'a str,
     key: &'a str,
     value: &'a str,
-    /// Counts the list items up to this line.
+    /// The number of list items that begin at or before this line. Lines of the same item have the
+    /// same number.
     item: usize,
 }
 
-/// The changes in one phrase, if they concern only the status or annotations.
+/// Summarizes a diff in one phrase, such as `Ready=True`. Returns `None` if the diff changes more
+/// than the status, the annotations and the generation.
 pub(super) fn summarize_status_change(diff: &[String]) -> Option<String> {
     let lines = parse_diff_lines(diff);
     let changed = Vec::from_iter(lines.iter().filter(|line| !line.text.starts_with(' ')));
@@ -66,7 +71,8 @@ pub(super) fn summarize_status_change(diff: &[String]) -> Option<String> {
         let condition = lines.iter().find(|other| other.item == line.item && other.key == "type");
         let name = condition.filter(|_| is_condition).map_or(line.key, |type_line| type_line.value);
         let is_field = matches!(line.parent.as_str(), "status" | "metadata.annotations");
-        // Every status repeats the generation, so it is named only if nothing else is.
+        // Nearly every status update changes `observedGeneration`, so list it only if nothing else
+        // has changed.
         let rank = PREFERRED_STATUS_FIELDS
             .iter()
             .position(|field| *field == name)
@@ -88,7 +94,7 @@ pub(super) fn summarize_status_change(diff: &[String]) -> Option<String> {
     )
 }
 
-/// The diff in at most `room` lines, of which the last says that it is shortened.
+/// Returns the diff in at most `room` lines. If the diff is shortened, the last line says so.
 pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
     if diff.len() <= room {
         return diff.to_vec();
@@ -96,7 +102,8 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
     let mut lines = parse_diff_lines(diff);
     let mut short = summarize_new_object(&lines);
     if short.is_empty() {
-        // In a change, annotations and the generation would hide the decision.
+        // For a changed object, move the metadata to the end. Otherwise its annotations and
+        // generation would push the important change out of view.
         let is_change = lines.iter().all(|line| line.section != "kind");
         lines.sort_by_key(|line| is_change && line.section == "metadata");
         short = lines.iter().map(|line| line.text.to_owned()).collect();
@@ -106,7 +113,8 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
     short
 }
 
-/// The whole diff, after the summary that [`shorten`] gives in its place.
+/// Returns the whole diff. If [`shorten`] would replace the diff by a summary, that summary comes
+/// first.
 pub(super) fn summary_and_full_diff(diff: &[String], room: usize) -> Vec<String> {
     let mut lines =
         if diff.len() > room { summarize_new_object(&parse_diff_lines(diff)) } else { Vec::new() };
@@ -116,7 +124,8 @@ pub(super) fn summary_and_full_diff(diff: &[String], room: usize) -> Vec<String>
     [&lines, diff].concat()
 }
 
-/// Only a new object has a summary.
+/// Summarizes a new object by its most important fields. Returns no lines if the diff does not
+/// create an object.
 fn summarize_new_object(lines: &[DiffLine<'_>]) -> Vec<String> {
     let mut summary = Vec::new();
     if !lines.iter().any(|line| line.text.starts_with("+ kind: ")) {
@@ -139,7 +148,7 @@ fn summarize_new_object(lines: &[DiffLine<'_>]) -> Vec<String> {
 }
 
 fn parse_diff_lines(diff: &[String]) -> Vec<DiffLine<'_>> {
-    // The keys above the line, with their columns.
+    // The keys that enclose the current line, each with the column at which it starts.
     let mut enclosing_keys: Vec<(usize, &str)> = Vec::new();
     let mut lines = Vec::new();
     let mut item = 0;
@@ -153,7 +162,7 @@ fn parse_diff_lines(diff: &[String]) -> Vec<DiffLine<'_>> {
             Some(key) => (key, ""),
             None => entry.split_once(": ").unwrap_or(("", entry)),
         };
-        // An empty line belongs to a block of text.
+        // An empty line is part of a multi-line text, so it does not close any enclosing key.
         if !entry.is_empty() {
             enclosing_keys.retain(|(above, _)| *above < column);
         }

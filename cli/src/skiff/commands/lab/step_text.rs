@@ -1,43 +1,46 @@
-//! Lays out a step of slow motion and the waiting actions, so that both fit one screen.
+//! Formats a step of slow motion and the list of waiting actions, so that both fit on one screen.
 
 use skiff_observability::slow::{Progress, SCHEDULER, Step};
 
 use super::step_diff;
 
-/// Columns of a screen.
+/// The width of the screen, in columns.
 const SCREEN_WIDTH: usize = 80;
-/// Lines of a screen, without those of the command and of the next prompt.
+/// The height of the screen in lines, without the lines of the typed command and the next prompt.
 const SCREEN_HEIGHT: usize = 22;
-/// Greatest number of lines for a step. The rest of the screen is for the waiting actions.
+/// The maximum number of lines for one step. The rest of the screen is for the waiting actions.
 const MAX_STEP_LINES: usize = 17;
-/// Greatest numbers of lines for parts of a step.
+/// The maximum number of lines for the `saw` section, which shows the state that a component
+/// observed.
 const MAX_SAW_LINES: usize = 6;
+/// The maximum number of lines for the `diff` section of a step.
 const MAX_DIFF_LINES: usize = 9;
-/// Columns of a label such as `saw`, with its indentation.
+/// The number of columns that a label such as `saw` takes, including its indentation.
 const LABEL_WIDTH: usize = 9;
 
-/// Codes of styles in a terminal.
+/// This constant and the next three are ANSI escape codes for text styles in a terminal.
 const PLAIN: u8 = 0;
 const BOLD: u8 = 1;
 const RED: u8 = 31;
 const GREEN: u8 = 32;
 
-/// The options of the output.
+/// The options that control how a step is printed.
 #[derive(Clone, Copy)]
 pub(super) struct StepLayout {
-    /// Nothing is shortened or wrapped.
+    /// Whether all text is printed in full, without shortening or wrapping.
     pub(super) is_full: bool,
-    /// A status report and a new object are summed up: in place of their lines, or before them
-    /// if nothing is shortened.
+    /// Whether status updates and new objects are summarized. The summary replaces their lines, or
+    /// comes before them if `is_full` is set.
     pub(super) has_summaries: bool,
     pub(super) has_colour: bool,
 }
 
 impl StepLayout {
-    /// The lines of a step: its explanation, and then its change.
+    /// Formats a step as lines of text: first the explanation of the action, and then its diff.
     pub(super) fn format_step(self, step: &Step) -> Vec<String> {
         let mut title = format!("Step {}: {} {}", step.number, step.actor, step.action);
-        // The scheduler reports a status when no node fits, and its reasons are the lesson.
+        // Never summarize a status update of the scheduler. It means that no node fits the pod, and
+        // the learner needs to see the reasons.
         let is_routine = step.finished && step.error.is_none() && step.part != SCHEDULER;
         let report = step_diff::summarize_status_change(&step.diff)
             .filter(|_| is_routine && self.has_summaries);
@@ -69,7 +72,8 @@ impl StepLayout {
         lines
     }
 
-    /// The waiting actions, on a screen of which a step has `used` lines.
+    /// Formats the list of waiting actions for the rest of the screen. The step above it has taken
+    /// `used` lines.
     pub(super) fn format_waiting_actions(self, progress: &Progress, used: usize) -> Vec<String> {
         let waiting = progress.waiting;
         if waiting == 0 {
@@ -94,7 +98,7 @@ impl StepLayout {
         for (index, entry) in saw.iter().enumerate() {
             let entry = self.wrap(entry, SCREEN_WIDTH - LABEL_WIDTH, 2);
             let remaining = saw.len() - index;
-            // Unless this entry is the last, one line is kept for the number of the others.
+            // Unless this entry is the last, reserve one line for the note "… and N more".
             if !self.is_full
                 && lines.len() + entry.len() + usize::from(remaining > 1) > MAX_SAW_LINES
             {
@@ -132,7 +136,8 @@ impl StepLayout {
         labelled
     }
 
-    /// Breaks a text between words into at `max_lines` lines. Later ones are indented.
+    /// Wraps a text at spaces into at most `max_lines` lines. All lines after the first are
+    /// indented.
     fn wrap(self, text: &str, width: usize, max_lines: usize) -> Vec<String> {
         let mut lines = Vec::new();
         let mut line = String::new();
@@ -151,7 +156,8 @@ impl StepLayout {
         lines
     }
 
-    /// Cuts a line. It also removes control characters, since objects hold other users' text.
+    /// Shortens a line to `width` columns. Also replaces control characters by spaces, because
+    /// objects may contain text from other users.
     fn clip(self, line: &str, width: usize) -> String {
         let line = line.replace(char::is_control, " ");
         if self.is_full || line.chars().count() <= width {

@@ -1,4 +1,4 @@
-//! `skiff lab up`: starts a lab's machines, and lets new ones join.
+//! `skiff lab up`: starts a lab's machines, and joins new machines to the lab's cluster.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,13 +21,14 @@ use crate::skiff::commands::member;
 use crate::skiff::node::ready;
 use crate::skiff::{access, preflight};
 
-/// Number of nodes unless the command line names one.
+/// The number of nodes in a new lab, unless the command line specifies a number.
 const DEFAULT_NODES: u32 = 3;
 /// Time-out for a lab to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Validity of join tokens: long enough for the start.
+/// How long the lab's join tokens are valid. They are needed only while the machines start.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
-/// Time-out for a token that nodes need only if their certificates no longer work.
+/// How long to wait for a join token if all nodes have joined before. These nodes need the token
+/// only if their certificates no longer work.
 const SPARE_TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(
@@ -61,7 +62,9 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// The advice that points a shell to the lab. Only root may read the lab's own kubeconfig.
+/// Returns advice on how to use the lab from a shell, or an empty string if `KUBECONFIG` already
+/// points to the lab. A user of `sudo` needs a separate kubeconfig, because only root may read the
+/// lab's file.
 fn kubeconfig_advice(lab: &Lab) -> String {
     let file = lab.kubeconfig();
     if std::env::var_os("KUBECONFIG").is_some_and(|set| set == file.as_os_str()) {
@@ -83,7 +86,8 @@ pub(super) fn need_docker(lab: &Lab) -> anyhow::Result<()> {
     sockets.iter().try_for_each(|socket| preflight::require_docker(socket, &lab.plan.dir))
 }
 
-/// Returns the size that the flags ask for, and adds what an existing lab lacks for it.
+/// Returns the size that the flags request. If the lab already exists, adds the missing machines to
+/// its plan.
 pub(super) fn grow_to_requested_size(
     dir: &Path,
     program: &Path,
@@ -112,14 +116,16 @@ pub(super) fn grow_to_requested_size(
     let has_grown =
         lab.plan.hollow > current_size.hollow || lab.plan.size().masters > current_size.masters;
     if has_grown && lab.plan.hollow > 0 {
-        // Their process reads their number and the masters when it starts.
+        // Stop the process of the hollow nodes, because it reads the number of nodes and the list
+        // of masters only when it starts.
         lab.kill(lab.machine("hollow")?)?;
     }
     lab.save()?;
     Ok(lab.plan.size())
 }
 
-/// Notes the ranges that flags name. Without flags a lab keeps its own.
+/// Saves the IP ranges from the flags in the lab's plan. Without such flags, the lab keeps its
+/// current ranges.
 fn save_ranges_from_flags(lab: &mut Lab, flags: RangeArgs) -> anyhow::Result<()> {
     let Some(founder) = lab.founder().filter(|_| flags.wanted().family().is_some()) else {
         return Ok(());
@@ -133,17 +139,17 @@ fn save_ranges_from_flags(lab: &mut Lab, flags: RangeArgs) -> anyhow::Result<()>
     Ok(lab.save()?)
 }
 
-/// Starts those of `machines` that are down, and waits until they are ready.
+/// Starts the `machines` that are not running, and waits until they are ready.
 pub(super) async fn start(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
     lab.connect(machines)?;
     let client = start_masters(lab, machines).await?;
     start_nodes(lab, &client, machines).await
 }
 
-/// Starts the masters among `machines`, and waits until they vote and serve.
+/// Starts the masters among `machines`, and waits until they are voters and serve requests.
 pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Result<Client> {
-    // The others join the founder. At later starts all masters are needed at
-    // once for a quorum.
+    // In a new lab, the first master bootstraps the cluster, and the other masters join it. At
+    // later starts, all known masters start together, because they need each other for a quorum.
     let founder = lab.founder().context("the lab has no master")?;
     let masters = Vec::from_iter(machines.iter().filter(|machine| machine.role == Role::Master));
     let (known, new): (Vec<_>, Vec<_>) =
@@ -153,14 +159,16 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
     known.iter().try_for_each(|master| lab.start(master, None))?;
     let serve = async {
         if is_in_use && new.is_empty() {
-            // A front proxy of an older release does not answer. To replace it would fail requests.
+            // Ignore an error here. A front proxy of an older release does not answer this request,
+            // and replacing the proxy would break the requests that are in progress.
             let _ = FrontProxyClient(lab.plan.port).send_request(&Request::Reload).await;
         } else {
             front::ensure_running(lab).await?;
         }
         let client = wait_for_first_response(lab, &known).await?;
         ensure_kubeconfig(lab)?;
-        // A master answers before it has the roles that permit a join.
+        // Wait until the master is healthy, because it responds before it has created the RBAC
+        // roles that a join needs.
         while !new.is_empty() && !is_healthy(&client).await {
             need_masters_running(lab, &known)?;
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -170,7 +178,7 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
             remove_stale_member(&lab.plan.dir, master).await?;
             lab.start(master, Some(&token))?;
         }
-        // There is no event for a promotion to voter; polling takes a second or two.
+        // No event announces that a master has become a voter, so poll. This takes a second or two.
         while !are_voting_and_serving(lab, &masters).await? {
             need_masters_running(lab, &masters)?;
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -185,7 +193,8 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
     })?
 }
 
-/// Starts the others among `machines`, and waits until they are ready, unless the lab is paused.
+/// Starts the `machines` that are not masters. Waits until their nodes are ready, unless the lab is
+/// paused.
 pub(super) async fn start_nodes(
     lab: &Lab,
     client: &Client,
@@ -195,7 +204,9 @@ pub(super) async fn start_nodes(
     let have_all_joined = machines.iter().any(|machine| lab.is_node(machine))
         && with(Role::Node).all(|node| lab.has_joined(node));
     let all = async {
-        // A webhook whose pods wait for these nodes may keep the token's Secret out.
+        // An admission webhook may block the creation of the token's Secret while the webhook's
+        // pods wait for these nodes. So nodes that have already joined wait only briefly for a
+        // token.
         let token = create_join_token(lab, client, Purpose::Node);
         let token = match have_all_joined {
             true => timeout(SPARE_TOKEN_TIMEOUT, token).await.ok().transpose()?,
@@ -211,7 +222,8 @@ pub(super) async fn start_nodes(
         let without = crate::skiff::args::without::omitted_in_lab(lab)?;
         let keeps_taints = lab.plan.hollow > 0 && without.controller("node-lifecycle");
         if without.controller("node-ipam") || keeps_taints {
-            // New nodes wait for the user's program: for a pod CIDR, or to lose their taint.
+            // Do not wait. The built-in controller is disabled, so new nodes wait for the user's
+            // own controller to assign a pod CIDR or to remove their taint.
             return Ok(());
         }
         let nodes = machines.iter().filter(|machine| lab.is_node(machine));
@@ -226,11 +238,11 @@ pub(super) async fn start_nodes(
     })?
 }
 
-/// Waits until a master has its keys and answers.
+/// Waits until a master has created its keys and responds. Returns a client for the lab.
 async fn wait_for_first_response(lab: &Lab, started: &[&Machine]) -> anyhow::Result<Client> {
     loop {
         need_masters_running(lab, started)?;
-        // There is no event for this; polling takes only a moment.
+        // No event announces that the master is up, so poll. This takes only a moment.
         if let Ok(client) = access::admin_client(&lab.plan.dir)
             && client.apiserver_version().await.is_ok()
         {
@@ -252,7 +264,8 @@ fn need_masters_running(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<()> {
 async fn create_join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyhow::Result<String> {
     let pin = access::ca_pin(&lab.plan.dir)?;
     loop {
-        // The namespaces are created shortly after the first response.
+        // Retry after errors, because the master creates the namespaces only shortly after its
+        // first response.
         match join::create_token_for(client, &pin, purpose, TOKEN_TTL).await {
             Ok(token) => return Ok(token.to_string()),
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
@@ -260,7 +273,8 @@ async fn create_join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyh
     }
 }
 
-/// Both are needed: a restarted master is a voter before it serves.
+/// Returns whether all `masters` are voters and serve requests. Both checks are needed, because a
+/// restarted master is a voter before it serves.
 async fn are_voting_and_serving(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<bool> {
     let Ok(group) = member::fetch_raft_group(&lab.plan.dir).await else { return Ok(false) };
     if lab.plan.size().masters == 1 {
@@ -273,8 +287,8 @@ async fn are_voting_and_serving(lab: &Lab, masters: &[&Machine]) -> anyhow::Resu
     Ok(masters.iter().all(|master| votes(master) && serving.contains(&master.name)))
 }
 
-/// Removes a master whose data is lost from the group, so that it joins with a
-/// new id.
+/// If `master` has lost its data but is still in the Raft group, removes its old member. The master
+/// can then join with a new id.
 async fn remove_stale_member(dir: &Path, master: &Machine) -> anyhow::Result<()> {
     let group = member::fetch_raft_group(dir).await?;
     if let Some(lost) = group.members.iter().find(|member| is_member_on_machine(member, master)) {
@@ -285,7 +299,8 @@ async fn remove_stale_member(dir: &Path, master: &Machine) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Merges the administrator into the lab's kubeconfig. The lab works without that file.
+/// Merges the administrator's credentials into the lab's kubeconfig. A failed merge is only a
+/// warning, because the lab works without that file.
 fn ensure_kubeconfig(lab: &Lab) -> anyhow::Result<()> {
     let admin = access::read_admin_credentials(&lab.plan.dir)?;
     let path = lab.kubeconfig();

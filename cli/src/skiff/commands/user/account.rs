@@ -1,6 +1,6 @@
-//! Creates, lists and removes users through the API. Each step can be repeated.
+//! Creates, lists and removes users through the API. Each step is safe to repeat.
 //!
-//! A purge deletes a namespace only if it has that user's label.
+//! A purge deletes a namespace only if the namespace has the label of that user.
 
 use std::collections::BTreeSet;
 
@@ -19,20 +19,22 @@ use crate::skiff::access::ignore_status_code;
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::output::align_columns;
 
-/// Passes over the bindings of a namespace whose programs keep making new ones.
+/// The maximum number of attempts to empty the RoleBindings of a namespace. A client in the
+/// namespace may keep creating new bindings.
 const MAX_EMPTYING_PASSES: usize = 20;
 
-/// Changes to a user, new or not.
+/// The settings that `skiff user add` applies to a new or an existing user.
 pub(super) struct UserChanges {
-    /// Amounts of the quota.
+    /// The new limits for `spec.hard` of the user's ResourceQuota.
     pub(super) hard: Map<String, Value>,
-    /// The number of pods among them.
+    /// The new limit on the number of pods, if one was given. It is also an entry in `hard`.
     pub(super) pods: Option<u32>,
-    /// Whether the tokens issued so far end.
+    /// Whether to invalidate all tokens that the user has received so far.
     pub(super) revoke: bool,
 }
 
-/// Refuses a name whose namespace is somebody else's, and returns whether the user has it already.
+/// Fails if a namespace with the name `user` exists but does not belong to that user, or is being
+/// deleted. Otherwise returns whether the user's namespace already exists.
 pub(super) async fn check_name_is_available(client: &Client, user: &str) -> anyhow::Result<bool> {
     let Some(namespace) = namespace_api(client).get_opt(user).await? else { return Ok(false) };
     ensure!(
@@ -54,7 +56,7 @@ pub(super) async fn ensure_shared(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates the objects that a user lacks, and applies the changes.
+/// Creates the objects that a user does not have yet, and applies the `changes`.
 pub(super) async fn add(client: &Client, user: &str, changes: &UserChanges) -> anyhow::Result<()> {
     if changes.revoke {
         ignore_status_code(
@@ -72,7 +74,8 @@ pub(super) async fn add(client: &Client, user: &str, changes: &UserChanges) -> a
         hard = objects::plan_raised_limits(&json!(quota.spec.and_then(|spec| spec.hard)), pods);
     }
     hard.extend(changes.hard.clone());
-    // Without a default, as in an account of an earlier release, the quota counts hardly any pod.
+    // An account from an earlier release has no default limit for disk space. Add one, because the
+    // quota counts only pods that have a limit.
     if changes.hard.contains_key(objects::DISK_QUOTA_RESOURCE) {
         let ranges = Api::<LimitRange>::namespaced(client.clone(), user);
         let limits = json!(ranges.get(OBJECT_NAME).await?.spec.map(|spec| spec.limits));
@@ -83,8 +86,9 @@ pub(super) async fn add(client: &Client, user: &str, changes: &UserChanges) -> a
         let quota = Patch::Merge(json!({"spec": {"hard": hard}}));
         quota_api(client, user).patch(OBJECT_NAME, &params, &quota).await?;
     }
-    // The user may have edited it, or `remove` has emptied it. The patch goes first, because
-    // a full quota refuses even to create a binding that exists.
+    // Restore the user's RoleBinding, because the user may have edited it, or `remove` may have
+    // emptied it. Try a patch first, because a full quota rejects a create request even if the
+    // binding already exists.
     let binding = objects::admin_role_binding(user);
     match role_binding_api(client, user).patch(OBJECT_NAME, &params, &Patch::Merge(binding.clone())).await {
         Err(kube::Error::Api(status)) if status.code == 404 => create_if_missing(client, &binding).await,
@@ -96,7 +100,7 @@ pub(super) async fn add(client: &Client, user: &str, changes: &UserChanges) -> a
     }
 }
 
-/// Creates an object unless it exists, so that the administrator's changes stay.
+/// Creates an object unless it already exists, so that the administrator's changes to it are kept.
 async fn create_if_missing(client: &Client, object: &Value) -> anyhow::Result<()> {
     let text = |key: &str| object[key].as_str().unwrap_or_default();
     let kind = text("apiVersion").parse::<GroupVersion>()?.with_kind(text("kind"));
@@ -107,7 +111,8 @@ async fn create_if_missing(client: &Client, object: &Value) -> anyhow::Result<()
     Ok(ignore_status_code(409, created)?)
 }
 
-/// Issues a token that ends with the account, or after `days`.
+/// Issues a token for `user`. The token is valid for `days`, or until the user's ServiceAccount is
+/// deleted.
 pub(super) async fn issue_token(client: &Client, user: &str, days: u32) -> anyhow::Result<String> {
     let request = json!({"spec": {"expirationSeconds": days * 24 * 60 * 60}});
     let response: Value = service_account_api(client)
@@ -116,7 +121,7 @@ pub(super) async fn issue_token(client: &Client, user: &str, days: u32) -> anyho
     Ok(response["status"]["token"].as_str().context("the master has issued no token")?.to_owned())
 }
 
-/// Refuses a name that has neither an account nor a namespace.
+/// Fails if `user` has neither a ServiceAccount nor a namespace.
 pub(super) async fn check_user_exists(client: &Client, user: &str) -> anyhow::Result<()> {
     ensure!(
         find_user_namespace(client, user).await?.is_some()
@@ -126,7 +131,8 @@ pub(super) async fn check_user_exists(client: &Client, user: &str) -> anyhow::Re
     Ok(())
 }
 
-/// Ends a user's access. A `purge` also deletes the namespace, and takes the user out of `grants`.
+/// Revokes a user's access. A `purge` also deletes the user's namespace, and removes the user from
+/// the bindings in `grants`.
 pub(super) async fn remove(
     client: &Client,
     user: &str,
@@ -141,7 +147,8 @@ pub(super) async fn remove(
     let is_foreign = namespace.as_ref().is_some_and(|namespace| !is_user_namespace(namespace));
     let holder = RoleHolder { user, owns_namespace: !is_foreign };
     if purge {
-        // While the namespace exists, the user is known, and a failed purge can be repeated.
+        // Change the bindings before deleting the namespace. As long as the namespace exists, the
+        // user is still known, so a failed purge can be repeated.
         grants.remove_holder(client, holder).await?;
     } else {
         grants.warn_after_removal(holder);
@@ -156,8 +163,10 @@ pub(super) async fn remove(
     empty_bindings(client, user).await
 }
 
-/// Takes back the rights that a user has passed on, such as to an account whose token the user
-/// holds. Deleting would not do: a binding with a finalizer stays in force.
+/// Removes all subjects from the RoleBindings in the user's namespace. This revokes rights that the
+/// user has passed on, for example to a ServiceAccount whose token the user has.
+///
+/// Deleting the bindings would not be enough, because a binding with a finalizer stays in effect.
 async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
     let api = role_binding_api(client, user);
     let nobody = Patch::Merge(json!({"subjects": null}));
@@ -191,7 +200,7 @@ async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
     )
 }
 
-/// Prints each user with the use of the quota.
+/// Prints a table of all users, which shows how much of its quota each user has used.
 pub(super) async fn list(client: &Client) -> anyhow::Result<()> {
     let mut rows =
         vec![["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "STORAGE"].map(String::from).to_vec()];
@@ -219,7 +228,7 @@ pub(super) async fn list(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The namespaces of all users, also of removed ones.
+/// Returns the namespaces of all users, including users whose access was removed.
 pub(crate) async fn user_namespaces(client: &Client) -> kube::Result<BTreeSet<String>> {
     let labelled = namespace_api(client).list(&ListParams::default().labels(LABEL)).await?;
     Ok(labelled

@@ -1,4 +1,4 @@
-//! A user's kubeconfig.
+//! Writes the kubeconfig file that `skiff user add` creates for a user.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use skiff_apiserver::pki::merge::{Entries, Login};
 
 use crate::skiff::commands::kubeconfig::SERVER_NAME;
 
-/// The file for a user of one cluster.
+/// The kubeconfig file for one user of one cluster.
 pub(super) struct UserKubeconfig<'a> {
     pub(super) path: PathBuf,
     user: &'a str,
@@ -19,8 +19,8 @@ pub(super) struct UserKubeconfig<'a> {
 }
 
 impl<'a> UserKubeconfig<'a> {
-    /// Chooses the file in `dir`. It is handed out, so only an earlier one of this user may be
-    /// there.
+    /// Chooses the path `USER.kubeconfig` in `dir`. The file will be given to the user, so this
+    /// fails if the path contains anything other than an earlier kubeconfig of the same user.
     pub(super) fn choose_path(dir: &Path, user: &'a str, ca_pem: &'a str) -> anyhow::Result<Self> {
         let path = dir.join(format!("{user}.kubeconfig"));
         let is_earlier = |file: Value| match CONTEXTS.entries(&file) {
@@ -35,7 +35,8 @@ impl<'a> UserKubeconfig<'a> {
         Ok(Self { path, user, ca_pem })
     }
 
-    /// Renames the file of another cluster, whose token must be neither lost nor handed out.
+    /// Renames an existing file that belongs to another cluster. Its token must not be lost, and
+    /// must not be given out with the new file.
     fn rename_file_of_other_cluster(&self) -> io::Result<()> {
         let file = kubeconfig::read(&self.path)?;
         let cluster = CLUSTERS.get(&file, &format!("skiff-user-{}", self.user));
@@ -61,7 +62,8 @@ impl<'a> UserKubeconfig<'a> {
         self.rename_file_of_other_cluster().with_context(error_context)?;
         let real = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
         entries.merge_into(&real).with_context(error_context)?;
-        // The caller of `sudo` hands the file out. Not every file system has owners.
+        // Make the user who ran `sudo` the file's owner, because that user will distribute the
+        // file. Ignore errors, because not every file system supports owners.
         let id = |variable: &str| std::env::var(variable).ok()?.parse().ok();
         let _ = std::os::unix::fs::lchown(real, id("SUDO_UID"), id("SUDO_GID"));
         Ok(())

@@ -1,6 +1,7 @@
-//! Lists the roles that a user has beyond the user's namespace, and takes them away in a purge.
+//! Finds the roles that a user has outside the user's own namespace, and removes them in a purge.
 //!
-//! A role is bound to a name. So the next user of that name would inherit it.
+//! A binding refers to a user by name. If the binding were kept, the next user with the same name
+//! would inherit the role.
 
 use anyhow::{Context, bail};
 use kube::Client;
@@ -12,20 +13,20 @@ use skiff_lifecycle::access::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 
 use crate::skiffctl::shared::discover::percent_encode;
 
-/// Attempts to change a binding that somebody else keeps changing.
+/// The maximum number of attempts to change a binding that another client keeps changing.
 const MAX_PATCH_ATTEMPTS: usize = 20;
 
-/// The user whose roles are meant.
+/// The user whose roles are looked up or removed.
 #[derive(Clone, Copy)]
 pub(super) struct RoleHolder<'a> {
     pub(super) user: &'a str,
-    /// False if the namespace of the user's name is somebody else's.
+    /// False if a namespace with the user's name exists, but belongs to somebody else.
     pub(super) owns_namespace: bool,
 }
 
 impl RoleHolder<'_> {
-    /// Whether `subject` is the user or a ServiceAccount of the user's namespace. The bindings in
-    /// that namespace do not count, because a removal empties them all.
+    /// Returns whether `subject` is the user, or a ServiceAccount in the user's namespace. Bindings
+    /// inside that namespace are ignored, because removing the user empties all of them anyway.
     fn matches_subject(self, binding: &Binding, subject: &Subject) -> bool {
         let is_account = binding.is_account(subject, self.user);
         if !self.owns_namespace {
@@ -36,7 +37,8 @@ impl RoleHolder<'_> {
     }
 }
 
-/// All bindings of the cluster, each with its resource. One list serves a whole class.
+/// All RoleBindings and ClusterRoleBindings of the cluster, each with the name of its resource.
+/// They are listed only once for all users of a command.
 pub(super) struct AllRoleBindings(Vec<(&'static str, Binding)>);
 
 impl AllRoleBindings {
@@ -50,7 +52,7 @@ impl AllRoleBindings {
         Ok(Self(bindings))
     }
 
-    /// Lists the roles that `skiff user add` does not give, but that the user will have.
+    /// Warns about each role that the user will have, although `skiff user add` does not grant it.
     pub(super) fn warn_at_addition(&self, user: &str) {
         for (subject, binding) in
             self.describe_matching_subjects(RoleHolder { user, owns_namespace: true })
@@ -59,7 +61,7 @@ impl AllRoleBindings {
         }
     }
 
-    /// Lists the roles that a removal without a purge leaves in place.
+    /// Warns about each role that remains bound after a user is removed without a purge.
     pub(super) fn warn_after_removal(&self, holder: RoleHolder<'_>) {
         for (subject, binding) in self.describe_matching_subjects(holder) {
             eprintln!(
@@ -70,7 +72,7 @@ impl AllRoleBindings {
         }
     }
 
-    /// Takes the holder out of all bindings. Their other subjects stay.
+    /// Removes `holder` from all bindings. The other subjects of the bindings are kept.
     pub(super) async fn remove_holder(
         &self,
         client: &Client,
@@ -88,7 +90,8 @@ impl AllRoleBindings {
         Ok(())
     }
 
-    /// Describes each subject that stands for the holder, and its binding.
+    /// Finds the subjects that match `holder`. Returns a description of each subject, and of the
+    /// binding that contains it.
     fn describe_matching_subjects(&self, holder: RoleHolder<'_>) -> Vec<(String, String)> {
         let mut found = Vec::new();
         for (_, binding) in &self.0 {
@@ -103,8 +106,8 @@ impl AllRoleBindings {
     }
 }
 
-/// Takes the holder out of one binding. Reads the binding again, because the purge of another user
-/// may have changed it since the list.
+/// Removes `holder` from one binding. Reads the binding again first, because the purge of another
+/// user may have changed it since it was listed.
 async fn remove_from_binding(
     api: &Api<Value>,
     name: &str,
@@ -116,7 +119,8 @@ async fn remove_from_binding(
         let binding = Binding::of(&object);
         let (removed, remaining): (Vec<&Subject>, Vec<&Subject>) =
             binding.subjects.iter().partition(|subject| holder.matches_subject(&binding, subject));
-        // The version makes the patch fail if somebody has changed the subjects meanwhile.
+        // With the `resourceVersion`, the patch fails if another client has changed the binding in
+        // the meantime.
         let version = meta::resource_version(&object);
         let patch = json!({"metadata": {"resourceVersion": version}, "subjects": remaining});
         match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {

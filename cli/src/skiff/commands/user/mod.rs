@@ -1,7 +1,8 @@
-//! `skiff user`: accounts for a class, each with a namespace, a quota and a kubeconfig.
+//! `skiff user`: manages accounts for the students of a class. Each user gets a namespace, a quota
+//! and a kubeconfig.
 //!
-//! An account is a ServiceAccount, because its tokens end with it. A certificate could not be
-//! revoked.
+//! An account is a ServiceAccount, because deleting a ServiceAccount invalidates its tokens. A
+//! client certificate could not be revoked.
 
 mod account;
 mod file;
@@ -26,10 +27,12 @@ pub(crate) use account::user_namespaces;
 use file::UserKubeconfig;
 use grants::AllRoleBindings;
 
-/// Number of users that are added at a time, so that their writes share the store's syncs.
+/// The number of users that are added concurrently, so that the store can save their writes with
+/// shared disk syncs.
 const CONCURRENT_ADDITIONS: usize = 8;
 
-/// `skiff user`. It is no variant of `Command`, which other crates match exhaustively.
+/// Arguments of `skiff user`. The command is not a variant of `Command`, because other crates match
+/// that enum exhaustively.
 #[derive(Debug, Parser)]
 #[command(name = "user", long_about = None)]
 #[command(about = "Add and remove users, each with a namespace, a quota and a kubeconfig")]
@@ -100,7 +103,8 @@ struct AddArgs {
 }
 
 pub(crate) async fn run(args: UserArgs) -> anyhow::Result<()> {
-    // Scripts for a class rely on KUBECONFIG to keep a purge away from this machine's master.
+    // KUBECONFIG takes priority here. Scripts for a class rely on that, so that a purge does not
+    // hit this machine's own master by mistake.
     let dir = args.data_dir.unwrap_or_else(cluster_dir::find_cluster_dir_preferring_env);
     run_action(&dir, args.action).await
 }
@@ -122,7 +126,7 @@ async fn run_action(dir: &Path, action: Action) -> anyhow::Result<()> {
 async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
     let ca_pem = access::read_admin_credentials(dir)?.ca_pem;
     let users = expand_user_names(&args.names, args.count)?;
-    // Check all names before the first change.
+    // Check all names before anything in the cluster is changed.
     let mut files = Vec::new();
     let mut existing_count = 0;
     std::fs::create_dir_all(&args.output)
@@ -153,7 +157,8 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
     let grants = AllRoleBindings::read(client).await?;
     users.iter().for_each(|user| grants.warn_at_addition(user));
     account::ensure_shared(client).await?;
-    // Several users are added at once, but they share one record of revocations.
+    // Several users are added concurrently, but all revocations go into one record, so a lock
+    // protects that record.
     let record_lock = &tokio::sync::Mutex::new(());
     let added = stream::iter(&users).map(|user| async move {
         if changes.revoke {
@@ -176,7 +181,7 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tells what `add` has done for new users and for known ones.
+/// Describes what `add` has done for the `new` users and for the users that already existed.
 fn summarize_additions(dir: &Path, new: usize, existing: usize, changes: &UserChanges) -> String {
     let users =
         |number: usize| if number == 1 { "1 user".to_owned() } else { format!("{number} users") };
@@ -192,7 +197,8 @@ fn summarize_additions(dir: &Path, new: usize, existing: usize, changes: &UserCh
     }
 }
 
-/// The users of a command line, each once. With a `count` the names are numbered.
+/// Returns the user names for a command line, without duplicates. With a `count`, each name is
+/// expanded to `NAME-1` up to `NAME-count`.
 fn expand_user_names(names: &[String], count: Option<u32>) -> anyhow::Result<Vec<String>> {
     let mut users = Vec::new();
     for given in names {
@@ -235,7 +241,7 @@ async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> a
 }
 
 /// Records that the account of `user` is about to be revoked. Each user is recorded separately, so
-/// that an interrupted command has not recorded the users that it never reached.
+/// that an interrupted command records no user that it has not reached.
 async fn record_revocation(
     dir: &Path,
     client: &Client,
@@ -262,7 +268,8 @@ fn parse_amount(text: &str) -> anyhow::Result<String> {
     is_amount.then(|| text.to_owned()).context("expected an amount such as 2 or 500m")
 }
 
-/// Refuses `512m` and `2`, which are valid quantities of less than a few bytes.
+/// Parses a size, which must be zero or at least 1 MB. This rejects mistakes such as `512m` and
+/// `2`, which are valid quantities but mean only a few bytes or less.
 fn parse_size(text: &str) -> anyhow::Result<String> {
     let is_size =
         text.parse().is_ok_and(|size: Quantity| size.is_zero() || size.bytes() >= 1_000_000);

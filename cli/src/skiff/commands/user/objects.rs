@@ -1,36 +1,40 @@
-//! The objects that make up a user.
+//! Builds the Kubernetes objects that make up a user: a namespace, a quota, default limits, a
+//! ServiceAccount and role bindings.
 
 use serde_json::{Map, Value, json};
 use skiff_api::quota;
 use skiff_api::untyped::Place as _;
 pub(super) use skiff_lifecycle::access::{ACCOUNTS, USER_LABEL as LABEL};
 
-/// Name of the quota, the limit range, the role and the bindings.
+/// The name that a user's ResourceQuota, LimitRange and RoleBinding have. The shared ClusterRole
+/// and its binding have it too.
 pub(super) const OBJECT_NAME: &str = skiff_lifecycle::access::USER_BINDING;
-/// The amounts of the quota that have a flag and a column.
+/// The quota resources that have a flag in `skiff user add` and a column in `skiff user list`.
 pub(super) const LISTED_QUOTA_RESOURCES: [&str; 4] =
     ["pods", "requests.cpu", "limits.memory", "requests.storage"];
-/// The amount of the quota for the disk space of containers, which has a flag but no column.
+/// The quota resource for the disk space of containers. It has a flag in `skiff user add`, but no
+/// column in `skiff user list`.
 pub(super) const DISK_QUOTA_RESOURCE: &str = "limits.ephemeral-storage";
 
-/// The disk space of a container that names none, by field of a LimitRange. It is limited but not
-/// requested, so that the pods of a whole class fit a small disk.
+/// The default disk space of a container that specifies none, for each field of a LimitRange. There
+/// is a limit, but the request is zero, so that the pods of a whole class fit on a small disk.
 const DISK_DEFAULTS: [(&str, &str); 2] = [("default", "1Gi"), ("defaultRequest", "0")];
 
-/// Number of pods of a new user.
+/// The number of pods that the quota of a new user allows.
 const DEFAULT_POD_LIMIT: u32 = 16;
-/// The greatest numbers of objects for [`PODS`] pods, by API group.
+/// The limits on object counts for a user who may run [`DEFAULT_POD_LIMIT`] pods. Each entry has an
+/// API group, the limit, and the resources to which it applies.
 ///
-/// They cover all that the role `admin` may create, except Events: those expire, and a full
-/// quota would keep out the Events that explain it.
+/// The limits cover everything that the role `admin` may create, except Events. Events expire
+/// anyway, and a full quota would block the Events that explain the problem.
 const OBJECT_COUNT_LIMITS: [(&str, u64, &str); 15] = [
-    // Pods that have ended count here, too.
+    // This limit also counts pods that have finished.
     ("", 300, "pods"),
     // Helm keeps ten Secrets for each release.
     ("", 100, "configmaps secrets"),
     ("", 50, "services serviceaccounts persistentvolumeclaims replicationcontrollers"),
     (".apps", 30, "deployments statefulsets daemonsets"),
-    // Each Deployment keeps ten old ones, and a rollout needs one more.
+    // Each Deployment keeps ten old ReplicaSets, and a rollout needs one more.
     (".apps", 360, "replicasets"),
     (".batch", 100, "jobs"),
     (".batch", 20, "cronjobs"),
@@ -50,7 +54,8 @@ const OBJECT_COUNT_LIMITS: [(&str, u64, &str); 15] = [
 
 const RBAC_API_VERSION: &str = "rbac.authorization.k8s.io/v1";
 
-/// The objects that all users share: they may look at the cluster's nodes and classes.
+/// Builds the objects that all users share: the namespace of their ServiceAccounts, and a role that
+/// lets them read nodes, namespaces and classes such as StorageClasses.
 pub(super) fn shared_objects() -> [Value; 3] {
     let read = |group: &str, resources: &[&str]| {
         let verbs = ["get", "list", "watch"];
@@ -71,8 +76,8 @@ pub(super) fn shared_objects() -> [Value; 3] {
     ]
 }
 
-/// A user's objects. The limits come before the account, so that an interruption leaves nobody
-/// without them.
+/// Builds the objects of one user, in the order of creation. The quota and limits come before the
+/// ServiceAccount, so that an interrupted command never leaves a user without limits.
 pub(super) fn objects_of_user(user: &str) -> [Value; 4] {
     let metadata = json!({"name": OBJECT_NAME, "namespace": user});
     let mut hard = limits_for_pod_count(DEFAULT_POD_LIMIT);
@@ -81,12 +86,13 @@ pub(super) fn objects_of_user(user: &str) -> [Value; 4] {
         ("limits.memory", "4Gi"),
         ("requests.storage", "10Gi"),
         ("services.nodeports", "10"),
-        // A LoadBalancer would take its ports on all nodes.
+        // Forbid LoadBalancer Services, because they would occupy their ports on all nodes.
         ("services.loadbalancers", "0"),
     ];
     hard.extend(amounts.map(|(name, amount)| (name.to_owned(), Value::from(amount))));
     hard.insert("pods".to_owned(), DEFAULT_POD_LIMIT.to_string().into());
-    // The quota refuses containers without CPU and memory.
+    // Set defaults, because the quota rejects containers that specify no CPU request or memory
+    // limit.
     let limits = with_disk_defaults(json!([{
         "type": "Container",
         "default": {"memory": "256Mi"},
@@ -107,14 +113,15 @@ pub(super) fn objects_of_user(user: &str) -> [Value; 4] {
     ]
 }
 
-/// Makes a user the administrator of the own namespace.
+/// Builds the RoleBinding that makes a user the administrator of the user's own namespace.
 pub(super) fn admin_role_binding(user: &str) -> Value {
     json!({"apiVersion": RBAC_API_VERSION, "kind": "RoleBinding", "metadata": {"name": OBJECT_NAME, "namespace": user},
         "roleRef": {"kind": "ClusterRole", "name": "admin"},
         "subjects": [{"kind": "ServiceAccount", "name": user, "namespace": ACCOUNTS}]})
 }
 
-/// Adds the defaults for disk space to the items of a LimitRange, unless they have their own.
+/// Adds the defaults for disk space to the container items of a LimitRange, unless an item already
+/// has a default request for disk space.
 pub(super) fn with_disk_defaults(mut limits: Value) -> Value {
     for item in limits.as_array_mut().into_iter().flatten() {
         if item["type"] == "Container" && item["defaultRequest"]["ephemeral-storage"].is_null() {
@@ -126,7 +133,8 @@ pub(super) fn with_disk_defaults(mut limits: Value) -> Value {
     limits
 }
 
-/// The limits among `observed` that have to rise, so that a user can run this many pods.
+/// Returns the limits of the `observed` quota that must be raised, with their new values, so that
+/// the user can run `pods` pods.
 pub(super) fn plan_raised_limits(observed: &Value, pods: u32) -> Map<String, Value> {
     let observed = quota::parse(observed);
     let mut desired = quota::parse(&limits_for_pod_count(pods).into());
@@ -136,7 +144,8 @@ pub(super) fn plan_raised_limits(observed: &Value, pods: u32) -> Map<String, Val
     desired.into_iter().map(|(name, amount)| (name, Value::from(amount.to_string()))).collect()
 }
 
-/// The limits on objects and disk space that suit a number of pods.
+/// Returns the quota limits on object counts and disk space that are suitable for this number of
+/// pods.
 fn limits_for_pod_count(pods: u32) -> Map<String, Value> {
     let times = u64::from(pods.div_ceil(DEFAULT_POD_LIMIT));
     let mut hard = Map::new();
@@ -145,7 +154,8 @@ fn limits_for_pod_count(pods: u32) -> Map<String, Value> {
             hard.insert(format!("count/{plural}{group}"), (count * times).to_string().into());
         }
     }
-    // Two containers with the default limit in each pod. Many Helm charts ask for as much.
+    // This allows two containers with the default disk limit in each pod. Many Helm charts need
+    // that much.
     hard.insert(DISK_QUOTA_RESOURCE.to_owned(), format!("{}Gi", 32 * times).into());
     hard.insert("requests.ephemeral-storage".to_owned(), format!("{}Gi", 8 * times).into());
     hard

@@ -1,7 +1,8 @@
-//! Actions of the page that are commands of a client: `POST /skiffctl` with an [`Action`].
+//! Performs the dashboard's actions that need the logic of a client. The page requests one with
+//! `POST /skiffctl` and an [`Action`].
 //!
-//! They run the code of `apply`, `edit`, `rollout undo` and `port-forward`, so the page
-//! takes the same manifests and writes the same patches as the command line.
+//! The actions run the code of `apply`, `edit`, `rollout undo` and `port-forward`. So the page
+//! accepts the same manifests and writes the same patches as the command line.
 
 use anyhow::{Context, bail};
 use serde::Deserialize;
@@ -17,18 +18,20 @@ use crate::skiffctl::shared::manifest::Manifest;
 use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::{errors, manifest, request};
 
-/// Greatest manifest for a client-side apply. Its copy shares 256 KiB with the other annotations.
+/// The maximum size of a manifest for a client-side apply. Such an apply stores a copy of the
+/// manifest in an annotation, and all annotations of an object together are limited to 256 KiB.
 const MAX_CLIENT_SIDE_APPLY_BYTES: usize = 128 << 10;
 
-/// A request of the page.
+/// An action that the dashboard's page requests from `skiffctl`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 enum Action {
-    /// Applies manifests. `namespace` is for those that name none.
+    /// Applies the manifests in `text`. `namespace` is the default for manifests that specify no
+    /// namespace.
     Apply { text: String, namespace: String, dry_run: bool },
-    /// Writes the changes from `original` to `text`.
+    /// Saves an edited object, by writing the differences between `original` and `text`.
     Save { original: String, text: String, overwrite: bool },
-    /// Returns a workload to a revision; 0 means the previous one.
+    /// Rolls a workload back to `revision`. The revision 0 means the previous revision.
     Undo { object: Value, revision: i64 },
     /// Forwards a local port to an entry of a Service's `spec.ports`.
     Open { namespace: String, name: String, port: Value },
@@ -36,6 +39,7 @@ enum Action {
     Name,
 }
 
+/// Performs the action in the request's `body`, and returns the JSON result for the page.
 pub(super) async fn perform_page_action(
     base_session: &Session,
     ports: &ForwardedPorts,
@@ -83,7 +87,8 @@ pub(super) async fn perform_page_action(
     }
 }
 
-/// Applies each object, also after a failure, and lists the results.
+/// Applies each object in `text`, and returns a list with the result for each object. A failure
+/// does not stop the remaining objects.
 async fn apply_manifests(session: &Session, text: &str) -> anyhow::Result<Value> {
     let objects = manifest::parse_with_origins(&skiff_yaml::decode(text.as_bytes())?);
     let objects = objects.context("Nothing was applied")?;
@@ -114,6 +119,8 @@ async fn apply_manifests(session: &Session, text: &str) -> anyhow::Result<Value>
     Ok(results.into())
 }
 
+/// Applies one manifest. Returns a word for the outcome, such as `created`, and the resulting
+/// object.
 async fn apply_manifest(
     session: &Session,
     manifest: Manifest,
@@ -136,13 +143,15 @@ async fn apply_object(session: &Session, object: Value) -> anyhow::Result<(&'sta
     apply::apply_object(session, &args, &found.kind, &found.namespace, found.object).await
 }
 
-/// Then only the server knows the page's last manifest, and so the fields that a new one drops.
+/// Whether the dashboard has written this object with server-side apply before. If so, only the
+/// server knows the previous manifest, so only the server can remove the fields that a new manifest
+/// leaves out.
 fn was_applied_on_server(live: &Value) -> bool {
     let mut entries = live["metadata"]["managedFields"].as_array().into_iter().flatten();
     entries.any(|entry| entry["manager"] == FIELD_MANAGER && entry["operation"] == "Apply")
 }
 
-/// Finds the type and the namespace of a manifest.
+/// Checks the identity of a manifest, and finds its resource type and its namespace.
 async fn resolve_kind_and_namespace(
     session: &Session,
     mut object: Value,

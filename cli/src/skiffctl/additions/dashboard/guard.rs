@@ -1,9 +1,9 @@
-//! Access control of the dashboard's local port.
+//! Decides which requests may use the dashboard's local port.
 //!
-//! Other local users reach the port, and so does every site in the user's browser. So
-//! all but the page's own files need a random token. The page keeps it in its session
-//! storage and sends it in a header. A cookie would not do: browsers send cookies to
-//! all ports of a host, and with requests that other sites cause.
+//! Other local users can reach the port, and so can every site in the user's browser. So all
+//! requests need a random token, except those for the page's static files. The page keeps the token
+//! in its session storage and sends it in a header. A cookie would not be safe, because browsers
+//! send cookies to all ports of a host, and also with requests that other sites cause.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -12,9 +12,11 @@ use http::{HeaderName, Method, StatusCode, header};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// WebSockets cannot set headers, so the token follows the subprotocol after this text.
+/// The separator before the token in the header `Sec-WebSocket-Protocol`. A browser cannot set
+/// other headers on a WebSocket, so the page appends the token to the subprotocol.
 pub(super) const PROTOCOL_TOKEN_SEPARATOR: &str = ", token.";
 
+/// Checks the host, the origin and the token of each request to the dashboard.
 pub(super) struct AccessCheck {
     pub(super) token: String,
 }
@@ -28,6 +30,7 @@ impl AccessCheck {
         Ok(Self { token: BASE64_URL_SAFE_NO_PAD.encode(bytes) })
     }
 
+    /// Accepts the request, or returns the status and the text with which to reject it.
     pub(super) fn authorize_request(
         &self,
         request: &Parts,
@@ -35,7 +38,8 @@ impl AccessCheck {
         let header_text = |name: HeaderName| {
             request.headers.get(name).map(|value| value.to_str().unwrap_or_default())
         };
-        // Stops DNS rebinding. The port may differ behind an SSH tunnel.
+        // Accept only local host names, to prevent DNS rebinding attacks. The port is not checked,
+        // because it may differ behind an SSH tunnel.
         let host = header_text(header::HOST).unwrap_or_default();
         let host_name = host.rsplit_once(':').map_or(host, |(name, _)| name);
         if !matches!(host_name, "127.0.0.1" | "localhost") {
@@ -58,7 +62,8 @@ impl AccessCheck {
                     .1,
             )
         });
-        // The time to compare hashes tells nothing about the token.
+        // Compare hashes instead of the tokens, so that the duration of the comparison reveals
+        // nothing about the token.
         let hash = |text: &str| digest(&SHA256, text.as_bytes());
         let has_token =
             given.is_some_and(|given| hash(given).as_ref() == hash(&self.token).as_ref());
@@ -74,8 +79,9 @@ impl AccessCheck {
     }
 }
 
-/// The name of the page's file at `path`. The server may have another version of the
-/// page than this program, so any plain name counts.
+/// Returns the name of the dashboard's static file that `path` refers to, or `None` for other
+/// paths. Any simple file name is accepted, because the server may have another version of the page
+/// than this `skiffctl`.
 pub(super) fn static_file_name(path: &str) -> Option<&str> {
     let name = path.strip_prefix("/ui/")?;
     let name = if name.is_empty() { "index.html" } else { name };

@@ -1,7 +1,9 @@
-//! `dashboard`: opens the API server's page in a browser, with the user's credentials.
+//! Implements `dashboard`, which opens the API server's web page in a browser, with the user's
+//! credentials.
 //!
-//! Browsers cannot use a kubeconfig, so a local port forwards their requests. `guard`
-//! keeps everybody else out. `actions` answers the requests that need a client's logic.
+//! Browsers cannot use a kubeconfig, so a proxy on a local port forwards their requests to the API
+//! server. The module `guard` rejects the requests of all other users and sites. The module
+//! `actions` handles the requests that need the logic of a client, such as `apply`.
 
 mod guard;
 
@@ -36,14 +38,14 @@ use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors;
 use guard::AccessCheck;
 
-/// User agent and field manager of the page.
+/// The name that the dashboard uses as its user agent and as its field manager.
 const FIELD_MANAGER: &str = "skiff-dashboard";
-/// Greatest length of a request's body, which may hold many manifests.
+/// The maximum size of a request body. It is large, because a body may contain many manifests.
 const MAX_BODY_BYTES: usize = 32 << 20;
 /// Buffer size for each direction of a WebSocket.
 const WEBSOCKET_BUFFER_BYTES: usize = 32 << 10;
 
-/// Headers that reach the API server as they are.
+/// The browser's request headers that are forwarded to the API server unchanged.
 const FORWARDED_HEADERS: [HeaderName; 6] = [
     header::ACCEPT,
     header::CONTENT_TYPE,
@@ -53,7 +55,7 @@ const FORWARDED_HEADERS: [HeaderName; 6] = [
     header::SEC_WEBSOCKET_VERSION,
 ];
 
-/// `dashboard`.
+/// The arguments of `skiffctl dashboard`.
 #[derive(Debug, Args)]
 pub(crate) struct DashboardArgs {
     /// The port on 127.0.0.1; 0 means any free one
@@ -83,7 +85,8 @@ pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
         guard: AccessCheck::new()?,
         page_dir: args.page_dir,
     });
-    // Browsers send a fragment to no server.
+    // The token is in the URL's fragment (after `#`), because browsers never send the fragment to a
+    // server.
     let url = format!(
         "http://{}/ui/#token={}&namespace={}",
         listener.local_addr()?,
@@ -117,14 +120,16 @@ async fn accept_with_retry(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => return stream,
-            // Usually out of file descriptors: wait until others close.
+            // `accept` usually fails because the process has no free file descriptors, so wait
+            // until other connections close.
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
 }
 
-/// Starts a browser. All users can read its arguments, so it gets a private file that
-/// redirects to `url`.
+/// Opens `url` in a browser. The URL contains the token, and all local users can read the arguments
+/// of a process. So the browser gets the path of a private file that redirects to `url`. The file
+/// is deleted when the result is dropped.
 fn open_browser(url: &str) -> std::io::Result<tempfile::NamedTempFile> {
     let mut file =
         tempfile::Builder::new().prefix("skiff-dashboard-").suffix(".html").tempfile()?;
@@ -134,7 +139,7 @@ fn open_browser(url: &str) -> std::io::Result<tempfile::NamedTempFile> {
         url.replace('&', "&amp;")
     )?;
     let mut browser = tokio::process::Command::new("xdg-open");
-    // In a group of its own, the browser outlives Ctrl-C.
+    // Start the browser in a separate process group, so that Ctrl-C does not stop the browser too.
     browser
         .arg(file.path())
         .process_group(0)
@@ -145,6 +150,7 @@ fn open_browser(url: &str) -> std::io::Result<tempfile::NamedTempFile> {
     Ok(file)
 }
 
+/// The local proxy between the browser and the API server.
 struct DashboardProxy {
     cluster_name: serde_json::Value,
     session: Session,
@@ -165,7 +171,8 @@ impl DashboardProxy {
             };
             Ok::<_, Infallible>(proxy.handle_request(request).await.unwrap_or_else(failed))
         });
-        // An error here means that the browser went away.
+        // The errors below are ignored, because they only mean that the browser has closed the
+        // connection.
         let _ = stream.set_nodelay(true);
         let _ = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
@@ -192,7 +199,8 @@ impl DashboardProxy {
                 .into();
         }
         if parts.method == Method::POST && parts.uri.path() == "/skiffctl" {
-            // In a task of its own, an apply goes on when its tab closes.
+            // Run the action in a separate task, so that an apply continues if the user closes the
+            // browser tab.
             return Ok(tokio::task::spawn_local(Rc::clone(self).perform_action(content)).await?);
         }
         let request = build_forwarded_request(&parts).body(content.into())?;
@@ -216,7 +224,7 @@ impl DashboardProxy {
         *response.version_mut() = http::Version::default();
         let headers = response.headers_mut();
         headers.remove(header::TRANSFER_ENCODING);
-        // Secrets must not reach the browser's cache on disk.
+        // Forbid caching, so that the browser does not write Secrets to its cache on disk.
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if let (Some(directory), Some(name)) =
             (&self.page_dir, guard::static_file_name(parts.uri.path()))
@@ -241,7 +249,8 @@ impl DashboardProxy {
     }
 }
 
-/// The request for the API server, without the token.
+/// Builds the request that is forwarded to the API server. The dashboard's token is removed from
+/// the request.
 fn build_forwarded_request(parts: &http::request::Parts) -> http::request::Builder {
     let mut request = Request::builder()
         .method(&parts.method)

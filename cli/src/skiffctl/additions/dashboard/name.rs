@@ -1,7 +1,8 @@
-//! Names the cluster for the page's header, so that the tabs of several clusters differ.
+//! Chooses the cluster name for the dashboard's header, so that users can tell the tabs of several
+//! clusters apart.
 //!
-//! All kubeconfigs that Skiff writes call their cluster `skiff`. So a lab or a lesson is known by
-//! the directory of its kubeconfig, and any other cluster by its context.
+//! All kubeconfigs that Skiff writes call their cluster `skiff`. So a lab or a lesson is recognized
+//! by the directory of its kubeconfig, and any other cluster by its context.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::kubeconfig;
 
-/// The cluster's name, and the address of its API server.
+/// Returns a JSON object with the cluster's display name and the address of its API server.
 pub(super) async fn cluster_name_and_server(session: &Session) -> Value {
     let server = session.server_url().ok().and_then(http::Uri::authority);
     let port = server.and_then(http::uri::Authority::port_u16);
@@ -18,7 +19,8 @@ pub(super) async fn cluster_name_and_server(session: &Session) -> Value {
     let name = match paths.iter().find_map(|path| local_lab_name(path, port?)) {
         Some(name) => name,
         None => {
-            // A pipe can be read only once.
+            // Do not load the kubeconfig again if it comes from a pipe, because a pipe can be read
+            // only once.
             let has_pipe = paths.iter().any(|path| path.exists() && !path.is_file());
             let current = || kubeconfig::load(&session.global).ok()??.current_context;
             let given = session.global.context.clone().filter(|name| !name.is_empty());
@@ -30,7 +32,8 @@ pub(super) async fn cluster_name_and_server(session: &Session) -> Value {
     json!({"name": name, "server": server.map_or("", http::uri::Authority::as_str)})
 }
 
-/// The name of the lab or lesson that holds this kubeconfig, if it is the one at `port`.
+/// Returns the name of the lab or lesson whose directory contains this kubeconfig. Returns `None`
+/// if there is no such lab, or if its API server does not use `port`.
 fn local_lab_name(kubeconfig: &Path, port: u16) -> Option<String> {
     let file = kubeconfig.canonicalize().ok()?;
     let dir = file.parent()?;

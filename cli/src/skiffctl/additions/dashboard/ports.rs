@@ -1,7 +1,8 @@
-//! Local ports that lead to Services, for the page's Open button.
+//! Forwards local ports to Services, for the dashboard's Open button.
 //!
-//! Each Service gets a port, and so an origin, of its own. Under the dashboard's origin
-//! its scripts could read the token.
+//! Each Service gets a separate port, and therefore a separate origin in the browser. If a Service
+//! were served under the dashboard's origin, the Service's scripts could read the dashboard's
+//! token.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -18,12 +19,14 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::{pod_port, streams, target};
 use crate::skiffctl::troubleshooting::port_forward;
 
-/// The open ports, by namespace, Service and its port. They close with the program.
+/// The local addresses that forward to Services, by namespace, Service name and Service port. The
+/// ports stay open until `skiffctl` exits.
 #[derive(Default)]
 pub(super) struct ForwardedPorts(Mutex<HashMap<(String, String, u16), SocketAddr>>);
 
 impl ForwardedPorts {
-    /// The local address for a Service in the session's namespace.
+    /// Returns a local address that forwards to a Service in the session's namespace. Opens the
+    /// local port if it is not open yet.
     pub(super) async fn ensure_forwarded(
         &self,
         session: Session,
@@ -32,7 +35,8 @@ impl ForwardedPorts {
     ) -> anyhow::Result<SocketAddr> {
         let key = (session.namespace.clone(), service.clone(), port);
         let backend = Rc::new(ServiceBackend { session, service, port });
-        // The page can show a reason; a browser's failed connection cannot.
+        // Try a connection now, because the dashboard can show the reason for a failure. If the
+        // browser's connection fails later, the browser shows no reason.
         let (pod, remote) = backend.pick_ready_pod(0).await?;
         let probe =
             pod_port::open(&streams::pod_api(&backend.session, &key.0)?, &pod, remote).await;
@@ -49,6 +53,7 @@ impl ForwardedPorts {
     }
 }
 
+/// The port of a Service to which a local port forwards its connections.
 struct ServiceBackend {
     session: Session,
     service: String,
@@ -79,7 +84,8 @@ impl ServiceBackend {
         pod_port::forward(&pods, &pod, port, stream).await
     }
 
-    /// Picks a ready pod and its port. Each connection picks anew, to follow rollouts.
+    /// Picks one of the Service's ready pods by round robin, and returns the pod's name and port.
+    /// Each connection picks again, so that new connections reach the new pods after a rollout.
     async fn pick_ready_pod(&self, connection_number: usize) -> anyhow::Result<(String, u16)> {
         let Self { session, service: name, port } = self;
         let path = session.kinds().await?.find("services")?.object_path(&session.namespace, name);

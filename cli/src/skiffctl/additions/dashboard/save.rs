@@ -1,7 +1,8 @@
-//! Saves an edited object as a patch of the edited fields.
+//! Saves an object that was edited in the dashboard, as a patch of the edited fields.
 //!
-//! Controllers write to an object while its text is open, so replacing it would often
-//! fail. A patch keeps their changes. Only a field that both sides changed needs the user.
+//! Controllers write to an object while the user edits its text, so replacing the whole object
+//! would often fail with a conflict. A patch keeps the controllers' changes. The user has to decide
+//! only if both sides have changed the same field.
 
 use anyhow::bail;
 use serde_json::{Value, json};
@@ -13,13 +14,15 @@ use crate::skiffctl::shared::errors::is_conflict;
 use crate::skiffctl::shared::target::FoundObject;
 use crate::skiffctl::shared::{manifest, overwrite, write};
 
-/// Number of attempts while others write between the read and the patch.
+/// The maximum number of attempts to save. An attempt fails if another client writes the object
+/// between the read and the patch.
 const MAX_ATTEMPTS: u32 = 8;
-/// Metadata that only the server writes.
+/// The metadata fields that only the server writes.
 const SERVER_METADATA_FIELDS: [&str; 5] =
     ["resourceVersion", "generation", "uid", "creationTimestamp", "managedFields"];
 
-/// Returns the saved `object` with `warnings`, or the `conflict` that prevents saving.
+/// Saves the edited `text`. Returns JSON with the saved `object` and the server's `warnings`, or
+/// with the `conflict` that prevents saving.
 pub(super) async fn save_edited_object(
     session: &Session,
     original: &FoundObject,
@@ -44,6 +47,7 @@ pub(super) async fn save_edited_object(
     bail!("others keep changing {}; try again", original.type_and_name())
 }
 
+/// Parses the edited text, and checks that it still describes the same object.
 fn parse_edited_object(original: &FoundObject, text: &str) -> anyhow::Result<Value> {
     let Ok([mut edited]) = <[Value; 1]>::try_from(manifest::parse(text)?) else {
         bail!("The text must have exactly one object. Apply YAML takes several.");
@@ -58,14 +62,15 @@ fn parse_edited_object(original: &FoundObject, text: &str) -> anyhow::Result<Val
     Ok(edited)
 }
 
-/// The patch from the original to a later state, and its content type.
+/// Returns the patch that turns `original` into `later`, and the patch's content type.
 fn patch_between(original: &FoundObject, later: &Value) -> (Value, &'static str) {
     let [before, after] = [&original.object, later].map(|object| {
         let mut object = object.clone();
         if let Some(metadata) = object.place(&["metadata"]).as_object_mut() {
             metadata.retain(|field, _| !SERVER_METADATA_FIELDS.contains(&field.as_str()));
         }
-        // A manifest without a status does not ask to remove it.
+        // If the later object has no status, ignore the status. Leaving it out is not a request to
+        // remove it.
         if later["status"].is_null()
             && let Some(fields) = object.as_object_mut()
         {
@@ -76,7 +81,8 @@ fn patch_between(original: &FoundObject, later: &Value) -> (Value, &'static str)
     write::patch_between(&original.kind, &before, &after)
 }
 
-/// Describes the change of somebody else that `patch` would undo.
+/// Describes the change by another client that `patch` would undo. Returns `None` if there is no
+/// such conflict.
 fn describe_conflict(original: &FoundObject, patch: &Value, live: &Value) -> Option<String> {
     if live["metadata"]["uid"] != original.object["metadata"]["uid"] {
         return Some(format!("{} was deleted and created again", original.type_and_name()));

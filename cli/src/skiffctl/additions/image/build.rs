@@ -1,7 +1,7 @@
-//! `image build`: builds an image with Docker's API on this machine.
+//! Implements `image build`, which builds an image with Docker's API on this machine.
 //!
-//! Pods on this machine see the image at once, and other nodes fetch it from here.
-//! If this machine is no node, the image is loaded on the nodes afterwards.
+//! Pods on this machine can use the image at once, and other nodes fetch it from this machine. If
+//! this machine is not a node, the image is loaded onto the nodes after the build.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -28,12 +28,13 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::output;
 
-/// Default socket of Docker.
+/// The default path of Docker's API socket.
 const DEFAULT_DOCKER_SOCKET: &str = "/var/run/docker.sock";
-/// Pieces of the context that wait for Docker; then packing waits.
+/// The number of chunks of the build context that can be queued for Docker. When the queue is full,
+/// the thread that packs the context waits.
 const MAX_QUEUED_CHUNKS: usize = 16;
 
-/// `image build`.
+/// The arguments of `skiffctl image build`.
 #[derive(Debug, Args)]
 pub(super) struct BuildArgs {
     /// Directory with the files of the image
@@ -85,7 +86,8 @@ pub(super) async fn run(
         .header(http::header::CONTENT_TYPE, "application/x-tar")
         .body(BodyExt::boxed(StreamBody::new(pieces)))?;
     let answer = send_to_docker(request).await;
-    // A mistake in the context is the cause of Docker's complaint.
+    // Report an error from packing the build context first, because Docker's error would only be
+    // its consequence.
     packing.await??;
     let id = follow_build_progress(answer?).await?;
     args.tag.iter().for_each(|tag| println!("{tag} built"));
@@ -102,7 +104,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// A name for a pod of an image.
+/// Returns a pod name for an image: the image's name without its registry, path and tag.
 fn pod_name_for_image(tag: &str) -> &str {
     let name = tag.rsplit('/').next().unwrap_or(tag);
     name.split(':').next().unwrap_or(name)
@@ -136,20 +138,22 @@ fn build_query_string(args: &BuildArgs) -> anyhow::Result<String> {
     if let Some(target) = &args.target {
         query.append_pair("target", target);
     }
-    // The Docker in Skiff's container has no bridge, and `RUN` would have no network.
+    // The Docker daemon inside Skiff's container has no bridge network. So use the host's network,
+    // or `RUN` steps would have no network.
     if crate::published::node_ports().is_some() {
         query.append_pair("networkmode", "host");
     }
     Ok(query.finish())
 }
 
-/// Sends pieces of the context to Docker.
+/// A writer that sends the chunks of the build context through a channel to the request for Docker.
 struct ChunkWriter(mpsc::Sender<Bytes>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         let sent = self.0.blocking_send(Bytes::copy_from_slice(bytes));
-        // Docker's answer tells why it takes no more.
+        // Sending fails if Docker has stopped reading the request. Docker's response then contains
+        // the reason.
         sent.map_err(|_| std::io::Error::from(std::io::ErrorKind::BrokenPipe))?;
         Ok(bytes.len())
     }
@@ -159,7 +163,8 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Sends a request to this machine's Docker.
+/// Sends a request to the Docker daemon on this machine. An error status in the response becomes an
+/// error.
 async fn send_to_docker(
     mut request: Request<DockerRequestBody>,
 ) -> anyhow::Result<Response<Incoming>> {
@@ -221,7 +226,8 @@ async fn follow_build_progress(response: Response<Incoming>) -> anyhow::Result<S
     Ok(id)
 }
 
-/// A step in progress has no line break, so that the next message overwrites it.
+/// Formats a status message from Docker. A step that is still in progress gets no line break, so
+/// that the next message overwrites it.
 fn format_status_line(status: &str, detail: &Value) -> String {
     let status = output::escape_controls(status);
     match (detail["current"].as_f64(), detail["total"].as_f64()) {
@@ -233,7 +239,7 @@ fn format_status_line(status: &str, detail: &Value) -> String {
     }
 }
 
-/// The id of the image with this tag in a node's list.
+/// Returns the ID of the image that has this tag in a node's list of images.
 fn image_id_for_tag<'a>(listed: &'a Value, tag: &str) -> Option<&'a str> {
     let name = Value::from(familiar(tag));
     let is_named =
@@ -241,8 +247,11 @@ fn image_id_for_tag<'a>(listed: &'a Value, tag: &str) -> Option<&'a str> {
     listed["images"].as_array()?.iter().find(is_named)?["id"].as_str()
 }
 
-/// Puts the image on the nodes. If one of them has it, only on those with an earlier
-/// build: the others fetch it from there.
+/// Loads the built image onto the nodes that lack it.
+///
+/// If one node already has the image, the other nodes can fetch it from there. The image is then
+/// loaded only onto the nodes that have an earlier build, unless the user passed `--load` or
+/// `--node`.
 async fn distribute_image(
     session: &Session,
     args: &BuildArgs,

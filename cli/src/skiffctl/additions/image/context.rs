@@ -1,5 +1,5 @@
-//! The context of a build: the files of a directory without those that
-//! `.dockerignore` names.
+//! Packs the build context of an image: the files of a directory, except those that `.dockerignore`
+//! excludes.
 
 use std::io::Write;
 use std::path::Path;
@@ -7,11 +7,13 @@ use std::path::Path;
 use anyhow::Context;
 use regex::Regex;
 
-/// Name of the Dockerfile in the context. It may come from elsewhere.
+/// The name under which the Dockerfile is added to the build context. The Dockerfile is added
+/// separately, because it may be outside the build directory.
 pub(super) const DOCKERFILE: &str = ".skiffctl.Dockerfile";
 const DOCKERIGNORE: &str = ".dockerignore";
 
-/// Writes the context as a tar.
+/// Writes the build context to `out` as a tar archive. `file` is the Dockerfile, if the user
+/// specified one.
 pub(super) fn pack_build_context(
     directory: &Path,
     file: Option<&Path>,
@@ -28,9 +30,11 @@ pub(super) fn pack_build_context(
     let rules = IgnoreRules::parse(&ignore)?;
     let mut archive = tar::Builder::new(out);
     archive.follow_symlinks(false);
-    // Docker refuses the entry type of files with holes.
+    // Store sparse files as regular files, because Docker rejects the tar entry type for sparse
+    // files.
     archive.sparse(false);
-    // Docker hides these two files from `COPY` if the second one names them.
+    // Add the Dockerfile and `.dockerignore` first. Docker hides each of them from `COPY` if
+    // `.dockerignore` lists it.
     let ignore = format!("{ignore}\n{DOCKERFILE}\n").into_bytes();
     for (name, content) in [(DOCKERFILE, dockerfile), (DOCKERIGNORE, ignore)] {
         let mut header = tar::Header::new_gnu();
@@ -40,12 +44,15 @@ pub(super) fn pack_build_context(
     }
     let packed = append_directory_contents(&mut archive, directory, "", &rules);
     match packed.and_then(|()| archive.into_inner()?.flush()) {
-        // Docker has stopped reading, and its answer says why.
+        // Docker has stopped reading the build context. Its response contains the reason, so report
+        // no error here.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
         packed => packed.with_context(|| format!("cannot read {}", directory.display())),
     }
 }
 
+/// Adds the files of `directory` and its subdirectories to the archive, except the ignored ones.
+/// `prefix` is the directory's path inside the archive.
 fn append_directory_contents(
     archive: &mut tar::Builder<impl Write>,
     directory: &Path,
@@ -59,7 +66,8 @@ fn append_directory_contents(
         let kind = entry.file_type()?;
         let ignored = name == DOCKERIGNORE || rules.ignores(&name);
         if kind.is_dir() {
-            // A later rule may bring back a file below.
+            // An ignored directory gets no entry. But it may still be searched, because a later `!`
+            // pattern can include a file inside it.
             if !ignored {
                 archive.append_dir(&name, entry.path())?;
             }
@@ -73,12 +81,14 @@ fn append_directory_contents(
     Ok(())
 }
 
-/// Patterns of a `.dockerignore`; the last match decides.
+/// The patterns of a `.dockerignore` file. The last pattern that matches a path decides whether the
+/// path is ignored.
 #[derive(Debug, Default)]
 struct IgnoreRules {
-    /// Each pattern, and whether it excludes.
+    /// The patterns in file order. The `bool` is true if the pattern excludes paths, and false if
+    /// it starts with `!`.
     patterns: Vec<(Regex, bool)>,
-    /// The patterns with `!`, up to their first wildcard.
+    /// For each pattern that starts with `!`, the part before the first wildcard.
     exception_prefixes: Vec<String>,
 }
 
@@ -105,14 +115,15 @@ impl IgnoreRules {
         decisive.is_some_and(|(_, excludes)| *excludes)
     }
 
-    /// Whether an exception may apply below `dir`. Other ignored directories are not
-    /// opened: they may be huge, or another user's.
+    /// Whether a `!` pattern may match a path inside `dir`. If not, an ignored directory is never
+    /// opened, because it may be huge or belong to another user.
     fn may_have_exception_inside(&self, dir: &str) -> bool {
         self.exception_prefixes.iter().any(|start| start.starts_with(dir) || dir.starts_with(start))
     }
 }
 
-/// The regular expression for the paths that match a pattern, and for all below them.
+/// Converts a `.dockerignore` pattern into a regular expression. The expression matches the paths
+/// that the pattern matches, and everything inside them.
 fn pattern_to_regex(mut pattern: &str) -> String {
     const WILDCARDS: [(&str, &str); 4] =
         [("**/", "(.*/)?"), ("**", ".*"), ("*", "[^/]*"), ("?", "[^/]")];

@@ -1,7 +1,7 @@
-//! Reads the credentials of `docker login`, for the base images of a build.
+//! Reads the credentials of `docker login`, so that a build can pull its base images.
 //!
-//! Docker's daemon keeps none. They are in the client's `config.json`, or with the
-//! credential helper that this file names.
+//! The Docker daemon stores no credentials. They are in the Docker client's `config.json`, or in
+//! the credential helper that this file specifies.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -12,14 +12,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde_json::{Value, json};
 
-/// The value of the header `X-Registry-Config`; `None` without a configuration.
+/// Returns the value of the header `X-Registry-Config`, which passes the registry credentials to
+/// Docker. Returns `None` if there is no readable `config.json`.
 pub(super) fn registry_config_header() -> Option<String> {
     let dir = std::env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let file = dir.or_else(|| Some(std::env::home_dir()?.join(".docker")))?.join("config.json");
     let config = serde_json::from_slice(&std::fs::read(&file).ok()?)
         .inspect_err(|error| eprintln!("note: {} is ignored: {error}", file.display()))
         .ok()?;
-    // The build may need none of them.
+    // A failing credential helper only causes a note, because the build may not need its
+    // credentials.
     let query_helper = |helper: &str, server: &str| {
         let note = |error: &anyhow::Error| {
             eprintln!("note: docker-credential-{helper} gives no login for {server}: {error}");
@@ -29,7 +31,8 @@ pub(super) fn registry_config_header() -> Option<String> {
     Some(URL_SAFE.encode(credentials_by_registry(&config, query_helper).to_string()))
 }
 
-/// Credentials by registry. `query_helper` gets the answer of a helper for a registry.
+/// Returns a JSON object with the credentials for each registry in Docker's `config`.
+/// `query_helper(helper, registry)` returns the response of a credential helper.
 fn credentials_by_registry(
     config: &Value,
     query_helper: impl Fn(&str, &str) -> Option<Value>,
@@ -66,7 +69,8 @@ fn credentials_by_registry(
 
 fn run_credential_helper(helper: &str, server: &str) -> anyhow::Result<Value> {
     let mut command = Command::new(format!("docker-credential-{helper}"));
-    // Written first: a helper that ends without reading would make the write fail.
+    // Write the input into the pipe before the helper starts. Otherwise the write would fail if the
+    // helper exits without reading.
     let (input, mut input_writer) = std::io::pipe()?;
     input_writer.write_all(server.as_bytes())?;
     drop(input_writer);

@@ -1,11 +1,10 @@
-//! `image`: builds images, and loads, lists and removes them on the nodes, without
+//! Implements `image`, which builds images, and loads, lists and removes them on the nodes without
 //! a registry.
 //!
-//! Requests go through the API server to each node's agent, so the command
-//! requires the permission for `nodes/proxy`. It removes only images that the
-//! user names. After the failure of a node it continues with the others, and
-//! reports all failures at the end. A tar file is in memory while it is sent,
-//! because the client library does not support streaming bodies.
+//! Requests go through the API server to each node's agent, so the command requires the permission
+//! for `nodes/proxy`. The command removes only the images that the user specifies. If a node fails,
+//! the command continues with the other nodes, and reports all failures at the end. A tar file is
+//! kept in memory while it is sent, because the client library does not support streaming bodies.
 
 mod build;
 mod context;
@@ -30,7 +29,7 @@ use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::manifest::read_bytes;
 use crate::skiffctl::shared::output::align_columns;
 
-/// `image`.
+/// The arguments of `skiffctl image`.
 #[derive(Debug, Args)]
 pub(crate) struct ImageArgs {
     /// Only on this node; may be given several times [default: all that are ready]
@@ -40,7 +39,7 @@ pub(crate) struct ImageArgs {
     action: ImageAction,
 }
 
-/// Actions of `image`.
+/// The subcommands of `skiffctl image`.
 #[derive(Debug, Subcommand)]
 enum ImageAction {
     /// Build an image with this machine's Docker, for use in pods
@@ -77,7 +76,8 @@ pub(crate) async fn run(session: &Session, args: ImageArgs) -> anyhow::Result<()
     }
 }
 
-/// Returns the requested nodes, or all that are ready.
+/// Returns the names of the ready nodes among `wanted`, or of all ready nodes if `wanted` is empty.
+/// Prints a note for each node that is skipped.
 async fn select_ready_nodes(session: &Session, wanted: &[String]) -> anyhow::Result<Vec<String>> {
     let listed = session.get("/api/v1/nodes").await?;
     let (ready, not_ready) = split_nodes_by_readiness(items(&listed["items"]), wanted)?;
@@ -90,7 +90,8 @@ async fn select_ready_nodes(session: &Session, wanted: &[String]) -> anyhow::Res
     Ok(ready)
 }
 
-/// Splits the wanted nodes, or all, into ready ones and others.
+/// Splits the `wanted` nodes into the names of the ready nodes and the names of the other nodes. An
+/// empty `wanted` means all nodes.
 fn split_nodes_by_readiness(
     nodes: &[Value],
     wanted: &[String],
@@ -109,14 +110,14 @@ fn split_nodes_by_readiness(
     Ok((ready.into_iter().map(name).collect(), not_ready.into_iter().map(name).collect()))
 }
 
-/// Failures on some nodes.
+/// Collects the error messages of the nodes that failed, so that all are reported at the end.
 #[derive(Default)]
 struct NodeFailures(Vec<String>);
 
 impl NodeFailures {
     fn add(&mut self, failed_action: String, error: &anyhow::Error) {
-        // A node responds with plain text, which the client library treats as
-        // an unreadable status.
+        // A node responds with plain text, which the client library wraps in a `Status` for an
+        // unreadable response. Only the message of that `Status` is useful.
         let cause = match error.downcast_ref() {
             Some(kube::Error::Api(status)) => status.message.trim().to_owned(),
             _ => format!("{error:#}"),
@@ -159,7 +160,8 @@ async fn load_archives(
     failures.into_result()
 }
 
-/// Whether pods pull an image of this name at every start by default.
+/// Whether the image has the tag `latest`, or no tag. By default, pods pull such an image at every
+/// start.
 fn has_latest_tag(image: &str) -> bool {
     !image.rsplit('/').next().unwrap_or(image).contains(':') || image.ends_with(":latest")
 }
@@ -173,8 +175,8 @@ fn warn_if_latest(image: &str) {
     }
 }
 
-/// Sends a tar file to a node. The response begins at once; its last line has
-/// the result.
+/// Sends an image archive to a node, and returns the names of the loaded images. The node starts
+/// its response at once, and reports the result in the last line.
 async fn load_archive_on_node(
     session: &Session,
     node: &str,
@@ -195,7 +197,8 @@ async fn load_archive_on_node(
     parse_load_result(text.lines().last().unwrap_or_default())
 }
 
-/// Parses the result: the names of the loaded images, or the error.
+/// Parses the last line of a node's response to a load. Returns the names of the loaded images, or
+/// the node's error.
 fn parse_load_result(line: &str) -> anyhow::Result<Vec<String>> {
     let reply: Value = serde_json::from_str(line).context("the node did not report a result")?;
     if let Some(error) = reply["error"].as_str() {
@@ -228,7 +231,7 @@ async fn print_image_table(session: &Session, nodes: &[String]) -> anyhow::Resul
     failures.into_result()
 }
 
-/// Returns one row per image, with its nodes.
+/// Returns the table's header and one row for each image, with the nodes that have the image.
 fn image_table_rows(node_listings: &[(&str, Value)]) -> Vec<Vec<String>> {
     let mut images: BTreeMap<(String, String), (u64, Vec<&str>)> = BTreeMap::new();
     for (node, answer) in node_listings {

@@ -1,4 +1,5 @@
-//! `ingress ca`: prints the certificate of the ingress CA, and the way to trust it.
+//! Implements `ingress ca`, which prints the certificate of the ingress CA and explains how to
+//! trust it.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use skiff_api::meta;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::is_not_found;
 
-/// Time for the controller to make the CA.
+/// The maximum time to wait for the controller to create the ingress CA.
 const CA_TIMEOUT: Duration = Duration::from_secs(30);
 
 const TRUST_INSTRUCTIONS: &str = "Save this CA with `skiffctl ingress ca > skiff-ingress.crt`, and trust it:
@@ -40,16 +41,20 @@ pub(super) async fn print_ca_certificate(session: &Session) -> anyhow::Result<()
     Ok(())
 }
 
+/// Returns the CA's certificate in PEM format, and waits for it if necessary. Returns `None` if the
+/// watch ends first.
 async fn wait_for_ca_certificate(session: &Session) -> anyhow::Result<Option<String>> {
     let config_maps_path = format!("/api/v1/namespaces/{PUBLIC_NAMESPACE}/configmaps");
     let path = format!("{config_maps_path}/{NAME}");
     let map = match session.get(&path).await {
-        // Before the first Ingress, an empty ConfigMap asks the controller for the CA.
+        // The CA does not exist before the first Ingress is created. Create an empty ConfigMap,
+        // which tells the controller to create the CA.
         Err(error) if is_not_found(&error) => {
             let empty =
                 json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": NAME}});
             let created = session.request_json(Method::POST, &config_maps_path, Some(&empty)).await;
-            // The controller may have been faster.
+            // The creation may have failed because the controller created the ConfigMap first, so
+            // read the ConfigMap again.
             let found = session.get(&path).await.or(created);
             found.context("the cluster has no ingress CA yet; create an Ingress first")?
         }

@@ -1,4 +1,7 @@
-//! `ingress check`: reads manifests or a cluster, and prints the differences from ingress-nginx.
+//! Implements `ingress check`, which prints where Skiff treats Ingresses differently from
+//! ingress-nginx.
+//!
+//! The Ingresses come from manifest files or from a cluster.
 
 use std::collections::{BTreeSet, HashMap};
 use std::process::ExitCode;
@@ -19,10 +22,13 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::errors::{is_forbidden_or_unsupported, is_not_found, with_exit_code};
 use crate::skiffctl::shared::manifest::{self, Manifest};
 
-/// Exit code when the check failed; 1 means that there are differences.
+/// The exit code if the check could not be completed. The exit code 1 means that the check found
+/// differences.
 const EXIT_CHECK_FAILED: u8 = 2;
 
-/// Lists beside the Ingresses. The workloads have the flags of ingress-nginx.
+/// The resources that the check lists in addition to the Ingresses, as API path and resource.
+/// Deployments and DaemonSets are listed because they contain the command-line flags of
+/// ingress-nginx.
 const RELATED_RESOURCES: [(&str, &str); 7] = [
     ("apis/networking.k8s.io/v1", "ingressclasses"),
     ("api/v1", "services"),
@@ -125,7 +131,8 @@ async fn read_objects_from_cluster(session: &Session, input: &mut Input) -> anyh
             listed => input.objects.extend(listed?),
         }
     }
-    // The Ingresses of another kind of cluster will move to a new one.
+    // If the cluster is not a Skiff cluster, the check assumes that its Ingresses will move to a
+    // new Skiff cluster.
     input.is_foreign = !text(&session.get("/version").await?["gitVersion"]).contains("skiff");
     if !input.is_foreign {
         match session.get(&format!("/api/v1/namespaces/{NAMESPACE}")).await {
@@ -140,7 +147,8 @@ async fn read_objects_from_cluster(session: &Session, input: &mut Input) -> anyh
     Ok(())
 }
 
-/// Lists all namespaces, since they meet on hosts; without the right to that, `namespace` alone.
+/// Lists a resource in all namespaces, because Ingresses of different namespaces can share a host
+/// name. If the user lacks that permission, lists only `namespace`.
 async fn list_with_namespace_fallback(
     session: &Session,
     api: &str,
@@ -163,7 +171,8 @@ async fn list_with_namespace_fallback(
     }
 }
 
-/// Fetches the objects that a check names, until it names no new ones. No other Secret is read.
+/// Runs the check, fetches the objects that it reports as absent, and repeats this until no new
+/// object is needed. So the command reads only the Secrets that the checked objects refer to.
 async fn check_with_referenced_objects(
     session: &Session,
     input: &mut Input,
@@ -179,7 +188,8 @@ async fn check_with_referenced_objects(
                 reference.kind.to_lowercase(),
                 reference.name
             );
-            // An annotation can hold any text.
+            // The reference may come from an annotation, which can contain any text. So validate
+            // the names before the path is requested.
             let is_valid = [&reference.namespace, &reference.name]
                 .iter()
                 .all(|part| dns1123_subdomain(part).is_empty());

@@ -1,4 +1,4 @@
-//! `ingress`: commands around the built-in ingress controller.
+//! Implements `ingress`, whose subcommands help with the built-in ingress controller.
 
 mod ca;
 mod check;

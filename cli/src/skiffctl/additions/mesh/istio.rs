@@ -1,4 +1,5 @@
-//! `mesh istio`: installs or updates the definitions of the kinds that the mesh translates.
+//! Implements `mesh istio`, which installs or updates the CRDs of the Istio kinds that the mesh
+//! supports.
 
 use std::time::Duration;
 
@@ -14,12 +15,14 @@ use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors;
 
+/// The maximum time to wait for a CRD to get the condition `Established`.
 const ESTABLISHED_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> {
     let desired = definitions();
     let kind = session.kind_of(&desired[0], true).await?;
-    // One foreign definition stops the command before its first write.
+    // Read all CRDs first, so that the command fails before its first write if Skiff did not
+    // install one of them.
     let mut revisions = Vec::new();
     for name in desired.iter().map(meta::name) {
         revisions.push(match session.get(&kind.object_path("", name)).await {
@@ -62,7 +65,7 @@ pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Creates an object, and leaves an existing one as it is.
+/// Creates a cluster-scoped object, unless it already exists, and prints the outcome.
 async fn ensure_object_exists(session: &Session, object: &Value) -> anyhow::Result<()> {
     let path = session.kind_of(object, false).await?.path(None);
     let done = match session.request_json(Method::POST, &path, Some(object)).await {
@@ -74,6 +77,7 @@ async fn ensure_object_exists(session: &Session, object: &Value) -> anyhow::Resu
     Ok(())
 }
 
+/// Returns `Some` if the CRD is established, which ends the watch that waits for it.
 fn check_crd_established(crd: Option<&Value>) -> Option<()> {
     conditions::is_true(conditions::of(&crd?["status"]), "Established").then_some(())
 }

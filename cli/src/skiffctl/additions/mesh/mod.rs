@@ -1,4 +1,4 @@
-//! `mesh`: commands around the service mesh.
+//! Implements `mesh`, whose subcommands control and observe the service mesh.
 
 mod istio;
 mod stat;

@@ -1,4 +1,6 @@
-//! `mesh stat` and `mesh edges`: tables of the sums that the API server gathers from the nodes.
+//! Implements `mesh stat` and `mesh edges`, which print tables of the mesh's traffic.
+//!
+//! The API server collects the figures from the nodes and adds them up.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +68,8 @@ pub(super) async fn print_traffic_edges(session: &Session, args: TableArgs) -> a
     .await
 }
 
-/// Turns `deploy/web` into `Deployment/web`, and leaves a bare name alone.
+/// Replaces the type in a target by its kind, so that `deploy/web` becomes `Deployment/web`. A name
+/// without a type is returned unchanged.
 pub(super) async fn target_with_full_kind(
     session: &Session,
     target: Option<&str>,
@@ -76,7 +79,8 @@ pub(super) async fn target_with_full_kind(
     Ok(format!("{}/{name}", session.kinds().await?.find(type_name)?.kind))
 }
 
-/// Adds the namespace to a name, unless it is the one that the user asked for.
+/// Appends `.namespace` to a name, unless the namespace is empty or is the namespace that the user
+/// selected.
 pub(super) fn qualify_with_namespace(
     name: &str,
     namespace: &str,
@@ -156,7 +160,8 @@ fn table_cells(row: &Row, selected_namespace: &str) -> Vec<String> {
     let ids = |ids: &BTreeSet<String>| ids.iter().cloned().reduce(|all, id| all + "," + &id);
     let figures = [
         (row.security != Security::Unsent).then(|| row.security.as_str().to_owned()),
-        // A single failure must not round to 100%.
+        // Limit the rate to 99.9% if any request failed, so that a single failure is not rounded up
+        // to 100%.
         row.success_rate.map(|rate| {
             let rate = if rate < 1.0 { rate.min(0.999) } else { rate };
             format!("{:.1}%", rate * 1e2)

@@ -1,4 +1,5 @@
-//! `mesh enable` and `mesh disable`: set a namespace's label, and wait for its pods.
+//! Implements `mesh enable` and `mesh disable`, which change a namespace's mesh label and wait
+//! until its pods have joined or left the mesh.
 
 use anyhow::bail;
 use clap::Args;
@@ -25,7 +26,8 @@ pub(super) struct SwitchArgs {
     timeout: String,
 }
 
-/// Gives the namespace's label the value `label`, or removes it.
+/// Sets the namespace's mesh label to `label`, or removes the label if `label` is `None`. Then
+/// waits for the pods.
 pub(super) async fn set_mesh_label_and_wait(
     session: &Session,
     SwitchArgs { name, timeout }: SwitchArgs,
@@ -56,7 +58,8 @@ pub(super) async fn set_mesh_label_and_wait(
     Ok(())
 }
 
-/// Waits until no pod is on its way in or out. Returns the running pods.
+/// Waits until no pod of the namespace is still joining or leaving the mesh. Returns the running
+/// pods.
 async fn wait_until_pods_follow_label(
     session: &Session,
     namespace: &str,
@@ -89,14 +92,17 @@ async fn wait_until_pods_follow_label(
     }
 }
 
-/// Decodes a pod that has a network. Any other joins before its containers start.
+/// Decodes a pod if it has an IP address, and has neither finished nor begun to terminate. There is
+/// no need to wait for a pod without an address, because it joins the mesh before its containers
+/// start.
 fn decode_if_running(pod: &Value) -> Option<Pod> {
     let has_ended = pod["metadata"]["deletionTimestamp"].is_string()
         || matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
     skiff_codec::decode(pod).ok().filter(|_| pod["status"]["podIP"].is_string() && !has_ended)
 }
 
-/// The reason to go on waiting for a pod.
+/// Returns the reason why a pod has not joined or left the mesh yet, or `None` if the pod is in its
+/// desired state.
 fn reason_to_keep_waiting(pod: &Pod, label: Option<&str>) -> Option<String> {
     let condition = skiff_api::pod::condition(pod, CONDITION);
     let is_settled =
@@ -106,7 +112,7 @@ fn reason_to_keep_waiting(pod: &Pod, label: Option<&str>) -> Option<String> {
     (!is_settled).then(|| message.unwrap_or("its node's agent is down or too old".into()))
 }
 
-/// Describes a pod that does not follow its namespace.
+/// Explains why a pod's mesh membership differs from the label of its namespace.
 fn membership_exception_reason(pod: &Pod) -> String {
     match pod.labels().get(LABEL).map(String::as_str) {
         Some(mesh::DISABLED) => format!("stays outside by its own label {LABEL}"),

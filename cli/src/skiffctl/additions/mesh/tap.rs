@@ -1,4 +1,6 @@
-//! `mesh tap`: prints requests as they end, and other connections as they begin.
+//! Implements `mesh tap`, which prints the mesh's traffic as it happens.
+//!
+//! An HTTP request is printed when it ends. Any other connection is printed when it begins.
 
 use std::time::Duration;
 
@@ -15,7 +17,8 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors::is_not_found;
 
-/// The server ends a tap from time to time, to check the user's right again.
+/// The delay before a tap reconnects. The server closes each tap regularly, so that it can check
+/// the user's permission again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
@@ -64,7 +67,8 @@ pub(super) async fn run(session: &Session, args: TapArgs) -> anyhow::Result<()> 
     for (key, value) in [("method", &args.method), ("path", &args.path)] {
         path += &format!("&{key}={}", percent_encode(value.as_deref().unwrap_or_default()));
     }
-    // Only a warning: the object may come later, and a route may be another namespace's.
+    // A missing target causes only a warning, because the object may be created later, or may be a
+    // route in another namespace.
     if let Some((type_name, name)) = args.target.as_ref().and_then(|target| target.split_once('/'))
         && !args.all_namespaces
         && let Err(error) = session

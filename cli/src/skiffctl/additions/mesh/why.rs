@@ -1,4 +1,5 @@
-//! The mesh's part of `why connect`: reads its objects, and the request to check.
+//! Supplies the mesh's part of `why connect`. It reads the mesh's objects, and parses the HTTP
+//! request to check.
 
 use anyhow::{Context, ensure};
 use http::header::HOST;
@@ -12,7 +13,8 @@ use crate::skiffctl::additions::routes;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::errors;
 
-/// Returns `None` without members, or if the user may not read the mesh's objects.
+/// Reads the objects that explain the mesh's decisions. Returns `None` if none of `pods` is a mesh
+/// member, or if the objects cannot be read, for example for lack of permission.
 pub(in crate::skiffctl) async fn read_mesh_explainer(
     session: &Session,
     node: &str,
@@ -30,7 +32,8 @@ pub(in crate::skiffctl) async fn read_mesh_explainer(
     Explainer::read(node, pods, get).await.map_err(unchecked).ok()
 }
 
-/// Parses `[METHOD] URL` into its `HOST:PORT` and its request.
+/// Parses `[METHOD] URL` into the URL's `HOST:PORT` and the head of an HTTP request. Returns `None`
+/// if the last word is not a URL.
 pub(in crate::skiffctl) fn parse_http_request(
     words: &[String],
     headers: &[String],

@@ -1,4 +1,5 @@
-//! `volume export` and `volume import`.
+//! Implements `volume export` and `volume import`, which copy a volume's files to and from a tar
+//! archive.
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -34,7 +35,7 @@ use crate::volumes::{
 };
 use skiff_files::progress::{Progress, size};
 
-/// Time for a new claim to get its volume.
+/// The maximum time to wait for a new claim to get its volume.
 const PROVISIONING_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
@@ -75,7 +76,8 @@ pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow
         ensure!(!std::io::stdout().is_terminal(), "name a file, or redirect standard output");
         return export_to_writer(&agent, &mut std::io::stdout(), false).await.map(drop);
     }
-    // A laptop without a node has no pods to evict.
+    // If this machine is a node, the export must not fill its disk so far that pods are evicted. A
+    // machine without a data directory, such as a laptop, has no pods to evict.
     let thresholds = match skiff_advice::DATA_DIR.default_path() {
         dir if dir.exists() => skiff_backup::thresholds(client, dir).await,
         _ => Thresholds::default(),
@@ -104,12 +106,14 @@ async fn export_to_file(
     Ok(bytes)
 }
 
+/// Streams the volume's archive to `out`, and returns the number of exported bytes.
 async fn export_to_writer(
     agent: &Agent,
     out: &mut dyn Write,
     compress: bool,
 ) -> anyhow::Result<u64> {
-    // Measuring fails if a pod moves a directory meanwhile; the export does not.
+    // Measuring the size fails if a pod moves a directory at the same time. The export still works
+    // then, so ignore that error.
     let progress = Progress::new(agent.usage().await.unwrap_or(0));
     let show = |bytes: u64| progress.show(bytes);
     let exported = if compress {
@@ -151,10 +155,12 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         provision_claim(session, name, requested_node, &nodes).await?;
     }
     let volume = find_volume(session, &args.claim).await?;
-    // This precedes the other checks, because their advice may make the user stop a pod.
+    // First look for files that would be erased if the volume's pods stopped, because the later
+    // checks may advise the user to stop a pod.
     let endangered = Endangered::find(client, &volume).await?;
     let mut facts = Facts {
-        // These two are the safe assumptions until the archive and the node have been read.
+        // These two values are the safe assumptions until the archive and the volume have been
+        // inspected.
         archive_has_files: false,
         volume_has_files: true,
         overwrite: args.overwrite,
@@ -178,9 +184,11 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         whole_backup::reject_cluster_backup(&preview, &(name_in_backups(&volume) + overwrite))?;
 
         facts.archive_has_files = preview.has_files();
-        // `tar` writes an archive without any member for a mistyped path. That never erases files.
+        // If the user mistypes a path, `tar` writes an archive without any member. Such an archive
+        // must never erase the volume's files.
         facts.overwrite &= preview.has_members();
-        // An older agent cannot answer this, but it keeps its files unless it may overwrite them.
+        // An older agent cannot report whether the volume has files. That is safe, because the
+        // agent keeps existing files unless it is told to overwrite them.
         facts.volume_has_files = agent.has_files().await.unwrap_or(facts.overwrite);
         let files_kept_error =
             format!("it has files; {}", facts.advice_about_kept_files("--overwrite"));
@@ -190,7 +198,8 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         }
 
         check_room(client, home, &volume.name_any(), total).await?;
-        // Pods that wait for a lost volume may stay, and start when it is back.
+        // Pods of the volume prevent an import, unless the volume's files are lost and none of the
+        // pods is running. Such pods keep waiting, and start after the import.
         if let Err(in_use) = check_volume_unused(client, &volume).await
             && (pods_of(client, &volume).await?.iter().any(is_running)
                 || !is_directory_lost(client, &volume, &nodes).await)
@@ -214,7 +223,8 @@ fn stderr_messages() -> Messages {
     Messages { say: |line| eprintln!("{line}"), warn, shows_progress }
 }
 
-/// Chooses the node of a claim that waits for its first pod, and waits for its volume.
+/// Gets a volume for a claim that waits for its first pod. Selects a node for the claim, and waits
+/// until the claim is bound.
 async fn provision_claim(
     session: &Session,
     name: &str,

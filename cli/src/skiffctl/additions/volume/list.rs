@@ -1,4 +1,4 @@
-//! `volume ls`: the volumes on nodes, with the size of their data.
+//! Implements `volume ls`, which lists the volumes on the nodes, with the size of their data.
 
 use clap::Args;
 use futures::StreamExt;
@@ -57,7 +57,8 @@ async fn volume_table_row(
     let used = used.await;
     let is_lost = used.is_err() && is_directory_lost(client, volume, nodes).await;
     let used = used.map(size).unwrap_or_else(|error| {
-        // Its files are on their way.
+        // Do not warn about a volume that waits for a restore, because its files are expected to be
+        // missing.
         if !(is_lost && Transfer::of(volume) == Some(Transfer::Restore)) {
             warn(&format!("{} is not measured: {error:#}", shown(volume)));
         }

@@ -1,7 +1,8 @@
-//! Keeps pods off a volume while its data is transferred.
+//! Keeps pods from starting on a volume while its data is transferred.
 //!
-//! The mark comes first, and then the look for pods. An agent reads the volume after its pod is
-//! bound, so either it sees the mark or the command sees the pod.
+//! A command first sets the transfer annotation on the PersistentVolume, and then looks for pods
+//! that use the volume. An agent reads the PersistentVolume after a pod is bound to its node. So
+//! either the agent sees the annotation, or the command sees the pod.
 
 use anyhow::{anyhow, bail, ensure};
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -14,13 +15,15 @@ use crate::skiffctl::shared::connect::warn;
 use crate::volumes::{Endangered, shown, unmark, update, wait_for_removed_pods};
 pub(super) use crate::volumes::{attempt, is_running, pods_of};
 
-/// The error after Ctrl-C.
+/// The error that means that the user pressed Ctrl-C.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted")]
 pub(super) struct Interrupted;
 
-/// Runs `work` until Ctrl-C. After the first call that key does not end the process by itself, so
-/// every long wait needs this.
+/// Runs `work`, and fails with `Interrupted` if the user presses Ctrl-C first.
+///
+/// The first call installs a signal handler, after which Ctrl-C no longer terminates the process.
+/// So every long wait must use this function.
 pub(super) async fn run_until_ctrl_c<T>(
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
@@ -30,9 +33,12 @@ pub(super) async fn run_until_ctrl_c<T>(
     }
 }
 
-/// Marks the volume and runs `work`, whose first step looks for pods and whose last step removes
-/// the mark. Takes over from an earlier move or import. After a failure or Ctrl-C the volume is
-/// as before.
+/// Sets the transfer annotation on the volume, and runs `work`. The annotation replaces that of an
+/// earlier move or import.
+///
+/// `work` must check for pods as its first step, and remove the annotation as its last step. After
+/// a failure or Ctrl-C, this function removes the annotation, so that pods can use the volume as
+/// before.
 pub(super) async fn with_transfer_annotation<T>(
     client: &Client,
     volume: &PersistentVolume,
@@ -55,6 +61,8 @@ pub(super) async fn with_transfer_annotation<T>(
     result
 }
 
+/// Sets the transfer annotation on `latest`. Fails if the volume has moved since `original` was
+/// read, or if it waits for a clone or a restore.
 fn set_transfer_annotation(
     latest: &mut PersistentVolume,
     original: &PersistentVolume,
@@ -71,7 +79,7 @@ fn set_transfer_annotation(
     Ok(())
 }
 
-/// Notes whether `node` may have a spare copy of the volume.
+/// Records in the volume's annotation whether `node` may have a spare copy of the volume.
 pub(super) fn record_spare_copy(volume: &mut PersistentVolume, node: &str, has_copy: bool) {
     let others = copies(volume).into_iter().filter(|other| *other != node);
     let listed = others.chain(has_copy.then_some(node)).collect::<Vec<_>>().join(",");
@@ -81,7 +89,7 @@ pub(super) fn record_spare_copy(volume: &mut PersistentVolume, node: &str, has_c
     }
 }
 
-/// Refuses a volume whose pod has a node.
+/// Fails if a pod that uses the volume is assigned to a node.
 pub(super) async fn check_volume_unused(
     client: &Client,
     volume: &PersistentVolume,

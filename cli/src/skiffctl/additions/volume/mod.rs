@@ -1,8 +1,9 @@
-//! `volume`: lists, exports, imports and moves the volumes that Skiff keeps on nodes.
+//! Implements `volume`, which lists, exports, imports and moves the volumes that Skiff stores on
+//! nodes.
 //!
-//! Requests go through the API server to the nodes' agents, so the command requires the
-//! permission for `nodes/proxy`. It also reads nodes, classes, claims and pods, and updates
-//! PersistentVolumes. An import into a claim without a volume updates the claim.
+//! Requests go through the API server to the nodes' agents, so the command requires the permission
+//! for `nodes/proxy`. The command also reads nodes, StorageClasses, claims and pods, and updates
+//! PersistentVolumes. An import into a claim that has no volume yet also updates the claim.
 
 mod archive;
 mod list;
@@ -23,7 +24,7 @@ use crate::skiffctl::shared::request::check_name;
 
 pub(crate) use moving::drained_node_advice;
 
-/// `volume`.
+/// The arguments of `skiffctl volume`.
 #[derive(Debug, Args)]
 pub(crate) struct VolumeArgs {
     #[command(subcommand)]
@@ -60,7 +61,8 @@ pub(crate) async fn run(session: &Session, args: VolumeArgs) -> anyhow::Result<(
     }
 }
 
-/// The local or shared volume of `CLAIM`, `pvc/CLAIM` or `pv/NAME`.
+/// Fetches the PersistentVolume that `CLAIM`, `pvc/CLAIM` or `pv/NAME` refers to. Fails unless it
+/// is a local or shared volume, whose data Skiff stores on a node.
 async fn find_volume(session: &Session, reference: &str) -> anyhow::Result<PersistentVolume> {
     let name = resolve_volume_name(session, reference).await?;
     let name = name.with_context(|| format!("claim {reference} has no volume yet"))?;
@@ -75,7 +77,8 @@ async fn find_volume(session: &Session, reference: &str) -> anyhow::Result<Persi
     Ok(volume)
 }
 
-/// The name of the PersistentVolume; `None` for a claim that is not bound.
+/// Returns the name of the PersistentVolume that `CLAIM`, `pvc/CLAIM` or `pv/NAME` refers to.
+/// Returns `None` for a claim that is not bound.
 async fn resolve_volume_name(session: &Session, reference: &str) -> anyhow::Result<Option<String>> {
     if let Some(("pv" | "persistentvolume", name)) = reference.split_once('/') {
         return Ok(Some(name.to_owned()));
@@ -88,7 +91,8 @@ async fn resolve_volume_name(session: &Session, reference: &str) -> anyhow::Resu
     Ok(bound_volume_name(&session.get(&path).await?))
 }
 
-/// The volume of a bound claim. Any other claim may name the volume of somebody else.
+/// Returns the name of a claim's volume, but only if the claim is bound. The `volumeName` of an
+/// unbound claim may refer to somebody else's volume.
 fn bound_volume_name(claim: &serde_json::Value) -> Option<String> {
     let name = claim["spec"]["volumeName"].as_str()?;
     (claim["status"]["phase"] == "Bound").then(|| name.to_owned())

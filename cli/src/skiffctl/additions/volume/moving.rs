@@ -1,8 +1,9 @@
-//! `volume move` and `volume cancel`.
+//! Implements `volume move` and `volume cancel`.
 //!
-//! A move marks the volume, lets the new node copy it, switches the object in one write, and
-//! deletes the old data. The object always names a node with all the data, and lists every other
-//! copy. So any process may die at any step, and the same command finishes the work.
+//! A move has four steps. It sets the transfer annotation, lets the new node copy the data, points
+//! the PersistentVolume to the new node in one write, and deletes the old data. The
+//! PersistentVolume always refers to a node that has all the data, and lists every other copy. So
+//! any process may crash at any step, and repeating the command finishes the move.
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
@@ -99,8 +100,9 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
     failures.into_result()
 }
 
-/// The roomiest node for the volumes of `from`. One that has other local volumes of their pods
-/// comes first, so that those stay together if the command is repeated.
+/// Chooses the node to which the volumes of the node `from` are moved. This is usually the eligible
+/// node with the most free space. But a node that has other local volumes of the same pods is
+/// preferred, so that a pod's volumes stay together if the command is repeated.
 async fn choose_target_node<'a>(
     client: &Client,
     moving: &[PersistentVolume],
@@ -139,7 +141,8 @@ fn pod_uses_volume(pod: &Pod, volume: &PersistentVolume) -> bool {
     names.any(|name| claim(volume) == pod.metadata.namespace.as_deref().zip(Some(&*name)))
 }
 
-/// `is_named` says that the user has chosen this very volume.
+/// Moves one volume to the node `target`. `is_named` is true if the user specified this volume
+/// itself, and false if `--from` selected it.
 async fn move_volume(
     client: &Client,
     volume: &PersistentVolume,
@@ -190,7 +193,7 @@ async fn move_volume(
          node, or make that data the volume with --adopt"
     );
     ensure!(source_has_files || !target_has_files, only_copy_error_message(&name, &to));
-    // Fails for a lost volume.
+    // Measuring the usage fails if the volume's files are lost, and that stops the move.
     let total = run_until_ctrl_c(Box::pin(source_agent.usage())).await?;
     check_room(client, target, &name, size_limit(volume).unwrap_or(total)).await?;
     let pods = pods_of(client, volume).await?;
@@ -220,7 +223,8 @@ async fn move_volume(
         check_volume_unused(client, volume).await?;
         let progress = Progress::new(total);
         target_agent.fetch(&transfer, &|bytes| progress.show(bytes)).await?;
-        // A pod that the old node got meanwhile has not started, and never would after the switch.
+        // Check again, because a pod may have been scheduled to the old node during the copy. That
+        // pod has not started yet, and could never start after the volume has moved.
         if !is_shared(volume) {
             check_volume_unused(client, volume).await?;
         }
@@ -231,7 +235,8 @@ async fn move_volume(
     Ok(())
 }
 
-/// Sends a waiting restore to `target`. If that has files of the volume, it keeps them.
+/// Makes `target` the node of a volume that waits for a restore. If `target` already has files of
+/// the volume, these files are kept.
 async fn redirect_restore(
     client: &Client,
     name: &str,
@@ -241,7 +246,8 @@ async fn redirect_restore(
     let redirect = |latest: &mut PersistentVolume| {
         let is_waiting_for_restore = Transfer::of(latest) == Some(Transfer::Restore);
         ensure!(is_waiting_for_restore, "it was restored meanwhile; try again");
-        // Only naming the volume or its present node gives up the files of other nodes.
+        // This annotation lets the restore ignore files on other nodes. So set it only if the user
+        // specified this volume itself, or chose the volume's current node.
         if is_named || is_home(latest, target) {
             latest.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
         }
@@ -251,7 +257,8 @@ async fn redirect_restore(
     update(client, name, redirect).await
 }
 
-/// Switches the object to a node that has the files, as after the restore of an older backup.
+/// Points the PersistentVolume to a node that already has the files, and copies nothing. This is
+/// needed, for example, after the restore of an older backup.
 async fn adopt_existing_files(
     client: &Client,
     volume: &PersistentVolume,
@@ -259,7 +266,8 @@ async fn adopt_existing_files(
 ) -> anyhow::Result<()> {
     let name = volume.name_any();
     let to = target.name_any();
-    // The mark of a move would list these files as a spare copy.
+    // Annotate the volume as an import, because a move would record the files on `target` as a
+    // spare copy.
     let transfer = Transfer::Import { attempt: attempt() };
     let switch = |latest: &mut PersistentVolume| {
         unmark(latest, &transfer)?;
@@ -286,7 +294,8 @@ async fn adopt_existing_files(
     Ok(())
 }
 
-/// The refusal to destroy a copy that has files, while the volume itself has none.
+/// Returns the error message for a copy that must not be destroyed, because the copy has files and
+/// the volume itself has none.
 fn only_copy_error_message(name: &str, node: &str) -> String {
     format!(
         "only node {node} has files of it; keep them with `skiffctl volume move pv/{name} --to \
@@ -294,7 +303,8 @@ fn only_copy_error_message(name: &str, node: &str) -> String {
     )
 }
 
-/// Removes the volume's mark and its spare copies.
+/// Cancels an unfinished transfer. Removes the volume's transfer annotation, and deletes the
+/// volume's spare copies.
 pub(super) async fn cancel_transfer(
     client: &Client,
     volume: &PersistentVolume,
@@ -322,7 +332,8 @@ pub(super) async fn cancel_transfer(
     remove_spare_copies(client, volume, &nodes).await
 }
 
-/// Deletes the copies that no move needs, and forgets those of nodes that have left the cluster.
+/// Deletes the volume's spare copies, except the copy that an unfinished move needs. A copy on a
+/// node that has left the cluster is only removed from the annotation.
 async fn remove_spare_copies(
     client: &Client,
     volume: &PersistentVolume,
@@ -339,7 +350,8 @@ async fn remove_spare_copies(
         };
         let removed = async {
             if let Ok(node) = node_named(nodes, holder) {
-                // The volume's node may be lost, or be that of an older backup.
+                // Do not delete the only copy that has files. The volume's home node may be lost,
+                // or an older backup may have restored an outdated home node.
                 let home_agent = Agent::new(client, home_among(&volume, nodes)?, &volume)?;
                 let copy_agent = Agent::new(client, node, &volume)?;
                 let is_spare = home_agent.has_files().await? || !copy_agent.has_files().await?;
@@ -360,7 +372,8 @@ fn is_moving_to(volume: &PersistentVolume, node: &str) -> bool {
     matches!(Transfer::of(volume), Some(Transfer::Move { to, .. }) if to == node)
 }
 
-/// Advice for a drained node that has volumes. `None` also for users who may not list them.
+/// Returns advice for a drained node that still has volumes. Returns `None` if the node has no
+/// volumes, or if the user may not list them.
 pub(crate) async fn drained_node_advice(session: &Session, name: &str) -> Option<String> {
     let client = session.client().ok()?;
     let node = skiff_client::Api::<Node>::all(client.clone()).get(name).await.ok()?;

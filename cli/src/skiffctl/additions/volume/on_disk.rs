@@ -1,4 +1,4 @@
-//! Compares the volumes on a node's disk with their objects.
+//! Compares the volume directories on the nodes' disks with the PersistentVolume objects.
 
 use anyhow::bail;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
@@ -10,7 +10,8 @@ use skiff_api::volume_transfer::copies;
 use crate::skiffctl::shared::connect::warn;
 use crate::volumes::{Agent, claim, home_among, names, shown};
 
-/// Whether the volume's node confirms that it has lost the directory.
+/// Whether the volume's directory was created earlier, and its home node confirms that the
+/// directory no longer exists.
 pub(super) async fn is_directory_lost(
     client: &Client,
     volume: &PersistentVolume,
@@ -21,7 +22,7 @@ pub(super) async fn is_directory_lost(
         && names(client, home).await.is_some_and(|names| !names.contains(&volume.name_any()))
 }
 
-/// The ready nodes that have the volume on their disk.
+/// Returns the ready nodes that have a directory for the volume on their disk.
 pub(super) async fn nodes_with_volume_directory<'a>(
     client: &Client,
     volume: &PersistentVolume,
@@ -33,7 +34,8 @@ pub(super) async fn nodes_with_volume_directory<'a>(
     nodes.iter().zip(lists).filter_map(|(node, list)| has_volume(list).then_some(node)).collect()
 }
 
-/// The volume's node. If that is down or gone, the error names a way onto the node `to`.
+/// Returns the volume's home node if that node is ready. Otherwise the error explains how to
+/// recover the volume on the node `to`.
 pub(super) async fn ready_home_node<'a>(
     client: &Client,
     volume: &PersistentVolume,
@@ -57,18 +59,19 @@ pub(super) async fn ready_home_node<'a>(
     bail!("node {home} {state}, and has {}; bring it back, or if it is lost {fix}", shown(volume))
 }
 
-/// The advice to make the files on `node` the volume.
+/// Returns the command, in backticks, that makes the volume use the files on `node`.
 pub(super) fn adopt_command(volume: &PersistentVolume, node: &str) -> String {
     format!("`skiffctl volume move pv/{} --to {node} --adopt`", volume.name_any())
 }
 
-/// The volume as `skiff restore --volume` names it.
+/// Returns the volume's name in the form that `skiff restore --volume` expects: `NAMESPACE/CLAIM`.
 pub(super) fn name_in_backups(volume: &PersistentVolume) -> String {
     let (namespace, claim_name) = claim(volume).unwrap_or(("NAMESPACE", "CLAIM"));
     format!("{namespace}/{claim_name}")
 }
 
-/// Warns of the volumes on `node` that none of `all_volumes` objects names, as after a restore.
+/// Warns about each volume directory on `node` that no PersistentVolume in `all_volumes` refers to.
+/// A restore can leave such directories behind.
 pub(super) async fn warn_about_orphaned_directories(
     client: &Client,
     node: &Node,

@@ -1,7 +1,7 @@
-//! Looks at the start of an archive before `volume import` sends it.
+//! Inspects the start of an archive before `volume import` sends it.
 //!
 //! The archive may come from a pipe, which can be read only once. So the bytes that were read are
-//! put back in front of the rest.
+//! put back in front of the remaining bytes.
 
 use std::io::{Cursor, Read};
 
@@ -11,12 +11,13 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::volumes::replacement::tar_has_files;
 
-/// A tar, which may be compressed with gzip.
+/// A stream with a tar archive, which may be compressed with gzip.
 pub(super) type Archive = Box<dyn AsyncRead + Unpin>;
 
-/// The number of bytes that a preview has at most. A longer archive never counts as empty.
+/// The maximum number of bytes in a preview. An archive that is longer than this is always assumed
+/// to contain files.
 const MAX_PREVIEW_BYTES: u64 = 256 << 10;
-/// The size of a tar's header, and of each of its blocks.
+/// The size of each block in a tar archive. A member's header is one block.
 const TAR_BLOCK_BYTES: usize = 512;
 /// The first bytes of every file that gzip writes.
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
@@ -40,15 +41,18 @@ impl ArchivePreview {
         self.0.starts_with(&GZIP_MAGIC)
     }
 
-    /// The uncompressed header of the first member, and the block after it.
+    /// Returns the first two blocks of the uncompressed archive: the header of its first member,
+    /// and the block after that header.
     pub(super) fn first_blocks(&self) -> Vec<u8> {
         let mut blocks = Vec::new();
-        // The node reports a damaged archive, so an error only shortens the result here.
+        // A read error only shortens the result here, because the node reports a damaged archive
+        // later.
         let _ = self.uncompressed().take(2 * TAR_BLOCK_BYTES as u64).read_to_end(&mut blocks);
         blocks
     }
 
-    /// Whether the archive begins with a member, and not with the zeros that end a tar.
+    /// Whether the archive has any member (a file or a directory). An empty tar begins with the
+    /// zero bytes that normally end an archive.
     pub(super) fn has_members(&self) -> bool {
         self.first_blocks().iter().take(TAR_BLOCK_BYTES).any(|byte| *byte != 0)
     }
@@ -72,7 +76,8 @@ mod tests {
 
     use super::*;
 
-    /// A tar with a directory, and with a file if `file_size` is given.
+    /// Builds a tar with one directory. If `file_size` is given, the directory contains a file of
+    /// that size.
     fn tar_of_directory(file_size: Option<usize>) -> Vec<u8> {
         let dir = tempfile::tempdir().unwrap();
         if let Some(size) = file_size {
@@ -85,7 +90,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_preview_finds_an_empty_archive_and_consumes_nothing() {
-        // The case, the tar, whether it has members, and whether it has files.
+        // Each case has a name, a tar, whether the tar has members, and whether it has files.
         let cases = [
             ("no members", vec![0; 10240], false, false),
             ("a directory", tar_of_directory(None), true, false),

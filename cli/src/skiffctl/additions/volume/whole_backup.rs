@@ -1,10 +1,13 @@
-//! Tells the backup of a cluster from the archive of a volume; both are tars.
+//! Detects when the user passes the backup of a whole cluster to `volume import`.
+//!
+//! This mistake is easy to make, because a backup and the archive of one volume are both tar files.
 
 use anyhow::ensure;
 
 use super::preview::ArchivePreview;
 
-/// Refuses an archive that is a backup. `flags` are those of the restore to advise.
+/// Fails if the archive is the backup of a whole cluster. The error suggests
+/// `skiff restore BACKUP --volume`, followed by `flags`.
 pub(super) fn reject_cluster_backup(preview: &ArchivePreview, flags: &str) -> anyhow::Result<()> {
     ensure!(
         !is_cluster_backup(&preview.first_blocks()),
@@ -15,7 +18,8 @@ pub(super) fn reject_cluster_backup(preview: &ArchivePreview, flags: &str) -> an
     Ok(())
 }
 
-/// A user's own `objects` or `volumes/` is none.
+/// Whether the first blocks of an archive belong to a cluster backup. A user's archive that merely
+/// starts with a member called `objects` or `volumes/` does not count.
 fn is_cluster_backup(start: &[u8]) -> bool {
     let has_backup_header_at = |offset: usize| {
         start.get(offset..).is_some_and(|bytes| bytes.starts_with(b"skiff-backup 1\n"))

@@ -1,4 +1,5 @@
-//! The diagnosis in `why`: the steps of a trace that are not done, with the cause first.
+//! Fetches and formats the diagnosis that `why` prints. The diagnosis lists the steps of a trace
+//! that are not done, with the root cause first.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,8 @@ pub(crate) async fn fetch_diagnosis(
     Ok(serde_json::from_value(session.get(&path).await?)?)
 }
 
-/// The pod in the worst state, unless the trouble is elsewhere.
+/// Returns the pod whose scheduling `why` explains: the traced pod itself, or else the pod in the
+/// worst state. Returns `None` if the trace has no pod, or if only other objects have failed.
 pub(crate) fn most_relevant_pod(trace: &Trace) -> Option<&str> {
     let steps = trace
         .steps
@@ -45,7 +47,7 @@ pub(crate) fn render_diagnosis(diagnosis: &Diagnosis) -> String {
     let mut printed = BTreeSet::new();
     let unfinished =
         trace.steps.iter().rev().filter(|step| step.state != State::Done && !step.is_idle());
-    // Replicas share their causes.
+    // Replicas often fail for the same reason, so print each message only once.
     for step in unfinished.filter(|step| printed.insert(&step.message)) {
         let message = complete(&step.message.replace('\n', " "));
         text += &format!(
@@ -57,7 +59,8 @@ pub(crate) fn render_diagnosis(diagnosis: &Diagnosis) -> String {
         if let Some(advice) = &step.advice {
             text += &format!("  → {}\n", complete_remedy(&escape_controls(advice)));
         }
-        // The node of the first replica may not have answered.
+        // Take the log from any step with the same message, because the node of the first replica
+        // may not have responded.
         let mut alike = trace.steps.iter().rev().filter(|other| other.message == step.message);
         if let Some(log) = alike.find_map(|other| logs.get(&other.id)) {
             for line in &log.lines {
@@ -69,7 +72,8 @@ pub(crate) fn render_diagnosis(diagnosis: &Diagnosis) -> String {
     format!("{text}{}\n", escape_controls(&trace.summary))
 }
 
-/// The conditions of an object that has no trace, such as a node or a namespace.
+/// Formats an object's conditions as a table, for objects that have no trace, such as a node or a
+/// namespace. Returns `None` if the object has no conditions.
 pub(crate) fn render_conditions_table(object: &Value) -> Option<String> {
     let fields = ["type", "status", "reason", "message"];
     let row = |condition: &Value| {

@@ -1,4 +1,5 @@
-//! `why`: explains why a pod has its node, or none, and what else is wrong with an object.
+//! Implements `why`, which explains the scheduler's decision for a pod, and what else is wrong with
+//! an object.
 
 pub(crate) mod connect;
 pub(crate) mod diagnosis;
@@ -15,10 +16,10 @@ use crate::skiffctl::shared::errors;
 use crate::skiffctl::shared::output::{align_columns, escape_controls};
 use crate::skiffctl::shared::target::{self, PodPurpose};
 
-/// Number of nodes that are shown; `-o json` has them all.
+/// The maximum number of rejected nodes that the table shows. `-o json` prints all nodes.
 const MAX_SHOWN_NODES: usize = 50;
 
-/// `why`.
+/// The arguments of `skiffctl why`.
 #[derive(Debug, Args)]
 pub(crate) struct WhyArgs {
     /// One of: POD, TYPE/NAME, `connect POD HOST:PORT`, `connect POD METHOD URL`, `METHOD URL`
@@ -73,7 +74,8 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
         let mut explanation: Explanation =
             serde_json::from_value(fetch_scheduling_explanation(session, pod).await?)
                 .context("the server's answer is from another version; try -o json")?;
-        // Scores would distract from a failure.
+        // If a step has failed, hide the nodes' scores, because they would distract from the
+        // failure.
         if trace.as_ref().is_ok_and(|found| found.trace.state == State::Failed) {
             explanation.ranking.clear();
         }

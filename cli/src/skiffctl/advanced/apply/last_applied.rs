@@ -1,4 +1,4 @@
-//! `apply view-last-applied`: prints the manifest that an object was last applied from.
+//! The `apply view-last-applied` command prints the manifest that an object was last applied from.
 
 use anyhow::Context;
 use clap::Subcommand;

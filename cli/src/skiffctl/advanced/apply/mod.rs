@@ -1,9 +1,10 @@
-//! `apply`: creates missing objects and updates those that differ from the
-//! files.
+//! The `apply` command creates missing objects, and updates objects that differ from their
+//! manifests.
 //!
-//! It uses a three-way merge: an annotation has the last applied manifest. So a
-//! field removed from the file is removed from the object, while fields set by
-//! others stay. With `--server-side` the server merges.
+//! It uses a three-way merge of the last applied manifest, the new manifest and the live object. An
+//! annotation on the object stores the last applied manifest. As a result, a field that was removed
+//! from the file is also removed from the object, while fields that other clients have set are
+//! kept. With `--server-side`, the server does the merge instead.
 
 mod last_applied;
 mod prune;
@@ -26,12 +27,12 @@ use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::write::{self, MAX_WRITE_ATTEMPTS, ResultPrinter};
 use crate::skiffctl::shared::{manifest, recreate};
 
-/// Annotation with the last applied manifest, the same as `kubectl`'s.
+/// The annotation that stores the last applied manifest. `kubectl` uses the same annotation.
 pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// Field manager of client-side apply.
+/// The default field manager of a client-side apply.
 const CLIENT_SIDE_MANAGER: &str = "skiffctl-client-side-apply";
 
-/// `apply`.
+/// The arguments of `skiffctl apply`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ApplyArgs {
     #[command(subcommand)]
@@ -72,18 +73,20 @@ pub(crate) struct ApplyArgs {
 }
 
 impl ApplyArgs {
-    /// An apply without flags.
+    /// Returns the arguments of an `apply` command that has no flags.
     pub(crate) fn without_flags() -> Self {
         Self { overwrite: true, ..Self::default() }
     }
 
-    /// A server-side apply that takes over the fields of other managers.
+    /// Returns the arguments of a server-side apply that takes over fields from other field
+    /// managers.
     pub(crate) fn forced_server_side(manager: &str) -> Self {
         let write = WriteArgs { field_manager: Some(manager.into()), ..WriteArgs::default() };
         Self { write, server_side: true, force_conflicts: true, ..Self::without_flags() }
     }
 
-    /// Flags of an apply that only shows its result.
+    /// Returns the arguments with which `diff` computes the result of an apply in a server-side dry
+    /// run.
     pub(crate) fn for_diff(
         server_side: bool,
         force_conflicts: bool,
@@ -100,7 +103,8 @@ impl ApplyArgs {
         }
     }
 
-    /// Refuses flags that contradict each other, and warns of those that only `kubectl` refuses.
+    /// Rejects flags that contradict each other. Also warns about combinations of flags that Skiff
+    /// accepts but `kubectl` rejects.
     fn check_flag_combinations(&self) -> anyhow::Result<()> {
         let dry_run = self.write.dry_run;
         let recreates = self.force && !self.server_side;
@@ -145,7 +149,8 @@ pub(crate) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
     let prunable =
         if args.prune { prune::find_kinds_to_prune(session, &args).await? } else { Vec::new() };
 
-    // Apply each of them. One may be the operator that defines an unknown kind for the next run.
+    // Report objects of unknown kinds, but still apply all other objects. The files may install an
+    // operator that defines the unknown kinds, so that the next run succeeds.
     for error in &unknown_kind_errors {
         eprintln!("{}", crate::skiffctl::shared::errors::format_error(error));
     }
@@ -166,7 +171,7 @@ pub(crate) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
                 }
                 applied.push(FoundObject { kind, namespace, object: live });
             }
-            // A refused object must not prevent the others.
+            // If one object fails, report the error and continue with the other objects.
             Err(error) => {
                 failed_count += 1;
                 let error = origin.add_mistake_to_error(error);
@@ -186,13 +191,14 @@ pub(crate) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
         bail!("{failed_count} of the objects could not be applied");
     }
 
-    // Prune what the files no longer have.
+    // With `--prune`, delete the objects that are no longer in the files.
     prune::prune_objects(session, &args, &prunable, &applied, &report).await
 }
 
-/// The selected objects of the files.
+/// The objects that were loaded from the files and match the label selector.
 struct LoadedObjects {
-    /// Objects in the order to apply them, each with the name of its file and its place there.
+    /// The objects in the order in which they are applied. Each object comes with the name of its
+    /// file and its position in that file.
     planned: Vec<(String, Origin, FoundObject)>,
     /// An error for each object whose kind neither the server nor the files define.
     unknown_kind_errors: Vec<anyhow::Error>,
@@ -212,7 +218,8 @@ async fn load_selected_objects(
     })?;
     let selector = args.selector.to_label_selector()?;
     session.kinds().await?;
-    // An object goes last if its definition may still follow.
+    // Apply objects of unknown kinds last, because a later manifest may contain the CRD that
+    // defines their kind.
     let mut of_known_kinds = Vec::new();
     let mut of_unknown_kinds = Vec::new();
     for manifest in manifests {
@@ -253,7 +260,8 @@ async fn load_selected_objects(
     Ok(LoadedObjects { planned, unknown_kind_errors })
 }
 
-/// Applies one object. Returns the action and the resulting object.
+/// Applies one object. Returns the outcome to print, such as `created` or `unchanged`, and the
+/// resulting object.
 pub(crate) async fn apply_object(
     session: &Session,
     args: &ApplyArgs,
@@ -277,7 +285,7 @@ pub(crate) async fn apply_object(
     );
     let is_client_dry_run = args.write.dry_run == DryRun::Client;
     for attempt in 1.. {
-        // Read the live object, or create it.
+        // Read the live object. If the object does not exist, create it.
         let live = match session.get(&path).await {
             Err(error) if is_not_found(&error) => {
                 write::remove_resource_version(&mut desired);
@@ -293,7 +301,8 @@ pub(crate) async fn apply_object(
             }
             live => live?,
         };
-        // Merge three ways: the last manifest, this one, and the live object.
+        // Compute the patch with a three-way merge of the last applied manifest, the new manifest
+        // and the live object.
         let original = read_last_applied_manifest(args, kind, &live)?;
         let (mut patch, content_type) = write::three_way_patch(kind, &original, &desired, &live);
         if args.keeps_annotation {
@@ -312,12 +321,15 @@ pub(crate) async fn apply_object(
             desired.put(&["metadata", "uid"], live["metadata"]["uid"].clone());
             return Ok(("configured", desired));
         }
-        // Patch. After a conflict read again; with `--force` replace what cannot be patched.
+        // Send the patch. After a conflict, read the object again and retry. With `--force`,
+        // recreate an object that cannot be patched.
         let target = format!("{path}{query}");
         let has_resource_version = patch["metadata"]["resourceVersion"].is_string();
         match session.patch(&target, content_type, &patch).await {
             Ok(patched) if patched == live => return Ok(("unchanged", patched)),
-            // `kubectl` would delete the object for an old export, and its data with it.
+            // The manifest was exported earlier, so its `resourceVersion` is outdated. Send the
+            // patch again without the version. `kubectl` would instead delete the object, and the
+            // object's data would be lost.
             Err(error) if args.force && has_resource_version && is_conflict(&error) => {
                 write::remove_resource_version(&mut patch);
                 return Ok(("configured", session.patch(&target, content_type, &patch).await?));
@@ -340,7 +352,8 @@ pub(crate) async fn apply_object(
     bail!("others keep changing {}; try again", kind.type_and_name(&name))
 }
 
-/// Removes the last applied manifest from an object or a patch, and the mappings that it empties.
+/// Removes the last-applied annotation from an object or a patch. Also removes `annotations` and
+/// `metadata` if they are then empty.
 fn remove_last_applied_annotation(value: &mut Value) {
     for (parent, key) in
         [("/metadata/annotations", LAST_APPLIED), ("/metadata", "annotations"), ("", "metadata")]
@@ -353,7 +366,8 @@ fn remove_last_applied_annotation(value: &mut Value) {
     }
 }
 
-/// Removes fields that are null, as the patch of a later apply would.
+/// Removes all fields that are null, at any depth. The patch of a later apply would remove these
+/// fields too.
 fn remove_null_fields(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -365,7 +379,8 @@ fn remove_null_fields(value: &mut Value) {
     }
 }
 
-/// The manifest of the last apply; an empty one, with a warning, if there was none.
+/// Reads the last applied manifest from the live object's annotation. If the annotation is missing,
+/// returns an empty manifest, and prints a warning unless this is a dry run.
 fn read_last_applied_manifest(
     args: &ApplyArgs,
     kind: &Kind,
@@ -383,19 +398,20 @@ fn read_last_applied_manifest(
         .context("the annotation with the last applied manifest is damaged")
 }
 
-/// Query with the options of a write.
+/// Builds the URL query that sets the field manager and the field validation of a write request.
 fn write_options_query(args: &ApplyArgs, manager: &str) -> String {
     let validation = args.validate.field_validation();
     format!("?fieldManager={}&fieldValidation={validation}", percent_encode(manager))
 }
 
-/// Whether a manifest has the annotation of an apply, which a write has to renew.
+/// Returns whether the object has a non-empty last-applied annotation. A command that writes such
+/// an object has to update the annotation.
 pub(crate) fn has_last_applied_annotation(object: &Value) -> bool {
     object["metadata"]["annotations"][LAST_APPLIED].as_str().is_some_and(|text| !text.is_empty())
 }
 
-/// Adds the manifest as an annotation, exactly as `kubectl` does, so that
-/// applying with the other program changes nothing.
+/// Stores a copy of the manifest in the manifest's last-applied annotation. The format is exactly
+/// the same as in `kubectl`, so that applying the same file with the other client changes nothing.
 pub(crate) fn set_last_applied_annotation(desired: &mut Value) -> anyhow::Result<()> {
     let metadata =
         desired.place(&["metadata"]).as_object_mut().context("metadata is not a mapping")?;
@@ -411,12 +427,13 @@ pub(crate) fn set_last_applied_annotation(desired: &mut Value) -> anyhow::Result
     Ok(())
 }
 
-/// Encodes JSON like Go: sorted keys, and HTML characters escaped.
+/// Encodes JSON in the same way as Go: the keys are sorted, and HTML characters are escaped.
 pub(crate) fn encode_json_like_go(value: &Value) -> anyhow::Result<String> {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
     let text = serde_json::to_string(&sorted)?;
-    // These characters occur only in strings.
+    // In JSON, these characters occur only inside strings, so they can be replaced in the whole
+    // text.
     Ok(text
         .replace('<', "\\u003c")
         .replace('>', "\\u003e")
@@ -439,7 +456,8 @@ mod tests {
             "\n"
         );
         assert_eq!(object["metadata"]["annotations"][LAST_APPLIED], expected);
-        // Applying an object with the annotation does not nest it.
+        // If the object already has the annotation, the old annotation is not nested inside the new
+        // annotation.
         set_last_applied_annotation(&mut object).unwrap();
         assert_eq!(object["metadata"]["annotations"][LAST_APPLIED], expected);
     }

@@ -1,7 +1,8 @@
-//! `apply --prune`: deletes objects that were applied earlier and are no longer in
-//! the files.
+//! Pruning for `apply --prune`: deletes objects that were applied earlier and are no longer in the
+//! files.
 //!
-//! Nothing is pruned unless every apply has succeeded. Objects are deleted by uid.
+//! Nothing is pruned unless every object was applied successfully. Each deletion specifies the
+//! object's UID, so that a new object with the same name is not deleted.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +17,8 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::write::{self, ResultPrinter};
 
-/// Types that are pruned without `--prune-allowlist`, the same as `kubectl`'s.
-/// Cluster-wide ones come last, after the objects that depend on them.
+/// The kinds that are pruned unless `--prune-allowlist` is set. `kubectl` prunes the same kinds.
+/// Cluster-scoped kinds come last, after the objects that depend on them.
 const DEFAULT_PRUNED_KINDS: [&str; 16] = [
     "/v1/ConfigMap",
     "/v1/Endpoints",
@@ -37,7 +38,7 @@ const DEFAULT_PRUNED_KINDS: [&str; 16] = [
     "/v1/PersistentVolume",
 ];
 
-/// Finds the types to prune.
+/// Looks up the kinds to prune: the kinds in `--prune-allowlist`, or else the default kinds.
 pub(super) async fn find_kinds_to_prune(
     session: &Session,
     args: &ApplyArgs,
@@ -59,8 +60,10 @@ pub(super) async fn find_kinds_to_prune(
     Ok(kinds)
 }
 
-/// Deletes the objects of earlier applies that are not among `applied`. It looks in the
-/// namespaces of these and in that of `-n`, not in that of the context.
+/// Deletes the objects that were applied earlier but are not in `applied`.
+///
+/// It searches the namespaces of the applied objects and the namespace given with `-n`. It does not
+/// add the namespace of the kubeconfig context.
 pub(super) async fn prune_objects(
     session: &Session,
     args: &ApplyArgs,

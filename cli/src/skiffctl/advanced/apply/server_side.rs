@@ -1,9 +1,10 @@
-//! `apply --server-side`: the server merges and records the manager of each
-//! field.
+//! Server-side apply (`apply --server-side`): the server merges the manifest into the object, and
+//! records the field manager of each field.
 //!
-//! Fields from an earlier client-side apply belong to another manager, so
-//! removing them from the file would not delete them. As in `kubectl`, they are
-//! transferred after the apply has succeeded, and a second apply deletes them.
+//! Fields from an earlier client-side apply belong to another field manager, so removing such a
+//! field from the file would not delete it from the object. Like `kubectl`, this module therefore
+//! transfers these fields to the new manager after the apply has succeeded. A second apply then
+//! deletes the fields that are no longer in the file.
 
 use serde_json::{Value, json};
 use skiff_api::managed::LAST_APPLIED;
@@ -16,17 +17,19 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::errors::{format_error, is_conflict};
 
-/// Default field manager, the same as `kubectl`'s, so that both programs can be
-/// mixed.
+/// The default field manager of a server-side apply. `kubectl` uses the same name, so that users
+/// can switch between the two clients.
 const DEFAULT_MANAGER: &str = "kubectl";
 
-/// Manager of the annotation of the last client-side apply, as in `kubectl`.
+/// The field manager that owns the last-applied annotation after a switch to server-side apply.
+/// `kubectl` uses the same name.
 const ANNOTATION_MANAGER: &str = "kubectl-last-applied";
 
-/// Default managers of client-side apply. They count as one, since the programs can be mixed.
+/// The default field managers of client-side apply in `skiffctl` and in `kubectl`. They are treated
+/// as one manager, because users can switch between the two clients.
 const CLIENT_SIDE_MANAGERS: [&str; 2] = [CLIENT_SIDE_MANAGER, "kubectl-client-side-apply"];
 
-/// Applies `desired` and returns the resulting object.
+/// Sends `desired` as a server-side apply, and returns the resulting object.
 pub(super) async fn apply(
     session: &Session,
     args: &ApplyArgs,
@@ -64,14 +67,15 @@ pub(super) async fn apply(
     }))
 }
 
-/// Whether the conflict is about fields of other managers, not about the
-/// resource version.
+/// Returns whether a conflict is about fields that other field managers own, rather than about an
+/// outdated resource version.
 fn is_field_manager_conflict(status: &kube::core::Status) -> bool {
     let causes = status.details.as_ref().map(|details| details.causes.as_slice());
     causes.unwrap_or_default().iter().any(|cause| cause.reason == "FieldManagerConflict")
 }
 
-/// Returns whether there were fields to transfer.
+/// Transfers the fields of an earlier client-side apply to the field manager `manager`. Returns
+/// whether there were fields to transfer.
 async fn transfer_client_side_fields(
     session: &Session,
     path: &str,
@@ -90,8 +94,11 @@ async fn transfer_client_side_fields(
     Ok(false)
 }
 
-/// Computes the patch that transfers the fields of client-side apply to
-/// `manager`; `None` if there are none. Only the annotation's owner marks them as such.
+/// Computes the JSON patch that transfers the fields of a client-side apply to `manager`. Returns
+/// `None` if there are no such fields.
+///
+/// A client-side apply is recognized only by the field manager that owns the last-applied
+/// annotation.
 fn plan_field_transfer(live: &Value, manager: &str) -> Option<Value> {
     let managed_fields = live["metadata"]["managedFields"].as_array()?;
     let annotation = format!("f:{LAST_APPLIED}");
@@ -126,11 +133,12 @@ fn plan_field_transfer(live: &Value, manager: &str) -> Option<Value> {
     entry.put(&["manager"], json!(manager));
     entry.put(&["operation"], "Apply");
     for client_side_entry in &client_side_entries {
-        // Sets of fields are nested objects, so merging them gives their union.
+        // A set of fields is stored as nested JSON objects, so merging two sets gives their union.
         apply_merge(entry.place(&["fieldsV1"]), &client_side_entry["fieldsV1"]);
     }
-    // With an owner of its own the annotation outlives the apply. `--prune` needs it, and
-    // the server keeps it current for the default manager.
+    // Give the last-applied annotation a separate field manager, so that the next apply does not
+    // remove the annotation. `--prune` needs the annotation, and the server keeps it up to date for
+    // the default field manager.
     if manager == DEFAULT_MANAGER && live["metadata"]["annotations"][LAST_APPLIED].is_string() {
         let mut annotation_entry = entry.clone();
         annotation_entry.put(&["manager"], json!(ANNOTATION_MANAGER));

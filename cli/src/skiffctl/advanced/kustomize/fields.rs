@@ -1,4 +1,4 @@
-//! Supported fields of a kustomization. All others are refused, at every depth.
+//! Validates the fields of a kustomization. Every unsupported field is rejected, at any depth.
 
 use anyhow::bail;
 use serde::Deserialize;
@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 use skiff_yaml::Scalar;
 use skiff_yaml::mistakes::Written;
 
-/// Advice for everything that is not supported.
+/// The advice that is added to every error about an unsupported field.
 const WORKAROUND: &str = "build with the program `kustomize`, and apply its output with -f -";
 
-/// Fields by their type; all others take text.
+/// The names of the fields that take a boolean. The next two constants list the fields that take a
+/// list or a mapping. A field that takes a string is not listed.
 const BOOLEAN_FIELDS: &str =
     "includeSelectors includeTemplates disableNameSuffixHash immutable create";
 const LIST_FIELDS: &str = "resources bases components images replicas patches patchesStrategicMerge \
@@ -17,7 +18,8 @@ const LIST_FIELDS: &str = "resources bases components images replicas patches pa
                      replacements targets reject fieldPaths";
 const MAPPING_FIELDS: &str = "labels annotations commonLabels commonAnnotations pairs";
 
-/// Refuses a field that the build would not read, or would misread. `content` is the file's text.
+/// Rejects a kustomization that has an unsupported field or a value of the wrong type. `content` is
+/// the text of the file, which provides the line numbers for errors.
 pub(super) fn check_kustomization(kustomization: &Value, content: &str) -> anyhow::Result<()> {
     if !matches!(
         super::non_empty_string(&kustomization["kind"]),
@@ -25,7 +27,8 @@ pub(super) fn check_kustomization(kustomization: &Value, content: &str) -> anyho
     ) {
         bail!("the kind has to be Kustomization or Component");
     }
-    // `--prune` would delete the objects of a base whose file was cut short.
+    // Reject an empty kustomization, because its file may have been truncated by accident.
+    // `--prune` would then delete all objects that the file used to list.
     let mut fields = kustomization.as_object().into_iter().flatten();
     if fields.all(|(field, value)| value.is_null() || field == "apiVersion" || field == "kind") {
         bail!("the kustomization is empty; if that is meant, write `resources: []`");
@@ -33,8 +36,9 @@ pub(super) fn check_kustomization(kustomization: &Value, content: &str) -> anyho
     check_nested_fields("", "", kustomization, content)
 }
 
-/// Turns each `newTag` that is an integer into text, and returns these tags. Their spelling
-/// comes from the file's `content`, because `8`, `010` and `8.0` are read as the same number.
+/// Converts each `newTag` that is an integer into a string, and returns the converted tags. The
+/// exact spelling of a tag is taken from the file's `content`, because YAML reads `8`, `010` and
+/// `8.0` as the same number.
 pub(super) fn quote_integer_tags(kustomization: &mut Value, content: &str) -> Vec<String> {
     #[derive(Deserialize)]
     struct Spelled {
@@ -63,7 +67,8 @@ pub(super) fn quote_integer_tags(kustomization: &mut Value, content: &str) -> Ve
     quoted
 }
 
-/// Fields of the mapping at a path; `None` if its keys are the user's.
+/// Returns the supported fields of the mapping at `path`, separated by spaces. Returns `None` if
+/// the user chooses the keys of the mapping, as for labels.
 fn supported_fields_at(path: &str) -> Option<&'static str> {
     Some(match path {
         "" => {
@@ -96,7 +101,8 @@ fn supported_fields_at(path: &str) -> Option<&'static str> {
     })
 }
 
-/// `indexed_path` is the `path` with the indexes of its lists.
+/// Checks the fields of `mapping` and of all nested mappings. `path` is the mapping's position
+/// without list indexes, and `indexed_path` is the same position with list indexes.
 fn check_nested_fields(
     path: &str,
     indexed_path: &str,
@@ -141,7 +147,7 @@ fn check_nested_fields(
                 } else if is_listed_in("count index") {
                     ("a whole number", value.is_i64())
                 } else {
-                    // Without quotes, the tag 1.10 would arrive as 1.1.
+                    // Require a string, because YAML reads the unquoted tag 1.10 as 1.1.
                     ("text", value.is_string())
                 };
             if !has_expected_type {
@@ -161,7 +167,8 @@ fn check_nested_fields(
     Ok(())
 }
 
-/// Whether an unsupported field asks for what happens anyway.
+/// Returns whether an unsupported field has its default value. Such a field has no effect, so it
+/// can be ignored.
 fn has_default_value(field: &str, value: &Value) -> bool {
     match field {
         "buildMetadata" | "configurations" | "crds" | "openapi" | "options" | "vars"

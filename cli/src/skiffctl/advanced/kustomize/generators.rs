@@ -1,6 +1,7 @@
-//! Generators of ConfigMaps and Secrets, and the hash in their names.
+//! Generates ConfigMaps and Secrets for a kustomization, and appends a hash of their content to
+//! their names.
 //!
-//! Unlike kubectl's, they accept numeric keys and refuse a misspelled `behavior`.
+//! Unlike in kubectl, the generators accept numeric keys and reject a misspelled `behavior`.
 
 use std::path::Path;
 
@@ -15,7 +16,8 @@ use super::{non_empty_string, resolve_file_inside};
 use crate::skiffctl::basic::create::{DataSources, build_config_map, build_secret};
 use crate::skiffctl::shared::manifest;
 
-/// Kustomize breaks base64 into lines of this length, and the hash includes the breaks.
+/// Kustomize breaks base64 text into lines of this length. The line breaks affect the hash in the
+/// object's name.
 const BASE64_LINE_LENGTH: usize = 70;
 
 /// Runs the generators of a kustomization.
@@ -91,8 +93,9 @@ fn collect_data_sources(directory: &Path, generator: &Value) -> anyhow::Result<D
         for line in
             manifest::read(&resolve_file_inside(directory, file)?)?.lines().map(str::trim_start)
         {
-            // Unlike in `create`, a name alone is empty: somebody else's kustomization
-            // must not upload the user's environment.
+            // A line without `=` gets an empty value. `create` would read the value from the
+            // environment, but somebody else's kustomization must not upload the user's environment
+            // variables.
             let (key, value) = line.split_once('=').unwrap_or((line, ""));
             if !key.is_empty() && !key.starts_with('#') {
                 sources.from_literal.push(format!("{key}={value}"));
@@ -102,7 +105,8 @@ fn collect_data_sources(directory: &Path, generator: &Value) -> anyhow::Result<D
     Ok(sources)
 }
 
-/// Adds a generated object, or puts it in the place of the one with its name.
+/// Adds a generated object to `resources`. If `behavior` is `merge` or `replace`, the generated
+/// object updates the existing object that has the same name.
 fn add_generated_resource(
     mut new: Resource,
     behavior: &str,
@@ -131,7 +135,8 @@ fn add_generated_resource(
                     add_mapping_entries(&mut combined, &["binaryData"], &source["binaryData"]);
                 }
             }
-            // Empty data would change the hash of a Secret.
+            // Remove the generated `data` field, because an empty `data` would change the hash of a
+            // Secret. Its entries are already in `combined`.
             if behavior == "merge"
                 && let Value::Object(fields) = &mut new.object
             {
@@ -155,10 +160,11 @@ fn unquote_literal_value(literal: String) -> String {
     unquoted.unwrap_or(literal)
 }
 
-/// Ends the name of a ConfigMap or Secret with a hash of its content, as Kustomize
-/// and `create --append-hash` do.
+/// Appends a hash of the content to the name of a ConfigMap or Secret, as Kustomize and
+/// `create --append-hash` do.
 ///
-/// `create` hashes the name as well, Kustomize does not.
+/// If `with_name` is set, the hash also covers the name. `create` sets this option, but Kustomize
+/// does not.
 pub(crate) fn append_hash(object: &mut Value, with_name: bool) -> anyhow::Result<()> {
     let or_empty = |value: &Value| if value.is_null() { json!("") } else { value.clone() };
     let mut content = Map::new();
@@ -177,7 +183,8 @@ pub(crate) fn append_hash(object: &mut Value, with_name: bool) -> anyhow::Result
     let text = super::super::apply::encode_json_like_go(&content.into())?;
     let sum = digest::digest(&digest::SHA256, text.as_bytes());
     let hex: String = sum.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    // Letters that cannot form bad words.
+    // Replace vowels, and digits that look like vowels, so that the hash cannot form an offensive
+    // word.
     let without_vowel = |c: char| match c {
         '0' => 'g',
         '1' => 'h',

@@ -1,13 +1,17 @@
-//! Kustomize's strategic merge.
+//! Implements the strategic merge patch in the same way as Kustomize.
 //!
-//! It differs from the API server's: `$patch` works in custom resources too, a deleted
-//! mapping leaves no empty one, ports differ by protocol, and patched items come first.
+//! It differs from the API server's strategic merge in four ways:
+//! - `$patch` also works in custom resources.
+//! - Deleting a mapping does not leave an empty mapping behind.
+//! - Ports with different protocols are different list items.
+//! - Patched items move to the front of their list.
 
 use anyhow::{Context, bail};
 use serde_json::{Map, Value};
 use skiff_api::shape::{Field, ListType, Merge, Shape, Struct};
 
-/// Merges a patch into a mapping of the type `shape`; `null` if the patch deletes it.
+/// Merges `patch` into the mapping `old`, whose type is described by `shape`. Returns `null` if the
+/// patch deletes the mapping.
 pub(super) fn strategic_merge(
     old: Value,
     patch: &Value,
@@ -42,7 +46,8 @@ pub(super) fn strategic_merge(
     Ok(fields.into())
 }
 
-/// The value into which a patch is merged, by its directive; `None` if it is deleted.
+/// Returns the value into which `patch` is merged, which depends on the `$patch` directive: `old`
+/// for `merge`, and `null` for `replace`. Returns `None` for `delete`.
 fn merge_base_for_directive(old: Value, patch: &Value) -> anyhow::Result<Option<Value>> {
     match patch["$patch"].as_str() {
         None | Some("merge") => Ok(Some(old)),
@@ -84,7 +89,8 @@ fn merge_list_by_key(
     field: &Field,
     key: &str,
 ) -> anyhow::Result<Value> {
-    // A second key, such as the protocol of a port, counts if an item has it.
+    // Some lists have a second key, such as the protocol of a port. Compare the second key only if
+    // at least one item sets it.
     let keys = if let ListType::Map(keys) = field.list_type { keys } else { key };
     let second_key = keys.split(',').find(|other| {
         *other != key
@@ -106,11 +112,12 @@ fn merge_list_by_key(
         if indexes.is_empty() && second_key.is_some_and(|second_key| change[second_key].is_null()) {
             indexes.extend(old.iter().position(has_key));
         }
-        // Repeated items become one, or a later variable would override the patched one.
+        // If several items have the same key, replace them all with one item. Otherwise a later
+        // duplicate, such as an environment variable, would override the patched item.
         let before = indexes.iter().fold(Value::Null, |_, index| old[*index].take());
         let merged = strategic_merge(before, change, struct_or_item_struct(field.shape()))?;
         match (indexes.pop(), second_key) {
-            // In a list with two keys, patched items keep their place.
+            // If the list has two keys, a patched item keeps its position.
             (Some(index), Some(_)) => old[index] = merged,
             _ => front_items.push(merged),
         }

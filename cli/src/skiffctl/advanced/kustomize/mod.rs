@@ -1,10 +1,11 @@
-//! Kustomize: builds objects from a `kustomization.yaml`, for `-k` and
-//! `kustomize`.
+//! An implementation of Kustomize, which builds objects from a `kustomization.yaml`. The flag `-k`
+//! and the `kustomize` command use it.
 //!
-//! Supported are the fields that most directories use: resources (directories
-//! too), components, generators, patches, images, replicas, names, namespace,
-//! labels, annotations and replacements. Other fields are refused by name, so nothing
-//! is silently left out. `references` keeps references to renamed objects intact.
+//! It supports the fields that most kustomizations use: resources (including directories),
+//! components, generators, patches, images, replicas, name prefixes and suffixes, namespace,
+//! labels, annotations and replacements. Any other field causes an error that contains the field's
+//! name, so nothing is silently ignored. The `references` module updates references to renamed
+//! objects.
 
 mod fields;
 mod generators;
@@ -31,12 +32,13 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::manifest;
 use crate::skiffctl::shared::origin::{Origin, Source, explain_with_text_mistake};
 
-/// Names of the file, in the order of preference.
+/// The possible names of a kustomization file. A directory must contain exactly one of them.
 const KUSTOMIZATION_FILES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
-/// Limit for directories that refer to each other.
+/// The maximum nesting depth of kustomizations. The limit stops the build if directories include
+/// each other in a cycle.
 const MAX_DEPTH: usize = 50;
 
-/// `kustomize`.
+/// The arguments of `skiffctl kustomize`.
 #[derive(Debug, Args)]
 pub(crate) struct KustomizeArgs {
     /// Directory with a kustomization.yaml
@@ -62,12 +64,13 @@ pub(crate) async fn run(_: &Session, args: KustomizeArgs) -> anyhow::Result<()> 
     }
 }
 
-/// Builds the objects of a directory.
+/// Builds the objects that the kustomization in `directory` describes.
 fn build_objects(directory: &Path) -> anyhow::Result<Vec<Value>> {
     Ok(build_with_origins(directory)?.into_iter().map(|(object, _)| object).collect())
 }
 
-/// The same with the places of each object and its patches.
+/// Builds the objects that the kustomization in `directory` describes. Each object comes with its
+/// origin, which records the source locations of the object and of its patches.
 pub(crate) fn build_with_origins(directory: &Path) -> anyhow::Result<Vec<(Value, Origin)>> {
     let mut resources = accumulate(directory, None, 0)?;
     for resource in resources.iter_mut().filter(|resource| resource.needs_hash_suffix) {
@@ -80,7 +83,8 @@ pub(crate) fn build_with_origins(directory: &Path) -> anyhow::Result<Vec<(Value,
     Ok(objects)
 }
 
-/// Kustomize's order: objects come after those that they need.
+/// Returns the key by which Kustomize sorts its output. An object comes after the objects that it
+/// depends on.
 fn output_sort_key(object: &Value) -> impl Ord + use<> {
     const KIND_ORDER: [&str; 22] = [
         "Namespace",
@@ -109,9 +113,10 @@ fn output_sort_key(object: &Value) -> impl Ord + use<> {
     let kind = text(&object["kind"]);
     let kind_rank = KIND_ORDER.iter().position(|known| *known == kind).unwrap_or(KIND_ORDER.len());
     let metadata = &object["metadata"];
-    // Webhooks would refuse objects before their services run.
+    // Webhook configurations come last, because a webhook would reject other objects as long as its
+    // Service is not running.
     let is_webhook = kind.ends_with("WebhookConfiguration");
-    // A missing group or namespace comes last.
+    // An empty group or namespace is replaced by `~`, so that it sorts last.
     let (group, version) = group_and_version(object);
     let [group, namespace] =
         [group, text(&metadata["namespace"])].map(|part| if part.is_empty() { "~" } else { part });
@@ -119,12 +124,14 @@ fn output_sort_key(object: &Value) -> impl Ord + use<> {
     (is_webhook, kind_rank, format!("{group}_{version}_{kind}"), format!("{namespace}|{name}"))
 }
 
-/// A text field, unless it is missing or empty.
+/// Returns the value as a string, or `None` if the value is missing, empty or not a string.
 fn non_empty_string(value: &Value) -> Option<&str> {
     value.as_str().filter(|text| !text.is_empty())
 }
 
-/// Builds a directory. A component starts with the resources of its `parent`.
+/// Collects and transforms the resources of the kustomization in `directory`. If the directory is a
+/// component, `parent` contains the resources of the including kustomization, and the component
+/// starts with these resources.
 fn accumulate(
     directory: &Path,
     parent: Option<Vec<Resource>>,
@@ -164,8 +171,9 @@ fn accumulate(
     built.with_context(|| file.display().to_string())
 }
 
-/// Path of a file that a kustomization names. As in `kubectl` it has to be inside the
-/// directory, so that somebody else's kustomization cannot upload private files.
+/// Resolves the path of a file that a kustomization refers to. As in `kubectl`, the file must be
+/// inside `directory`, so that somebody else's kustomization cannot upload the user's private
+/// files.
 fn resolve_file_inside(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let path =
         directory.join(name).canonicalize().with_context(|| format!("cannot read {name:?}"))?;
@@ -175,7 +183,8 @@ fn resolve_file_inside(directory: &Path, name: &str) -> anyhow::Result<PathBuf> 
     Ok(path)
 }
 
-/// Applies the fields in Kustomize's order; each sees the results of those before it.
+/// Applies the fields of a kustomization in the same order as Kustomize. Each field works on the
+/// results of the earlier fields.
 fn apply_kustomization(
     directory: &Path,
     kustomization: &Value,
@@ -218,7 +227,7 @@ fn apply_kustomization(
     Ok(resources)
 }
 
-/// Reads an entry of `resources`: a file or a directory.
+/// Loads the objects of one entry in `resources`. The entry is a file or a directory.
 fn load_resources_entry(
     directory: &Path,
     name: &str,

@@ -1,7 +1,8 @@
-//! Patches of a kustomization: strategic merges and lists of operations.
+//! Applies the patches of a kustomization. A patch is either a strategic merge patch or a list of
+//! JSON patch operations.
 //!
-//! Unlike in kubectl, a patch with a target needs no kind or name, and its `null` removes a label
-//! or annotation.
+//! Unlike in kubectl, a patch that has a target needs no kind or name, and a `null` in such a patch
+//! removes a label or an annotation.
 
 use std::path::Path;
 
@@ -19,7 +20,7 @@ use super::{non_empty_string, resolve_file_inside};
 use crate::skiffctl::shared::manifest;
 use crate::skiffctl::shared::origin::{Source, explain_with_text_mistake};
 
-/// Applies the patches in a field of a kustomization.
+/// Applies all patches that the kustomization lists in `field`, such as `patches`.
 pub(super) fn apply_patches(
     directory: &Path,
     kustomization: &Value,
@@ -27,7 +28,8 @@ pub(super) fn apply_patches(
     resources: &mut Vec<Resource>,
 ) -> anyhow::Result<()> {
     for entry in items(&kustomization[field]) {
-        // An entry of `patchesStrategicMerge` is a patch or its path.
+        // An entry of `patchesStrategicMerge` is a string, which contains either the patch itself
+        // or the path of a patch file.
         let entry = match entry.as_str() {
             Some(text) if text.contains(['\n', '{']) => &json!({"patch": text}),
             Some(path) => &json!({"path": path}),
@@ -36,7 +38,8 @@ pub(super) fn apply_patches(
         let entry_name = || non_empty_string(&entry["path"]).unwrap_or(field).to_owned();
         let content = read_patch_text(directory, entry, field).with_context(entry_name)?;
         let explain = |error| explain_with_text_mistake(&content, error).context(entry_name());
-        // The lines of an inline patch count from its own beginning.
+        // Give an inline patch its own source name, because its line numbers count from the start
+        // of the patch, not from the start of the file.
         let name = match non_empty_string(&entry["path"]) {
             Some(path) => directory.join(path).display().to_string(),
             None => format!("an inline patch in {}", directory.display()),
@@ -49,7 +52,9 @@ pub(super) fn apply_patches(
                 find_patch_targets(&patch, &entry["target"], resources).map_err(explain)?
             {
                 resources[target_index].origin.add_patch(source.origin(index, 0));
-                // References do not follow a name that `patchesJson6902` sets.
+                // A JSON patch may rename the object, so record the old name for references. This
+                // is skipped for `patchesJson6902`, because Kustomize does not update references in
+                // that case.
                 if patch.is_array() && field == "patches" {
                     resources[target_index].record_current_id();
                 }
@@ -62,11 +67,12 @@ pub(super) fn apply_patches(
     Ok(())
 }
 
-/// Compiles a regular expression that has to match a whole text.
+/// Compiles a regular expression that must match the whole input.
 pub(super) fn compile_anchored_regex(expression: &str) -> anyhow::Result<Regex> {
     let anchored = format!("^(?:{expression})$");
     Regex::new(&anchored)
-        // In Go, braces without a count are text, as in the placeholder `{{image}}`.
+        // Retry with escaped braces, because Go treats braces without a repetition count as literal
+        // text. An example is the placeholder `{{image}}`.
         .or_else(|_| Regex::new(&anchored.replace('{', r"\{")))
         .with_context(|| format!("{expression:?} is not a regular expression"))
 }
@@ -82,7 +88,8 @@ fn read_patch_text(directory: &Path, entry: &Value, field: &str) -> anyhow::Resu
 
 fn parse_patches(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
     let mut patches = skiff_yaml::read_all_as_kustomize(content)?;
-    // With a target, a blank `labels:` or `annotations:` deletes nothing.
+    // If the patch has a target, `labels:` or `annotations:` without a value must not delete
+    // anything, so drop these keys from the patch.
     if !entry["target"].is_null()
         && let [patch] = &mut patches[..]
         && let Some(Value::Object(metadata)) = patch.get_mut("metadata")
@@ -91,7 +98,8 @@ fn parse_patches(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
             .retain(|key, value| !(value.is_null() && (key == "labels" || key == "annotations")));
     }
     match &patches[..] {
-        // In operations, `yes` is a boolean.
+        // Parse a list of JSON patch operations again with the usual YAML rules, because Kustomize
+        // reads `yes` as a boolean there.
         [Value::Array(_)] => Ok(vec![skiff_yaml::read(content)?]),
         [operation] if operation["op"].is_string() && operation["kind"].is_null() => {
             bail!("operations have to be a list; put a dash before op")
@@ -104,7 +112,8 @@ fn parse_patches(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
     }
 }
 
-/// Finds the resources that fulfil every field of a target, or the one that the patch names.
+/// Returns the indexes of the resources that match every field of `target`. Without a target,
+/// returns the index of the resource that has the patch's kind, name and namespace.
 fn find_patch_targets(
     patch: &Value,
     target: &Value,
@@ -151,10 +160,11 @@ fn matches_target_field(resource: &Resource, field: &str, wanted: &Regex) -> boo
     })
 }
 
-/// Patches an object. A deleted one becomes `null`.
+/// Applies one patch to an object. If the patch deletes the object, the object becomes `null`.
 fn apply_patch(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
     if patch.is_array() {
-        // Kustomize keeps its notes in annotations, so operations can count on that mapping.
+        // Kustomize stores its internal data in annotations, so existing patches may assume that
+        // `metadata.annotations` exists. Add the mapping if it is missing.
         if object["metadata"]["annotations"].is_null() {
             object.put(&["metadata", "annotations"], json!({}));
         }
@@ -165,7 +175,8 @@ fn apply_patch(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
     if !patch.is_object() {
         bail!("the patch is neither a mapping nor a list");
     }
-    // The object keeps its identity; that of the patch may be older, or a placeholder.
+    // The patch must not change the object's kind, name or namespace. The patch may contain an
+    // earlier name or a placeholder, so overwrite these fields in the patch.
     let mut patch = patch.clone();
     for field in ["apiVersion", "kind"] {
         patch.put(&[field], object[field].clone());

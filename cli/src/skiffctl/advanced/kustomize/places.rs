@@ -1,17 +1,20 @@
-//! Places in objects that refer to others or repeat labels, as Kustomize knows them.
+//! Lists the fields in which objects refer to other objects or repeat labels. These are the same
+//! fields that Kustomize knows.
 //!
-//! A path is a JSON pointer without indexes: it goes through every item of a list.
-//! A kind written as `GROUP/KIND` excludes custom resources of the same name.
+//! A path here is a JSON pointer without list indexes, so it covers every item of a list. If a kind
+//! is written as `GROUP/KIND`, custom resources with the same kind name in another group do not
+//! match.
 
 use serde_json::Value;
 use skiff_api::untyped::{Place as _, text};
 
 use super::resource::group_and_version;
 
-/// Kinds with `spec.replicas`.
+/// The kinds that have the field `spec.replicas`, separated by spaces.
 pub(super) const SCALABLE_KINDS: &str = "Deployment StatefulSet ReplicaSet ReplicationController";
 
-/// References in a pod's spec: the kind that is meant, and the path of its name.
+/// The references in a pod spec. Each entry has the referenced kind and the path of the field that
+/// contains the name.
 const POD_REFERENCES: [(&str, &str); 8] = [
     ("ServiceAccount", "serviceAccountName"),
     ("PriorityClass", "priorityClassName"),
@@ -23,7 +26,8 @@ const POD_REFERENCES: [(&str, &str); 8] = [
     ("Secret", "imagePullSecrets/name"),
 ];
 
-/// The same in a container.
+/// The references in a container. Each entry has the referenced kind and the path of the field that
+/// contains the name.
 const CONTAINER_REFERENCES: [(&str, &str); 4] = [
     ("ConfigMap", "envFrom/configMapRef/name"),
     ("ConfigMap", "env/valueFrom/configMapKeyRef/name"),
@@ -31,7 +35,8 @@ const CONTAINER_REFERENCES: [(&str, &str); 4] = [
     ("Secret", "env/valueFrom/secretKeyRef/name"),
 ];
 
-/// Other references: the kinds that have them, the kind that is meant, and the path.
+/// The references outside pod specs. Each entry has the kinds that contain the reference, the
+/// referenced kind, and the path of the reference.
 #[rustfmt::skip]
 const OBJECT_REFERENCES: [(&str, &str, &str); 27] = [
     ("MutatingWebhookConfiguration ValidatingWebhookConfiguration", "Service", "webhooks/clientConfig/service"),
@@ -63,7 +68,8 @@ const OBJECT_REFERENCES: [(&str, &str, &str); 27] = [
     ("ValidatingAdmissionPolicyBinding", "ValidatingAdmissionPolicy", "spec/policyName"),
 ];
 
-/// Labels that select pods, if they are there: the kinds that have them, and the path.
+/// The label selectors for pods that are updated only if they already exist. Each entry has the
+/// kinds that contain the selector, and the path of the selector's labels.
 #[rustfmt::skip]
 const OPTIONAL_SELECTORS: [(&str, &str); 10] = [
     ("batch/Job policy/PodDisruptionBudget", "spec/selector/matchLabels"),
@@ -78,7 +84,7 @@ const OPTIONAL_SELECTORS: [(&str, &str); 10] = [
     ("apps/Deployment apps/StatefulSet", "spec/template/spec/affinity/podAntiAffinity/preferredDuringSchedulingIgnoredDuringExecution/podAffinityTerm/labelSelector/matchLabels"),
 ];
 
-/// Calls `edit` with each value at `path`. Adds no missing fields.
+/// Calls `edit` with each value at `path`. Missing fields are skipped, not created.
 pub(super) fn for_each_at_path(value: &mut Value, path: &str, edit: &mut dyn FnMut(&mut Value)) {
     let (field, remaining_path) = path.split_once('/').unwrap_or((path, ""));
     match value {
@@ -93,7 +99,8 @@ pub(super) fn for_each_at_path(value: &mut Value, path: &str, edit: &mut dyn FnM
     }
 }
 
-/// Calls `edit` with each template of pods or Jobs. A missing one is added.
+/// Calls `edit` with each pod template and Job template of a workload. A missing template is
+/// created first.
 pub(super) fn for_each_template(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
     let workloads =
         "Deployment ReplicaSet DaemonSet ReplicationController apps/StatefulSet batch/Job";
@@ -105,7 +112,8 @@ pub(super) fn for_each_template(object: &mut Value, edit: &mut dyn FnMut(&mut Va
     }
 }
 
-/// Calls `edit` with the labels of each selector of pods. A missing main selector is added.
+/// Calls `edit` with the labels of each pod selector in the object. For a Service, a Deployment and
+/// similar kinds, a missing `spec.selector` is created first.
 pub(super) fn for_each_selector(object: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
     if object["apiVersion"] == "v1" && has_kind_in(object, "Service ReplicationController") {
         edit(object.place(&["spec", "selector"]));
@@ -144,7 +152,8 @@ pub(super) fn for_each_image(object: &mut Value, edit: &mut dyn FnMut(&mut Value
     }
 }
 
-/// Calls `edit` with the kind that each reference means, and the reference.
+/// Calls `edit` for each reference to another object. `edit` receives the referenced kind and the
+/// reference itself.
 pub(super) fn for_each_reference(object: &mut Value, edit: &mut impl FnMut(&str, &mut Value)) {
     let in_containers = ["containers/", "initContainers/"]
         .into_iter()
@@ -160,7 +169,8 @@ pub(super) fn for_each_reference(object: &mut Value, edit: &mut impl FnMut(&str,
             for_each_at_path(object, path, &mut |name| edit(kind, name));
         }
     }
-    // These state their kind. A subject is passed whole, as it has a namespace too.
+    // The following references specify the referenced kind in their `kind` field. For a subject,
+    // pass the whole mapping instead of only the name, because a subject also has a namespace.
     for (kinds, referenced_kinds, path, name_path) in [
         ("RoleBinding ClusterRoleBinding", "ServiceAccount", "subjects", ""),
         ("RoleBinding ClusterRoleBinding", "Role ClusterRole", "roleRef", "name"),
@@ -178,7 +188,8 @@ pub(super) fn for_each_reference(object: &mut Value, edit: &mut impl FnMut(&str,
     }
 }
 
-/// Path of the pod's spec, if Kustomize follows references to the kind `referenced_kind` there.
+/// Returns the path of the object's pod spec. Returns `None` if the object has no pod spec in which
+/// Kustomize updates references to `referenced_kind`.
 fn pod_spec_path(object: &Value, referenced_kind: &str) -> Option<&'static str> {
     match (text(&object["kind"]), matches!(referenced_kind, "ConfigMap" | "Secret")) {
         ("Pod", _) => Some("spec"),
@@ -191,7 +202,7 @@ fn pod_spec_path(object: &Value, referenced_kind: &str) -> Option<&'static str> 
     }
 }
 
-/// Whether an object has one of the kinds, which spaces separate.
+/// Returns whether the object's kind is in `kinds`, which is a list separated by spaces.
 pub(super) fn has_kind_in(object: &Value, kinds: &str) -> bool {
     let (group, _) = group_and_version(object);
     let kind = text(&object["kind"]);

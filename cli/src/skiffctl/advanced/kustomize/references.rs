@@ -1,7 +1,7 @@
-//! Makes references follow objects that have got another name or namespace.
+//! Updates references to objects whose name or namespace has changed during the build.
 //!
-//! Unlike in kubectl, the subject of a binding and the target of an autoscaler follow an object
-//! only if it has the kind that they state.
+//! Unlike in kubectl, the subject of a binding and the target of an autoscaler are updated only if
+//! the changed object has the kind that the reference specifies.
 
 use anyhow::bail;
 use serde_json::Value;
@@ -11,7 +11,8 @@ use super::non_empty_string;
 use super::places::{SCALABLE_KINDS, for_each_reference, has_kind_in};
 use super::resource::{Resource, group_and_version};
 
-/// Corrects all references, once the names are final.
+/// Updates all references to renamed or moved objects. Call this function only after all names are
+/// final.
 pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()> {
     for index in 0..resources.len() {
         let referrer = &resources[index];
@@ -30,7 +31,8 @@ pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()
                 _ => ambiguous = Some(reference.clone()),
             }
         });
-        // A guess could give the pod of one overlay the claim of another.
+        // Fail instead of guessing. A wrong guess could, for example, connect a pod from one
+        // overlay to a PersistentVolumeClaim from another overlay.
         if let Some(reference) = ambiguous {
             let id = referrer.id();
             bail!(
@@ -44,7 +46,8 @@ pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()
     Ok(())
 }
 
-/// The resources that a reference can mean. It is a name, or a mapping with name and namespace.
+/// Returns the resources that `reference` could refer to. The reference is either a name, or a
+/// mapping with a name and a namespace.
 fn find_reference_candidates<'a>(
     resources: &'a [Resource],
     referrer: &Resource,
@@ -59,7 +62,8 @@ fn find_reference_candidates<'a>(
         })
         .collect();
     if let Some(namespace) = reference["namespace"].as_str() {
-        // The namespace of a file goes before one that a kustomization has set.
+        // Prefer resources that had this namespace in their original file over resources that a
+        // kustomization moved into this namespace.
         let had_namespace_originally =
             |resource: &Resource| resource.original_id().namespace == namespace;
         if resources
@@ -71,7 +75,8 @@ fn find_reference_candidates<'a>(
             candidates.retain(|resource| resource.id().namespace == namespace);
         }
     }
-    // Among several, take those that went through the same overlays as the referrer.
+    // If several candidates remain, keep the candidates that passed through the same overlays as
+    // the referring object. The name prefixes and suffixes identify these overlays.
     for is_strict in [false, true] {
         let affixes_match = |of_referrer: &[String], of_candidate: &[String]| {
             (of_referrer.ends_with(of_candidate) || of_candidate.ends_with(of_referrer))
@@ -87,8 +92,8 @@ fn find_reference_candidates<'a>(
     candidates
 }
 
-/// Tells a kind from custom resources of the same name. Like Kustomize, it knows core kinds
-/// by their version alone.
+/// Returns whether the object has the built-in kind `kind`, and is not a custom resource with the
+/// same kind name. As in Kustomize, core kinds are recognized by their version alone.
 fn has_built_in_kind(object: &Value, kind: &str) -> bool {
     let (group, version) = group_and_version(object);
     object["kind"] == kind
@@ -101,7 +106,7 @@ fn has_built_in_kind(object: &Value, kind: &str) -> bool {
         }
 }
 
-/// Whether their namespaces allow one resource to refer to the other.
+/// Returns whether the namespaces of the two resources allow `referrer` to refer to `other`.
 fn can_refer_to(referrer: &Resource, other: &Resource) -> bool {
     let from = referrer.id();
     let to = other.id();

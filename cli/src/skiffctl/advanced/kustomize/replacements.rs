@@ -1,9 +1,11 @@
-//! Replacements: copy a field of one object into fields of others.
+//! Applies the `replacements` of a kustomization. A replacement copies a field of one object into
+//! fields of other objects.
 //!
-//! They run last in their kustomization, so they see its prefixes and namespace, but no hashes.
+//! Replacements run last in their kustomization. They therefore see the kustomization's name
+//! prefixes and namespace, but not yet the hash suffixes.
 //!
 //! Unlike in kubectl, a replacement fills a blank field, and refuses to replace a scalar with a
-//! list or mapping.
+//! list or a mapping.
 
 use std::path::Path;
 
@@ -19,7 +21,8 @@ use crate::skiffctl::shared::manifest;
 
 const DEFAULT_FIELD_PATH: &str = "metadata.name";
 
-/// Applies an entry of `replacements`: one replacement, or a file of them.
+/// Applies one entry of `replacements`. The entry is either a single replacement or the path of a
+/// file with replacements.
 pub(super) fn apply_entry(
     directory: &Path,
     entry: &Value,
@@ -31,7 +34,8 @@ pub(super) fn apply_entry(
     ensure!(entry["source"].is_null() && entry["targets"].is_null(), "path has to stand alone");
     let content = skiff_yaml::read(&manifest::read(&resolve_file_inside(directory, path)?)?)?;
     let list = if content.is_array() { content } else { json!([content]) };
-    // The paths of this list are not those of its file, so errors get no line.
+    // Pass no file content, so that errors have no line number. The list is wrapped in
+    // `replacements` for this check, so its field paths do not match the file.
     fields::check_kustomization(&json!({"replacements": list}), "")?;
     items(&list).iter().try_for_each(|replacement| apply_replacement(replacement, resources))
 }
@@ -62,7 +66,8 @@ fn apply_replacement(replacement: &Value, resources: &mut [Resource]) -> anyhow:
     Ok(())
 }
 
-/// Whether a resource ever had the identity in a selector; `None` if that names none.
+/// Returns whether the resource matches the selector's group, version, kind, name and namespace,
+/// either now or earlier in the build. Returns `None` if the selector sets none of these fields.
 fn matches_identity(resource: &Resource, selector: &Value) -> Option<bool> {
     let wanted = ["group", "version", "kind", "name", "namespace"]
         .map(|key| non_empty_string(&selector[key]));
@@ -75,7 +80,8 @@ fn matches_identity(resource: &Resource, selector: &Value) -> Option<bool> {
     wanted.iter().any(Option::is_some).then_some(is_match)
 }
 
-/// The same for its present labels and annotations.
+/// Returns whether the resource's current labels and annotations match the selector. Returns `None`
+/// if the selector has neither `labelSelector` nor `annotationSelector`.
 fn matches_labels_and_annotations(
     resource: &Resource,
     selector: &Value,
@@ -93,7 +99,9 @@ fn matches_labels_and_annotations(
     Ok(is_match)
 }
 
-/// Both halves of `select` have to fit, but either half of `reject` is enough.
+/// Returns whether the replacement's `target` selects the resource. A selector has two criteria:
+/// the identity, and the labels and annotations. `select` must match in both criteria, but `reject`
+/// excludes the resource if either criterion matches.
 fn is_selected_by_target(resource: &Resource, target: &Value) -> anyhow::Result<bool> {
     let match_criteria = |selector: &Value| {
         anyhow::Ok([
@@ -175,7 +183,8 @@ fn write_target_fields(
             }
             new = parts.join(text(&options["delimiter"]));
         }
-        // A field keeps its type; a new one takes the type that the text looks like.
+        // An existing field keeps its type. A new field becomes a number or a boolean if the text
+        // looks like one, except in labels and annotations.
         *field = match (&*field, new.parse::<Value>()) {
             (Value::Null | Value::Number(_), Ok(typed @ Value::Number(_)))
             | (Value::Null | Value::Bool(_), Ok(typed @ Value::Bool(_)))
@@ -190,7 +199,8 @@ fn write_target_fields(
     Ok(())
 }
 
-/// The values one step below a target. With `create`, a missing one is added.
+/// Follows one segment of a target's field path, and returns the matching children of `value`. If
+/// `create` is set, a missing child is added.
 fn matching_children<'a>(
     value: &'a mut Value,
     segment: &str,
@@ -211,7 +221,8 @@ fn matching_children<'a>(
             fields.get_mut(segment).into_iter().collect()
         }
         (Value::Array(list), Some((key, wanted)), _) => {
-            // Unlike in a source, `[name=app]` also fits `app2`.
+            // In a target, the filter's value is a regular expression, so `[name=app]` also matches
+            // `app2`. In a source, the value must match exactly.
             let pattern = Regex::new(wanted)?;
             let is_match = |item: &Value| {
                 filtered_text(item, key).is_some_and(|item_text| pattern.is_match(&item_text))
@@ -236,7 +247,8 @@ fn matching_children<'a>(
     })
 }
 
-/// Splits a path at its dots, except those in brackets or after a backslash.
+/// Splits a field path at its dots. Dots inside brackets or after a backslash do not split the
+/// path.
 fn split_field_path(path: &str) -> Vec<String> {
     let mut segments: Vec<String> = Vec::new();
     for part in path.trim_start_matches('.').split('.') {
@@ -253,17 +265,19 @@ fn split_field_path(path: &str) -> Vec<String> {
     segments
 }
 
-/// Key and value of a step `[KEY=VALUE]`.
+/// Parses a path segment of the form `[KEY=VALUE]`, which filters a list. Returns the key and the
+/// value, or `None` if the segment has another form.
 fn parse_list_filter(segment: &str) -> Option<(&str, &str)> {
     segment.strip_prefix('[')?.strip_suffix(']')?.split_once('=')
 }
 
-/// The text that a condition looks at. An empty key means the item itself.
+/// Returns the text that a `[KEY=VALUE]` filter compares with its value: the list item's field
+/// `key`, or the item itself if `key` is empty.
 fn filtered_text(item: &Value, key: &str) -> Option<String> {
     scalar_as_text(if key.is_empty() { item } else { item.get(key)? })
 }
 
-/// A value as text, unless it is a list or mapping.
+/// Converts a scalar value to text. Returns `None` for a list or a mapping.
 fn scalar_as_text(value: &Value) -> Option<String> {
     match value {
         Value::Array(_) | Value::Object(_) => None,
@@ -272,7 +286,8 @@ fn scalar_as_text(value: &Value) -> Option<String> {
     }
 }
 
-/// The parts of a value and the index of the chosen one, if the options have a delimiter.
+/// Splits a value at the delimiter in `options`. Returns the parts and the index that `options`
+/// selects, or `None` if `options` has no delimiter.
 fn split_at_delimiter(
     value: &Value,
     options: &Value,

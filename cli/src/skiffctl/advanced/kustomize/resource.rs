@@ -1,6 +1,7 @@
-//! An object during a build, with the names and namespaces that it had before.
+//! Defines `Resource`, which is an object during a Kustomize build together with its earlier names
+//! and namespaces.
 //!
-//! This history is kept beside the object, where no patch can overwrite it.
+//! This history is stored outside the object, so that no patch can overwrite it.
 
 use std::collections::HashSet;
 
@@ -12,26 +13,31 @@ use skiff_api::untyped::text;
 use super::non_empty_string;
 use crate::skiffctl::shared::origin::Origin;
 
-/// Annotation of objects that only serve the build.
+/// The annotation that marks objects that are needed only during the build and are left out of the
+/// output.
 const LOCAL_CONFIG_ANNOTATION: &str = "config.kubernetes.io/local-config";
 
+/// An object during a Kustomize build, together with the history of its name and namespace.
 #[derive(Default)]
 pub(super) struct Resource {
     pub(super) object: Value,
     pub(super) origin: Origin,
-    /// Earlier identities, first that from the file.
+    /// The object's earlier identities, oldest first. The first entry is the identity that the
+    /// object had in its file.
     pub(super) earlier_ids: Vec<ResourceId>,
-    /// Prefixes of its name, innermost first. With the suffixes they tell overlays apart.
+    /// The prefixes that were added to the object's name, innermost first. Together with the
+    /// suffixes, they show which overlays the object has passed through.
     pub(super) prefixes: Vec<String>,
     pub(super) suffixes: Vec<String>,
-    /// Its name gets a hash at the end of the build.
+    /// Whether a hash is appended to the object's name at the end of the build.
     pub(super) needs_hash_suffix: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ResourceId {
     pub(super) kind: String,
-    /// Empty for cluster-wide objects; otherwise `default` if the object names none.
+    /// The object's namespace, or `default` if a namespaced object specifies none. It is empty for
+    /// a cluster-scoped object.
     pub(super) namespace: String,
     pub(super) name: String,
 }
@@ -40,7 +46,7 @@ impl ResourceId {
     fn from_object(object: &Value) -> Self {
         let kind = text(&object["kind"]);
         let metadata = &object["metadata"];
-        // All versions of a kind have the same scope.
+        // All versions of a kind have the same scope, so looking up `v1` is enough.
         let built_in = Outline::find_kind(group_and_version(object).0, "v1", kind);
         let namespace = match built_in {
             Some(built_in) if !built_in.namespaced => "",
@@ -68,17 +74,20 @@ impl Resource {
         self.earlier_ids.first().cloned().unwrap_or_else(|| self.id())
     }
 
-    /// Whether an earlier identity or the present one fits.
+    /// Returns whether `matches` accepts the resource's current identity or one of its earlier
+    /// identities.
     pub(super) fn any_id_matches(&self, matches: impl Fn(&ResourceId) -> bool) -> bool {
         matches(&self.id()) || self.earlier_ids.iter().any(matches)
     }
 
-    /// Records the present identity, before it changes.
+    /// Records the resource's current identity. Call this method before changing the name or the
+    /// namespace.
     pub(super) fn record_current_id(&mut self) {
         self.earlier_ids.push(self.id());
     }
 
-    /// The finished object, unless it is local.
+    /// Returns the finished object and its origin. Returns `None` if the `local-config` annotation
+    /// excludes the object from the output.
     pub(super) fn into_output(mut self) -> Option<(Value, Origin)> {
         let annotations = &self.object["metadata"]["annotations"];
         if annotations.get(LOCAL_CONFIG_ANNOTATION).is_some_and(|local| local != "false") {
@@ -91,7 +100,7 @@ impl Resource {
     }
 }
 
-/// Turns annotations that are numbers or booleans into text.
+/// Converts annotation values that are numbers or booleans into strings.
 pub(super) fn quote_annotations(object: &mut Value) {
     if let Some(Value::Object(pairs)) = object.pointer_mut("/metadata/annotations") {
         for value in pairs.values_mut().filter(|value| value.is_number() || value.is_boolean()) {
@@ -100,7 +109,7 @@ pub(super) fn quote_annotations(object: &mut Value) {
     }
 }
 
-/// Whether a mapping is missing or has no keys.
+/// Returns whether a mapping is missing or has no keys.
 pub(super) fn is_missing_or_empty(mapping: &Value) -> bool {
     mapping.is_null() || mapping.as_object().is_some_and(|fields| fields.is_empty())
 }
@@ -110,7 +119,8 @@ pub(super) fn group_and_version(object: &Value) -> (&str, &str) {
     api_version.split_once('/').unwrap_or(("", api_version))
 }
 
-/// Finds the one resource that a patch or a generator names.
+/// Returns the index of the resource that a patch or a generated object refers to by its current or
+/// an earlier name. Returns `None` if no resource matches, and an error if several resources match.
 pub(super) fn find_resource_index(
     resources: &[Resource],
     wanted: &Value,
@@ -130,7 +140,7 @@ pub(super) fn find_resource_index(
     }
 }
 
-/// Refuses objects without a name, and two objects with one identity.
+/// Returns an error if an object has no name, or if two objects have the same identity.
 pub(super) fn check_unique_names(resources: &[Resource]) -> anyhow::Result<()> {
     let mut seen = HashSet::new();
     for resource in resources {

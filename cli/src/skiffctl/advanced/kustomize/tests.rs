@@ -1,4 +1,4 @@
-//! Builds of whole directories.
+//! Tests that build whole kustomization directories and check the resulting objects or errors.
 
 use serde_json::json;
 

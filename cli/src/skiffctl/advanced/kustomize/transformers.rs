@@ -1,4 +1,5 @@
-//! Changes to all resources: namespace, names, labels, annotations, replicas and images.
+//! The transformers of a kustomization, which change the namespace, names, labels, annotations,
+//! replica counts and images of its resources.
 
 use anyhow::bail;
 use serde_json::Value;
@@ -9,7 +10,7 @@ use super::patches::compile_anchored_regex;
 use super::places::{self, for_each_at_path, has_kind_in};
 use super::resource::{Resource, is_missing_or_empty};
 
-/// Moves a resource to a namespace. References to it follow at the end of the build.
+/// Moves a resource to a namespace. References to the resource are updated at the end of the build.
 pub(super) fn set_namespace(resource: &mut Resource, namespace: &str) {
     resource.record_current_id();
     if !resource.id().namespace.is_empty() {
@@ -34,9 +35,9 @@ pub(super) fn set_namespace(resource: &mut Resource, namespace: &str) {
     }
 }
 
-/// Sets prefix and suffix.
+/// Adds the kustomization's `namePrefix` and `nameSuffix` to the resource's name.
 pub(super) fn add_name_prefix_and_suffix(resource: &mut Resource, kustomization: &Value) {
-    // These names have a meaning of their own.
+    // Do not rename these kinds, because their names have a special meaning to Kubernetes.
     if has_kind_in(&resource.object, "Namespace CustomResourceDefinition APIService") {
         return;
     }
@@ -52,14 +53,16 @@ pub(super) fn add_name_prefix_and_suffix(resource: &mut Resource, kustomization:
     }
 }
 
-/// Adds keys to the mapping at `path`. Without keys, a missing mapping stays missing.
+/// Copies the entries of `pairs` into the mapping at `path`. If `pairs` is empty, a missing mapping
+/// is not created.
 pub(super) fn add_mapping_entries(object: &mut Value, path: &[&str], pairs: &Value) {
     for (key, value) in pairs.as_object().into_iter().flatten() {
         object.place(path).put(&[key], if value.is_null() { "".into() } else { value.clone() });
     }
 }
 
-/// Sets labels and annotations, also in selectors and templates.
+/// Adds the kustomization's labels and annotations to the object. Depending on the kustomization's
+/// options, they are also added to selectors and templates.
 pub(super) fn add_labels_and_annotations(object: &mut Value, kustomization: &Value) {
     let entries = items(&kustomization["labels"]).iter().map(|entry| {
         let in_selectors = entry["includeSelectors"] == true;
@@ -89,7 +92,8 @@ pub(super) fn add_labels_and_annotations(object: &mut Value, kustomization: &Val
     }
 }
 
-/// Applies an entry of `replicas`.
+/// Applies one entry of `replicas`, which sets the replica count of the workloads with the given
+/// name.
 pub(super) fn set_replicas(resources: &mut [Resource], entry: &Value) -> anyhow::Result<()> {
     let name = text(&entry["name"]);
     let mut found = false;
@@ -107,7 +111,8 @@ pub(super) fn set_replicas(resources: &mut [Resource], entry: &Value) -> anyhow:
     Ok(())
 }
 
-/// Applies an entry of `images`. Its name is a regular expression, and may include a tag.
+/// Applies one entry of `images` to all matching images. The entry's `name` is a regular
+/// expression, and may include a tag.
 pub(super) fn set_images(resources: &mut [Resource], change: &Value) -> anyhow::Result<()> {
     let image_pattern = compile_anchored_regex(&format!(
         "(?:{})(:[a-zA-Z0-9_.{{}}-]*)?(@.*)?",
@@ -124,7 +129,8 @@ pub(super) fn set_images(resources: &mut [Resource], change: &Value) -> anyhow::
 }
 
 fn rewrite_image_reference(image: &str, change: &Value) -> String {
-    // A colon before a slash belongs to the registry's port.
+    // Search for the tag or digest only after the first slash, because an earlier colon belongs to
+    // the registry's port.
     let path_start = image.find('/').unwrap_or(0);
     let name_end =
         image[path_start..].find([':', '@']).map_or(image.len(), |offset| path_start + offset);

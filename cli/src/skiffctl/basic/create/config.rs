@@ -1,4 +1,4 @@
-//! Generators of ConfigMaps and Secrets.
+//! The generators for `create configmap` and `create secret`.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::to_base64;
 use crate::skiffctl::shared::write::remove_field;
 
-/// Sources of keys and values.
+/// The flags that provide the keys and values of a ConfigMap or Secret.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct DataSources {
     /// A file, KEY=FILE, or a directory; the key is the file's name
@@ -28,7 +28,8 @@ pub(crate) struct DataSources {
 }
 
 impl DataSources {
-    /// Reads the values of a command line, where one flag may list several files.
+    /// Reads the keys and values that were given on the command line. There, one flag may list
+    /// several files, separated by commas.
     fn read_command_line_entries(&self) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let sources = Self {
             from_file: split_file_lists(&self.from_file),
@@ -38,7 +39,7 @@ impl DataSources {
         sources.read_entries(Path::new(""))
     }
 
-    /// Reads all values, in bytes. Relative paths start at `directory`.
+    /// Reads all keys and their values as bytes. Relative paths are resolved against `directory`.
     pub(crate) fn read_entries(&self, directory: &Path) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let mut values: Vec<(String, Vec<u8>)> = Vec::new();
         for source in &self.from_file {
@@ -83,7 +84,8 @@ impl DataSources {
                 if line.is_empty() || line.starts_with('#') {
                     continue;
                 }
-                // A name alone takes the value of this program's variable.
+                // A line without `=` takes its value from the environment variable that has this
+                // name.
                 let (key, value) = match line.split_once('=') {
                     Some((key, value)) => (key, value.to_owned()),
                     None => (line, std::env::var(line).unwrap_or_default()),
@@ -100,7 +102,7 @@ impl DataSources {
     }
 }
 
-/// Splits each flag at commas, unless it names an existing file as a whole.
+/// Splits each flag value at its commas, unless the whole value refers to an existing file.
 fn split_file_lists(flags: &[String]) -> Vec<String> {
     let files = flags.iter().flat_map(|flag| {
         let key_and_path = flag.split_once('=').filter(|(key, _)| !key.contains(','));
@@ -116,7 +118,8 @@ fn file_name_as_key(path: &Path) -> anyhow::Result<String> {
     Ok(name.to_string_lossy().into_owned())
 }
 
-/// Text stays readable in a ConfigMap, other data is encoded.
+/// Builds a ConfigMap. UTF-8 values are stored as text in `data`, and all other values are stored
+/// as base64 in `binaryData`.
 pub(crate) fn build_config_map(values: Vec<(String, Vec<u8>)>) -> Value {
     let mut data = Map::new();
     let mut binary = Map::new();
@@ -135,7 +138,7 @@ pub(crate) fn build_config_map(values: Vec<(String, Vec<u8>)>) -> Value {
     map
 }
 
-/// A Secret with encoded values.
+/// Builds a Secret of the given type. Its values are encoded as base64.
 pub(crate) fn build_secret(secret_type: &str, values: Vec<(String, Vec<u8>)>) -> Value {
     let data: Map<String, Value> =
         values.into_iter().map(|(key, value)| (key, to_base64(&value).into())).collect();
@@ -225,7 +228,7 @@ struct GenericSecret {
 impl Generator for GenericSecret {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut object = build_secret(&self.kind, self.sources.read_command_line_entries()?);
-        // `kubectl` leaves the default to the server.
+        // Like `kubectl`, leave out the default type, because the server fills it in.
         if self.kind == "Opaque" {
             remove_field(&mut object, "type");
         }
@@ -300,7 +303,8 @@ impl Generator for TlsSecret {
         let values =
             vec![("tls.crt".to_owned(), read(&self.cert)?), ("tls.key".into(), read(&self.key)?)];
 
-        // A key of an algorithm that this program lacks may still serve others.
+        // Reject only files that cannot be parsed or do not belong together. A key whose algorithm
+        // `skiffctl` does not support is accepted, because other software may support it.
         if let Err(
             skiff_http::PemError::Certificate(_)
             | skiff_http::PemError::Key(_)

@@ -1,6 +1,8 @@
-//! `create`: creates objects from files, or one from flags.
+//! The `create` command creates objects from manifest files, or a single object from flags.
 //!
-//! A generator turns flags into an object; `make` sends or shows it.
+//! Subcommands such as `create deployment` each have a `Generator`, which turns the flags into an
+//! object. `generate_and_create` then sends the object to the server, or only prints it in a
+//! client-side dry run.
 
 mod config;
 mod network;
@@ -24,7 +26,7 @@ use crate::skiffctl::shared::{manifest, target};
 pub(crate) use config::{DataSources, build_config_map, build_secret};
 pub(crate) use rbac::build_subjects;
 
-/// `create`.
+/// The arguments of `skiffctl create`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct CreateArgs {
@@ -92,7 +94,8 @@ enum CreateSubcommand {
     ClusterRoleBinding(GeneratorArgs<rbac::ClusterRoleBinding>),
 }
 
-/// A generator with the name of its object.
+/// The arguments of a `create` subcommand: the new object's name, the generator's flags, and the
+/// flags that all generators share.
 #[derive(Debug, Args)]
 struct GeneratorArgs<T: Args> {
     /// Name of the object
@@ -106,7 +109,7 @@ struct GeneratorArgs<T: Args> {
     save_config: bool,
 }
 
-/// Turns flags into an object.
+/// Turns the flags of a `create` subcommand into an object.
 trait Generator {
     async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value>;
 }
@@ -138,7 +141,8 @@ pub(crate) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<(
     }
 }
 
-/// Generates an object, and creates or shows it.
+/// Generates an object from flags, and creates it on the server. A client-side dry run only prints
+/// the result.
 async fn generate_and_create<T: Args + Generator>(
     session: &Session,
     named: &GeneratorArgs<T>,
@@ -147,7 +151,8 @@ async fn generate_and_create<T: Args + Generator>(
     create_generated(session, &named.write, named.save_config, object).await
 }
 
-/// The part of [`make`] that is compiled once, not for each generator.
+/// Creates a generated object and reports the result. This is the non-generic part of
+/// [`generate_and_create`], so that it is compiled once instead of once for each generator.
 async fn create_generated(
     session: &Session,
     args: &WriteArgs,
@@ -209,7 +214,7 @@ async fn create_from_files(session: &Session, args: &CreateArgs) -> anyhow::Resu
     failures.into_result()
 }
 
-/// Parses `key=value` words into a mapping.
+/// Parses `KEY=VALUE` words into a mapping. A repeated key is an error.
 fn parse_unique_key_values(words: &[String]) -> anyhow::Result<Map<String, Value>> {
     let mut map = Map::new();
     for word in words {
@@ -231,7 +236,7 @@ mod tests {
     use crate::skiffctl::args::Cli;
     use crate::skiffctl::verbs::Command;
 
-    /// Generates the object of a command line, without a server.
+    /// Generates the object that a `create` command line describes, without contacting a server.
     async fn generate_from_command_line(line: &str) -> Result<Value, String> {
         let words = line.split_whitespace().map(|word| word.replace('_', " "));
         let cli =
@@ -273,7 +278,7 @@ mod tests {
         object.map_err(|error| format!("{error:#}"))
     }
 
-    /// Returns the part of an object that a case is about.
+    /// A function that extracts the part of a generated object that a test case checks.
     type ExtractCheckedPart = fn(&Value) -> Value;
 
     #[tokio::test]

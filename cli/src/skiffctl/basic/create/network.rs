@@ -1,4 +1,4 @@
-//! Generators of Services and Ingresses.
+//! The generators for `create service` and `create ingress`.
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
@@ -57,7 +57,7 @@ impl ServiceArgs {
     }
 }
 
-/// A Service for the pods with the label `app=NAME`.
+/// Builds a Service that selects the pods with the label `app=NAME`.
 fn build_service(name: &str, service_type: &str, tcp_ports: &[String]) -> anyhow::Result<Value> {
     let labels = json!({"app": name});
     let ports = tcp_ports

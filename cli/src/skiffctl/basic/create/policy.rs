@@ -1,4 +1,5 @@
-//! Generators of namespaces, identities and limits.
+//! The `create` subcommands for Namespaces, ServiceAccounts and their tokens, ResourceQuotas,
+//! PodDisruptionBudgets and PriorityClasses.
 
 use std::io::IsTerminal;
 
@@ -85,7 +86,8 @@ impl TokenArgs {
             return Format::parse(output)?.print(vec![(accounts.clone(), response)], true);
         }
         let token = response["status"]["token"].as_str().context("the server returned no token")?;
-        // In a file the line break would become part of the token.
+        // Print a line break only on a terminal. If the output goes to a file, the line break would
+        // become part of the token.
         print!("{token}{}", if std::io::stdout().is_terminal() { "\n" } else { "" });
         Ok(())
     }
@@ -124,7 +126,8 @@ pub(super) struct DisruptionBudget {
     max_unavailable: Option<String>,
 }
 
-/// The object form of a label selector.
+/// Parses a label selector such as `app=web` into the form that objects use, with `matchLabels` and
+/// `matchExpressions`.
 fn parse_label_selector(text: &str) -> anyhow::Result<Value> {
     let mut selector = json!({});
     let mut expressions = Vec::new();

@@ -1,4 +1,4 @@
-//! Generators of roles and their bindings.
+//! The generators for Roles, ClusterRoles, RoleBindings and ClusterRoleBindings.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -29,7 +29,7 @@ pub(super) struct Role {
     resource_name: Vec<String>,
 }
 
-/// Rules for the resources, one for each API group.
+/// Builds the rules that allow `verbs` on `resources`, with one rule for each API group.
 async fn build_policy_rules(
     session: &Session,
     verbs: &[String],
@@ -138,7 +138,7 @@ impl Generator for ClusterRole {
     }
 }
 
-/// Subjects that get a role.
+/// The flags that specify the users, groups and ServiceAccounts to which a binding grants its role.
 #[derive(Debug, Args)]
 struct SubjectFlags {
     /// Users that get the role; --user is the same
@@ -152,7 +152,7 @@ struct SubjectFlags {
     account: Vec<String>,
 }
 
-/// Formats users, groups and accounts as subjects of a binding.
+/// Converts users, groups and ServiceAccounts into the `subjects` of a binding.
 pub(crate) fn build_subjects(
     users: &[String],
     groups: &[String],
@@ -161,7 +161,8 @@ pub(crate) fn build_subjects(
     let mut subjects = Vec::new();
     for (kind, values) in [("User", users), ("Group", groups)] {
         for value in values {
-            // The commas of a distinguished name, such as `cn=ops,ou=staff`, are part of it.
+            // Commas separate several names, except in an LDAP distinguished name such as
+            // `cn=ops,ou=staff`, which is one name.
             let names = value.split(|character: char| character == ',' && !value.contains('='));
             subjects.extend(
                 names.map(|name| json!({"kind": kind, "name": name, "apiGroup": RBAC_GROUP})),

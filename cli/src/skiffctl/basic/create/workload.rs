@@ -1,4 +1,4 @@
-//! Generators of workloads.
+//! The generators for `create deployment`, `create job` and `create cronjob`.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -52,7 +52,8 @@ impl Generator for Deployment {
     }
 }
 
-/// Name of an image without registry, tag and digest.
+/// Derives a container's name from an image reference, by removing the registry, the path, the tag
+/// and the digest.
 fn container_name_from_image(image: &str) -> String {
     let name = image.rsplit('/').next().unwrap_or(image);
     let name = name.split([':', '@']).next().unwrap_or(name).to_lowercase();

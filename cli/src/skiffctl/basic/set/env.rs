@@ -1,4 +1,4 @@
-//! `set env`: sets and removes variables of containers.
+//! The `set env` command sets and removes environment variables of containers.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -10,7 +10,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::target;
 use crate::skiffctl::shared::write::remove_field;
 
-/// `set env`.
+/// The arguments of `skiffctl set env`.
 #[derive(Debug, Args)]
 pub(super) struct EnvArgs {
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub(super) struct EnvArgs {
     list: bool,
 }
 
-/// Variables to set and to remove.
+/// The environment variables to set, and the names of the variables to remove.
 #[derive(Debug, Default, PartialEq)]
 struct EnvChanges {
     set: Vec<Value>,
@@ -65,7 +65,8 @@ pub(super) async fn run(session: &Session, args: EnvArgs) -> anyhow::Result<()> 
     .await
 }
 
-/// Prints the variables as the changes would leave them.
+/// Prints the environment variables as they would be after the changes. The objects are not
+/// updated.
 async fn print_variables(
     session: &Session,
     args: &EnvArgs,
@@ -126,7 +127,8 @@ fn parse_env_changes(words: &[String], env_flags: &[String]) -> anyhow::Result<E
     Ok(changes)
 }
 
-/// Variables that refer to the keys of a ConfigMap or Secret.
+/// Builds an environment variable for each selected key of the ConfigMap or Secret in `--from`.
+/// Each variable refers to its key with `valueFrom`.
 async fn variables_from_object_keys(
     session: &Session,
     args: &EnvArgs,
@@ -165,7 +167,8 @@ fn apply_env_changes(
             if variables.iter().all(|variable| variable["name"] != desired["name"]) {
                 variables.push(desired.clone());
             }
-            // A name may occur twice, and then the last one counts.
+            // A container may define the same variable twice, and then the last definition takes
+            // effect. Therefore update every definition.
             for existing in variables.iter_mut().filter(|known| known["name"] == desired["name"]) {
                 if !overwrite && existing != desired {
                     bail!("{} already has a value, and --overwrite is false", existing["name"]);

@@ -1,4 +1,5 @@
-//! `set`: changes common parts of workloads and bindings.
+//! The `set` command changes common settings of existing objects, such as the images of a workload
+//! or the subjects of a binding.
 
 mod env;
 mod resources;
@@ -16,14 +17,14 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 use crate::skiffctl::shared::write::{ResultPrinter, remove_field, update};
 
-/// `set`.
+/// The arguments of `skiffctl set`.
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
     #[command(subcommand)]
     part: SetSubcommand,
 }
 
-/// The parts that `set` changes.
+/// The subcommands of `set`. Each subcommand changes one part of an object.
 #[derive(Debug, Subcommand)]
 enum SetSubcommand {
     /// Set images: TYPE/NAME CONTAINER=IMAGE…; `*` means every container
@@ -41,7 +42,7 @@ enum SetSubcommand {
     Subject(simple::SubjectArgs),
 }
 
-/// Flags of all parts.
+/// The arguments that all subcommands of `set` share.
 #[derive(Debug, Args)]
 struct CommonSetArgs {
     /// TYPE NAME or TYPE/NAME, then any changes that are not flags
@@ -82,7 +83,8 @@ pub(crate) async fn run(session: &Session, args: SetArgs) -> anyhow::Result<()> 
             };
             edit_and_update_objects(session, &common, targets, "serviceaccount updated", |object| {
                 pod_spec_mut(object)?.put(&["serviceAccountName"], account.clone());
-                // The older name of the field would win.
+                // Remove the deprecated field `serviceAccount`, so that its old value cannot take
+                // precedence over `serviceAccountName`.
                 remove_field(pod_spec_mut(object)?, "serviceAccount");
                 Ok(())
             })
@@ -92,12 +94,14 @@ pub(crate) async fn run(session: &Session, args: SetArgs) -> anyhow::Result<()> 
     }
 }
 
-/// Separates the objects from words with `=`.
+/// Splits the positional arguments into the words that specify objects, and the assignments, which
+/// contain `=`.
 fn split_targets_and_assignments(words: &[String]) -> (Vec<String>, Vec<String>) {
     words.iter().cloned().partition(|word| !word.contains('='))
 }
 
-/// Changes each object with `edit`, and reports those that differ.
+/// Calls `edit` on each selected object, and updates and reports the objects that changed.
+/// `outcome` is the text to print for each object, such as `image updated`.
 async fn edit_and_update_objects(
     session: &Session,
     common: &CommonSetArgs,
@@ -133,7 +137,7 @@ async fn edit_and_update_objects(
     failures.into_result()
 }
 
-/// The pod spec of a pod, a workload, or a CronJob.
+/// Returns the pod spec inside a pod, a workload or a CronJob.
 fn pod_spec_mut(object: &mut Value) -> anyhow::Result<&mut Value> {
     let paths = ["/spec/jobTemplate/spec/template/spec", "/spec/template/spec", "/spec"];
     let path = paths
@@ -143,7 +147,7 @@ fn pod_spec_mut(object: &mut Value) -> anyhow::Result<&mut Value> {
     object.pointer_mut(path).context("the object has no pod template")
 }
 
-/// Tests a name against a pattern in which each `*` stands for anything.
+/// Returns whether `name` matches `pattern`, in which each `*` matches any text.
 fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
     let Some((start, after_first_star)) = pattern.split_once('*') else { return name == pattern };
     let (middle, end) = after_first_star.rsplit_once('*').unwrap_or(("", after_first_star));
@@ -159,7 +163,7 @@ fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
     true
 }
 
-/// Containers whose name [`matches()`] the pattern.
+/// Returns the containers and init containers whose names match the wildcard `pattern`.
 fn matching_containers<'a>(
     spec: &'a mut Value,
     pattern: &'a str,

@@ -1,4 +1,4 @@
-//! `set resources`: sets requests and limits of containers.
+//! The `set resources` command sets the resource requests and limits of containers.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -8,7 +8,7 @@ use skiff_api::untyped::Place as _;
 use super::{CommonSetArgs, edit_and_update_objects, matching_containers, pod_spec_mut};
 use crate::skiffctl::shared::connect::Session;
 
-/// `set resources`.
+/// The arguments of `skiffctl set resources`.
 #[derive(Debug, Args)]
 pub(super) struct ResourcesArgs {
     #[command(flatten)]

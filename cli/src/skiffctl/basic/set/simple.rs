@@ -1,4 +1,4 @@
-//! `set image`, `set selector` and `set subject`.
+//! The smaller subcommands of `set`: `set image`, `set selector` and `set subject`.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -9,7 +9,8 @@ use super::super::create::build_subjects;
 use super::{CommonSetArgs, edit_and_update_objects, matching_containers, pod_spec_mut};
 use crate::skiffctl::shared::connect::Session;
 
-/// Containers that a workload lacks. Its other containers still get their images.
+/// The error for container names that a workload does not have. The images of the workload's other
+/// containers are still updated.
 #[derive(Debug, thiserror::Error)]
 #[error("unable to find container named {}", .0.join(", "))]
 pub(super) struct MissingContainers(Vec<String>);
@@ -48,7 +49,7 @@ pub(super) fn set_images(object: &mut Value, images: &[(String, String)]) -> any
     Ok(())
 }
 
-/// Parses `key=value,…`.
+/// Parses a selector of the form `key=value,…` into labels.
 pub(super) fn parse_selector_labels(words: &[String]) -> anyhow::Result<Map<String, Value>> {
     let mut labels = Map::new();
     for term in words.iter().flat_map(|word| word.split(',')) {
@@ -72,7 +73,7 @@ pub(super) fn set_selector(object: &mut Value, labels: &Map<String, Value>) -> a
     Ok(())
 }
 
-/// `set subject`.
+/// The arguments of `skiffctl set subject`.
 #[derive(Debug, Args)]
 pub(super) struct SubjectArgs {
     #[command(flatten)]

@@ -1,7 +1,9 @@
-//! `rollout history` and `rollout undo`.
+//! `rollout history` and `rollout undo`: list the revisions of a workload, and roll back to an
+//! earlier revision.
 //!
-//! The revisions of a deployment are its replica sets. Those of other workloads
-//! are ControllerRevisions, whose data is a patch that restores the template.
+//! The revisions of a Deployment are its ReplicaSets. The revisions of other workloads are
+//! ControllerRevisions. The `data` of a ControllerRevision is a patch that restores the pod
+//! template.
 
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
@@ -19,15 +21,16 @@ use crate::skiffctl::shared::write::{
 };
 use crate::skiffctl::troubleshooting::describe;
 
-/// Annotation with the revision, on deployments and replica sets.
+/// The annotation that contains the revision number of a Deployment or a ReplicaSet.
 const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
-/// Annotation with the reason for a revision.
+/// The annotation that records why a revision was created.
 const CHANGE_CAUSE_ANNOTATION: &str = "kubernetes.io/change-cause";
-/// Label that distinguishes replica sets. It is not part of the user's
-/// template.
+/// The label that distinguishes the ReplicaSets of a Deployment. The controller adds this label, so
+/// it is not part of the pod template that the user wrote.
 const TEMPLATE_HASH: &str = "pod-template-hash";
 
-/// Annotations that controllers and `apply` maintain. A rollback leaves them alone.
+/// The annotations that controllers and `apply` maintain. A rollback does not change these
+/// annotations.
 const MAINTAINED_ANNOTATIONS: [&str; 6] = [
     LAST_APPLIED,
     REVISION_ANNOTATION,
@@ -37,7 +40,8 @@ const MAINTAINED_ANNOTATIONS: [&str; 6] = [
     "deprecated.deployment.rollback.to",
 ];
 
-/// A number with the object that holds the template.
+/// A revision number, and the ReplicaSet or ControllerRevision that contains the pod template of
+/// that revision.
 type Revision = (i64, Value);
 
 /// Returns the revisions of a workload, oldest first.
@@ -68,6 +72,7 @@ pub(super) fn annotated_revision(object: &Value) -> Option<i64> {
     object["metadata"]["annotations"][REVISION_ANNOTATION].as_str()?.parse().ok()
 }
 
+/// Returns the pod template in a ReplicaSet or a ControllerRevision.
 fn pod_template_of(revision: &Value) -> Value {
     let source = if revision["data"].is_object() { &revision["data"] } else { revision };
     let mut template = source["spec"]["template"].clone();
@@ -121,7 +126,8 @@ pub(super) async fn undo(
     failures.into_result()
 }
 
-/// Returns the workload after its rollback, and the words for what happened.
+/// Rolls one workload back. Returns the workload after the rollback, and the text that reports the
+/// result, such as `rolled back`.
 pub(crate) async fn roll_back_workload(
     session: &Session,
     found: &FoundObject,
@@ -152,7 +158,8 @@ pub(crate) async fn roll_back_workload(
         if template == object["spec"]["template"] {
             object.clone()
         } else {
-            // The whole template is replaced, to remove fields that the old one lacks.
+            // Replace the whole pod template. A merge would keep the fields that the earlier
+            // revision does not have.
             let patch = json!([
                 {"op": "replace", "path": "/spec/template", "value": template},
                 {"op": "add", "path": "/metadata/annotations", "value": annotations_after_rollback(object, wanted)},
@@ -169,7 +176,9 @@ pub(crate) async fn roll_back_workload(
     Ok((changed, done))
 }
 
-/// Annotations of a deployment after its rollback to a replica set.
+/// Returns the annotations that a Deployment has after a rollback to `replica_set`. The Deployment
+/// keeps the annotations that controllers and `apply` maintain. All other annotations come from the
+/// ReplicaSet.
 fn annotations_after_rollback(deployment: &Value, replica_set: &Value) -> Value {
     let select = |object: &Value, maintained: bool| {
         let all = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
@@ -181,7 +190,8 @@ fn annotations_after_rollback(deployment: &Value, replica_set: &Value) -> Value 
     Value::Object(from_deployment.chain(from_replica_set).collect())
 }
 
-/// Finds `to_revision`, or for 0 the one before the current.
+/// Finds the revision to roll back to. If `to_revision` is 0, this is the newest revision before
+/// the `current` revision.
 fn plan_undo(current: i64, revisions: &[Revision], to_revision: i64) -> anyhow::Result<&Revision> {
     let found = match to_revision {
         0 => revisions.iter().rev().find(|(revision, _)| *revision < current),

@@ -1,5 +1,4 @@
-//! `rollout`: watches and controls the rollouts of deployments, daemon sets and
-//! stateful sets.
+//! `rollout`: watches and controls the rollouts of Deployments, DaemonSets and StatefulSets.
 
 mod history;
 mod status;
@@ -18,14 +17,14 @@ use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::write::{ResultPrinter, remove_field, update};
 pub(crate) use history::roll_back_workload;
 
-/// `rollout`.
+/// The arguments of `skiffctl rollout`.
 #[derive(Debug, Args)]
 pub(crate) struct RolloutArgs {
     #[command(subcommand)]
     command: RolloutCommand,
 }
 
-/// The verbs of `rollout`.
+/// The subcommands of `skiffctl rollout`.
 #[derive(Debug, Subcommand)]
 enum RolloutCommand {
     /// Wait until a rollout is complete
@@ -133,7 +132,8 @@ async fn find_workloads(
     Ok(found)
 }
 
-/// Changes each object, and goes on after failures.
+/// Updates each selected workload to the object that `edit` returns. If one workload fails, the
+/// other workloads are still updated. `done` is the word that reports a success, such as `paused`.
 async fn update_each_workload(
     session: &Session,
     change: &ChangeWorkloadArgs,
@@ -155,7 +155,7 @@ async fn update_each_workload(
     failures.into_result()
 }
 
-/// Kinds with rollouts.
+/// The kinds of workloads that have rollouts.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum WorkloadKind {
     Deployment,
@@ -177,6 +177,8 @@ impl WorkloadKind {
     }
 }
 
+/// Returns the workload with the current time in an annotation of its pod template. This change of
+/// the template starts a rollout.
 fn plan_restart(found: &FoundObject) -> anyhow::Result<Value> {
     WorkloadKind::from_kind(&found.kind)?;
     if found.object["spec"]["paused"] == true {

@@ -1,5 +1,5 @@
-//! `rollout status`: waits until a rollout is complete, with the messages of
-//! `kubectl`.
+//! `rollout status`: waits until a rollout is complete, and prints its progress with the same
+//! messages as kubectl.
 
 use anyhow::{Context, bail};
 use serde_json::Value;
@@ -71,7 +71,8 @@ async fn follow_rollout(
     decided.await?.unwrap_or(Ok(()))
 }
 
-/// Describes the progress of a rollout, and whether it is complete.
+/// Returns a message that describes the progress of a rollout, and `true` if the rollout is
+/// complete.
 fn rollout_progress(workload: WorkloadKind, object: &Value) -> anyhow::Result<(String, bool)> {
     let spec = &object["spec"];
     let status = &object["status"];
@@ -147,6 +148,8 @@ fn rollout_progress(workload: WorkloadKind, object: &Value) -> anyhow::Result<(S
     })
 }
 
+/// Returns a message that describes the progress of a Deployment's rollout, and `true` if the
+/// rollout is complete.
 fn deployment_progress(name: &str, spec: &Value, status: &Value) -> anyhow::Result<(String, bool)> {
     let number = |value: &Value| value.as_i64().unwrap_or(0);
     let mut conditions = status["conditions"].as_array().into_iter().flatten();

@@ -1,7 +1,6 @@
-//! `config`: reads and changes the kubeconfig.
+//! Implements `config`, which reads and changes the kubeconfig.
 //!
-//! The files are edited as plain YAML, so fields that this program does not know
-//! stay.
+//! The files are edited as plain YAML, so that fields that `skiffctl` does not know are kept.
 
 mod property;
 
@@ -22,7 +21,7 @@ use crate::skiffctl::shared::manifest;
 use crate::skiffctl::shared::output::{Format, align_columns, json_text, to_base64};
 use crate::skiffctl::shared::write::remove_field;
 
-/// `config`.
+/// The arguments of `skiffctl config`.
 #[derive(Debug, Args)]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
@@ -129,7 +128,7 @@ enum Action {
     },
 }
 
-/// The files of a kubeconfig.
+/// The files that together form the kubeconfig, each with its path and its parsed content.
 struct KubeconfigFiles(Vec<(PathBuf, Value)>);
 
 impl KubeconfigFiles {
@@ -149,7 +148,8 @@ impl KubeconfigFiles {
         Ok(Self(paths.into_iter().map(read).collect::<anyhow::Result<_>>()?))
     }
 
-    /// All entries of a list. The first file with a name wins.
+    /// Returns the entries of a list, such as the contexts, from all files, sorted by name. If
+    /// several files have an entry with the same name, the first file wins.
     fn merged_entries(&self, list: List) -> Vec<&Value> {
         let mut entries: Vec<&Value> = Vec::new();
         for (_, file) in &self.0 {
@@ -172,12 +172,13 @@ impl KubeconfigFiles {
         currents.into_iter().find(|name| !name.is_empty()).map(str::to_owned)
     }
 
-    /// Place of the file for new entries: the first that exists, or the last.
+    /// Returns the index of the file that receives new entries. This is the first file that exists,
+    /// or the last file if none exists.
     fn default_file_index(&self) -> usize {
         self.0.iter().position(|(path, _)| path.exists()).unwrap_or(self.0.len().saturating_sub(1))
     }
 
-    /// The file with an entry, or the default one.
+    /// Returns the file that contains the entry `name`, or the default file if no file contains it.
     fn file_for_entry(&mut self, list: List, name: &str) -> anyhow::Result<&mut (PathBuf, Value)> {
         let has_entry = |file: &Value| list.get(file, name).is_some();
         let index = self
@@ -188,8 +189,11 @@ impl KubeconfigFiles {
         self.0.get_mut(index).context("there is no kubeconfig; name one with --kubeconfig")
     }
 
-    /// Changes the content of an entry, which is created if it is missing. A field
-    /// that becomes null, empty or false is removed.
+    /// Sets fields of an entry and saves the file. Creates the entry if it is missing, and returns
+    /// whether it existed before.
+    ///
+    /// A field whose new value is null, empty or false is removed. A field whose new value is
+    /// `None` is not changed.
     fn set_entry_fields(
         &mut self,
         list: List,
@@ -219,6 +223,7 @@ impl KubeconfigFiles {
         Ok(exists)
     }
 
+    /// Removes an entry and saves the file that contained it. Returns the path of that file.
     fn remove_entry(&mut self, list: List, name: &str) -> anyhow::Result<PathBuf> {
         if self.find_entry(list, name).is_none() {
             bail!(
@@ -233,7 +238,8 @@ impl KubeconfigFiles {
         Ok(path.clone())
     }
 
-    /// Sets the current context in the default file. Other shells may share the later ones.
+    /// Sets the current context in the default file. The later files are not changed, because other
+    /// shells may share them.
     fn set_current_context(&mut self, name: &str) -> anyhow::Result<()> {
         let index = self.default_file_index();
         let (path, file) = self.0.get_mut(index).context("there is no kubeconfig")?;
@@ -242,35 +248,38 @@ impl KubeconfigFiles {
     }
 }
 
-/// Keeps other `skiffctl` commands from changing a file, if it exists and can be locked.
+/// Locks a file, so that other `skiffctl` commands cannot change it until the result is dropped.
+/// Returns `None` if the file does not exist or cannot be locked.
 fn lock_kubeconfig_file(path: &Path) -> Option<File> {
     loop {
         let file = path.is_file().then(|| File::open(path))?.ok()?;
         file.lock().ok()?;
-        // The previous holder may have replaced the file.
+        // The previous holder of the lock may have replaced the file while this process waited. If
+        // so, lock the new file instead.
         if file.metadata().ok()?.ino() == path.metadata().ok()?.ino() {
             return Some(file);
         }
     }
 }
 
-/// Writes a file that only its owner can read.
+/// Writes a kubeconfig file, with permissions that let only its owner read it.
 fn save_kubeconfig_file(path: &Path, file: &Value) -> anyhow::Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;
     }
-    // A link stays a link.
+    // If the path is a symbolic link, write to the link's target, so that the link is kept.
     let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let text = skiff_yaml::write(file)?;
     let old = target.metadata();
-    // Root would replace even `/dev/null`.
+    // Replace only regular files. Otherwise root could replace a device such as `/dev/null`.
     if old.as_ref().is_ok_and(|old| !old.is_file()) {
         bail!("the kubeconfig {} is no regular file; name one with --kubeconfig", path.display());
     }
     let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
     written.with_context(|| format!("cannot write {}", path.display()))?;
     if let Ok(old) = old {
-        // Under `sudo` the file stays the user's. Others may not give files away.
+        // Keep the previous owner, so that the file still belongs to the user after `sudo`. The
+        // error is ignored, because only root may change the owner.
         let _ = lchown(&target, Some(old.uid()), Some(old.gid()));
     }
     Ok(())
@@ -279,7 +288,8 @@ fn save_kubeconfig_file(path: &Path, file: &Value) -> anyhow::Result<()> {
 pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<()> {
     let global = &session.global;
     let _lock = match args.action {
-        // A pager would hold the lock.
+        // `view` takes no lock, because a pager that reads its output could keep the file locked
+        // for a long time.
         Action::View { .. } => None,
         _ => kubeconfig_paths(global).iter().find_map(|path| lock_kubeconfig_file(path)),
     };
@@ -331,7 +341,8 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
             }
             let client_certificate = path_and_data_fields(&global.client_certificate, embed_certs)?;
             let key = path_and_data_fields(&global.client_key, embed_certs)?;
-            // A password would win over the new token.
+            // If a token is given, remove the username and the password, because they would take
+            // precedence over the token.
             let basic =
                 global.token.as_ref().filter(|token| !token.is_empty()).map(|_| Value::Null);
             let fields = [
@@ -372,7 +383,8 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
     Ok(())
 }
 
-/// Changes of `set-cluster`. An authority and skipping its check replace each other.
+/// Returns the fields that `set-cluster` changes. A certificate authority and
+/// `insecure-skip-tls-verify` exclude each other, so setting one removes the other.
 fn changed_cluster_fields(
     global: &GlobalArgs,
     embeds: bool,
@@ -387,7 +399,8 @@ fn changed_cluster_fields(
         (None, Some(true)) => ((Some(Value::Null), Some(Value::Null)), Some(true)),
         (None, insecure) => ((None, None), insecure),
     };
-    // The name in the old server's certificate does not hold for a new server.
+    // If the server changes and no new `tls-server-name` is given, remove the old name, because it
+    // belongs to the old server's certificate.
     let tls_name = global.tls_server_name.as_deref().or(global.server.as_ref().map(|_| ""));
     Ok([
         ("server", global.server.as_deref().map(Value::from)),
@@ -420,7 +433,9 @@ fn rename_context(files: &mut KubeconfigFiles, from: &str, to: &str) -> anyhow::
     Ok(())
 }
 
-/// Path and embedded content of a file: one of both is set, the other removed.
+/// Returns the new values of a certificate's or key's two fields: its path and its embedded data.
+/// One field is set, and the other is null so that it is removed. Without a `path`, neither field
+/// changes.
 fn path_and_data_fields(
     path: &Option<PathBuf>,
     embeds: bool,
@@ -551,7 +566,8 @@ fn print_merged_kubeconfig(
     Ok(())
 }
 
-/// Replaces the paths of files by their content. Relative ones start beside `kubeconfig`.
+/// Replaces the paths of certificate and key files by the content of these files. Relative paths
+/// start at the directory of `kubeconfig`.
 fn embed_certificate_files(
     content: &mut serde_json::Map<String, Value>,
     kubeconfig: &Path,

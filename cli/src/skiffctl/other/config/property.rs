@@ -1,4 +1,5 @@
-//! `config set` and `config unset`: change a field of the kubeconfig by its dotted path.
+//! Implements `config set` and `config unset`, which change one field of the kubeconfig. A path
+//! with dots, such as `clusters.lab.server`, selects the field.
 
 use anyhow::{Context, bail};
 use serde_json::Value;
@@ -7,7 +8,8 @@ use skiff_api::untyped::Place as _;
 
 use super::{KubeconfigFiles, save_kubeconfig_file};
 
-/// The simple fields of each list. They tell where a name with dots ends.
+/// The fields that can be set in the entries of each list. An entry's name may contain dots, so
+/// these field names are needed to tell where the name ends.
 const SETTABLE_FIELDS: [(List, &str); 3] = [
     (CONTEXTS, "cluster user namespace"),
     (
@@ -22,7 +24,7 @@ const SETTABLE_FIELDS: [(List, &str); 3] = [
     ),
 ];
 
-/// Sets a property, or removes it without a value.
+/// Sets a property of the kubeconfig to `value`, or removes the property if `value` is `None`.
 pub(super) fn set_or_unset_property(
     files: &mut KubeconfigFiles,
     property: &str,
@@ -62,7 +64,8 @@ fn set_or_unset_in_list(
         if value.is_some() {
             bail!("{property:?} has to end with one of: {fields}");
         }
-        // The rest may also be a misspelt field of an entry.
+        // The path does not end in a known field, so it should be the name of an entry to remove.
+        // If it is an entry's name followed by a misspelt field, the removal fails with an error.
         let is_named = |entry: &&Value| {
             entry["name"]
                 .as_str()

@@ -1,4 +1,4 @@
-//! Template functions, and Go's rules for comparing and printing values.
+//! The functions that templates can call, and Go's rules for comparing and printing values.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -108,7 +108,8 @@ fn slice_bounds(range: &[Value], length: usize) -> (usize, usize) {
     (bound(0).unwrap_or(0), bound(1).unwrap_or(length))
 }
 
-/// Operands, with spaces between those that are no text, or between all.
+/// Joins values as Go's `print` does, with a space between two neighbours only if neither is a
+/// string. If `always_space` is set, all values are separated by spaces, as in `println`.
 fn join_operands(values: &[Value], always_space: bool) -> String {
     let mut text = String::new();
     for (index, value) in values.iter().enumerate() {
@@ -121,7 +122,8 @@ fn join_operands(values: &[Value], always_space: bool) -> String {
     text
 }
 
-/// Go's `Sprintf` with `%s %v %d %q %f %t %x %%`, width and precision.
+/// Formats values as Go's `Sprintf` does. Supports `%s %v %d %q %f %t %x %%`, with a width and a
+/// precision.
 fn printf(format: &str, values: &[Value]) -> String {
     let mut text = String::new();
     let mut values = values.iter();
@@ -157,7 +159,7 @@ fn printf(format: &str, values: &[Value]) -> String {
             }
         };
         let digits = width.trim_start_matches(['-', '+', ' ', '#', '0']);
-        // A longer line than any terminal's is a mistake.
+        // Limit the width. A width far beyond that of any terminal must be a mistake.
         let width = digits.parse::<usize>().unwrap_or(0).min(10_000);
         let padded = if options.starts_with('-') {
             format!("{shown:<width$}")
@@ -192,7 +194,8 @@ pub(super) fn is_truthy(value: &Value) -> bool {
     }
 }
 
-/// Formats a value like Go. The missing value has another name outside of lists.
+/// Formats a value as Go prints it. Null is printed as `<no value>` if `is_top_level` is set, and
+/// as `<nil>` otherwise, for example inside a list.
 pub(super) fn format_like_go(value: &Value, is_top_level: bool) -> Cow<'_, str> {
     match value {
         Value::String(text) => text.into(),
@@ -216,8 +219,8 @@ pub(super) fn format_like_go(value: &Value, is_top_level: bool) -> Cow<'_, str> 
     }
 }
 
-/// Numbers of objects are floating-point numbers for Go's templates, so a million
-/// is `1e+06`.
+/// Formats a number. Very large and very small numbers get an exponent in Go's notation, such as
+/// `1e+21` or `1e-05`.
 fn format_go_number(number: &Number) -> String {
     match number.as_f64() {
         Some(float) if float.abs() >= 1e21 || (float != 0.0 && float.abs() < 1e-4) => {

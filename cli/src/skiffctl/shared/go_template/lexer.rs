@@ -6,7 +6,8 @@ use serde_json::{Number, Value};
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Token {
     Word(String),
-    /// `.name`; whether a space is before it.
+    /// A field access such as `.name`. The flag is `true` if the field follows a space or begins
+    /// the action. Such a field starts a new operand instead of continuing the previous operand.
     Field(String, bool),
     Dot,
     Variable(String),
@@ -14,13 +15,14 @@ pub(super) enum Token {
     Sign(&'static str),
 }
 
-/// Text or the tokens of an action.
+/// One part of a template: either literal text, or the tokens of an action between `{{` and `}}`.
 pub(super) enum TemplatePiece {
     Text(String),
     Action(Vec<Token>),
 }
 
-/// Splits a template into text and actions, and applies trim markers.
+/// Splits a template into literal text and actions. Removes the whitespace beside the trim markers
+/// `{{-` and `-}}`.
 pub(super) fn split_into_pieces(text: &str) -> anyhow::Result<Vec<TemplatePiece>> {
     let mut pieces = Vec::new();
     let mut rest = text;
@@ -57,8 +59,8 @@ pub(super) fn split_into_pieces(text: &str) -> anyhow::Result<Vec<TemplatePiece>
     }
 }
 
-/// Splits an action into tokens. Returns what follows, and whether spaces after
-/// the action are removed.
+/// Splits the action at the start of `text` into tokens. Returns the tokens, the text after the
+/// action, and `true` if the action ends with the trim marker `-}}`.
 fn tokenize_action(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
     const SIGNS: [&str; 6] = [":=", "=", "|", "(", ")", ","];
     let mut tokens = Vec::new();

@@ -1,8 +1,8 @@
-//! Templates of `-o go-template` (Go's `text/template`): fields, variables,
-//! pipelines, `if`, `with`, `range`, Go's functions, and `kubectl`'s `exists` and
-//! `base64decode`.
+//! Implements the templates of `-o go-template`, which use the language of Go's `text/template`.
 //!
-//! Left out: `define`, `template` and `block`, and calls of methods.
+//! It supports fields, variables, pipelines, `if`, `with`, `range`, Go's built-in functions, and
+//! kubectl's functions `exists` and `base64decode`. It does not support `define`, `template`,
+//! `block` or method calls.
 
 mod lexer;
 mod parser;
@@ -27,12 +27,14 @@ enum TemplateNode {
     Continue,
 }
 
-/// Commands whose result is the last argument of the next one.
+/// A sequence of commands that are joined by `|`. The result of each command becomes the last
+/// argument of the next command.
 #[derive(Debug, Clone, PartialEq)]
 struct Pipeline {
-    /// Variables that get the value.
+    /// The variables that receive the result of the pipeline.
     variables: Vec<String>,
-    /// Whether the variables exist already (`=` instead of `:=`).
+    /// `true` if the pipeline assigns to existing variables (`=`), and `false` if it declares new
+    /// variables (`:=`).
     is_assignment: bool,
     commands: Vec<Vec<Expression>>,
 }

@@ -1,11 +1,11 @@
-//! Builds the tree of a template from its tokens.
+//! Builds the syntax tree of a template from its tokens.
 
 use anyhow::bail;
 
 use super::lexer::{TemplatePiece, Token, split_into_pieces};
 use super::{Expression, Pipeline, TemplateNode};
 
-/// Limit for nested expressions and blocks.
+/// The maximum nesting depth of blocks and of parentheses.
 const MAX_NESTING_DEPTH: usize = 100;
 
 pub(super) fn parse(text: &str) -> anyhow::Result<Vec<TemplateNode>> {
@@ -16,11 +16,11 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Vec<TemplateNode>> {
     }
 }
 
-/// The token that ended a list of nodes.
+/// The reason why the parser stopped reading a list of nodes.
 enum NodeListEnd {
     EndOfTemplate,
     EndAction,
-    /// The rest of `{{else …}}`.
+    /// The parser reached `{{else …}}`. The variant contains the tokens after `else`.
     Else(Vec<Token>),
 }
 
@@ -73,7 +73,7 @@ impl Parser {
                 (nodes, NodeListEnd::EndAction) => nodes,
                 _ => bail!("template: {{{{else}}}} without {{{{end}}}}"),
             },
-            // `{{else if …}}` shares the end of its block.
+            // `{{else if …}}` starts a nested block that shares its `{{end}}` with the outer block.
             NodeListEnd::Else(rest) => vec![self.parse_block(&rest, depth + 1)?],
         };
         Ok(match word.as_str() {
@@ -126,7 +126,8 @@ impl PipelineParser<'_> {
         Ok(Pipeline { variables, is_assignment: assigns, commands })
     }
 
-    /// `$x := `, `$x = ` or `$i, $x := `.
+    /// Parses an optional prefix such as `$x :=`, `$x =` or `$i, $x :=`. Returns the names of the
+    /// variables, and `true` if the prefix is an assignment with `=`.
     fn parse_declaration(&mut self) -> (Vec<String>, bool) {
         use Token::{Sign, Variable};
         let (variables, assigns, length) = match &self.tokens[self.position..] {

@@ -1,4 +1,4 @@
-//! Runs a template: control flow, variables and pipelines.
+//! Executes a parsed template, including its control flow, variables and pipelines.
 
 use anyhow::{Context, bail};
 use serde_json::Value;
@@ -13,7 +13,8 @@ pub(super) fn render(nodes: &[TemplateNode], root: &Value) -> anyhow::Result<Str
     Ok(scope.output)
 }
 
-/// The way to continue after a list of nodes.
+/// Says how execution continues after a list of nodes: normally, or with the `break` or `continue`
+/// of a loop.
 #[derive(PartialEq)]
 enum LoopControl {
     Normal,
@@ -153,7 +154,7 @@ impl Renderer {
         let mut arguments = Vec::new();
         for argument in rest {
             let value = self.evaluate_expression(argument, dot)?;
-            // `and` and `or` stop at the argument that decides.
+            // `and` and `or` short-circuit: they return the first argument that decides the result.
             let decided =
                 (name == "and" && !is_truthy(&value)) || (name == "or" && is_truthy(&value));
             arguments.push(value);
@@ -180,7 +181,8 @@ impl Renderer {
             Expression::Function(name) => call_function(name, &[])?,
             Expression::Group(pipeline) => self.evaluate_pipeline(pipeline, dot)?,
             Expression::Field(base, name) => {
-                // The usual path from the dot is walked without copies.
+                // Most fields are read directly from the dot. Borrow the dot in that case, so that
+                // the whole object is not cloned.
                 let owned;
                 let base = match base.as_ref() {
                     Expression::Dot => dot,

@@ -1,4 +1,5 @@
-//! The pages of configuration, namespaces, quotas and permissions.
+//! The `describe` output for ConfigMaps, Secrets, Namespaces, ServiceAccounts, quotas, LimitRanges
+//! and RBAC objects.
 
 use serde_json::Value;
 use skiff_api::untyped::items;
@@ -21,7 +22,8 @@ pub(super) fn describe_config_map(page: &mut Page, map: &Value) {
     put!(page, 0, "");
 }
 
-/// Values of secrets are not shown.
+/// Describes a Secret. Only the size of each value is shown, except for the token of a service
+/// account.
 pub(super) fn describe_secret(page: &mut Page, secret: &Value) {
     page.write_name_and_namespace(secret);
     page.write_labels_and_annotations(secret);
@@ -160,7 +162,7 @@ pub(super) fn describe_role(page: &mut Page, role: &Value) {
     }
 }
 
-/// Rows of rules, one for each resource.
+/// Converts RBAC rules into sorted table rows, with one row for each resource or non-resource URL.
 pub(crate) fn policy_rule_rows(rules: &[Value]) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for rule in rules {

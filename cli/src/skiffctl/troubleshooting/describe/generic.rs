@@ -1,10 +1,12 @@
-//! The page of a kind without a page of its own: all fields with readable names.
+//! The `describe` output for kinds that have no layout of their own. It shows all fields, with
+//! readable titles.
 
 use serde_json::Value;
 
 use super::page::{Page, put, sorted_fields, value_text};
 
-/// Fields that the head of the page has, or that nobody reads.
+/// The fields that are omitted, because the top of the page already shows them or because they do
+/// not help the reader.
 const SKIPPED_FIELDS: [&str; 5] = [
     ".metadata.managedFields",
     ".metadata.name",
@@ -13,7 +15,7 @@ const SKIPPED_FIELDS: [&str; 5] = [
     ".metadata.annotations",
 ];
 
-/// Words that are written in capitals.
+/// The words that are written in capital letters in a field's title.
 const ACRONYMS: [&str; 5] = ["API", "URL", "UID", "OSB", "GUID"];
 
 pub(super) fn describe_any_object(page: &mut Page, object: &Value) {
@@ -51,7 +53,7 @@ fn write_fields(page: &mut Page, level: usize, value: &Value, path: &str) {
     }
 }
 
-/// `podIP` becomes `Pod IP`.
+/// Converts a field name into a readable title. For example, `podIP` becomes `Pod IP`.
 fn field_title(field: &str) -> String {
     if !field.chars().all(|c| c.is_alphabetic() || c == '-') {
         return field.to_owned();

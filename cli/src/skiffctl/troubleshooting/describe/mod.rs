@@ -1,8 +1,9 @@
-//! `describe`: tells the story of an object, with its events.
+//! `describe`: prints the details of objects in a readable form, together with their Events.
 //!
-//! The common kinds have pages with the fields that matter, in the layout of
-//! `kubectl`; `generic` prints every other kind completely. `page` formats, and
-//! `related` reads further objects that a page mentions.
+//! The description of one object is called a page. Each common kind has its own page, which shows
+//! the important fields in kubectl's layout. For all other kinds, the module `generic` prints every
+//! field. The module `page` formats the text, and `related` reads the other objects that a page
+//! mentions.
 
 mod cluster;
 mod generic;
@@ -28,7 +29,8 @@ pub(crate) use cluster::policy_rule_rows;
 use page::Page;
 use related::RelatedObjects;
 
-/// Kinds to which nothing ever happens.
+/// The kinds whose descriptions have no Events section, because no component records Events for
+/// them.
 const KINDS_WITHOUT_EVENTS: [&str; 9] = [
     "NetworkPolicy",
     "Secret",
@@ -41,7 +43,7 @@ const KINDS_WITHOUT_EVENTS: [&str; 9] = [
     "Namespace",
 ];
 
-/// `describe`.
+/// The arguments of `skiffctl describe`.
 #[derive(Debug, Args)]
 pub(crate) struct DescribeArgs {
     /// TYPE [NAME…] or TYPE/NAME…; the start of a name is enough
@@ -98,7 +100,7 @@ async fn find_objects_to_describe(
         };
         match session.get(&kind.object_path(&namespace, &name)).await {
             Ok(object) => found.push(FoundObject { kind, namespace, object }),
-            // The beginning of a name is enough.
+            // No object has exactly this name, so look for objects whose names begin with it.
             Err(error) if is_not_found(&error) && !select.has_files() => {
                 let mut all = target::list_selected(session, &kind, &namespace, &select).await?;
                 all.retain(|found| found.name().starts_with(&name));
@@ -113,7 +115,7 @@ async fn find_objects_to_describe(
     Ok(found)
 }
 
-/// Writes the page of an object.
+/// Writes the description of an object, with the page for the object's kind.
 async fn describe_by_kind(page: &mut Page, related: &RelatedObjects<'_>) {
     let FoundObject { kind, object, .. } = related.found;
     match (kind.group.as_str(), kind.kind.as_str()) {
@@ -154,14 +156,14 @@ async fn describe_by_kind(page: &mut Page, related: &RelatedObjects<'_>) {
     }
 }
 
-/// A container of a pod by its name; null if there is none.
+/// Returns the spec of the pod's container with this name, or null if there is no such container.
 pub(crate) fn find_container_spec<'a>(pod: &'a Value, name: &str) -> &'a Value {
     let lists = ["containers", "initContainers", "ephemeralContainers"];
     let mut containers = lists.iter().flat_map(|field| items(&pod["spec"][*field]));
     containers.find(|container| container["name"] == *name).unwrap_or(&Value::Null)
 }
 
-/// The page of a pod template alone.
+/// Returns the description of a pod template, without the workload that contains it.
 pub(crate) fn describe_pod_template(template: &Value) -> String {
     let mut page = Page::default();
     pod_spec::write_pod_template(&mut page, template);

@@ -1,4 +1,4 @@
-//! The pages of services, their endpoints, and ingresses.
+//! The `describe` output for Services, Endpoints and Ingresses.
 
 use serde_json::Value;
 use skiff_api::untyped::items;
@@ -9,7 +9,7 @@ use super::page::{
 use super::related::RelatedObjects;
 use crate::skiffctl::shared::discover::percent_encode;
 
-/// Addresses that a line names before it only counts.
+/// The maximum number of addresses that one line shows. Further addresses are only counted.
 const MAX_SHOWN_ADDRESSES: usize = 3;
 
 pub(super) async fn describe_service(
@@ -70,14 +70,14 @@ pub(super) async fn describe_service(
     }
 }
 
-/// EndpointSlices of a service.
+/// Fetches the EndpointSlices of a Service. The list is empty if they cannot be read.
 async fn fetch_endpoint_slices(related: &RelatedObjects<'_>, service: &str) -> Vec<Value> {
     let selector = percent_encode(&format!("kubernetes.io/service-name={service}"));
     let query = format!("?labelSelector={selector}");
     related.list("endpointslices.discovery.k8s.io", &query).await.unwrap_or_default()
 }
 
-/// Addresses that serve the port of this name.
+/// Formats the addresses of the ready endpoints for the Service port `port_name`.
 fn format_ready_endpoints(slices: &[Value], port_name: &str) -> String {
     if slices.is_empty() {
         return "<none>".into();
@@ -97,7 +97,7 @@ fn format_ready_endpoints(slices: &[Value], port_name: &str) -> String {
     format_first_addresses(&addresses)
 }
 
-/// The first addresses, and how many more there are.
+/// Joins the first few addresses with commas, and appends the number of omitted addresses.
 fn format_first_addresses(addresses: &[String]) -> String {
     let shown = addresses.iter().take(MAX_SHOWN_ADDRESSES).cloned().collect::<Vec<_>>().join(",");
     match addresses.len().saturating_sub(MAX_SHOWN_ADDRESSES) {
@@ -175,7 +175,7 @@ pub(super) async fn describe_ingress(
     page.write_annotations("", "Annotations", &ingress["metadata"]["annotations"]);
 }
 
-/// `service:port (addresses)`.
+/// Formats the backend of an Ingress. A Service backend has the form `service:port (addresses)`.
 async fn format_ingress_backend(backend: &Value, related: &RelatedObjects<'_>) -> String {
     let service = &backend["service"];
     let Some(name) = service["name"].as_str() else {

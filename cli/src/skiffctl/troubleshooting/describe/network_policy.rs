@@ -1,4 +1,4 @@
-//! The page of a NetworkPolicy.
+//! The `describe` output for a NetworkPolicy.
 
 use serde_json::Value;
 use skiff_api::untyped::items;

@@ -1,4 +1,5 @@
-//! The page of a node: state, capacity, and how much of it the pods request.
+//! The `describe` output for a Node: its state, its capacity, and how much of the capacity its pods
+//! request.
 
 use serde_json::Value;
 use skiff_api::quantity::Quantity;
@@ -11,9 +12,9 @@ use super::page::{
 use super::related::RelatedObjects;
 use crate::skiffctl::shared::discover::percent_encode;
 
-/// Beginning of the labels that name a node's roles.
+/// The prefix of the labels that specify a node's roles. The role follows the prefix.
 const ROLE_LABEL_PREFIX: &str = "node-role.kubernetes.io/";
-/// Label that names one role.
+/// The label whose value is one role of the node.
 const ROLE_LABEL: &str = "kubernetes.io/role";
 
 pub(super) async fn describe_node(page: &mut Page, node: &Value, related: &RelatedObjects<'_>) {
@@ -76,7 +77,7 @@ pub(super) async fn describe_node(page: &mut Page, node: &Value, related: &Relat
     }
 }
 
-/// `key=value:Effect`.
+/// Formats a taint as `key=value:Effect`.
 pub(super) fn format_taint(taint: &Value) -> String {
     let value = value_text(&taint["value"]);
     let value = if value.is_empty() { value } else { format!("={value}") };
@@ -104,10 +105,11 @@ async fn write_node_lease(page: &mut Page, node: &Value, related: &RelatedObject
     }
 }
 
-/// Requests and limits of a pod for one resource.
+/// Returns a pod's total request or limit for one resource. `list_name` is `requests` or `limits`.
 ///
-/// Init containers run before the others, so the larger of both sums counts;
-/// sidecars run all the time.
+/// Init containers run before the regular containers, so the result is the larger of the amounts
+/// for these two phases. A sidecar counts in both phases, because it keeps running after it has
+/// started.
 fn pod_resource_total(pod: &Value, list_name: &str, resource: &str) -> Quantity {
     let spec = &pod["spec"];
     let amount_of =

@@ -1,5 +1,5 @@
-//! Formats the page of an object: lines with tab stops, and the blocks that many
-//! kinds share.
+//! Formats the page that `describe` prints for an object. A page consists of lines with tab stops.
+//! This module also writes the sections that many kinds share, such as labels and Events.
 
 use std::fmt::{Arguments, Write as _};
 
@@ -14,14 +14,16 @@ use crate::skiffctl::shared::output;
 use crate::skiffctl::shared::tabs;
 use crate::skiffctl::shared::target;
 
-/// Length from which annotations have lines of their own.
+/// If an annotation is longer than this, its value is printed on separate lines below its key, and
+/// longer lines are cut.
 const MAX_ANNOTATION_LENGTH: usize = 140;
 
-/// Text of a page. Tabs align the values of neighbouring lines.
+/// The text that `describe` prints for one object. Tabs in the text align the values of
+/// neighbouring lines.
 #[derive(Default)]
 pub(super) struct Page(String);
 
-/// Writes a line, indented by two spaces a level.
+/// Writes a formatted line to a page. The line is indented by two spaces for each level.
 macro_rules! put {
     ($page:expr, $level:expr, $($text:tt)*) => { $page.write_line($level, format_args!($($text)*)) };
 }
@@ -30,23 +32,23 @@ pub(super) use put;
 impl Page {
     pub(super) fn write_line(&mut self, level: usize, text: Arguments<'_>) {
         self.0.extend(std::iter::repeat_n("  ", level));
-        // Writing to text cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = self.0.write_fmt(text);
         self.0.push('\n');
     }
 
-    /// Aligns the lines.
+    /// Returns the finished text, with aligned columns and escaped control characters.
     pub(super) fn finish(self) -> String {
         output::escape_controls(&tabs::align(&self.0)).into_owned()
     }
 
-    /// Name and namespace.
+    /// Writes the object's name, and its namespace if it has one.
     pub(super) fn write_name_and_namespace(&mut self, object: &Value) {
         put!(self, 0, "Name:\t{}", value_text(&object["metadata"]["name"]));
         self.write_if_some(0, "Namespace", object["metadata"]["namespace"].as_str());
     }
 
-    /// Labels and annotations.
+    /// Writes the object's labels and annotations.
     pub(super) fn write_labels_and_annotations(&mut self, object: &Value) {
         self.write_labels("", "Labels", &object["metadata"]["labels"]);
         self.write_annotations("", "Annotations", &object["metadata"]["annotations"]);
@@ -61,7 +63,7 @@ impl Page {
         );
     }
 
-    /// One label a line.
+    /// Writes a map of labels as `key=value`, with one label on each line.
     pub(super) fn write_labels(&mut self, indent: &str, title: &str, labels: &Value) {
         let lines: Vec<String> = sorted_fields(labels)
             .into_iter()
@@ -70,7 +72,8 @@ impl Page {
         self.write_list_or_none(indent, title, &lines);
     }
 
-    /// A title with values below each other.
+    /// Writes `title`, followed by the values in `lines`, one below the other. Writes nothing if
+    /// there are no values.
     pub(super) fn write_list(&mut self, indent: &str, title: &str, lines: &[String]) {
         for (index, line) in lines.iter().enumerate() {
             let title = if index == 0 { format!("{title}:") } else { String::new() };
@@ -78,31 +81,34 @@ impl Page {
         }
     }
 
-    /// Like [`Self::lines`], but an empty list is shown as `<none>`.
+    /// Writes a list as [`Self::write_list`] does, but shows an empty list as `<none>`.
     pub(super) fn write_list_or_none(&mut self, indent: &str, title: &str, lines: &[String]) {
         let none = ["<none>".to_owned()];
         self.write_list(indent, title, if lines.is_empty() { &none[..] } else { lines });
     }
 
-    /// A line that is left out without a text.
+    /// Writes the line `title: text`, or nothing if `text` is `None`.
     pub(super) fn write_if_some(&mut self, level: usize, title: &str, text: Option<&str>) {
         if let Some(text) = text {
             put!(self, level, "{title}:\t{text}");
         }
     }
 
-    /// A line for a value of any type, left out if that is null.
+    /// Writes the line `title: value` for a JSON value of any type, or nothing if the value is
+    /// null.
     pub(super) fn write_unless_null(&mut self, level: usize, title: &str, value: &Value) {
         self.write_if_some(level, title, (!value.is_null()).then(|| value_text(value)).as_deref());
     }
 
-    /// The underlined head of a table. Tabs separate the titles.
+    /// Writes the header of a table and underlines it. The column titles in `titles` are separated
+    /// by tabs.
     pub(super) fn write_table_header(&mut self, level: usize, titles: &str) {
         put!(self, level, "{titles}");
         put!(self, level, "{}", titles.replace(|c: char| c != '\t', "-"));
     }
 
-    /// The phase, or for how long the object has been terminating.
+    /// Writes the object's phase. If the object is terminating, writes for how long it has been
+    /// terminating instead.
     pub(super) fn write_status(&mut self, object: &Value) {
         match &object["metadata"]["deletionTimestamp"] {
             Value::Null => put!(self, 0, "Status:\t{}", value_text(&object["status"]["phase"])),
@@ -110,10 +116,10 @@ impl Page {
         }
     }
 
-    /// Annotations; long ones have lines of their own.
+    /// Writes annotations. A value that is long or has several lines is written below its key.
     pub(super) fn write_annotations(&mut self, indent: &str, title: &str, annotations: &Value) {
         let mut lines = Vec::new();
-        // The last applied manifest only repeats the object.
+        // Skip the annotation with the last applied manifest, because it only repeats the object.
         for (key, value) in
             sorted_fields(annotations).into_iter().filter(|(key, _)| *key != LAST_APPLIED)
         {
@@ -133,7 +139,7 @@ impl Page {
         self.write_list_or_none(indent, title, &lines);
     }
 
-    /// The controller that owns the object, if any.
+    /// Writes a line with the controller that owns the object, if the object has one.
     pub(super) fn write_controlling_owner(&mut self, object: &Value) {
         let owners = items(&object["metadata"]["ownerReferences"]);
         if let Some(owner) = owners.iter().find(|owner| owner["controller"] == true) {
@@ -147,7 +153,8 @@ impl Page {
         }
     }
 
-    /// Conditions with the given columns, which are fields of a condition.
+    /// Writes the object's conditions as a table. `columns` lists the fields of a condition that
+    /// the table shows.
     pub(super) fn write_conditions(&mut self, object: &Value, columns: &[&str]) {
         let conditions = items(&object["status"]["conditions"]);
         if conditions.is_empty() {
@@ -165,7 +172,8 @@ impl Page {
         }
     }
 
-    /// A mapping of resources to quantities.
+    /// Writes a map of resources to quantities, such as a container's limits. Writes nothing if the
+    /// map is empty.
     pub(super) fn write_resources(&mut self, level: usize, title: &str, resources: &Value) {
         let resources = sorted_fields(resources);
         if resources.is_empty() {
@@ -177,7 +185,8 @@ impl Page {
         }
     }
 
-    /// Events, oldest first. `None` means that they could not be read.
+    /// Writes the table of Events, which must be sorted oldest first. `None` means that the Events
+    /// could not be read.
     pub(super) fn write_events(&mut self, events: &Option<Vec<Value>>) {
         let Some(events) = events else {
             put!(self, 0, "Events:\t<unknown>");
@@ -201,7 +210,8 @@ impl Page {
     }
 }
 
-/// Age of an event, and how often it happened in which time.
+/// Formats the age of an Event. If the Event was repeated, adds how often and over which period, as
+/// in `2m (x5 over 10m)`.
 fn event_age(event: &Value) -> String {
     let first =
         if event["eventTime"].is_null() { &event["firstTimestamp"] } else { &event["eventTime"] };
@@ -218,7 +228,7 @@ fn event_age(event: &Value) -> String {
     }
 }
 
-/// Formats a simple value; nothing if it is missing.
+/// Formats a JSON value as text. A missing value becomes an empty string.
 pub(super) fn value_text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -230,40 +240,41 @@ pub(super) fn value_text(value: &Value) -> String {
     }
 }
 
-/// The same with another word for a missing value.
+/// Formats a JSON value as text. If the value is missing or empty, returns `missing` instead.
 pub(super) fn value_text_or(value: &Value, missing: &str) -> String {
     let formatted = value_text(value);
     if formatted.is_empty() { missing.to_owned() } else { formatted }
 }
 
-/// Values joined by `separator`, or `<none>`.
+/// Joins the items of a JSON array with `separator`. Returns `<none>` if there are no items.
 pub(super) fn join_array_or_none(values: &Value, separator: &str) -> String {
     join_or_none(&items(values).iter().map(value_text).collect::<Vec<_>>(), separator)
 }
 
-/// The texts with separators between them, or `<none>`.
+/// Joins `texts` with `separator`. Returns `<none>` if there are no texts.
 pub(super) fn join_or_none(texts: &[String], separator: &str) -> String {
     if texts.is_empty() { "<none>".into() } else { texts.join(separator) }
 }
 
-/// Sorted fields of a mapping.
+/// Returns the fields of a JSON object, sorted by key.
 pub(super) fn sorted_fields(value: &Value) -> Vec<(&String, &Value)> {
     let mut fields: Vec<_> = value.as_object().into_iter().flatten().collect();
     fields.sort_by_key(|(key, _)| *key);
     fields
 }
 
-/// `True` or `False`.
+/// Returns `True` if the value is the boolean `true`, and `False` otherwise.
 pub(super) fn format_bool(value: &Value) -> &'static str {
     if value == true { "True" } else { "False" }
 }
 
-/// A label selector, or `<none>`.
+/// Formats a label selector. Returns `<none>` if the selector is missing or empty.
 pub(super) fn format_selector(value: &Value) -> String {
     target::selector_text(value).filter(|text| !text.is_empty()).unwrap_or_else(|| "<none>".into())
 }
 
-/// A time in the local zone.
+/// Formats a timestamp in the local time zone. Returns `<unset>` if the timestamp is missing or
+/// invalid.
 pub(super) fn format_local_time(value: &Value) -> String {
     let Some(time) = value.as_str().and_then(|text| text.parse::<Timestamp>().ok()) else {
         return "<unset>".into();
@@ -271,7 +282,7 @@ pub(super) fn format_local_time(value: &Value) -> String {
     time.to_zoned(TimeZone::system()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string()
 }
 
-/// Time since then, such as `5m`.
+/// Formats the time that has passed since a timestamp, such as `5m`.
 pub(super) fn format_age(value: &Value) -> String {
     match value.as_str().and_then(|text| text.parse::<Timestamp>().ok()) {
         Some(then) => human_duration(Timestamp::now().duration_since(then).as_secs()),

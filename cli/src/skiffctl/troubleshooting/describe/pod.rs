@@ -1,4 +1,4 @@
-//! The page of a pod.
+//! The `describe` output for a Pod.
 
 use serde_json::Value;
 use skiff_api::untyped::items;

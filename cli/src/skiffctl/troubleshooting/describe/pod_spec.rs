@@ -1,5 +1,5 @@
-//! Containers, volumes and scheduling rules: what pods and the templates of
-//! workloads share.
+//! The parts of the `describe` output that pods and the pod templates of workloads share:
+//! containers, volumes and scheduling rules.
 
 use serde_json::Value;
 use skiff_api::untyped::items;
@@ -9,7 +9,7 @@ use super::page::{
     value_text_or,
 };
 
-/// The pod template of a workload.
+/// Writes the pod template of a workload.
 pub(super) fn write_pod_template(page: &mut Page, template: &Value) {
     let metadata = &template["metadata"];
     let spec = &template["spec"];
@@ -30,7 +30,8 @@ pub(super) fn write_pod_template(page: &mut Page, template: &Value) {
     write_tolerations(page, "  ", spec);
 }
 
-/// Containers with their states, if there is a pod.
+/// Writes a list of containers. If `pod` is given, also writes the state of each container. `pod`
+/// contains the pod and the name of the list in its status, such as `containerStatuses`.
 pub(super) fn write_containers(
     page: &mut Page,
     indent: &str,
@@ -93,7 +94,7 @@ pub(super) fn write_containers(
     }
 }
 
-/// Seccomp profile of a pod or container.
+/// Writes the seccomp profile from the security context of a pod or container, if it has one.
 pub(super) fn write_seccomp_profile(page: &mut Page, level: usize, context: &Value) {
     let profile = &context["seccompProfile"];
     if let Some(kind) = profile["type"].as_str() {
@@ -138,7 +139,7 @@ fn write_container_state(page: &mut Page, title: &str, state: &Value) {
     }
 }
 
-/// Reason and message, if there are any.
+/// Writes the `reason` and `message` fields of a status. Omits a field that is missing or empty.
 pub(super) fn write_reason_and_message(page: &mut Page, level: usize, status: &Value) {
     for (title, field) in [("Reason", "reason"), ("Message", "message")] {
         if let Some(text) = status[field].as_str().filter(|text| !text.is_empty()) {
@@ -231,7 +232,7 @@ fn write_environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
     }
 }
 
-/// Value of a field that a variable refers to.
+/// Returns the value of the pod's field that an environment variable refers to with `fieldRef`.
 fn field_ref_value(pod: &Value, path: &str) -> String {
     if let Some((map, key)) = path.strip_suffix("']").and_then(|path| path.split_once("['")) {
         return value_text(&pod["metadata"][map.trim_start_matches("metadata.")][key]);
@@ -261,7 +262,7 @@ fn write_mounts_and_devices(page: &mut Page, container: &Value) {
     }
 }
 
-/// Volumes with their sources.
+/// Writes the volumes of a pod spec, each with its source.
 pub(super) fn write_volumes(page: &mut Page, indent: &str, spec: &Value) {
     let volumes = items(&spec["volumes"]);
     if volumes.is_empty() {
@@ -276,10 +277,12 @@ pub(super) fn write_volumes(page: &mut Page, indent: &str, spec: &Value) {
     }
 }
 
-/// Title and field of a source, and the text if it is missing.
+/// One line in the description of a volume source: the line's title, the field to show, and the
+/// text to show if the field is missing.
 type VolumeSourceLine = (&'static str, &'static str, &'static str);
 
-/// The source of a volume, also of a PersistentVolume.
+/// Writes the source of a pod's volume or of a PersistentVolume, such as a host path or a CSI
+/// driver.
 pub(super) fn write_volume_source(page: &mut Page, volume: &Value) {
     let optional = |source: &Value| source["optional"] == true;
     let known: [(&str, &str, &[VolumeSourceLine]); 6] = [
@@ -393,7 +396,7 @@ fn write_csi_source(page: &mut Page, csi: &Value) {
     page.write_labels("    ", "VolumeAttributes", &csi["volumeAttributes"]);
 }
 
-/// Topology spread constraints, if there are any.
+/// Writes the topology spread constraints of a pod spec, if it has any.
 pub(super) fn write_topology_spread(page: &mut Page, indent: &str, spec: &Value) {
     let lines: Vec<String> = items(&spec["topologySpreadConstraints"])
         .iter()
@@ -410,7 +413,7 @@ pub(super) fn write_topology_spread(page: &mut Page, indent: &str, spec: &Value)
     page.write_list(indent, "Topology Spread Constraints", &lines);
 }
 
-/// Tolerations, one a line.
+/// Writes the tolerations of a pod spec, with one toleration on each line.
 pub(super) fn write_tolerations(page: &mut Page, indent: &str, spec: &Value) {
     let mut tolerations: Vec<&Value> = items(&spec["tolerations"]).iter().collect();
     tolerations.sort_by_key(|toleration| toleration["key"].as_str());

@@ -1,4 +1,4 @@
-//! The pages of persistent volumes, claims and storage classes.
+//! The `describe` output for PersistentVolumes, PersistentVolumeClaims and StorageClasses.
 
 use serde_json::Value;
 use skiff_api::untyped::items;
@@ -9,7 +9,7 @@ use super::page::{
 use super::pod_spec::write_volume_source;
 use super::related::RelatedObjects;
 
-/// Short names of access modes.
+/// The access modes of volumes, each with its abbreviation.
 const ACCESS_MODE_ABBREVIATIONS: [(&str, &str); 4] = [
     ("ReadWriteOnce", "RWO"),
     ("ReadOnlyMany", "ROX"),

@@ -1,4 +1,5 @@
-//! The pages of workloads: what they want, and how far their pods are.
+//! The `describe` output for workloads, PodDisruptionBudgets and HorizontalPodAutoscalers. It shows
+//! the desired state and the current state of their pods.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -12,7 +13,7 @@ use super::page::{
 use super::pod_spec::write_pod_template;
 use super::related::RelatedObjects;
 
-/// Columns of the conditions of workloads.
+/// The fields that are shown as columns in the table of a workload's conditions.
 const CONDITION_COLUMNS: [&str; 3] = ["type", "status", "reason"];
 
 fn integer_or_zero(value: &Value) -> i64 {
@@ -58,7 +59,8 @@ pub(super) async fn describe_deployment(
     }
 }
 
-/// Describes the earlier replica sets that have pods, and the current one.
+/// Formats the ReplicaSets of a Deployment. Returns one text for the old ReplicaSets, and one text
+/// for the current ReplicaSet.
 fn format_old_and_new_replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
     const REVISION: &str = "deployment.kubernetes.io/revision";
     let uid = &deployment["metadata"]["uid"];
@@ -85,7 +87,7 @@ fn format_old_and_new_replica_sets(deployment: &Value, sets: &[Value]) -> (Strin
     (show(old), show(new))
 }
 
-/// Numbers of pods by phase.
+/// Writes how many of a workload's pods are in each phase.
 async fn write_pod_counts(page: &mut Page, object: &Value, related: &RelatedObjects<'_>) {
     let Some(mut pods) = related.list_matching_pods(&object["spec"]["selector"]).await else {
         put!(page, 0, "Pods Status:\terror in fetching pods");
@@ -350,7 +352,7 @@ pub(super) fn describe_autoscaler(page: &mut Page, autoscaler: &Value) {
     page.write_conditions(autoscaler, &columns);
 }
 
-/// Title, current value and target of a metric.
+/// Returns the title, the current value and the target of an autoscaler's metric, in this order.
 fn metric_title_and_values(metric: &Value, current: &Value) -> (String, String, String) {
     let kind = value_text(&metric["type"]);
     let field = format!(

@@ -1,7 +1,9 @@
-//! Commands that open a firewall, in the language of the program that manages it.
+//! Builds the shell commands that open a firewall for the cluster's packets. The commands use the
+//! tool that manages the firewall: firewalld, ufw, nft or iptables.
 //!
-//! A fix acts at once and is stored where that program reads its rules at boot. No rule has
-//! Skiff's comment: they belong to the administrator, and `skiff down` leaves them.
+//! A fix takes effect at once, and is also saved where that tool reads its rules at boot. The new
+//! rules do not carry Skiff's comment, because they belong to the administrator. So `skiff down`
+//! does not remove them.
 
 use skiff_pod_network::firewall::{Obstacle, Tool};
 
@@ -10,14 +12,15 @@ use super::without_duplicates;
 
 const FIREWALLD_COMMAND: &str = "firewall-cmd -q --permanent";
 
-/// A flow, and one chain that stops it.
+/// A flow of packets, together with one firewall chain that blocks it.
 pub(super) struct BlockedFlow<'a> {
     pub(super) flow: &'a Flow,
     pub(super) obstacle: Obstacle,
     pub(super) opening: AcceptRule,
 }
 
-/// One line for a shell, and whether its effect outlasts a reboot. `read` gives a file's text.
+/// Returns one shell command line that unblocks all flows, and whether its effect survives a
+/// reboot. `read` returns the text of a file.
 pub(super) fn plan_fix_command(
     blocked: &[BlockedFlow<'_>],
     read: &dyn Fn(&str) -> String,
@@ -54,7 +57,7 @@ pub(super) fn plan_fix_command(
 }
 
 impl BlockedFlow<'_> {
-    /// The firewall's name for a message.
+    /// Returns the name of the blocking firewall, for use in a message.
     pub(super) fn firewall_name(&self) -> String {
         let Obstacle { tool, family, table, chain, .. } = &self.obstacle;
         match tool {
@@ -67,18 +70,20 @@ impl BlockedFlow<'_> {
     }
 
     fn is_firewalld(&self) -> bool {
-        // The back end iptables has no table of its own.
+        // With its iptables back end, firewalld has no table of its own, so recognize it by the
+        // names of its chains.
         let dispatches = |chain: &String| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES");
         self.obstacle.table == "firewalld"
             || (self.obstacle.tool != Tool::Nft && self.obstacle.trail.iter().any(dispatches))
     }
 
-    /// Whether the packet came as far as the rules of the command `ufw`.
+    /// Returns whether the packet reached a chain with the rules that the `ufw` command manages.
     fn is_ufw(&self) -> bool {
         self.obstacle.trail.iter().any(|chain| is_ufw_user_chain(chain))
     }
 
-    /// Chooses by the packet's way.
+    /// Returns one of the three values, depending on whether the packet is incoming, forwarded or
+    /// outgoing.
     fn pick_by_direction<T>(&self, incoming: T, forwarded: T, outgoing: T) -> T {
         match (&self.flow.packet.input, &self.flow.packet.output) {
             (_, None) => incoming,
@@ -98,7 +103,8 @@ impl BlockedFlow<'_> {
         let zone = self.obstacle.trail.iter().rev().find_map(|chain| {
             chain.trim_start_matches("filter_").strip_prefix("IN_")?.strip_suffix("_allow")
         });
-        // Only an earlier policy overrides a rich rule or another policy.
+        // If a rich rule or a policy dropped the packet, only a new policy that runs earlier can
+        // override it. Otherwise, the zone's default dropped the packet.
         let is_dropped_by_default =
             !["_deny", "_pre", "_policy_"].iter().any(|part| chain.contains(part));
         let family = self.flow.packet.family().pick("ipv4", "ipv6");
@@ -106,7 +112,8 @@ impl BlockedFlow<'_> {
             format!("--add-rich-rule='rule family={family} {side} address={net} accept'")
         };
         let mut commands = Vec::new();
-        // A policy needs this too: it does not see packets within one zone.
+        // Add the range to the trusted zone even if a policy follows, because a policy does not see
+        // packets that stay within one zone.
         if let AcceptRule::From(net) | AcceptRule::To(net) | AcceptRule::Between(net, _) =
             self.opening
         {
@@ -121,7 +128,8 @@ impl BlockedFlow<'_> {
             (AcceptRule::From(net) | AcceptRule::Between(net, _), _) => rich_rule("source", &net),
             (AcceptRule::To(net), _) => rich_rule("destination", &net),
             (AcceptRule::Discovery(_), _) => "--add-protocol=ipv6-icmp".to_owned(),
-            // firewalld accepts them, unless its rules are damaged. The reload repairs that.
+            // firewalld accepts loopback packets and replies, unless its rules are damaged. The
+            // reload at the end of the fix repairs them.
             (AcceptRule::Loopback | AcceptRule::Replies, _) => return Vec::new(),
         };
         if let (AcceptRule::Port(..) | AcceptRule::PortFrom(..), Some(zone)) = (self.opening, zone)
@@ -160,13 +168,15 @@ impl BlockedFlow<'_> {
         let ufw = self.pick_by_direction("ufw", "ufw route", "ufw");
         let rule = format!("{} {packets}", self.pick_by_direction("allow", "allow", "allow out"));
         self.is_ufw().then(|| match is_ufw_user_chain(&self.obstacle.dropped_in) {
-            // `prepend` does nothing while a rule for the same packets exists.
+            // `ufw prepend` does nothing if a rule for the same packets exists. So first replace
+            // that rule and delete it.
             true => format!("{ufw} {rule} && {ufw} delete {rule} && {ufw} prepend {rule}"),
             false => format!("{ufw} {rule}"),
         })
     }
 
-    /// The command for now, and that for the file which is loaded at boot.
+    /// Returns two commands: one inserts the rule with `nft` now, and the other appends it to the
+    /// file that is loaded at boot. The second is `None` if no suitable file is found.
     fn nft_commands(&self, read: &dyn Fn(&str) -> String) -> (String, Option<String>) {
         let Obstacle { family, table, chain, .. } = &self.obstacle;
         let ip = self.flow.packet.family().nft();
@@ -183,7 +193,8 @@ impl BlockedFlow<'_> {
             AcceptRule::Replies => "ct state established,related".to_owned(),
         };
         let rule = shell_quote(&format!("insert rule {family} {table} {chain} {packets} accept"));
-        // A line for a chain that the file lacks would keep the whole file from loading.
+        // Use a file only if it defines the chain. A rule for an unknown chain would keep the whole
+        // file from loading.
         let defines_chain = |file: &&str| {
             let text = read(file);
             let code = text.lines().filter_map(|line| line.split('#').next());
@@ -200,7 +211,8 @@ impl BlockedFlow<'_> {
         (format!("nft {rule}"), file.map(|file| format!(r"printf '\n%s\n' {rule} >> {file}")))
     }
 
-    /// The command for now, and that for the file which is loaded at boot.
+    /// Returns two commands: one inserts the rule with `iptables` now, and the other adds it to the
+    /// file that is loaded at boot. The second is `None` if no suitable file is found.
     fn iptables_commands(
         &self,
         back_end: &str,
@@ -223,7 +235,8 @@ impl BlockedFlow<'_> {
             format!("/etc/sysconfig/{family}tables"),
         ];
         let file = files.iter().find(|file| read(file).contains(&format!("*{table}")));
-        // `iptables-save` would store the rules of Docker and Skiff, too.
+        // Edit the file with `sed`, because `iptables-save` would also store the rules of Docker
+        // and Skiff.
         let edit = format!(r"/^\*{table}/,/^COMMIT/s|^COMMIT|{rule}\n&|");
         let option = if table == "filter" { String::new() } else { format!(" -t {table}") };
         let now = format!("{family}tables-{back_end}{option} {rule}");
@@ -235,7 +248,7 @@ fn is_ufw_user_chain(chain: &str) -> bool {
     chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-")
 }
 
-/// Joins neighbouring commands that differ only in their port.
+/// Merges neighbouring firewalld commands that differ only in their `--add-port` option.
 fn merge_add_port_commands(mut commands: Vec<String>) -> Vec<String> {
     commands.dedup_by(|next, first| match next.split_once("--add-port") {
         Some((start, port)) if first.starts_with(&format!("{start}--add-port")) => {
@@ -247,7 +260,7 @@ fn merge_add_port_commands(mut commands: Vec<String>) -> Vec<String> {
     commands
 }
 
-/// A text as one word of a shell.
+/// Quotes `text`, if necessary, so that a shell reads it as one word.
 fn shell_quote(text: &str) -> String {
     match text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter)) {
         true => text.to_owned(),

@@ -1,4 +1,4 @@
-//! The packets that must pass a machine's firewall.
+//! Lists the flows of packets that a machine's firewall must let through for the cluster to work.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,15 +11,18 @@ use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::firewall::Packet;
 use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT};
 
-/// Other machines for which all packets are followed. The rest matter for their own openings.
+/// The number of other machines for which every flow is checked. For further machines, only the
+/// ports that are opened separately for each machine are checked.
 const MAX_FULLY_CHECKED_PEERS: usize = 16;
 
-/// A machine's place in its cluster.
+/// A machine's addresses, ports and roles in its cluster. They determine which packets its firewall
+/// must let through.
 pub(in super::super) struct MachineNetwork {
     pub(in super::super) cluster: Cidrs,
-    /// The node's addresses with their interfaces, the primary one first.
+    /// The node's IP addresses, each with the name of its interface. The primary address comes
+    /// first.
     pub(in super::super) addresses: Vec<(String, IpAddr)>,
-    /// The other machines, as far as they are known.
+    /// The addresses of the cluster's other machines, as far as they are known.
     pub(in super::super) peers: Vec<IpAddr>,
     pub(in super::super) api_port: u16,
     pub(in super::super) agent_port: u16,
@@ -30,33 +33,36 @@ pub(in super::super) struct MachineNetwork {
     pub(in super::super) exports_volumes: bool,
 }
 
+/// One kind of traffic that the cluster needs, with a sample packet to test the firewall's rules.
 pub(super) struct Flow {
     pub(super) name: String,
     pub(super) packet: Packet,
     pub(super) opening: AcceptRule,
-    /// Whether a cluster of one machine needs it too.
+    /// Whether a cluster that has only one machine also needs this flow.
     pub(super) is_needed_alone: bool,
 }
 
-/// The packets that a fix accepts.
+/// Describes which packets a new firewall rule must accept to let a flow through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AcceptRule {
     Port(u16, &'static str),
-    /// A port that asks for no credentials, for one machine.
+    /// Accepts packets to a port only from one machine. This is for ports that require no
+    /// credentials.
     PortFrom(u16, &'static str, IpAddr),
     From(IpNet),
     To(IpNet),
     Between(IpNet, IpNet),
-    /// A type of ICMPv6.
+    /// Accepts one ICMPv6 message type of IPv6 neighbour discovery.
     Discovery(u16),
     Loopback,
     Replies,
 }
 
-/// An address, with the interface that leads to it; none for this machine.
+/// The source or destination of a packet: the interface that leads to an address, and that address.
+/// The interface is `None` if the address belongs to this machine.
 type PacketEnd<'a> = (Option<&'a str>, IpAddr);
 
-/// All flows, and their replies.
+/// Lists all flows that this machine needs, including their replies.
 pub(super) fn plan_required_flows(site: &MachineNetwork) -> Vec<Flow> {
     let mut flows = Vec::new();
     for (interface, node_ip) in &site.addresses {
@@ -87,7 +93,8 @@ pub(super) fn plan_required_flows(site: &MachineNetwork) -> Vec<Flow> {
             }
         }
     }
-    // VXLAN and neighbour discovery answer with packets of their own.
+    // VXLAN and neighbour discovery need no reply flows, because their responses are separate flows
+    // that are already listed.
     let answered = flows.iter().filter(|flow| {
         flow.packet.destination.port() != TUNNEL_PORT && flow.packet.protocol != "icmpv6"
     });
@@ -101,7 +108,8 @@ pub(super) fn plan_required_flows(site: &MachineNetwork) -> Vec<Flow> {
     flows
 }
 
-/// A pod's connection to the internet by the node's own interface.
+/// Builds a sample packet from a pod to the internet, which leaves through the node's primary
+/// interface. Returns `None` if this machine runs no pods.
 pub(super) fn pod_to_internet_packet(site: &MachineNetwork) -> Option<Packet> {
     let pod = (Some("skiff0"), nearby_address(site.cluster.primary().network(), 2));
     let web = Packet::to_the_web(pod.1.is_ipv6()).destination;
@@ -109,9 +117,12 @@ pub(super) fn pod_to_internet_packet(site: &MachineNetwork) -> Option<Packet> {
     Some(sample_packet(pod, (Some(&uplink.0), web.ip()), web.port(), "tcp"))
 }
 
-/// The opening for a flow in a VPN client's rules, which must lead nowhere but to the cluster.
+/// Returns the rule that accepts `flow` in a VPN client's firewall. The rule must not let packets
+/// bypass the VPN, so it covers only the cluster's addresses. Returns `None` if the flow leaves the
+/// cluster.
 pub(super) fn rule_limited_to_cluster(site: &MachineNetwork, flow: &Flow) -> Option<AcceptRule> {
-    // The host has another source in the tunnel, and on its next network.
+    // Do not limit the source of packets from the host to pods. The host uses another source
+    // address in the tunnel, and also after it moves to another network.
     if flow.packet.input.is_none() && matches!(flow.opening, AcceptRule::To(_)) {
         return Some(flow.opening);
     }
@@ -177,7 +188,8 @@ fn machine_flows(
     needed.chain(inner).collect()
 }
 
-/// Neighbour solicitations and advertisements. Unlike ARP, they pass the rules for IP.
+/// Lists the flows of IPv6 neighbour solicitations (135) and advertisements (136). Unlike ARP
+/// packets, these messages are filtered by the firewall's IP rules.
 fn neighbour_discovery_flows(this_host: PacketEnd<'_>, peer: PacketEnd<'_>) -> [Flow; 4] {
     let messages = [
         (peer, this_host, 135),
@@ -211,7 +223,7 @@ fn pod_flows(pods: IpNet, this_host: PacketEnd<'_>, peer: PacketEnd<'_>) -> [Flo
         ("packets from pods", sample_packet(pod, peer, 443, "tcp"), from, true),
         ("packets from pods", sample_packet(pod, remote_pod, 8080, "udp"), from, false),
         ("packets from pods", tcp(remote_pod, pod), from, false),
-        // A node sends the packets of its clients on with its own address.
+        // When another node forwards a client's packet to a pod, the source is that node's address.
         ("packets to pods", tcp(peer, pod), to, false),
         ("probes", tcp(this_host, pod), to, true),
         ("node ports", translated(tcp(peer, remote_pod)), to, false),
@@ -241,7 +253,7 @@ fn sample_packet(
     }
 }
 
-/// An address that differs in these low bits.
+/// Makes up a nearby address for a sample packet, by flipping the given low `bits` of `address`.
 fn nearby_address(address: IpAddr, bits: u8) -> IpAddr {
     match address {
         IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() ^ u32::from(bits)).into()),

@@ -1,7 +1,7 @@
-//! Checks the host's firewall.
+//! Checks whether the host's firewall blocks packets that the cluster needs.
 //!
-//! [`flows`] lists the packets that a cluster needs, the pod network's `Firewall` tells which
-//! chains stop them, and [`fix`] writes the commands that open those chains.
+//! [`flows`] lists those packets. The pod network's `Firewall` type finds the chains that block
+//! them. [`fix`] writes the commands that let the packets through.
 
 mod fix;
 mod flows;
@@ -14,7 +14,8 @@ use fix::BlockedFlow;
 use flows::AcceptRule;
 pub(super) use flows::MachineNetwork;
 
-/// One finding for all firewalls of the machine, so that one command fixes it.
+/// Checks all firewalls of the machine. The result is a single finding, so that one command line
+/// fixes everything.
 pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
     let firewall = match Firewall::observe(site.cluster).await {
         Ok(firewall) => firewall,
@@ -50,6 +51,8 @@ pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
     finding
 }
 
+/// Describes the `blocked` flows, with the command that fixes them. `is_alone` is true if no other
+/// machine of the cluster is known. `read` returns the text of a file.
 fn finding_for_blocked_flows(
     blocked: &[BlockedFlow<'_>],
     is_alone: bool,
@@ -95,7 +98,7 @@ fn finding_for_blocked_flows(
     Finding { level, ..Finding::warning("firewall", parts.join("; "), command) }
 }
 
-/// The items without repetitions, in their order.
+/// Returns the items in their original order, without duplicates.
 fn without_duplicates<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut seen = Vec::new();
     for item in items {

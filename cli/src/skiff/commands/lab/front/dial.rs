@@ -1,8 +1,11 @@
-//! Connects to a Service of a lab on a real client's path: from the switch to a node port, or
-//! else from a node to the cluster IP. So the nodes' rules balance, refuse and drop as they would.
+//! Connects to a Service of a lab along the same path as a real client.
 //!
-//! Each connection reads the Service anew. While the API is down the last answer holds, because
-//! Services work without it.
+//! A connection goes from the lab's switch to a node port. If the Service has no node port, it goes
+//! from a node to the cluster IP. So the nodes' rules balance, refuse and drop the connection as
+//! they would for any client.
+//!
+//! Each connection reads the Service from the API again. While the API is down, the last result is
+//! used, because Services keep working without the API.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -29,30 +32,34 @@ use tokio::time::{sleep, timeout};
 use crate::ports::Target;
 use crate::skiff::access;
 
-/// Time-out for a connection, and for the first reading of a Service.
+/// Time-out for opening a connection, and for reading a Service for the first time.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after which a silent node or API is no longer waited for alone.
+/// How long to wait for a node or the API before trying an alternative. The alternative is the next
+/// node, or the cached Service.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
-/// Time for which the API is not asked after it has failed.
+/// After a request to the API has failed, the cached Service is used for this long without another
+/// request.
 const API_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct ServiceDialler {
     lab: Lab,
     api: SocketAddr,
-    /// Made on demand: the front proxy starts before the kubeconfig exists.
+    /// The API client. It is created on first use, because the front proxy starts before the
+    /// kubeconfig exists.
     client: OnceCell<Client>,
     cache: Mutex<HashMap<Target, ResolvedServicePort>>,
 }
 
-/// A port of a Service.
+/// The addresses and nodes through which one port of a Service can be reached.
 #[derive(Clone)]
 pub(super) struct ResolvedServicePort {
     cluster_ip: IpAddr,
     node_port: Option<u16>,
-    /// Whether a node serves only from its own pods, so that its refusal says nothing of others.
+    /// Whether `internalTrafficPolicy` is `Local`. Each node then uses only its own pods, so
+    /// another node may accept a connection that one node refuses.
     is_local: bool,
     ready_nodes: Vec<String>,
-    /// Time at which the API last failed to confirm this.
+    /// The time of the last failed attempt to refresh this entry from the API.
     refresh_failed_at: Option<Instant>,
 }
 
@@ -61,12 +68,13 @@ impl ServiceDialler {
         Self { lab, api, client: OnceCell::new(), cache: Mutex::default() }
     }
 
-    /// The lab with its present machines.
+    /// Reads the lab from disk again, so that the result has its current machines.
     pub(super) fn reload_lab(&self) -> anyhow::Result<Lab> {
         Ok(Lab::open(&self.lab.plan.dir, Path::new("/proc/self/exe"))?)
     }
 
-    /// Tries the nodes one after another. A refusal is the Service's answer, and ends the search.
+    /// Connects to `target`, and tries the nodes one after another. If a node refuses the
+    /// connection, no other node is tried, unless the Service uses only node-local pods.
     pub(super) async fn connect(&self, target: &Target) -> anyhow::Result<TcpStream> {
         let resolved = &self.resolve_target(target).await?;
         let lab = self.reload_lab()?;
@@ -125,7 +133,7 @@ impl ServiceDialler {
         })
     }
 
-    /// The ports of all Services.
+    /// Lists the ports of all Services in the lab.
     pub(super) async fn list_all_targets(&self) -> anyhow::Result<Vec<Target>> {
         let client = self.client().await?.clone();
         let api = Api::<Value>::of_resource(client, "", "v1", "services", "");
@@ -150,7 +158,8 @@ impl ServiceDialler {
         &self,
         target: &Target,
     ) -> anyhow::Result<Option<ResolvedServicePort>> {
-        // Any user's words become part of a path that the administrator requests.
+        // Validate the names. They may come from any user of the host, and they become part of a
+        // URL that is requested with the administrator's rights.
         for name in [&target.namespace, &target.service] {
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
             ensure!(is_plain && !name.is_empty(), "{name:?} names no namespace or service");
@@ -196,7 +205,7 @@ async fn connect_through_node(
         }
     };
     stream.set_nodelay(true)?;
-    // A machine that loses its power closes no connection.
+    // Enable TCP keep-alive, because a machine that loses power does not close its connections.
     let probes = socket2::TcpKeepalive::new().with_time(TIMEOUT).with_interval(TIMEOUT);
     socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;
     Ok(stream)

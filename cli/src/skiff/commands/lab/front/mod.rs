@@ -1,11 +1,12 @@
-//! `skiff lab front`: the process that forwards loopback ports of the host into a lab.
+//! `skiff lab front`: the front proxy, a process that forwards loopback ports of the host into a
+//! lab.
 //!
-//! One port leads to a healthy master. The others are opened on request, and kept in
-//! `DIR/ports.json` for the next start. `dial` takes a connection to a Service, and `site` gives
-//! requests the host name of an Ingress.
+//! One port leads to a healthy master. Other ports are opened on request, and are saved in
+//! `DIR/ports.json` so that the next start opens them again. The module `dial` connects to a
+//! Service, and `site` sets the host name of an Ingress in HTTP requests.
 //!
-//! Every user of the host may ask for the port of a Service, as every user of a node reaches
-//! its cluster IP. All else needs root.
+//! Any user of the host may request a port for a Service, just as any user of a node can reach the
+//! Service's cluster IP. All other requests need root.
 
 mod dial;
 mod site;
@@ -32,11 +33,12 @@ use crate::ports::{FRONT_PROXY_TIMEOUT, FrontProxyClient, FrontProxyResponse, Re
 use crate::published;
 use dial::ServiceDialler;
 
-/// The open ports, in the lab's directory.
+/// The file in the lab's directory that lists the open ports.
 pub(super) const PORTS_FILE: &str = "ports.json";
-/// Leaves most of the usual 1,024 file descriptors to connections.
+/// The maximum number of open ports. This limit leaves most of the usual 1,024 file descriptors for
+/// connections.
 const MAX_PORTS: usize = 400;
-/// Buffer for each direction of a connection.
+/// The size in bytes of the buffer for each direction of a connection.
 const BUFFER_BYTES: usize = 32 << 10;
 
 pub(super) fn run(lab: &Lab) -> anyhow::Result<()> {
@@ -48,7 +50,8 @@ pub(super) fn run(lab: &Lab) -> anyhow::Result<()> {
     Ok(served?)
 }
 
-/// Starts the front proxy, or tells it the lab's masters. One of an older release is replaced.
+/// Starts the front proxy, or makes a running proxy reload the list of masters. A proxy of an older
+/// release is replaced.
 pub(super) async fn ensure_running(lab: &Lab) -> anyhow::Result<FrontProxyClient> {
     let front = FrontProxyClient(lab.plan.port);
     if front.send_request(&Request::Reload).await.is_err() {
@@ -63,9 +66,11 @@ pub(super) async fn ensure_running(lab: &Lab) -> anyhow::Result<FrontProxyClient
     Ok(front)
 }
 
-/// Gives a lab the `wanted` port for its API. Otherwise a lab whose front proxy is down gets
-/// another port, if its own is taken or the host of Skiff's container cannot reach it. Clients
-/// find the proxy by that port, so a taken one could lead them to another lab.
+/// Chooses the host port for the lab's API, and saves it. Uses the `wanted` port if one is given.
+///
+/// Otherwise, the port changes only if the front proxy is down and the port is unusable. A port is
+/// unusable if it is taken, or if the host of Skiff's container cannot reach it. Clients find the
+/// proxy by this port, so a taken port could lead them to another lab.
 pub(super) fn ensure_api_port(lab: &mut Lab, wanted: Option<u16>) -> anyhow::Result<()> {
     let former = lab.plan.port;
     let is_usable = || {
@@ -131,7 +136,8 @@ async fn serve(
     }
 }
 
-/// Serves connections side by side. They end when this future is dropped.
+/// Accepts connections, and serves each in its own task. Dropping this future closes all
+/// connections.
 async fn serve_connections<S, P, A, F>(accept: impl Fn() -> A, serve: impl Fn(S) -> F)
 where
     A: Future<Output = std::io::Result<(S, P)>>,
@@ -142,17 +148,19 @@ where
         while connections.try_join_next().is_some() {}
         match accept().await {
             Ok((stream, _)) => drop(connections.spawn(serve(stream).boxed())),
-            // Usually out of file descriptors: wait until others close.
+            // This error usually means that no file descriptors are left. Wait for other
+            // connections to close.
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
 }
 
-/// The number of a port, and the task that serves it.
+/// The number of an open port, and the task that serves its connections.
 type OpenPort = (u16, AbortOnDropHandle<()>);
 
 struct ForwardedPorts {
-    /// The host's network namespace. This process is in that of the switch.
+    /// The host's network namespace, in which ports are opened. This process itself runs in the
+    /// namespace of the lab's switch.
     host: File,
     masters: LoadBalancer,
     dialler: Arc<ServiceDialler>,
@@ -215,8 +223,8 @@ impl ForwardedPorts {
         self.save_open_ports(&open).map(|()| number)
     }
 
-    /// Closes the ports of deleted Services. That waits until a port is needed, so that a Service
-    /// which is created again keeps its address.
+    /// Closes the ports of deleted Services. This runs only when a new port cannot be opened, so
+    /// that a Service that is deleted and created again keeps its address.
     async fn close_unused(&self, open: &mut BTreeMap<Target, OpenPort>) -> anyhow::Result<()> {
         let existing = self.dialler.list_all_targets().await?;
         let is_unused =
@@ -224,7 +232,7 @@ impl ForwardedPorts {
         let unused = Vec::from_iter(open.keys().filter(is_unused).cloned());
         for target in unused {
             if let Some((_, task)) = open.remove(&target) {
-                // The port is free only when its task has ended.
+                // Wait for the task, because the port is free only after the task has finished.
                 task.abort();
                 let _ = task.await;
             }
@@ -262,7 +270,8 @@ async fn forward(client: tokio::net::TcpStream, dialler: Arc<ServiceDialler>, ta
     }
     match dialler.connect(&target).await {
         Ok(server) => skiff_client::tunnel(client, server, BUFFER_BYTES).await,
-        // A reset comes closest to a refusal, now that the connection is accepted.
+        // The client's connection is already accepted, so it cannot be refused. Close it with a TCP
+        // reset, which is most similar to a refusal.
         Err(_) => drop(socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO))),
     }
 }

@@ -1,7 +1,8 @@
-//! Serves a host name of an Ingress or Gateway as `http://127.0.0.1:PORT`.
+//! Serves a host name of an Ingress or Gateway at `http://127.0.0.1:PORT`.
 //!
-//! A browser neither resolves that name nor trusts its certificate. So requests get the name
-//! here, are encrypted here if the site has TLS, and redirects lead back to the port.
+//! A browser can neither resolve that host name nor trust its certificate. So this proxy puts the
+//! host name into each request, and encrypts the request if the site uses TLS. It also rewrites
+//! redirects, so that they lead back to the loopback port.
 
 use std::convert::Infallible;
 
@@ -34,7 +35,7 @@ pub(super) async fn serve(
             }
         })
     };
-    // An error here means that the client went away.
+    // Ignore errors, because an error here only means that the client has disconnected.
     let _ = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .serve_connection(TokioIo::new(client), hyper::service::service_fn(answer))
@@ -58,7 +59,7 @@ async fn relay_request(
     }
     let stream = dialler.connect(target).await?;
     let stream: Box<dyn Stream> = match site.tls {
-        // The connection never leaves the lab.
+        // The certificate is not verified, because the connection never leaves the lab.
         true => Box::new(connect_tls(unchecked(), server_name(&host)?, stream).await?),
         false => Box::new(stream),
     };
@@ -80,7 +81,8 @@ async fn relay_request(
     Ok(response)
 }
 
-/// The host that a request means. Browsers resolve `NAME.localhost` to the loopback.
+/// Returns the host name to forward for the `Host` header that the client `sent`. A loopback name
+/// means `site`. `NAME.localhost`, which browsers resolve to the loopback address, means `NAME`.
 fn host_to_forward<'a>(sent: &'a str, site: &'a str) -> &'a str {
     match sent.rsplit_once(':').map_or(sent, |(name, _)| name) {
         name if [site, "127.0.0.1", "localhost", "[::1]"].contains(&name) => site,
@@ -88,7 +90,7 @@ fn host_to_forward<'a>(sent: &'a str, site: &'a str) -> &'a str {
     }
 }
 
-/// Replaces the origin `from` of the URL in a header.
+/// If the URL in the header `name` has the origin `from`, replaces that origin with `to`.
 fn replace_url_origin(headers: &mut HeaderMap, name: HeaderName, from: &str, to: &str) {
     let rest = headers.get(&name).and_then(|url| url.to_str().ok()?.strip_prefix(from));
     let rest = rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']));

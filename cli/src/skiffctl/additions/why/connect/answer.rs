@@ -1,4 +1,4 @@
-//! The answer of `why connect`, and its text.
+//! Defines the result of `why connect`, and formats it as text.
 
 use std::net::SocketAddr;
 
@@ -8,9 +8,10 @@ use skiff_policy::Name;
 
 use crate::skiffctl::shared::output::{align_columns, escape_controls};
 
+/// The result of `why connect`. `-o json` and `-o yaml` print it as it is.
 #[derive(Default, Serialize)]
 pub(super) struct ConnectionReport {
-    /// The question to DNS, if the destination is a name.
+    /// The check of the client's DNS query, if the destination is a name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) dns: Option<PolicyCheck>,
     pub(super) endpoints: Vec<Endpoint>,
@@ -20,12 +21,12 @@ pub(super) struct ConnectionReport {
     pub(super) notes: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) advice: Vec<String>,
-    /// The Service on the way, as arguments of `trace`.
+    /// The Service that the connection passes through, written as arguments for `skiffctl trace`.
     #[serde(skip)]
     pub(super) service: Option<String>,
 }
 
-/// A server behind the destination.
+/// One server to which the destination leads, with the checks of the connection to that server.
 #[derive(Serialize)]
 pub(super) struct Endpoint {
     pub(super) address: SocketAddr,
@@ -34,7 +35,7 @@ pub(super) struct Endpoint {
     pub(super) socket: Listening,
 }
 
-/// The decision of one pod's policies.
+/// The decision of one pod's policies about a connection, in one direction.
 #[derive(Serialize)]
 pub(super) struct PolicyCheck {
     pub(super) pod: String,
@@ -45,6 +46,7 @@ pub(super) struct PolicyCheck {
 }
 
 impl ConnectionReport {
+    /// Adds a piece of advice, unless the report already contains it.
     pub(super) fn add_advice(&mut self, advice: String) {
         if !self.advice.contains(&advice) {
             self.advice.push(advice);

@@ -1,4 +1,5 @@
-//! The checks of one connection: DNS, policies, the mesh and the socket.
+//! Checks each stage of one connection for `why connect`: DNS, NetworkPolicies, the mesh and the
+//! server's socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,16 +21,18 @@ use crate::skiffctl::shared::connect::warn;
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors;
 
-/// Greatest number of endpoints whose sockets are checked.
+/// The maximum number of endpoints whose sockets are checked.
 const MAX_CHECKED_SOCKETS: usize = 12;
-/// Time-out for a node's counters, which the verdict does not need.
+/// The timeout for fetching a node's packet counters. It is short, because the verdict does not
+/// depend on the counters.
 const COUNTERS_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// The counters of the nodes that answered.
+/// The NetworkPolicy packet counters of each node that responded, by node name.
 type CountersByNode<'a> = BTreeMap<&'a str, Counters>;
 
 impl ConnectionExplainer<'_> {
-    /// Adds the question that the client `pod` asks DNS before it connects.
+    /// Checks the DNS query that the client `pod` sends before it connects, and adds the result to
+    /// `answer`.
     pub(super) fn check_dns_query(
         &self,
         pod: &Value,
@@ -40,7 +43,8 @@ impl ConnectionExplainer<'_> {
         if lookup == DnsLookup::None {
             return;
         }
-        // Without its address, only selectors and a block of all addresses match DNS.
+        // If the address of cluster DNS is unknown, use `0.0.0.0`. Then only selectors and an
+        // `ipBlock` for all addresses can allow the query.
         let peer_address =
             self.cluster_dns_address().map_or(Ipv4Addr::UNSPECIFIED.into(), |dns| dns.ip());
         let dns = Pod::cluster_dns();
@@ -70,6 +74,8 @@ impl ConnectionExplainer<'_> {
         answer.dns = Some(check);
     }
 
+    /// Checks the connection to one server against the client's egress rules, the server's ingress
+    /// rules and the mesh.
     pub(super) fn check_endpoint(
         &self,
         address: SocketAddr,
@@ -158,7 +164,8 @@ impl ConnectionExplainer<'_> {
         }
     }
 
-    /// Asks the nodes of the pods that a policy isolates.
+    /// Fetches the packet counters from the nodes of the client and the servers. Only the nodes of
+    /// pods that a NetworkPolicy isolates are queried.
     pub(super) async fn fetch_packet_counters(
         &self,
         servers: &[SocketAddr],
@@ -189,7 +196,9 @@ impl ConnectionExplainer<'_> {
         requests.await.into_iter().flatten().collect()
     }
 
-    /// Asks whether the endpoint with this `index` listens.
+    /// Requests whether a process listens at `address`. `index` is the endpoint's position, because
+    /// only the first endpoints are checked. If there is no result, the returned value contains the
+    /// reason.
     pub(super) async fn fetch_socket_state(
         &self,
         address: SocketAddr,
@@ -221,6 +230,8 @@ impl ConnectionExplainer<'_> {
         })
     }
 
+    /// Returns advice for each NetworkPolicy check that denies the connection, and for the server's
+    /// socket.
     pub(super) fn advice_for_endpoint(
         &self,
         endpoint: &Endpoint,

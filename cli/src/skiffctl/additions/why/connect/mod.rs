@@ -1,8 +1,9 @@
-//! `why connect`: follows a connection from the question to DNS, through the rules of
-//! NetworkPolicies and the mesh, to the server's socket.
+//! Implements `why connect`, which explains whether a pod can connect to a destination.
 //!
-//! Decides with the agents' own code, from objects that the user may read, and sends no
-//! packet. Counters and sockets come from the agents.
+//! The command follows the connection from the DNS query, through the rules of NetworkPolicies and
+//! the mesh, to the server's socket. It sends no packet. Instead, it runs the same decision code as
+//! the agents, on the objects that the user may read. The packet counters and the state of the
+//! sockets come from the agents.
 
 mod answer;
 mod checks;
@@ -24,7 +25,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors;
 use crate::skiffctl::shared::target::{self, PodPurpose};
 
-/// `HOST:PORT[/PROTOCOL]`.
+/// The destination of a connection, which the user writes as `HOST:PORT[/PROTOCOL]`.
 #[derive(Debug, PartialEq, Eq)]
 struct Destination<'a> {
     host: &'a str,
@@ -32,13 +33,14 @@ struct Destination<'a> {
     protocol: Protocol,
 }
 
+/// The client pod and the cluster objects that are needed to explain a connection.
 struct ConnectionExplainer<'a> {
     session: &'a Session,
     client: Pod,
     view: View,
     services: Vec<Value>,
     namespaces: Vec<Value>,
-    /// Whether the user sees only the client's namespace.
+    /// True if the user may not list all namespaces, so that only the client's namespace is known.
     sees_only_one_namespace: bool,
     mesh: Option<mesh::Explainer>,
     request: Option<Parts>,
@@ -169,7 +171,7 @@ impl<'a> ConnectionExplainer<'a> {
         Ok(answer)
     }
 
-    /// The pod that has an address, as the client sees it.
+    /// Returns the pod that the client reaches at `ip`. A loopback address means the client itself.
     fn pod_at_address(&self, ip: IpAddr) -> Option<&Pod> {
         let client_itself = ip.is_loopback().then_some(&self.client);
         client_itself.or_else(|| self.view.pods().find(|pod| pod.addresses.contains(&ip)))

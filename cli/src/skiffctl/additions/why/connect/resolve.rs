@@ -1,4 +1,5 @@
-//! Finds the servers behind a destination, as DNS and the Service rules would.
+//! Finds the servers to which a destination leads, as cluster DNS and the forwarding rules of
+//! Services would.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -13,16 +14,17 @@ use super::answer::ConnectionReport;
 use super::{ConnectionExplainer, Destination};
 use crate::skiffctl::shared::connect::Session;
 
-/// Greatest number of ExternalName Services in a row.
+/// The maximum length of a chain of ExternalName Services that is followed.
 const MAX_ALIASES: usize = 5;
 
+/// The servers to which a destination leads, and the DNS query that finds them.
 pub(super) struct ResolvedDestination {
-    /// Empty for a name outside the cluster.
+    /// The addresses of the servers. The list is empty for a name outside the cluster.
     pub(super) servers: Vec<SocketAddr>,
     pub(super) lookup: DnsLookup,
 }
 
-/// The question to DNS that comes before the connection.
+/// The kind of DNS query that the client sends before it connects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DnsLookup {
     None,
@@ -30,7 +32,8 @@ pub(super) enum DnsLookup {
     Outside,
 }
 
-/// The address of a name in a pod's `/etc/hosts`.
+/// Returns the address of `host` if the pod's `/etc/hosts` lists it, either as `localhost` or
+/// through `hostAliases`.
 pub(super) fn address_in_hosts_file(pod: &Value, host: &str) -> Option<IpAddr> {
     if host == "localhost" {
         return Some(Ipv4Addr::LOCALHOST.into());
@@ -80,7 +83,8 @@ impl ConnectionExplainer<'_> {
                     lookup: DnsLookup::InCluster,
                 });
             }
-            // The target of an alias gets no search domain, nor does a name that ends in a dot.
+            // DNS search domains are not appended to the target of an ExternalName Service, or to a
+            // name that ends in a dot.
             let is_absolute = lookup == DnsLookup::InCluster || host.ends_with('.');
             let readings = dns_name_interpretations(&labels, &self.session.namespace, !is_absolute);
             let found = readings.iter().find_map(|&(pod, name, namespace)| {
@@ -111,7 +115,9 @@ impl ConnectionExplainer<'_> {
             .find(|service| meta::namespace(service) == namespace && meta::name(service) == name)
     }
 
-    /// Takes a name for that of a pod or of a host outside, or says what it may have meant.
+    /// Resolves a name that matches no Service. The name is treated as a pod or as a host outside
+    /// the cluster. If it looks like a mistyped Service, the error suggests what the user may have
+    /// meant.
     fn resolve_non_service_name(
         &self,
         labels: &[&str],
@@ -172,7 +178,8 @@ impl ConnectionExplainer<'_> {
         bail!("{host:?} is no Service or running pod, so it does not resolve; {hint}")
     }
 
-    /// The endpoints of a Service, or those of one `pod`. The mesh's routes may choose others.
+    /// Returns the endpoints of a Service, or only those of `pod` if the DNS name specifies one
+    /// pod. If a mesh route applies, returns the route's endpoints instead.
     async fn servers_behind_service(
         &self,
         service: &Value,
@@ -217,13 +224,14 @@ impl ConnectionExplainer<'_> {
         Ok(endpoints)
     }
 
-    /// The address of cluster DNS.
+    /// Returns the address of cluster DNS, or `None` if its Service `kube-dns` is not known.
     pub(super) fn cluster_dns_address(&self) -> Option<SocketAddr> {
         Some((service_addresses(self.find_service("kube-system", "kube-dns")?).next()?, 53).into())
     }
 }
 
-/// The ways to read a name as pod, Service and namespace.
+/// Returns the possible meanings of a DNS name, each as an optional pod host name, a Service name
+/// and a namespace. Short names have a meaning only if `uses_search_domains` is true.
 fn dns_name_interpretations<'a>(
     labels: &[&'a str],
     client_namespace: &'a str,
@@ -265,7 +273,8 @@ async fn fetch_ready_endpoints(
 ) -> anyhow::Result<Vec<SocketAddr>> {
     let namespace = text(&service["metadata"]["namespace"]);
     let name = text(&service["metadata"]["name"]);
-    // Clients of a headless Service connect to the pods themselves.
+    // Clients of a headless Service connect directly to the pods, so the Service does not translate
+    // the port.
     let port_name = match matching_service_port(service, to) {
         _ if service["spec"]["clusterIP"] == "None" || pod.is_some() => None,
         Some(port) => Some(text(&port["name"])),
@@ -315,7 +324,8 @@ async fn fetch_ready_endpoints(
     Ok(endpoints)
 }
 
-/// Lists a Service's ports, and tells them from its other numbers.
+/// Returns a hint for a port that the Service does not have. If `wanted` is a `targetPort` or a
+/// `nodePort`, the hint gives the matching Service port. Otherwise it lists the Service's ports.
 fn wrong_port_hint(service: &Value, wanted: u16) -> String {
     let ports = items(&service["spec"]["ports"]);
     let show =
