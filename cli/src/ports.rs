@@ -93,7 +93,10 @@ impl FrontProxyClient {
 
     async fn connect(self) -> anyhow::Result<UnixStream> {
         let stream = UnixStream::connect(self.socket_name()).await?;
-        ensure!(stream.peer_cred()?.uid() == 0, "a user other than root has its socket");
+        ensure!(
+            stream.peer_cred()?.uid() == 0,
+            "the socket of the lab's front proxy belongs to a user other than root"
+        );
         Ok(stream)
     }
 }

@@ -54,14 +54,15 @@ pub(crate) fn warn_if_unpublished(port: u16) {
     if let Some(ports) = local_ports().filter(|ports| port != 0 && !ports.contains(&port)) {
         let (first, last) = ports.into_inner();
         eprintln!(
-            "warning: port {port} opens only inside the container; for its host choose one from {first} to {last}"
+            "warning: port {port} opens only inside the container; to connect from the host, \
+             choose a port from {first} to {last}"
         );
     }
 }
 
 fn bind_first_free_port(address: &str, mut ports: RangeInclusive<u16>) -> io::Result<TcpListener> {
     let all_taken = format!(
-        "all published ports from {} to {} are in use; end a dashboard or port-forward, run \
+        "all published ports from {} to {} are in use; stop a dashboard or port-forward, run \
          `skiff lab close`, or widen SKIFF_LOCAL_PORTS",
         ports.start(),
         ports.end()

@@ -48,7 +48,8 @@ pub enum LabError {
     #[error("there is no lab in {dir}; start one with `skiff lab up --dir {quoted}`", dir = .0.display(), quoted = skiff_advice::quote(.0))]
     Missing(PathBuf),
     /// The directory already contains a lab with other numbers of machines.
-    #[error("{} holds a lab of {size}; use that size, take machines out with `skiff lab remove NAME`, or erase it and its volumes with `skiff lab down`", .dir.display())]
+    #[error("{} already contains a lab of {size}; use that size, remove machines with \
+         `skiff lab remove NAME`, or erase the lab and its volumes with `skiff lab down`", .dir.display())]
     OtherSize {
         /// Directory of the lab.
         dir: PathBuf,
@@ -66,7 +67,8 @@ pub enum LabError {
     /// A master has lost its data. If it started without a join token, it would create a second
     /// cluster beside the cluster of the other masters.
     #[error(
-        "{name} has no data any more, and the cluster lives on {founder}; `skiff lab up` lets it join again"
+        "cannot start {name}: it has no data any more, and the cluster lives on {founder}; run \
+         `skiff lab up` to let it join the cluster again"
     )]
     Wiped {
         /// The name of the master without data.
@@ -83,7 +85,7 @@ pub enum LabError {
         source: io::Error,
     },
     /// Parts of the lab could not be removed.
-    #[error("the lab is not removed completely: {0}")]
+    #[error("cannot remove the lab completely: {0}")]
     Remains(String),
 }
 
@@ -167,7 +169,8 @@ impl Lab {
         if !skiff_files::is_same_place(dir, &plan.dir) {
             let original_dir = plan.dir.display();
             let why = format!(
-                "it was made in {original_dir}, and works only there; move it back, or use --dir {original_dir}"
+                "this lab was made in {original_dir}, and works only there; move it back, or \
+                 use --dir {original_dir}"
             );
             return refuse_with_reason(format!("use the lab in {}", dir.display()), why);
         }
@@ -380,7 +383,7 @@ impl Lab {
     /// Turns a machine's network link on or off, to simulate its power state.
     pub fn set_power(&self, machine: &Machine, on: bool) -> Result<(), LabError> {
         with_io_context(
-            format!("switch {}", machine.name),
+            format!("change the power state of {}", machine.name),
             switch::set_power(&self.plan, machine, on),
         )
     }
@@ -404,7 +407,10 @@ impl Lab {
     /// Suspends a machine's process if `frozen` is true, and resumes the process otherwise.
     pub fn set_frozen(&self, machine: &Machine, frozen: bool) -> Result<(), LabError> {
         let signal = if frozen { process::suspend } else { process::resume };
-        with_io_context(format!("signal {}", machine.name), signal(&self.pid_file(machine)))
+        with_io_context(
+            format!("suspend or resume the process of {}", machine.name),
+            signal(&self.pid_file(machine)),
+        )
     }
 
     /// Creates a network partition that separates `machines` from all other machines.
@@ -420,7 +426,7 @@ impl Lab {
     /// Creates a command that runs in a machine's namespace.
     pub fn command(&self, machine: &Machine, program: &Path) -> Result<Command, LabError> {
         with_io_context(
-            format!("enter {}", machine.name),
+            format!("enter the network namespace of {}", machine.name),
             process::command(&machine.namespace, program),
         )
     }

@@ -48,13 +48,16 @@ impl Lab {
                 .machines
                 .iter()
                 .try_for_each(|machine| self.set_outside_route(machine, false))?;
-            return with_io_context("close the lab", remove_tree(&self.outside_file()));
+            return with_io_context(
+                "turn off the lab's outside access",
+                remove_tree(&self.outside_file()),
+            );
         }
-        let what = "lead the lab outside";
+        let what = "connect the lab to outside networks";
         if !self.plan.switch_ips().iter().any(|ip| ip.is_ipv4()) {
             return refuse_with_reason(
                 what,
-                "its router speaks only IPv4; add IPv4 ranges to the lab",
+                "the router supports only IPv4; add IPv4 ranges to the lab",
             );
         }
         if Command::new(ROUTER_PROGRAM).arg("--version").output().is_err() {
@@ -78,7 +81,8 @@ impl Lab {
         if !is_serving {
             self.stop_on_host(ROUTER_NAME)?;
             let what = format!(
-                "start {ROUTER_PROGRAM}, which `skiff lab up --outside=false` does without"
+                "start the router {ROUTER_PROGRAM} (`skiff lab up --outside=false` runs the \
+                 lab without it)"
             );
             with_io_context(what, self.start_router(&pid_file))?;
         }
@@ -99,7 +103,10 @@ impl Lab {
         let started_at = Instant::now();
         while !self.attach_router_to_bridge()? {
             if process::running(pid_file).is_none() || started_at.elapsed() > START_TIMEOUT {
-                return Err(io::Error::other(format!("see {}", log.display())));
+                return Err(io::Error::other(format!(
+                    "the router has exited or did not start in time; see {}",
+                    log.display()
+                )));
             }
             std::thread::sleep(Duration::from_millis(5));
         }

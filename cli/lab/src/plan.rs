@@ -52,7 +52,7 @@ pub struct Size {
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} masters and {} nodes", self.masters, self.nodes)?;
-        if self.hollow > 0 { write!(f, " and {} hollow ones", self.hollow) } else { Ok(()) }
+        if self.hollow > 0 { write!(f, " and {} hollow nodes", self.hollow) } else { Ok(()) }
     }
 }
 
@@ -124,7 +124,7 @@ fn default_docker_socket() -> String {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// The number of masters is not one, three or five, which are the usual sizes of a Raft group.
-    #[error("a lab has 1, 3 or {MAX_MASTERS} masters, not {0}")]
+    #[error("a lab must have 1, 3 or {MAX_MASTERS} masters, not {0}")]
     Masters(u32),
     /// There are not enough IP addresses for this number of nodes.
     #[error("a lab has at most {MAX_NODES} nodes, not {0}")]

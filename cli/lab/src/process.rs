@@ -81,7 +81,9 @@ pub(crate) fn suspend(pid_file: &Path) -> io::Result<()> {
         && fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().any(is_active)
     {
         if Instant::now() > deadline {
-            return Err(io::Error::other(format!("process {pid} hangs in a system call")));
+            return Err(io::Error::other(format!(
+                "process {pid} did not pause within 30 seconds, because it hangs in a system call"
+            )));
         }
         std::thread::sleep(STOP_POLL_INTERVAL);
     }

@@ -144,7 +144,7 @@ impl Lab {
         if !self.is_node(machine) || !leftovers.iter().any(|path| path.exists()) {
             return Ok(());
         }
-        let what = format!("clean up after {}", machine.name);
+        let what = format!("remove the containers and mounts of {}", machine.name);
         // After a reboot or a failed removal, the containers may still exist although the namespace
         // is gone. So create the namespace again.
         with_io_context(&what, netns::ensure(&machine.namespace))?;

@@ -104,7 +104,7 @@ impl<'a> States<'a> {
         let plan = self.read_saved_plan(&state)?;
         refuse_links_and_mounts(&lab.plan)?;
         self.copy_to_staging(&state, &plan)?;
-        with_io_context("write the copy", sync_tree(&staging))?;
+        with_io_context("write the copy of the saved state to disk", sync_tree(&staging))?;
 
         let marker = plan.dir.join(RESET_MARKER_FILE);
         with_io_context(
@@ -148,7 +148,9 @@ impl<'a> States<'a> {
         let known = Vec::from_iter(self.list().into_iter().map(|(name, _)| name));
         let what = format!("find the saved state {name:?}");
         match &known[..] {
-            [] => refuse_with_reason(what, "the lab has none; `skiff lab save` makes one"),
+            [] => {
+                refuse_with_reason(what, "the lab has no saved states; `skiff lab save` makes one")
+            }
             _ if known.iter().any(|known| known == name) => Ok(self.state_dir(name)),
             _ => refuse_with_reason(what, format!("the lab has only {}", known.join(", "))),
         }
@@ -165,11 +167,11 @@ impl<'a> States<'a> {
         if plan.dir != current_plan.dir {
             return refuse_with_reason(
                 what,
-                format!("it belongs to the lab in {}", plan.dir.display()),
+                format!("this saved state belongs to the lab in {}", plan.dir.display()),
             );
         }
         if !plan.masters().any(|master| data_dir::holds_store(&state.join(&master.name))) {
-            return refuse_with_reason(what, "it has no master's store");
+            return refuse_with_reason(what, "this saved state contains no master's store");
         }
         Ok(Plan {
             port: current_plan.port,
@@ -229,7 +231,8 @@ pub fn check_name(name: &str) -> Result<String, &'static str> {
     if is_plain && name.starts_with(char::is_alphanumeric) && name.len() <= 100 {
         return Ok(name.to_owned());
     }
-    Err("a name has up to 100 letters, digits, `-`, `_` and `.`, and starts with a letter or digit")
+    Err("a name has up to 100 letters, digits, `-`, `_` and `.`, and must start with a letter \
+         or digit")
 }
 
 /// Fails if a reset of the lab was interrupted, because the machines may then have data from
@@ -274,7 +277,11 @@ fn refuse_links_and_mounts(plan: &Plan) -> Result<(), LabError> {
     for dir in dirs.chain([plan.dir.join(SAVED_STATES_DIR)]) {
         if dir.symlink_metadata().is_ok_and(|metadata| !metadata.is_dir() || metadata.dev() != disk)
         {
-            let why = format!("{} is a link or a mount; use `skiff backup FILE`", dir.display());
+            let why = format!(
+                "{} is a link or a mount, whose data a saved state would lack; use \
+                 `skiff backup FILE`",
+                dir.display()
+            );
             return refuse_with_reason("save or reset this lab", why);
         }
     }

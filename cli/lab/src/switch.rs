@@ -222,7 +222,7 @@ pub fn remove(plan: &Plan) -> Vec<io::Error> {
 async fn attach_ports_to_bridge(handle: &Handle, ports: &[u32], bridge: &str) -> io::Result<()> {
     let bridge = link_index(handle, bridge)
         .await?
-        .ok_or_else(|| io::Error::other("the bridge is missing"))?;
+        .ok_or_else(|| io::Error::other("the lab's network bridge is missing"))?;
     for port in ports {
         update_link(handle, LinkUnspec::new_with_index(*port).controller(bridge).build()).await?;
     }
@@ -270,7 +270,7 @@ async fn set_link_up(handle: &Handle, name: &str) -> io::Result<()> {
 async fn ensure_addresses(handle: &Handle, name: &str, ips: &[IpAddr]) -> io::Result<()> {
     let index = link_index(handle, name)
         .await?
-        .ok_or_else(|| io::Error::other(format!("{name} is missing")))?;
+        .ok_or_else(|| io::Error::other(format!("the network interface {name} is missing")))?;
     for ip in ips {
         if ip.is_ipv6() {
             // These settings make an IPv6 address behave like an IPv4 address: it works

@@ -27,19 +27,19 @@ const SHUTDOWN_DELAY: Duration = Duration::from_millis(500);
 /// Serve HTTP in a lesson's pod
 #[derive(Debug, clap::Args)]
 pub(crate) struct App {
-    /// First word of each answer
+    /// The first word of each response
     #[arg(long, env = "NAME", default_value = "hello")]
     name: String,
-    /// Text at the end of each answer
+    /// A text to put at the end of each response
     #[arg(long, env = "MESSAGE")]
     message: Option<String>,
-    /// Address and port
+    /// The address and port to listen on
     #[arg(long, env = "LISTEN", default_value = "0.0.0.0:8080")]
     listen: SocketAddr,
-    /// Seconds after the start in which only /healthz succeeds
+    /// Number of seconds after the start during which only /healthz succeeds
     #[arg(long, env = "WARMUP", default_value_t = 0)]
     warmup: u64,
-    /// URL to call for each answer
+    /// The URL of a backend that the server calls for each response
     #[arg(long, env = "BACKEND")]
     backend: Option<Uri>,
 }

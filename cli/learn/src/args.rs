@@ -14,7 +14,7 @@ pub struct LearnArgs {
     /// Directory for the lab, your files and your progress
     #[arg(long, global = true, value_name = "DIR", env = "SKIFF_LEARN_DIR", default_value = DEFAULT_DIR)]
     pub(crate) dir: PathBuf,
-    /// Docker's socket
+    /// Path of Docker's socket
     #[arg(
         long,
         global = true,
@@ -32,44 +32,44 @@ pub struct LearnArgs {
 pub(crate) enum Command {
     /// List the lessons and your progress (the default)
     List {
-        /// A teacher's folder of lessons [default: the built-in lessons]
+        /// A folder with a teacher's lessons [default: the built-in lessons]
         folder: Option<PathBuf>,
     },
-    /// Set up a lesson in place of the last one, and show its task
+    /// Set up a lesson and show its task; this replaces the running lesson
     Start {
-        /// Name, number or folder [default: the next unsolved lesson]
+        /// The lesson's name, number or folder [default: the next unsolved lesson]
         lesson: Option<String>,
     },
-    /// Open a shell in which skiffctl, kubectl and `skiff lab` use the lesson
+    /// Open a shell where skiffctl, kubectl and `skiff lab` use the lesson's lab
     Shell {
         /// A command to run instead of Bash, given after --
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// Show the task
+    /// Show a lesson's task
     Task {
-        /// Name, number or folder [default: the running lesson]
+        /// The lesson's name, number or folder [default: the running lesson]
         lesson: Option<String>,
     },
     /// Show one more hint
     Hint,
-    /// Check your work; exit with 1 unless the task is solved
+    /// Check your work, and exit with code 1 if the task is not solved
     Check {
-        /// Repeat a failing check for this long
+        /// Repeat a failing check for up to this many seconds
         #[arg(long, value_name = "SECONDS", default_value_t = 0)]
         wait: u32,
     },
     /// Show a solution
     Solution {
-        /// Name, number or folder [default: the running lesson]
+        /// The lesson's name, number or folder [default: the running lesson]
         lesson: Option<String>,
-        /// Also run it in the lesson's lab, and check the result
+        /// Also run the solution in the lesson's lab, and check the result
         #[arg(long, conflicts_with = "lesson")]
         apply: bool,
     },
-    /// Show the function of Skiff that does the lesson's work
+    /// Show the source code of the Skiff function that a lesson is about
     Source {
-        /// Name, number or folder [default: the running lesson]
+        /// The lesson's name, number or folder [default: the running lesson]
         lesson: Option<String>,
     },
     /// Begin the running lesson again in a new lab
@@ -82,7 +82,7 @@ pub(crate) enum Command {
     },
     /// Test lessons: the check must fail before the solution and pass after it
     Test {
-        /// Names, numbers or folders
+        /// The names, numbers or folders of the lessons to test
         #[arg(required = true)]
         lessons: Vec<String>,
     },

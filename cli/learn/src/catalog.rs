@@ -57,7 +57,7 @@ pub(crate) fn find_lesson(wanted: &str) -> anyhow::Result<Lesson> {
         return read_lesson(&folder);
     }
     ensure!(similar.is_empty(), "there is no lesson {wanted:?}; try {}", similar.join(" or "));
-    bail!("there is no lesson {wanted:?}; `skiff learn` lists them")
+    bail!("there is no lesson {wanted:?}; `skiff learn` lists all lessons")
 }
 
 /// Returns the folders of a teacher's lessons in `dir`, sorted by their leading number and then by
@@ -81,12 +81,12 @@ pub(crate) fn read_lesson(folder: &Path) -> anyhow::Result<Lesson> {
     let shown = folder.display();
     ensure!(
         folder.join(PAGE_FILE).exists(),
-        "{shown} has no {PAGE_FILE}; if it holds several lessons, `skiff learn list {}` names them",
+        "{shown} has no {PAGE_FILE}; if it contains several lessons, `skiff learn list {}` lists them",
         skiff_advice::quote(folder)
     );
     let id = folder.canonicalize()?.to_string_lossy().into_owned();
     let lesson = read_files(folder).and_then(|files| Lesson::parse(id, files));
-    lesson.with_context(|| format!("the lesson in {shown}"))
+    lesson.with_context(|| format!("cannot load the lesson in {shown}"))
 }
 
 /// Reads all files in a folder, except hidden files. Symbolic links to files are followed, but
@@ -110,7 +110,7 @@ fn read_files(folder: &Path) -> anyhow::Result<LessonFiles> {
                 bytes += target.len();
                 ensure!(
                     bytes <= MAX_LESSON_BYTES,
-                    "its files have more than {} MiB",
+                    "the lesson's files exceed the limit of {} MiB",
                     MAX_LESSON_BYTES >> 20
                 );
                 let content = fs::read(entry.path()).with_context(unreadable)?;

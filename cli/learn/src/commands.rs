@@ -28,7 +28,8 @@ pub async fn run(args: LearnArgs, images: impl Images) -> anyhow::Result<ExitCod
     let runner = LessonRunner {
         dir: std::path::absolute(&args.dir)?,
         docker_socket: std::path::absolute(&args.docker_socket)?,
-        program: std::env::current_exe().context("cannot find my own program file")?,
+        program: std::env::current_exe()
+            .context("cannot find the path of the running skiff binary")?,
         is_test: matches!(command, Command::Test { .. }),
     };
     let flags = vec![LEARN_DIR.with(&runner.dir), DOCKER_SOCKET.with(&runner.docker_socket)];
@@ -64,7 +65,8 @@ impl<I: Images> LearnSession<I> {
                 self.require_running_lab()?;
                 if command.is_empty() {
                     say!(
-                        "This shell acts on the lesson's lab, and on those of later lessons. `exit` leaves it."
+                        "Commands in this shell act on the lab of this lesson, and of later \
+                         lessons. Type `exit` to leave the shell."
                     );
                 }
                 self.runner.exec_command_or_shell(&command)?;
@@ -88,7 +90,9 @@ impl<I: Images> LearnSession<I> {
             Command::Stop { purge } => self.stop_lesson(purge).await?,
             Command::Test { lessons } => self.test_lessons(&lessons).await?,
             Command::Other(words) => return Ok(show::report_unknown_command(&words.join(" "))),
-            Command::App(_) | Command::Fetch(_) => unreachable!("they need no session"),
+            Command::App(_) | Command::Fetch(_) => {
+                unreachable!("`app` and `fetch` run before a session is created")
+            }
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -98,7 +102,7 @@ impl<I: Images> LearnSession<I> {
             Some(wanted) => find_lesson_to_run(&wanted)?,
             None => self
                 .next_unfinished_lesson()?
-                .context("all lessons are finished; name one to do it again")?,
+                .context("all lessons are finished; to repeat a lesson, give its name")?,
         };
         self.claim_and_lock_dir()?;
         if self.require_running_lab().is_ok() && self.progress.running_attempt()?.id == lesson.id {
@@ -118,7 +122,11 @@ impl<I: Images> LearnSession<I> {
         if let Some(folder) = lesson.folder() {
             let dir = self.runner.dir.canonicalize()?;
             let is_nested = dir.starts_with(folder) || folder.starts_with(dir.join("run"));
-            ensure!(!is_nested, "{} and --dir overlap; move one of them", folder.display());
+            ensure!(
+                !is_nested,
+                "the lesson's folder {} and --dir overlap; move one of them",
+                folder.display()
+            );
         }
         lesson.require_programs(&crate::image::search_path())?;
         eprintln!("Setting up {}…", lesson.name());
@@ -153,7 +161,8 @@ impl<I: Images> LearnSession<I> {
         }
         if !report.status.success() {
             say!(
-                "Not solved yet. `skiff learn hint` helps, and `skiff learn reset` begins again, which erases the volumes."
+                "Not solved yet. `skiff learn hint` shows a hint. `skiff learn reset` begins \
+                 the lesson again, which erases the volumes."
             );
             return Ok(ExitCode::FAILURE);
         }
@@ -184,7 +193,10 @@ impl<I: Images> LearnSession<I> {
                 .require_success(SOLUTION_SCRIPT);
             say!(
                 "\n{}\n",
-                outcome.context("if your changes are in the way, run `skiff learn reset`, which erases the lab's volumes")?
+                outcome.context(
+                    "cannot apply the solution; if your changes are in the way, run \
+                     `skiff learn reset`, which erases the lab's volumes"
+                )?
             );
         }
         self.check_work(CHECK_TIMEOUT_AFTER_SOLUTION).await
@@ -244,7 +256,10 @@ impl<I: Images> LearnSession<I> {
         let runner = &self.runner;
         let expect_check_to_fail = async |state: &str| {
             let report = runner.run_check(lesson, Duration::ZERO).await?;
-            ensure!(!report.status.success(), "the check passes {state}");
+            ensure!(
+                !report.status.success(),
+                "the check passes {state}, but it must fail until the task is solved"
+            );
             let goal = report.text.lines().find(|line| line.starts_with('✗'));
             say!("        {state}: {}", goal.unwrap_or("not solved"));
             Ok(())
@@ -287,7 +302,7 @@ impl<I: Images> LearnSession<I> {
             // a stranger, for example in /tmp, and a lesson's scripts run as root.
             ensure!(
                 !self.progress.finished.contains_key(running),
-                "name the next lesson or its folder"
+                "this lesson is finished; name the next lesson or its folder"
             );
             return catalog::find_lesson(running).map(Some);
         }
@@ -300,7 +315,8 @@ impl<I: Images> LearnSession<I> {
     fn require_running_lab(&mut self) -> anyhow::Result<()> {
         let boot = self.progress.running_attempt()?.boot.as_ref();
         let boot = boot.context(
-            "the lesson's set-up did not finish; `skiff learn reset` repeats it, and erases its volumes",
+            "the lesson's set-up did not finish; `skiff learn reset` repeats the set-up, and \
+             erases the lab's volumes",
         )?;
         let is_up =
             *boot == progress::current_boot_id() && self.runner.lab_dir().join("lab.json").exists();
@@ -336,7 +352,10 @@ impl<I: Images> LearnSession<I> {
 fn find_lesson_to_run(wanted: &str) -> anyhow::Result<Lesson> {
     let lesson = catalog::find_lesson(wanted)?;
     if lesson.folder().is_none() && Path::new(wanted).join(PAGE_FILE).exists() {
-        eprintln!("Taking the built-in lesson {}. For the folder, write ./{wanted}", lesson.id);
+        eprintln!(
+            "Taking the built-in lesson {}. To use the folder of the same name, write ./{wanted}",
+            lesson.id
+        );
     }
     Ok(lesson)
 }
@@ -344,7 +363,7 @@ fn find_lesson_to_run(wanted: &str) -> anyhow::Result<Lesson> {
 fn require_root() -> anyhow::Result<()> {
     ensure!(
         skiff_advice::is_root(),
-        "a lesson's lab belongs to root; run `{}`",
+        "this command needs root, because a lesson's lab belongs to root; run `{}`",
         skiff_advice::repeat_with_sudo(&[])
     );
     Ok(())

@@ -16,16 +16,16 @@ use tokio::time::timeout;
 /// Request a URL, and exit with code 1 if any request fails
 #[derive(Debug, clap::Args)]
 pub(crate) struct Fetch {
-    /// Host, with a port and a path if needed
+    /// The host to request, with a port and a path if needed
     #[arg(value_parser = parse_http_url)]
     url: Uri,
-    /// Number of requests; equal answers are counted
+    /// Number of requests to send; identical responses are printed once, with their count
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     times: u32,
-    /// A header, such as 'X-Group: beta'
+    /// An HTTP header to send, such as 'X-Group: beta'
     #[arg(short = 'H', long)]
     header: Vec<String>,
-    /// Seconds to wait for each of name, connection and answer
+    /// Seconds to wait for each step: the DNS lookup, the connection and the response
     #[arg(short, long, default_value_t = 3)]
     timeout: u32,
 }
@@ -96,6 +96,6 @@ pub(crate) async fn http_get(
 }
 
 fn parse_http_url(text: &str) -> anyhow::Result<Uri> {
-    ensure!(!text.starts_with("https://"), "fetch speaks only plain HTTP");
+    ensure!(!text.starts_with("https://"), "fetch supports only plain HTTP, not HTTPS");
     Ok(format!("http://{}", text.trim_start_matches("http://")).parse()?)
 }

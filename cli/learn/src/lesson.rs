@@ -74,8 +74,9 @@ impl Lesson {
         // script.
         for (path, content) in &mut files {
             if path.extension().is_some_and(|extension| extension == "md" || extension == "sh") {
-                let text = skiff_yaml::decode(content)
-                    .with_context(|| format!("save {} as UTF-8", path.display()))?;
+                let text = skiff_yaml::decode(content).with_context(|| {
+                    format!("cannot decode the file; save {} as UTF-8", path.display())
+                })?;
                 *content = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").into_bytes();
             }
         }
@@ -163,7 +164,7 @@ impl Lesson {
             }
         }
         self.hints.retain(|hint| !hint.trim().is_empty());
-        ensure!(!self.task.trim().is_empty(), "no task follows the title");
+        ensure!(!self.task.trim().is_empty(), "the lesson has no task after its title");
         Ok(())
     }
 }
@@ -173,10 +174,10 @@ fn parse_settings(yaml: &str) -> anyhow::Result<Settings> {
     // First deserialize each setting separately, so that an error can say which setting is wrong.
     for (key, setting) in value.as_object().into_iter().flatten() {
         Settings::deserialize(serde_json::json!({key: setting}))
-            .with_context(|| format!("the setting `{key}`"))?;
+            .with_context(|| format!("the setting `{key}` is invalid"))?;
     }
     let settings = Option::<Settings>::deserialize(value);
-    Ok(settings.context("the settings are lines such as `nodes: 2`")?.unwrap_or_default())
+    Ok(settings.context("the settings must be lines such as `nodes: 2`")?.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -59,7 +59,9 @@ impl Progress {
     }
 
     pub(crate) fn running_attempt(&mut self) -> anyhow::Result<&mut Attempt> {
-        self.running.as_mut().context("no lesson is running; `skiff learn start` begins the next")
+        self.running
+            .as_mut()
+            .context("no lesson is running; `skiff learn start` begins the next lesson")
     }
 
     /// Records that the check of the running lesson has passed.
@@ -100,7 +102,7 @@ pub(crate) fn lock_dir(dir: &Path) -> anyhow::Result<Option<File>> {
     let shown = dir.display();
     ensure!(
         file.try_lock().is_ok(),
-        "another command is at work on the lesson in {shown}; wait for it"
+        "another command is at work on the lesson in {shown}; wait until it has finished"
     );
     Ok(Some(file))
 }

@@ -236,7 +236,10 @@ impl LessonRunner {
         let mut path = vec![self.dir.join("bin")];
         path.extend(crate::image::search_path());
         path.push(self.dir.join("fallback"));
-        command.env("PATH", env::join_paths(path).context("--dir cannot be part of PATH")?);
+        command.env(
+            "PATH",
+            env::join_paths(path).context("cannot add the directory of --dir to PATH")?,
+        );
         command.env("KUBECONFIG", self.kubeconfig_path()).env("SKIFF_LAB_DIR", self.lab_dir());
         command.env("SKIFF_LEARN_DIR", &self.dir).env("SKIFF_DOCKER_SOCKET", &self.docker_socket);
         Ok(command)
@@ -288,7 +291,10 @@ async fn run_to_completion(mut command: Command) -> anyhow::Result<CommandOutput
     output.read_exact_at(&mut text, from)?;
     let text = String::from_utf8_lossy(&text).trim_end().to_owned();
     let Ok(status) = ended else {
-        bail!("stopped after {} seconds\n{text}", COMMAND_TIMEOUT.as_secs())
+        bail!(
+            "the command was stopped because it did not finish within {} seconds\n{text}",
+            COMMAND_TIMEOUT.as_secs()
+        )
     };
     Ok(CommandOutput { status: status?, text })
 }

@@ -48,7 +48,7 @@ pub(crate) fn print_lesson_list(folder: Option<&Path>, progress: &Progress) -> a
     }
     match running {
         Some(id) => say!("\nRunning: {id}. `skiff learn task` shows its task."),
-        None => say!("\nBegin one with `skiff learn start NAME`."),
+        None => say!("\nBegin a lesson with `skiff learn start NAME`."),
     }
     anyhow::ensure!(broken.is_empty(), "{}", broken.join("\n"));
     Ok(())
@@ -69,7 +69,9 @@ pub(crate) fn print_task_and_next_steps(lesson: &Lesson, runner: &LessonRunner) 
         let words = variables.iter().map(|(name, path)| format!("{name}={}", quote(path)));
         say!(
             "\n{}\n",
-            bold_on_terminal("Open a shell for the lesson first; this one does not act on its lab")
+            bold_on_terminal(
+                "Open a shell for the lesson first; your current shell does not use the lesson's lab"
+            )
         );
         let dir = LEARN_DIR.with(&runner.dir);
         let socket = DOCKER_SOCKET.with(&runner.docker_socket);
@@ -77,7 +79,10 @@ pub(crate) fn print_task_and_next_steps(lesson: &Lesson, runner: &LessonRunner) 
         say!("\nOr, in {} shell:\n", if needs_sudo() { "a root" } else { "this" });
         say!("    export {}", Vec::from_iter(words).join(" "));
     }
-    say!("\n`skiff learn check` checks your work. Also: hint, solution, task, reset, stop.");
+    say!(
+        "\n`skiff learn check` checks your work. Other commands: hint, solution, task, reset, \
+         stop."
+    );
 }
 
 pub(crate) fn print_task(lesson: &Lesson, runner: &LessonRunner) {
@@ -119,15 +124,19 @@ pub(crate) fn print_solved_summary(lesson: &Lesson, next: Option<&Lesson>, runne
             say!("`skiff learn source` shows its code.");
         }
     }
-    let next = next.map(|next| format!("`skiff learn start {}` goes on. ", next.id));
+    let next = next.map(|next| format!("`skiff learn start {}` starts the next lesson. ", next.id));
     say!("\n{}`skiff learn stop` removes the lab.", next.unwrap_or_default());
     say!("Leaving a lesson erases its volumes.");
 }
 
 pub(crate) fn print_source_code(lesson: &Lesson) -> anyhow::Result<()> {
-    let source = lesson.settings.source.as_ref().context("this lesson names no function")?;
-    let code =
-        catalog::embedded_function_code(source).unwrap_or("Its code is in Skiff's repository.");
+    let source = lesson
+        .settings
+        .source
+        .as_ref()
+        .context("cannot show any source code, because this lesson names no function")?;
+    let code = catalog::embedded_function_code(source)
+        .unwrap_or("The function's code is in Skiff's repository.");
     say!("{}\n\n{code}", bold_on_terminal(source));
     Ok(())
 }

@@ -110,10 +110,11 @@ pub(super) fn find_keys_dir(dir: &Path) -> anyhow::Result<PathBuf> {
             let is_named =
                 std::env::var_os("KUBECONFIG").is_some_and(|value| Path::new(&value) == file);
             if is_named && !file.exists() {
-                bail!("{shown} holds no cluster: {}", advice::stale_kubeconfig_message(&file));
+                bail!("{shown} contains no cluster: {}", advice::stale_kubeconfig_message(&file));
             }
             bail!(
-                "{shown} holds no cluster; start one {}, or give its --data-dir",
+                "{shown} contains no cluster; start one {}, or give the directory of an \
+                 existing cluster with --data-dir",
                 advice::how_to_start(dir)
             )
         }
@@ -154,12 +155,20 @@ fn master_url(dir: &Path, ca_pem: &str) -> anyhow::Result<String> {
     let mut clusters = CLUSTERS.get(&file, CLUSTER).into_iter().chain(others);
     let matching_cluster = clusters.find(|cluster| kubeconfig::trusts(cluster, ca_pem));
     matching_cluster.and_then(|cluster| cluster["server"].as_str()).map(str::to_owned).with_context(
-        || format!("the master of {} has not recorded its URL; start or restart it", dir.display()),
+        || {
+            format!(
+                "the master in {} has not recorded its URL; start or restart that master",
+                dir.display()
+            )
+        },
     )
 }
 
 fn read_single_cluster_kubeconfig(path: &Path) -> anyhow::Result<Kubeconfig> {
-    ensure!(CLUSTERS.entries(&kubeconfig::read(path)?).len() == 1, "it has several clusters");
+    ensure!(
+        CLUSTERS.entries(&kubeconfig::read(path)?).len() == 1,
+        "the kubeconfig must contain exactly one cluster"
+    );
     read_kubeconfig_file(path)
 }
 

@@ -48,7 +48,10 @@ pub(super) fn is_data_dir_default(flags: &ArgMatches) -> bool {
 pub(super) fn find_cluster_dir() -> PathBuf {
     let Some(first) = candidate_dirs().next() else { return node_data_dir() };
     if master_data_dir().is_none() && other_candidate_dir(&first).is_none() {
-        eprintln!("# Using the cluster in {}; --data-dir names another.", first.display());
+        eprintln!(
+            "# Using the cluster in {}; use --data-dir to choose another cluster.",
+            first.display()
+        );
     }
     announce_if_ambiguous(first)
 }
@@ -70,7 +73,7 @@ fn announce_if_ambiguous(chosen: PathBuf) -> PathBuf {
         // The line starts with `#`, so that it is a YAML comment if a script captures both output
         // streams of `skiff kubeconfig`.
         eprintln!(
-            "# Using the cluster in {}; --data-dir names another, such as {}.",
+            "# Using the cluster in {}; use --data-dir to choose another cluster, such as {}.",
             chosen.display(),
             other.display()
         );

@@ -213,7 +213,9 @@ impl ControlPlane {
         let _ = self.store.hand_over().await;
         match Arc::try_unwrap(self.api) {
             Ok(api) => api.shutdown().await,
-            Err(_) => warn!("a task still holds the API server"),
+            Err(_) => {
+                warn!("cannot shut down the API server cleanly, because a task still uses it")
+            }
         }
         if !self.store.is_etcd() {
             // A failure is ignored, because the record that was written at the start also protects
@@ -284,7 +286,9 @@ fn with_non_voter_context(store: &Store, error: anyhow::Error) -> anyhow::Error 
     if has_vote(store) {
         return error;
     }
-    error.context(format!("master {id} has failed after its join, before it got a vote"))
+    error.context(format!(
+        "master {id} has failed after joining the cluster, before it became a voter"
+    ))
 }
 
 /// Updates the API server's certificate whenever this machine's IP addresses change.
@@ -295,7 +299,8 @@ async fn keep_certificate_addresses_current(
     loop {
         let addresses = address::all_changed(&known).await?;
         if let Err(error) = pki.set_addresses(addresses.clone()) {
-            warn!(%error, ?addresses, "the certificate gets these addresses at its next check");
+            warn!(%error, ?addresses, "cannot add these addresses to the API server's certificate now; they are added \
+                 at its next check");
         }
         known = addresses;
     }

@@ -224,7 +224,7 @@ fn restart_process(variable: Option<(&str, String)>) -> anyhow::Result<()> {
         again.arg0(name);
     }
     // `exec` returns only if it fails.
-    Err(again.args(arguments).envs(variable).exec()).context("cannot start again")
+    Err(again.args(arguments).envs(variable).exec()).context("cannot restart the skiff process")
 }
 
 /// Whether the log should be hidden. This is the case if standard error is a terminal, and no flag,
@@ -248,10 +248,11 @@ fn run_daemon(
         (false, _) => log_to_stderr(&common.log, LogFormat::Lines),
     }?;
     if let Err(error) = skiff_agent::oom_score::protect() {
-        tracing::debug!(%error, "not protected from the OOM killer, which needs CAP_SYS_RESOURCE");
+        tracing::debug!(%error, "this process is not protected from the OOM killer, because that needs \
+             CAP_SYS_RESOURCE");
     }
     if let Err(error) = open_files::raise_limit() {
-        tracing::warn!(%error, "cannot raise the limit of open files; a busy node may run out");
+        tracing::warn!(%error, "cannot raise the limit of open files; a busy node may run out of file descriptors");
     }
     match block_on(command) {
         Ok(AfterStop::Exit) => Ok(()),

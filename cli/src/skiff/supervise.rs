@@ -67,7 +67,8 @@ impl StopSignals {
         Self([SignalKind::terminate(), SignalKind::interrupt()].map(|kind| {
             let listening = signal(kind);
             listening
-                .inspect_err(|error| warn!(%error, ?kind, "this signal ends the process at once"))
+                .inspect_err(|error| warn!(%error, ?kind, "cannot listen for this signal, so it will terminate the process without a \
+                     clean stop"))
                 .ok()
         }))
     }
@@ -213,7 +214,9 @@ impl Supervisor {
             };
             let Some(ip) = ip.filter(|ip| !is_given(ip)) else { return pending().await };
             let beside = || {
-                address::beside(first, Family::of(ip)).ok_or_else(|| anyhow::anyhow!("no address"))
+                address::beside(first, Family::of(ip)).ok_or_else(|| {
+                    anyhow::anyhow!("the interface has no address of this IP family")
+                })
             };
             address::moved(ip, || if ip == first { pick() } else { beside() }).await
         };
@@ -250,18 +253,21 @@ impl Supervisor {
             () = self.signals.wait_for_signal() => false,
         };
         if !drained {
-            warn!(unfinished = self.tasks.len(), "grace period over, aborting");
+            warn!(
+                unfinished = self.tasks.len(),
+                "some tasks did not stop within the grace period, aborting them"
+            );
             self.tasks.abort_all();
         }
         let mut signals = self.signals;
         let ending = async move {
             signals.wait_for_signal().await;
-            warn!("another signal, ending at once");
+            warn!("received another signal, exiting at once");
             std::process::exit(EXIT_INTERRUPTED);
         };
         tokio::spawn(ending.boxed());
         if !failed.is_empty() {
-            bail!("not stopped cleanly: {}", failed.join("; "));
+            bail!("some tasks have not stopped cleanly: {}", failed.join("; "));
         }
         info!("stopped");
         Ok(())
@@ -281,7 +287,7 @@ fn error_for_exited_task(
         Ok((name, Err(error))) => error.context(format!("the {name} failed")),
         Err(error) => anyhow::Error::new(error).context("a task panicked"),
     };
-    error!(error = format!("{error:#}"), "stopping");
+    error!(error = format!("{error:#}"), "stopping, because a task has failed or exited");
     error
 }
 

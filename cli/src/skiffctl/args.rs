@@ -15,10 +15,10 @@ use super::verbs::Command;
 #[derive(Debug, Parser)]
 #[command(name = "skiffctl", version, max_term_width = 100, args_override_self = true)]
 pub struct Cli {
-    /// Flags of every verb.
+    /// The global flags, which every verb accepts.
     #[command(flatten)]
     pub(super) global: GlobalArgs,
-    /// The verb.
+    /// The verb to run, such as `get`, with its arguments.
     #[command(subcommand)]
     pub(super) command: Command,
 }
@@ -33,31 +33,31 @@ pub(crate) struct GlobalArgs {
     /// Kubeconfig file [default: $KUBECONFIG, ~/.kube/config, /var/lib/skiff/admin.kubeconfig]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub(super) kubeconfig: Option<PathBuf>,
-    /// Context of the kubeconfig to use
+    /// Name of the kubeconfig context to use
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub(super) context: Option<String>,
     /// Namespace to work in
     #[arg(short, long, global = true, value_name = "NAME", hide_short_help = true)]
     pub(super) namespace: Option<String>,
-    /// Cluster of the kubeconfig to use
+    /// Name of the kubeconfig cluster to use
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub(super) cluster: Option<String>,
-    /// User of the kubeconfig to use
+    /// Name of the kubeconfig user to use
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub(super) user: Option<String>,
     /// Address of the API server
     #[arg(short, long, global = true, value_name = "URL", hide_short_help = true)]
     pub(super) server: Option<String>,
-    /// Bearer token
+    /// Bearer token for authentication to the API server
     #[arg(long, global = true, hide_short_help = true)]
     pub(super) token: Option<String>,
-    /// Act as this user
+    /// Send requests as this user (impersonation)
     #[arg(long = "as", global = true, value_name = "USER", hide_short_help = true)]
     pub(super) as_user: Option<String>,
-    /// With --as: act as a member of this group; may be repeated
+    /// Act as a member of this group; needs --as, and may be repeated
     #[arg(long, global = true, value_name = "GROUP", hide_short_help = true)]
     pub(super) as_group: Vec<String>,
-    /// With --as: the UID of that user
+    /// UID of the user that --as specifies
     #[arg(long, global = true, value_name = "UID", hide_short_help = true)]
     pub(super) as_uid: Option<String>,
     /// File with the CA certificate of the server
@@ -72,13 +72,13 @@ pub(crate) struct GlobalArgs {
     /// Do not verify the server's certificate
     #[arg(long, global = true, hide_short_help = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
     pub(super) insecure_skip_tls_verify: Option<bool>,
-    /// Name in the server's certificate, if it is not that of the address
+    /// Name to expect in the server's certificate, if it differs from the server's address
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub(super) tls_server_name: Option<String>,
-    /// Time limit of a single request, such as 30s; 0 means none
+    /// Time limit of a single request, such as 30s; 0 means no limit
     #[arg(long, global = true, value_name = "TIME", hide_short_help = true)]
     pub(super) request_timeout: Option<String>,
-    /// Exit with code 1 after warnings of the server
+    /// Exit with code 1 if the server sends a warning
     #[arg(long, global = true, hide_short_help = true)]
     pub(super) warnings_as_errors: bool,
 }
@@ -108,10 +108,12 @@ pub(crate) struct FileArgs {
         hide_short_help = true
     )]
     pub(super) kustomize: Option<PathBuf>,
-    /// Whether an empty file, or a link to a directory with `-R`, fails instead of being skipped.
+    /// If true, a file without objects is an error instead of being skipped. With `-R`, the same
+    /// applies to a symbolic link to a directory.
     #[arg(skip)]
     pub(super) strict: bool,
-    /// Whether documents that are no objects, such as a chart's values, are skipped with a warning.
+    /// If true, YAML documents that are not Kubernetes objects, such as the values of a Helm chart,
+    /// are skipped with a warning.
     #[arg(skip)]
     pub(super) skips_other_documents: bool,
 }
@@ -141,7 +143,7 @@ impl DryRun {
         let local = matches!(matches.try_get_one("local"), Ok(Some(&true)));
         match (given, matches.subcommand()) {
             (Self::Server, _) if local => {
-                bail!("--local asks no server; use it without --dry-run=server")
+                bail!("--local cannot be combined with --dry-run=server")
             }
             _ if local => Ok(Self::Client),
             (Self::None, Some(("diff", _))) => Ok(Self::Server),
@@ -157,13 +159,13 @@ pub(crate) struct WriteArgs {
     /// Change nothing: `client` only shows the request, `server` also checks it
     #[arg(long, value_enum, default_value_t, hide_possible_values = true, value_name = "MODE")]
     pub(super) dry_run: DryRun,
-    /// Format: json, yaml, name, jsonpath=…, go-template=…
+    /// Output format: json, yaml, name, jsonpath=…, go-template=…
     #[arg(short, long)]
     pub(super) output: Option<String>,
-    /// With -o json or yaml: show the managers of fields
+    /// Show metadata.managedFields in the output of -o json or yaml
     #[arg(long, hide_short_help = true)]
     pub(super) show_managed_fields: bool,
-    /// Name of the manager that owns the written fields
+    /// Name of the field manager that owns the written fields
     #[arg(long, value_name = "NAME", hide_short_help = true)]
     pub(super) field_manager: Option<String>,
 }
@@ -171,7 +173,7 @@ pub(crate) struct WriteArgs {
 /// The flag `--validate`, which decides how the server treats unknown fields in a manifest.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ValidateArgs {
-    /// Refuse, warn of, or ignore unknown fields: strict, warn, ignore
+    /// How to treat unknown fields: strict (reject), warn or ignore
     #[arg(long, default_value = "strict", num_args = 0..=1, default_missing_value = "strict", value_parser = ["strict", "warn", "ignore", "true", "false"], hide_possible_values = true)]
     pub(super) validate: String,
 }

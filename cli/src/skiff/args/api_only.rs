@@ -13,10 +13,17 @@ const FLAG: &str = "api-only";
 /// Defines the flag `--api-only`. It is not a field of `ServerArgs`, because other crates build
 /// that struct with a literal.
 pub(crate) fn flag() -> Arg {
-    Arg::new(FLAG).long(FLAG).env("SKIFF_API_ONLY").action(ArgAction::SetTrue).help(
-        "Run the API server alone, for an operator's tests: on 127.0.0.1, with a --data-dir of its \
-         own, without root, scheduler, controllers or Skiff's objects",
-    )
+    Arg::new(FLAG)
+        .long(FLAG)
+        .env("SKIFF_API_ONLY")
+        .action(ArgAction::SetTrue)
+        .help("Run only the API server, to test an operator against it")
+        .long_help(
+            "Run only the API server, to test an operator against it\n\n\
+             The server listens on 127.0.0.1 by default, and does not need root. It needs a \
+             --data-dir that no real cluster uses. The scheduler and the controllers do not \
+             run, and Skiff's own objects are not created.",
+        )
 }
 
 pub(crate) fn is_given(given: &ArgMatches) -> bool {
@@ -28,7 +35,7 @@ pub(crate) fn refuse_real_cluster(args: &ServerArgs) -> anyhow::Result<()> {
     let dir = &args.common.data_dir;
     ensure!(
         args.join.is_none() && args.cluster.store.store.is_none(),
-        "--{FLAG} has a store of its own; leave --join and --store out"
+        "--{FLAG} has a store of its own, so it cannot be combined with --join or --store"
     );
     ensure!(
         dir != Path::new(DATA_DIR) && !skiff_lifecycle::disk::has_real_cluster(dir),

@@ -20,15 +20,17 @@ pub(crate) fn flags() -> [Arg; 4] {
         flag(DIR_FLAG, "DIR", "SKIFF_BACKUP_DIR")
             .value_parser(value_parser!(PathBuf))
             .help("Write backups of the cluster's objects to this directory, on a schedule"),
-        flag(SCHEDULE_FLAG, "CRON", "SKIFF_BACKUP_SCHEDULE")
-            .value_parser(parse_schedule)
-            .help("Times of these backups, as in a CronJob [default: @every 12h]"),
+        flag(SCHEDULE_FLAG, "CRON", "SKIFF_BACKUP_SCHEDULE").value_parser(parse_schedule).help(
+            "Schedule of the backups in --backup-dir, written as in a CronJob [default: \
+             @every 12h]",
+        ),
         flag(KEEP_FLAG, "N", "SKIFF_BACKUP_KEEP")
             .value_parser(value_parser!(u16).range(1..))
-            .help("Number of these backups that this master keeps [default: 14]"),
-        flag(VOLUMES_FLAG, "N", "SKIFF_BACKUP_VOLUMES")
-            .value_parser(value_parser!(u16))
-            .help("Also write backups with the files of volumes, and keep N of them [default: 0]"),
+            .help("Number of scheduled backups that this master keeps [default: 14]"),
+        flag(VOLUMES_FLAG, "N", "SKIFF_BACKUP_VOLUMES").value_parser(value_parser!(u16)).help(
+            "Also write backups that include the files of volumes, and keep N of those \
+             backups [default: 0]",
+        ),
     ]
 }
 
@@ -62,10 +64,16 @@ fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
     // A CronJob treats a period of zero or less as one second. Such frequent backups would soon
     // replace all older backups.
     let means_never = text.ends_with("@every 0") || text.contains("@every -");
-    ensure!(!means_never, "the period must be positive; for no backups, leave out --{DIR_FLAG}");
+    ensure!(
+        !means_never,
+        "the period must be positive; to turn scheduled backups off, leave out --{DIR_FLAG}"
+    );
     match next(&schedule, skiff_clock::now()) {
-        _ if text.contains("TZ=") => bail!("a schedule has this machine's time zone"),
-        None => bail!("this date never comes"),
+        _ if text.contains("TZ=") => bail!(
+            "a backup schedule cannot set a time zone, because it always uses this machine's \
+             time zone"
+        ),
+        None => bail!("the date in this schedule never comes"),
         Some(_) => Ok(schedule),
     }
 }

@@ -46,7 +46,7 @@ pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
         .with_context(|| format!("cannot read the config file {}", path.display()))?;
     let extra =
         config_to_arguments(&text, command, |variable| std::env::var_os(variable).is_some())
-            .with_context(|| format!("the config file {}", path.display()))?;
+            .with_context(|| format!("cannot use the config file {}", path.display()))?;
     Ok(insert_after_subcommand(arguments, extra))
 }
 
@@ -183,7 +183,9 @@ fn config_to_arguments(
         let with_line = |error| add_line_to_error(text, &key, error);
         let text = |value: &Rc<Node>| {
             scalar_as_flag_value(value).ok_or_else(|| {
-                with_line(anyhow!("{key}: expected text, a number, a switch or a list of those"))
+                with_line(anyhow!(
+                    "{key}: expected text, a number, true, false, or a list of such values"
+                ))
             })
         };
         let (argument, is_given) = match &value.content {

@@ -18,12 +18,12 @@ pub(crate) fn flags() -> [Arg; 3] {
     };
     [
         flag(SECCOMP_FLAG).env("SKIFF_SECCOMP_DEFAULT").help(
-            "Give containers without a seccomp profile RuntimeDefault; false leaves them \
-             Unconfined, as Kubernetes does [default: true]",
+            "Use the seccomp profile RuntimeDefault for containers that specify none; if false, \
+             they are Unconfined, as in Kubernetes [default: true]",
         ),
         flag(SINGLE_OOM_KILL_FLAG).env("SKIFF_SINGLE_PROCESS_OOM_KILL").help(
-            "Let the OOM killer end one process instead of its whole container, as on cgroup v1 \
-             [default: false]",
+            "Let the OOM killer kill only one process, as on cgroup v1, instead of the whole \
+             container [default: false]",
         ),
         Arg::new(SYSCTLS_FLAG)
             .long(SYSCTLS_FLAG)
@@ -31,7 +31,10 @@ pub(crate) fn flags() -> [Arg; 3] {
             .env("SKIFF_ALLOWED_UNSAFE_SYSCTLS")
             .value_delimiter(',')
             .value_parser(sysctl_pattern)
-            .help("Further sysctls that pods may set, such as net.core.somaxconn,kernel.msg*"),
+            .help(
+                "Unsafe sysctls that pods on this node may set, such as \
+                 net.core.somaxconn,kernel.msg*",
+            ),
     ]
 }
 

@@ -12,7 +12,8 @@ pub(crate) const OUTSIDE: &str = "outside";
 pub(crate) fn outside_flag() -> Arg {
     let flag = Arg::new(OUTSIDE).long(OUTSIDE).value_name("BOOL").env("SKIFF_OUTSIDE");
     flag.num_args(0..=1).default_missing_value("true").value_parser(clap::value_parser!(bool)).help(
-        "Give machines and pods the host's network access and name servers [default: as before; false for a new lab]",
+        "Let machines and pods use the host's network access and DNS servers [default: \
+         unchanged; false for a new lab]",
     )
 }
 
@@ -23,8 +24,10 @@ pub(crate) const API_PORT: &str = "api-port";
 /// `SKIFF_API_PORT` sets the port of this machine's own master.
 pub(crate) fn api_port_flag() -> Arg {
     let flag = Arg::new(API_PORT).long(API_PORT).value_name("PORT");
-    flag.value_parser(clap::value_parser!(u16).range(1..))
-        .help("Port of the lab's API on 127.0.0.1 [default: as before; a free one for a new lab]")
+    flag.value_parser(clap::value_parser!(u16).range(1..)).help(
+        "Port on 127.0.0.1 at which the lab serves its API [default: unchanged; a free port \
+         for a new lab]",
+    )
 }
 
 /// The name of the flag `lab up --master-nodes`.
@@ -32,8 +35,10 @@ pub(crate) const MASTER_NODES: &str = "master-nodes";
 
 pub(crate) fn master_nodes_flag() -> Arg {
     let flag = Arg::new(MASTER_NODES).long(MASTER_NODES).env("SKIFF_MASTER_NODES");
-    flag.action(clap::ArgAction::SetTrue)
-        .help("Make the masters Nodes with the control-plane taint; the lab keeps this")
+    flag.action(clap::ArgAction::SetTrue).help(
+        "Also register the masters as Nodes, with the control-plane taint; the lab keeps \
+         this setting",
+    )
 }
 
 /// Additional subcommands of `skiff lab`, which act on an existing lab.
@@ -41,31 +46,31 @@ pub(crate) fn master_nodes_flag() -> Arg {
 pub(crate) enum MoreCommand {
     /// Pause the scheduler, controllers or agents, to follow them step by step
     Pause {
-        /// The parts to pause [default: all]
+        /// The components to pause [default: all]
         #[arg(value_name = "PART", value_delimiter = ',', value_parser = PARTS)]
         parts: Vec<String>,
     },
     /// Run the next action of a paused lab, and explain it
     Step {
-        /// Number of actions
+        /// Number of actions to run
         #[arg(default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         count: u32,
         /// Print each step as one line of JSON
         #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
         output: Option<String>,
-        /// Show whole diffs, and explain also the steps that only report a status
+        /// Show complete diffs, and also explain the steps that only report a status
         #[arg(long)]
         full: bool,
     },
-    /// Let paused parts run again
+    /// Let paused components run again
     Resume {
-        /// The parts to resume [default: all]
+        /// The components to resume [default: all]
         #[arg(value_name = "PART", value_delimiter = ',', value_parser = PARTS)]
         parts: Vec<String>,
     },
     /// Open a Service, Ingress, Gateway or the dashboard on a local port
     Open(OpenArgs),
-    /// Close the ports that `open` has opened
+    /// Close the local ports that `open` has opened
     Close,
     /// Add nodes or masters to the running lab
     Add {
@@ -80,37 +85,38 @@ pub(crate) enum MoreCommand {
     Remove {
         #[command(flatten)]
         machines: Machines,
-        /// Do not drain nodes, and delete the files of their volumes
+        /// Skip draining the nodes, and remove them even if this deletes the files of volumes
         #[arg(long)]
         force: bool,
     },
-    /// Save the lab's machines, objects and volumes, freezing it meanwhile
+    /// Save the lab's machines, objects and volumes; the lab is frozen while it is saved
     Save(SaveArgs),
-    /// Return to a saved state; all later changes are lost
+    /// Return the lab to a saved state; all later changes are lost
     Reset(State),
-    /// Let the machines go on after an interrupted save (started by `save`)
+    /// Resume the frozen machines after an interrupted save (started by `save`)
     #[command(hide = true)]
     Thaw,
     /// Run `skiff down`, but keep Skiff's images (started by `reset` and `down`)
     #[command(hide = true)]
     Clean {
-        /// The node
+        /// The name of the node to clean up
         node: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct OpenArgs {
-    /// NAME, service/NAME, ingress/NAME, gateway/NAME or `dashboard` [default: open all]
+    /// What to open: NAME, service/NAME, ingress/NAME, gateway/NAME or `dashboard` [default: open
+    /// all]
     #[arg(num_args = 1..=2)]
     pub(crate) name: Vec<String>,
-    /// The namespace [default: any]
+    /// Look only in this namespace [default: any]
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
-    /// The port on 127.0.0.1 for the first address [default: any free one]
+    /// The port on 127.0.0.1 to use for the first address [default: any free port]
     #[arg(short, long, requires = "name", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) port: Option<u16>,
-    /// Print only the addresses
+    /// Print only the addresses, without a table
     #[arg(long)]
     pub(crate) url: bool,
 }
@@ -119,17 +125,17 @@ pub(crate) struct OpenArgs {
 pub(crate) struct SaveArgs {
     #[command(flatten)]
     pub(crate) state: State,
-    /// List the saved states instead
+    /// List the saved states instead of saving the lab
     #[arg(long, conflicts_with_all = ["name", "delete"])]
     pub(crate) list: bool,
-    /// Delete this saved state instead
+    /// Delete the saved state NAME instead of saving the lab
     #[arg(long, requires = "name")]
     pub(crate) delete: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct State {
-    /// The name of the state
+    /// The name of the saved state
     #[arg(default_value = "default", value_parser = skiff_lab::saved::check_name)]
     pub(crate) name: String,
 }

@@ -13,15 +13,25 @@ const MAX_WATCHES_FLAG: &str = "max-watches-per-user";
 pub(crate) fn flags() -> [Arg; 2] {
     let flag = |name| Arg::new(name).long(name);
     [
-        flag(STORE_QUOTA_FLAG).value_name("SIZE").env("SKIFF_STORE_QUOTA").value_parser(parse_quota_size).help(
-            "Total size of stored objects at which new ones are refused [default: an eighth of the \
-             first master's memory, at most 2Gi; more for a store that is large already]",
-        ),
+        flag(STORE_QUOTA_FLAG)
+            .value_name("SIZE")
+            .env("SKIFF_STORE_QUOTA")
+            .value_parser(parse_quota_size)
+            .help("Maximum total size of the stored objects [default: depends on the memory]")
+            .long_help(
+                "Maximum total size of the stored objects [default: depends on the memory]\n\n\
+                 When the store reaches this size, new objects are refused. The default is an \
+                 eighth of the first master's memory, but at most 2Gi. A store that is already \
+                 large gets a higher default.",
+            ),
         flag(MAX_WATCHES_FLAG)
             .value_name("N")
             .env("SKIFF_MAX_WATCHES_PER_USER")
             .value_parser(value_parser!(u32).range(1..))
-            .help("Watches that one user may have open on this master [default: 10000]"),
+            .help(
+                "Maximum number of watches that one user may have open on this master [default: \
+                 10000]",
+            ),
     ]
 }
 

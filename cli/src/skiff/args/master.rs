@@ -83,8 +83,8 @@ fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
 pub(crate) fn bind_flag() -> Arg {
     let flag = Arg::new(BIND_ADDRESS).long(BIND_ADDRESS).value_name("IP").env("SKIFF_BIND_ADDRESS");
     flag.value_parser(value_parser!(IpAddr)).help(
-        "Address on which the API server and the agent listen, and the default of --node-ip \
-         [default: all addresses]",
+        "IP address on which the API server and the agent listen; it is also the default of \
+         --node-ip [default: all addresses]",
     )
 }
 
@@ -105,8 +105,8 @@ pub(crate) fn warn_if_not_listening_on(bind: Option<IpAddr>, advertised: IpAddr)
         [advertised, Family::of(advertised).unspecified(), Family::V6.unspecified()];
     if let Some(bind) = bind.filter(|bind| !reachable_binds.contains(bind)) {
         tracing::warn!(
-            "pods and other machines will try to reach this one at {advertised}, but it listens only on \
-             {bind}; give --node-ip and --bind-address the same address"
+            "pods and other machines will try to reach this machine at {advertised}, but it \
+             listens only on {bind}; give --node-ip and --bind-address the same address"
         );
     }
 }
@@ -114,10 +114,13 @@ pub(crate) fn warn_if_not_listening_on(bind: Option<IpAddr>, advertised: IpAddr)
 /// Defines the flag `--election-timeout` of masters.
 pub(crate) fn election_flag() -> Arg {
     let flag = Arg::new(ELECTION_TIMEOUT).long(ELECTION_TIMEOUT).value_name("DURATION");
-    flag.env("SKIFF_ELECTION_TIMEOUT").value_parser(parse_election_timeout).help(
-        "Time without a leader after which the masters elect another; it grows by itself on slow \
-         disks and links [default: 1s]",
-    )
+    flag.env("SKIFF_ELECTION_TIMEOUT")
+        .value_parser(parse_election_timeout)
+        .help("Time without a leader after which the masters elect a new leader [default: 1s]")
+        .long_help(
+            "Time without a leader after which the masters elect a new leader [default: 1s]\n\n\
+             Skiff increases this time automatically if the disks or the network are slow.",
+        )
 }
 
 fn parse_election_timeout(text: &str) -> anyhow::Result<Duration> {

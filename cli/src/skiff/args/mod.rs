@@ -40,7 +40,7 @@ pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 #[command(subcommands = [skiff_learn::LearnArgs::command(), super::node::cluster_identity::MoveArgs::command()])]
 #[command(subcommands = [clap::Command::new("version").about("Print the version")])]
 pub struct Cli {
-    /// The command.
+    /// The subcommand that the user has chosen.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -78,23 +78,23 @@ pub enum Command {
     Member(MemberArgs),
     /// Show the masters, the cluster's age and the state of its certificates
     Status(StatusArgs),
-    /// Write the cluster's state to a file
+    /// Write a backup of the cluster's state to a file
     Backup(BackupArgs),
     /// Restore a cluster or a single volume from a backup
     Restore(RestoreArgs),
-    /// Simulate a cluster of many machines on this one
+    /// Simulate a cluster of many machines on this computer
     Lab(LabArgs),
     /// Check this machine and its cluster, and suggest fixes
     Check(CheckArgs),
-    /// Install the program, and start a cluster or node at every boot
+    /// Install Skiff, and optionally start a cluster or node at every boot
     Install(InstallArgs),
-    /// Remove the program and its services, and erase their clusters and volumes
+    /// Remove Skiff and its services, and erase their clusters and volumes
     Uninstall(UninstallArgs),
-    /// Serve Ingresses and Gateways; the cluster runs this in its own pods
+    /// Serve Ingresses and Gateways; the cluster itself runs this command in pods
     Gateway(super::commands::gateway::GatewayArgs),
-    /// Print completions for a shell
+    /// Print the script for tab completion in a shell
     Completion {
-        /// The shell
+        /// The shell for which to print the script
         shell: clap_complete::Shell,
     },
 }
@@ -103,13 +103,18 @@ pub enum Command {
 #[derive(Debug, Clone, Args)]
 #[command(arg = master::bind_flag())]
 pub struct CommonArgs {
-    /// YAML file with flags, such as `api-port: 7443`
+    /// YAML file that sets flags, such as `api-port: 7443`
+    ///
+    /// Write each flag without its leading dashes. The command line and environment variables take
+    /// precedence over the file.
     #[arg(long, value_name = "FILE", env = "SKIFF_CONFIG")]
     pub config: Option<PathBuf>,
     /// Directory for certificates, the store and the pods' files
     #[arg(long, value_name = "DIR", env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Log level (error, warn, info, debug), also by component: info,skiff_agent=debug
+    /// Log level: error, warn, info or debug
+    ///
+    /// You can also set the level of single components, as in `info,skiff_agent=debug`.
     #[arg(
         long,
         value_name = "FILTER",
@@ -117,15 +122,19 @@ pub struct CommonArgs {
         default_value = "info,hickory_server=warn,raft_engine=warn"
     )]
     pub log: String,
-    /// Format of the log: lines for people, or one JSON object per line
+    /// Format of the log: text for people to read, or one JSON object per line
     #[arg(long, value_name = "FORMAT", env = "SKIFF_LOG_FORMAT", default_value = "text",
           value_parser = ["text", "json"])]
     pub log_format: String,
-    /// Address of this machine, or one of each IP family [default: that of the route to
-    /// --server, or of the default route]
+    /// IP address of this machine, or one address of each IP family [default: detected from the
+    /// routes]
+    ///
+    /// By default, Skiff uses the address from which this machine reaches --server. Without
+    /// --server, it uses the address of the interface with the default route. To give an IPv4 and
+    /// an IPv6 address, separate them with a comma.
     #[arg(long, value_name = "IP", env = "SKIFF_NODE_IP")]
     pub node_ip: Option<Ips>,
-    /// Seconds that a node may be silent before it counts as lost
+    /// Number of seconds without a heartbeat after which a node counts as lost
     #[arg(long, value_name = "SECONDS", env = "SKIFF_NODE_LEASE_SECONDS", default_value_t = 40,
           value_parser = clap::value_parser!(u32).range(4..))]
     pub node_lease_seconds: u32,
@@ -139,25 +148,27 @@ pub struct ClusterArgs {
     /// Port of the API server
     #[arg(long, value_name = "PORT", env = "SKIFF_API_PORT", default_value_t = 6443)]
     pub api_port: u16,
-    /// The ranges' flags.
+    /// The flags that set the address ranges of pods and Services.
     #[command(flatten)]
     pub ranges: RangeArgs,
-    /// Refuse new externalIPs in Services (the admission plug-in DenyServiceExternalIPs)
+    /// Reject new externalIPs in Services, like the admission plug-in DenyServiceExternalIPs
     #[arg(long, env = "SKIFF_DENY_SERVICE_EXTERNAL_IPS")]
     pub deny_service_external_ips: bool,
-    /// Further names and addresses that the server's certificate carries
+    /// Additional host names and IP addresses to include in the API server's certificate
     #[arg(long, value_name = "NAME", env = "SKIFF_TLS_SAN", value_delimiter = ',')]
     pub tls_san: Vec<String>,
-    /// Audit policy (audit.k8s.io/v1) that selects the requests to log
+    /// File with an audit policy (audit.k8s.io/v1) that selects which API requests are logged
     #[arg(long, value_name = "FILE", env = "SKIFF_AUDIT_POLICY_FILE", requires = "audit_log_path")]
     pub audit_policy_file: Option<PathBuf>,
-    /// File that audit events are appended to, one line of JSON each; - for stdout
+    /// File to which audit events are appended, or - for standard output
+    ///
+    /// Each audit event is one line of JSON.
     #[arg(long, value_name = "FILE", env = "SKIFF_AUDIT_LOG_PATH", requires = "audit_policy_file")]
     pub audit_log_path: Option<PathBuf>,
     /// Send traces to this OpenTelemetry collector, such as `http://localhost:4318`
     #[arg(long, value_name = "URL", env = "SKIFF_OTLP_ENDPOINT", value_parser = parse_http_url)]
     pub otlp_endpoint: Option<http::Uri>,
-    /// The store's flags.
+    /// The flags that choose between the built-in store and an external etcd.
     #[command(flatten)]
     pub store: StoreArgs,
 }
@@ -165,12 +176,19 @@ pub struct ClusterArgs {
 /// The flags that set the address ranges of a cluster's pods and Services.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct RangeArgs {
-    /// Addresses of pods: IPv4, IPv6, or both with a comma; every node gets a /24 or /64 of them
-    /// [default: the cluster's own, 10.244.0.0/16 or another free range for a new one]
+    /// IP address range of pods [default: 10.244.0.0/16 for a new cluster, if that range is free]
+    ///
+    /// Give an IPv4 range, an IPv6 range, or both separated by a comma. Every node gets a /24 of
+    /// the IPv4 range and a /64 of the IPv6 range. Without this flag, an existing cluster keeps its
+    /// range, and a new cluster takes another free range if the default is in use.
     #[arg(long, value_name = "CIDR", env = "SKIFF_CLUSTER_CIDR")]
     pub cluster_cidr: Option<Cidrs>,
-    /// Addresses of services, in the same families; the tenth is the cluster DNS [default: the
-    /// cluster's own, 10.96.0.0/12 or another free range for a new one]
+    /// IP address range of Services [default: 10.96.0.0/12 for a new cluster, if that range is
+    /// free]
+    ///
+    /// Use the same IP families as in --cluster-cidr. The cluster DNS gets the tenth address of the
+    /// range. Without this flag, an existing cluster keeps its range, and a new cluster takes
+    /// another free range if the default is in use.
     #[arg(long, value_name = "CIDR", env = "SKIFF_SERVICE_CIDR")]
     pub service_cidr: Option<Cidrs>,
 }
@@ -189,14 +207,14 @@ pub struct StoreArgs {
     /// built-in store in the data directory]
     #[arg(long, value_name = "URL", env = "SKIFF_STORE")]
     pub store: Option<EtcdUrl>,
-    /// CA of etcd's certificate; enables TLS
+    /// CA certificate with which Skiff verifies etcd; this flag enables TLS
     #[arg(long, value_name = "FILE", env = "SKIFF_ETCD_CAFILE", requires = "store")]
     pub etcd_cafile: Option<PathBuf>,
-    /// Client certificate for etcd
+    /// Client certificate with which Skiff authenticates to etcd
     #[arg(long, value_name = "FILE", env = "SKIFF_ETCD_CERTFILE",
           requires_all = ["etcd_cafile", "etcd_keyfile"])]
     pub etcd_certfile: Option<PathBuf>,
-    /// Private key of --etcd-certfile
+    /// Private key of the certificate in --etcd-certfile
     #[arg(long, value_name = "FILE", env = "SKIFF_ETCD_KEYFILE", requires = "etcd_certfile")]
     pub etcd_keyfile: Option<PathBuf>,
 }
@@ -208,23 +226,23 @@ pub struct NodeArgs {
     /// Name of the node [default: the host name]
     #[arg(long, value_name = "NAME", env = "SKIFF_NODE_NAME")]
     pub node_name: Option<String>,
-    /// Labels of the node, as key=value
+    /// Labels to put on the node, as comma-separated key=value pairs
     #[arg(long, value_name = "LABELS", env = "SKIFF_NODE_LABELS", value_delimiter = ',',
           value_parser = parse_key_value)]
     pub node_labels: Vec<(String, String)>,
-    /// Directory of pod manifests that this node runs by itself (static pods)
+    /// Directory with manifests of static pods, which this node runs by itself
     #[arg(long, value_name = "DIR", env = "SKIFF_STATIC_PODS")]
     pub static_pods: Option<PathBuf>,
-    /// Docker's socket
+    /// Path of Docker's socket
     #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET", default_value = DOCKER_SOCKET)]
     pub docker_socket: PathBuf,
     /// Port on which the master reaches this node for logs and exec
     #[arg(long, value_name = "PORT", env = "SKIFF_AGENT_PORT", default_value_t = 10250)]
     pub agent_port: u16,
-    /// The flags about resources.
+    /// The flags for the node's resources, eviction and image garbage collection.
     #[command(flatten)]
     pub resources: ResourceArgs,
-    /// The flags about shutdowns.
+    /// The flags for the graceful shutdown of the node.
     #[command(flatten)]
     pub shutdown: ShutdownArgs,
 }
@@ -241,13 +259,13 @@ impl NodeArgs {
 #[derive(Debug, Args)]
 #[command(args = master::raft_group_flags())]
 pub struct UpArgs {
-    /// Every daemon's flags.
+    /// The flags that all daemons have in common.
     #[command(flatten)]
     pub common: CommonArgs,
-    /// The cluster's flags.
+    /// The flags that configure the cluster.
     #[command(flatten)]
     pub cluster: ClusterArgs,
-    /// The node's flags.
+    /// The flags that configure the node.
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -256,26 +274,34 @@ pub struct UpArgs {
 #[derive(Debug, Args)]
 #[command(arg = api_only::flag())]
 pub struct ServerArgs {
-    /// Every daemon's flags.
+    /// The flags that all daemons have in common.
     #[command(flatten)]
     pub common: CommonArgs,
-    /// The cluster's flags.
+    /// The flags that configure the cluster.
     #[command(flatten)]
     pub cluster: ClusterArgs,
-    /// Join the cluster of this master (https://HOST:PORT) as a further master
+    /// Join an existing cluster through the master at this URL (https://HOST:PORT)
+    ///
+    /// This machine becomes an additional master of that cluster. Its first start also needs
+    /// --token.
     #[arg(long, value_name = "URL", env = "SKIFF_JOIN")]
     pub join: Option<String>,
-    /// Token from `skiff token create --master`; only the first start needs it
+    /// Join token from `skiff token create --master`; it is needed only for the first start
     #[arg(long, value_name = "TOKEN", env = "SKIFF_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Name of this master [default: the host name]
     #[arg(long, value_name = "NAME", env = "SKIFF_MASTER_NAME")]
     pub master_name: Option<String>,
-    /// New address of another master, as ID=HOST:PORT, like `skiff member set-address`
+    /// New address of another master, given as ID=HOST:PORT
+    ///
+    /// The flag has the same purpose as `skiff member set-address`.
     #[arg(long, value_name = "PEER", env = "SKIFF_PEER", value_delimiter = ',',
           value_parser = parse_peer)]
     pub peer: Vec<(u64, String)>,
-    /// Continue alone, like `skiff member recover`; takes effect once, until a start without it
+    /// Continue with this master alone, like `skiff member recover`
+    ///
+    /// The flag takes effect only once. Later starts ignore it, unless you first start the master
+    /// once without it.
     #[arg(long)]
     pub force_new_group: bool,
 }
@@ -283,8 +309,10 @@ pub struct ServerArgs {
 /// The flag that selects the master or the lab on which a command acts.
 #[derive(Debug, Args)]
 pub struct MasterArgs {
-    /// Directory of the master or the lab [default: this machine's master, else that of the
-    /// admin.kubeconfig in KUBECONFIG, else the lab]
+    /// Data directory of the master, or directory of the lab [default: found automatically]
+    ///
+    /// By default, Skiff uses the master on this machine. If there is none, it uses the directory
+    /// of the admin.kubeconfig that KUBECONFIG refers to. Otherwise, it uses the lab.
     #[arg(
         hide_default_value = true,
         long,
@@ -307,10 +335,10 @@ impl MasterArgs {
 #[derive(Debug, Args)]
 #[command(subcommands = super::commands::repair::repair_subcommands())]
 pub struct MemberArgs {
-    /// The command.
+    /// The subcommand of `skiff member` that the user has chosen.
     #[command(subcommand)]
     pub command: MemberCommand,
-    /// The master to ask.
+    /// The master to which the command sends its requests.
     #[command(flatten)]
     pub master: MasterArgs,
 }
@@ -320,16 +348,16 @@ pub struct MemberArgs {
 pub enum MemberCommand {
     /// List the masters
     List,
-    /// Create a token for a new master, and print how to join
+    /// Create a join token for a new master, and print how to join with it
     Add,
-    /// Remove a master from the cluster, whether it runs or not
+    /// Remove a master from the cluster, whether it is running or not
     Remove {
-        /// The master's id
+        /// The master's id, as `skiff member list` shows it
         id: u64,
     },
     /// Make a non-voting master a voting member
     Promote {
-        /// The master's id
+        /// The master's id, as `skiff member list` shows it
         id: u64,
     },
 }
@@ -337,10 +365,10 @@ pub enum MemberCommand {
 /// The arguments of `skiff status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// The master to ask.
+    /// The master to which the command sends its requests.
     #[command(flatten)]
     pub master: MasterArgs,
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
     pub output: Option<String>,
 }
@@ -348,10 +376,12 @@ pub struct StatusArgs {
 /// The arguments of `skiff check`.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
-    /// Check whether this machine can join this master, given as https://HOST:PORT
+    /// Check whether this machine can join the master at this URL (https://HOST:PORT)
     #[arg(long, value_name = "URL", env = "SKIFF_SERVER")]
     pub server: Option<String>,
-    /// Join token to check; it is never sent to a server of another cluster
+    /// Also check this join token
+    ///
+    /// The token is never sent to a server that belongs to another cluster.
     #[arg(
         long,
         value_name = "TOKEN",
@@ -360,13 +390,13 @@ pub struct CheckArgs {
         requires = "server"
     )]
     pub token: Option<String>,
-    /// Docker's socket
+    /// Path of Docker's socket
     #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET", default_value = DOCKER_SOCKET)]
     pub docker_socket: PathBuf,
     /// The master whose cluster is checked, if there is one.
     #[command(flatten)]
     pub master: MasterArgs,
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
     pub output: Option<String>,
 }
@@ -374,16 +404,16 @@ pub struct CheckArgs {
 /// The arguments of `skiff agent`.
 #[derive(Debug, Args)]
 pub struct AgentArgs {
-    /// Every daemon's flags.
+    /// The flags that all daemons have in common.
     #[command(flatten)]
     pub common: CommonArgs,
-    /// The node's flags.
+    /// The flags that configure the node.
     #[command(flatten)]
     pub node: NodeArgs,
-    /// Master to join, as https://HOST:PORT; separate several with commas
+    /// URL of the master to join (https://HOST:PORT); separate several URLs with commas
     #[arg(long, value_name = "URL", env = "SKIFF_SERVER")]
     pub server: String,
-    /// Token from `skiff token create`; only the first start needs it
+    /// Join token from `skiff token create`; it is needed only for the first start
     #[arg(long, value_name = "TOKEN", env = "SKIFF_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
 }
@@ -394,7 +424,7 @@ pub struct DownArgs {
     /// Data directory of the cluster or node
     #[arg(long, value_name = "DIR", env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Docker's socket
+    /// Path of Docker's socket
     #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET", default_value = DOCKER_SOCKET)]
     pub docker_socket: PathBuf,
     /// Also erase the cluster's objects and volumes in the data directory
@@ -405,14 +435,18 @@ pub struct DownArgs {
 /// The arguments of `skiff install`.
 #[derive(Debug, Args)]
 pub struct InstallArgs {
-    /// The service to start; without one nothing is started.
+    /// The service to start. If it is `None`, the command only installs the files.
     #[command(subcommand)]
     pub service: Option<ServiceCommand>,
-    /// Directory that gets bin/skiff and the other files [default: /usr/local; none for a program
-    /// from a package]
+    /// Directory into which bin/skiff and the other files are installed [default: /usr/local]
+    ///
+    /// If this `skiff` comes from a package, the files exist already, so none are installed by
+    /// default.
     #[arg(long, value_name = "DIR")]
     pub prefix: Option<PathBuf>,
-    /// Only write the files below this directory, for a package; --prefix defaults to /usr
+    /// Only write the files below this directory, in order to build a package
+    ///
+    /// With this flag, the default of --prefix is /usr.
     #[arg(long, value_name = "DIR")]
     pub root: Option<PathBuf>,
 }
@@ -438,7 +472,9 @@ pub struct UninstallArgs {
     /// Keep the data directories of the services
     #[arg(long)]
     pub keep_data: bool,
-    /// Remove only the copy that `skiff install` put there, with the services that need it
+    /// Remove only the installation in this directory
+    ///
+    /// This removes the files that `skiff install` has put there, and the services that need them.
     #[arg(long, value_name = "DIR")]
     pub prefix: Option<PathBuf>,
 }
@@ -446,10 +482,10 @@ pub struct UninstallArgs {
 /// The arguments of `skiff token`.
 #[derive(Debug, Args)]
 pub struct TokenArgs {
-    /// The command.
+    /// The subcommand of `skiff token` that the user has chosen.
     #[command(subcommand)]
     pub command: TokenCommand,
-    /// The master to ask.
+    /// The master to which the command sends its requests.
     #[command(flatten)]
     pub master: MasterArgs,
 }
@@ -457,23 +493,26 @@ pub struct TokenArgs {
 /// The commands of `skiff token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Create a token and print it
+    /// Create a join token and print it
     Create {
-        /// ID.SECRET of the token, such as abcdef.0123456789abcdef [default: random]
+        /// The id and the secret of the new token, such as abcdef.0123456789abcdef [default:
+        /// random]
         #[arg(value_name = "ID.SECRET", value_parser = parse_token_secret)]
         secret: Option<(String, String)>,
-        /// Time until it expires, such as 30m, 24h, 7d; 0s for never
+        /// Time until the token expires, such as 30m, 24h or 7d; 0s means never
         #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
         ttl: std::time::Duration,
-        /// Create a token for a master, which gets the cluster's keys
+        /// Create a token for a new master, which receives the cluster's keys when it joins
         #[arg(long)]
         master: bool,
     },
-    /// List the tokens, without their secrets
+    /// List the join tokens, without their secrets
     List,
-    /// Delete a token
+    /// Delete a join token
     Delete {
-        /// The token's id, the part before its secret
+        /// The token's id, as `skiff token list` shows it
+        ///
+        /// The id is the part of the token before its secret.
         id: String,
     },
 }
@@ -482,9 +521,9 @@ pub enum TokenCommand {
 #[derive(Debug, Args)]
 #[command(arg = super::commands::backup::volumes_flag(), arg = super::commands::backup::skip_volume_flag())]
 pub struct BackupArgs {
-    /// The file to write; an existing one is replaced only by a complete backup
+    /// The backup file to write; an existing file is replaced only when the backup is complete
     pub file: PathBuf,
-    /// The master to ask.
+    /// The master to which the command sends its requests.
     #[command(flatten)]
     pub master: MasterArgs,
 }
@@ -494,12 +533,18 @@ pub struct BackupArgs {
 #[command(args = super::commands::restore_volume::flags())]
 #[command(args = super::commands::restore::extra_flags())]
 pub struct RestoreArgs {
-    /// The file that `skiff backup` wrote, or a state former/TIME that a repair has set aside
+    /// The backup file that `skiff backup` has written
+    ///
+    /// You can also give a directory former/TIME, in which a repair has set an earlier state aside.
     pub file: PathBuf,
-    /// Data directory of the master; with --replace or --install, the installed one's comes first
+    /// Data directory of the master to restore
+    ///
+    /// With --replace or --install, the default is the data directory of the installed service, if
+    /// there is one.
     #[arg(long, value_name = "DIR", env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// The old master's keys, DIR/pki or a copy [default: those in the data directory]
+    /// Directory with the old master's keys: its DIR/pki, or a copy [default: the keys in the data
+    /// directory]
     #[arg(long, value_name = "DIR")]
     pub pki: Option<PathBuf>,
 }
@@ -508,7 +553,7 @@ pub struct RestoreArgs {
 #[derive(Debug, Args)]
 #[command(subcommands = lab::additional_commands())]
 pub struct LabArgs {
-    /// The command.
+    /// The subcommand of `skiff lab` that the user has chosen.
     #[command(subcommand)]
     pub command: LabCommand,
     /// The lab's directory
@@ -525,23 +570,29 @@ pub struct LabArgs {
 /// The commands of `skiff lab`.
 #[derive(Debug, Subcommand)]
 pub enum LabCommand {
-    /// Start a cluster of machines, each a network namespace
+    /// Start a cluster in which each machine is a network namespace
     #[command(arg = without::flag(), arg = lab::outside_flag(), arg = lab::api_port_flag())]
     #[command(arg = lab::master_nodes_flag())]
     Up {
-        /// Number of masters; an existing lab only grows
+        /// Number of masters
+        ///
+        /// For an existing lab, you can only increase the number. To remove a master, use
+        /// `skiff lab remove`.
         #[arg(long, default_value_t = 1)]
         masters: u32,
-        /// Number of nodes [default: 3, or none with --hollow]
+        /// Number of nodes [default: 3, or 0 with --hollow]
         #[arg(long)]
         nodes: Option<u32>,
         /// Number of hollow nodes, which report their pods as running but run nothing
         #[arg(long, default_value_t = 0)]
         hollow: u32,
-        /// Docker's socket; {node} in it is each node's name [default: as before, else the host's]
+        /// Path of Docker's socket [default: the lab's current setting, or the host's socket]
+        ///
+        /// Skiff replaces {node} in the path with each node's name, so that each node can use a
+        /// separate Docker daemon.
         #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET")]
         docker_socket: Option<String>,
-        /// The ranges' flags.
+        /// The flags that set the address ranges of pods and Services.
         #[command(flatten)]
         ranges: RangeArgs,
     },
@@ -555,27 +606,27 @@ pub enum LabCommand {
     Exec {
         /// Name of a machine, such as node-1
         name: String,
-        /// The command and its arguments, after `--`
+        /// The command to run and its arguments, given after `--`
         #[arg(required = true, last = true)]
         command: Vec<std::ffi::OsString>,
     },
-    /// Kill machines' Skiff processes, or cut their power
-    #[command(arg = clap::arg!(--power "Cut the power: containers die too, and no packet is answered"))]
+    /// Kill the Skiff processes of machines, or cut the machines' power
+    #[command(arg = clap::arg!(--power "Simulate a power cut: also kill the containers, and answer no packets"))]
     Kill(Machines),
-    /// Stop machines' Skiff processes cleanly
+    /// Stop the Skiff processes of machines cleanly
     Stop(Machines),
-    /// Start machines' Skiff processes with the data they had
+    /// Start stopped or killed machines again, with the data that they had
     Start(Machines),
-    /// Cut machines off from all others; they still reach each other
+    /// Cut machines off from the rest of the lab; they can still reach each other
     Partition(Machines),
-    /// Reconnect all machines
+    /// Reconnect all machines after a partition
     Heal,
     /// Write a Vagrant project with the lab's machines, labels and objects
     Export {
-        /// The format
+        /// The format of the exported project
         #[arg(value_parser = ["vagrant"])]
         format: String,
-        /// The folder to create
+        /// The folder to create for the project
         #[arg(default_value = "skiff-vagrant")]
         folder: PathBuf,
     },
@@ -607,8 +658,10 @@ fn parse_key_value(text: &str) -> anyhow::Result<(String, String)> {
 
 /// Parses a token in the form `ID.SECRET`.
 fn parse_token_secret(text: &str) -> anyhow::Result<(String, String)> {
-    skiff_apiserver::join::parse_secret(text)
-        .context("expected 6 and 16 lower-case letters or digits: abcdef.0123456789abcdef")
+    skiff_apiserver::join::parse_secret(text).context(
+        "expected 6 and 16 lower-case letters or digits with a dot between them, such as \
+         abcdef.0123456789abcdef",
+    )
 }
 
 /// Parses a master's id and address, such as `3=10.0.0.3:6443`.

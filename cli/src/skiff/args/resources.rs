@@ -25,8 +25,10 @@ pub struct ResourceArgs {
     #[arg(long, value_name = "N", env = "SKIFF_MAX_PODS", default_value_t = 110,
           value_parser = clap::value_parser!(u32).range(1..))]
     pub max_pods: u32,
-    /// Maximum number of processes of a pod, -1 for no limit [default: a quarter of the machine's for each
-    /// container]
+    /// Maximum number of processes in each pod, or -1 for no limit
+    ///
+    /// Without this flag, pods have no limit, but each container may use a quarter of the machine's
+    /// maximum number of processes.
     #[arg(long, value_name = "N", env = "SKIFF_POD_MAX_PIDS", value_parser = parse_pid_limit,
           allow_negative_numbers = true)]
     pub pod_max_pids: Option<i64>,
@@ -34,26 +36,39 @@ pub struct ResourceArgs {
     #[arg(long, value_name = "NAME=N,…", env = "SKIFF_EXTENDED_RESOURCE", value_delimiter = ',',
           value_parser = parse_extended_resource)]
     pub extended_resource: Vec<(String, String)>,
-    /// Resources reserved for the machine, such as cpu=100m,memory=200Mi
+    /// Resources reserved for the operating system, such as cpu=100m,memory=200Mi
+    ///
+    /// Pods cannot use these resources.
     #[arg(long, value_name = "NAME=AMOUNT,…", env = "SKIFF_SYSTEM_RESERVED",
           value_parser = parse_amounts)]
     pub system_reserved: Option<Amounts>,
     /// Resources reserved for Skiff and Docker, such as cpu=100m,memory=200Mi
+    ///
+    /// Pods cannot use these resources.
     #[arg(long, value_name = "NAME=AMOUNT,…", env = "SKIFF_KUBE_RESERVED",
           value_parser = parse_amounts)]
     pub kube_reserved: Option<Amounts>,
-    /// Thresholds below which the node evicts pods at once [default: memory.available<100Mi, disks
-    /// <10% and 5Gi, inodes and pids <5%]
+    /// Evict pods immediately if a free resource falls below its threshold, such as
+    /// `memory.available<100Mi`
+    ///
+    /// The default thresholds are 100Mi of memory, 10% or 5Gi of a disk (whichever is less), and 5%
+    /// of inodes and process ids. This flag replaces all default thresholds, and an empty value
+    /// turns them off.
     #[arg(long, value_name = "SIGNAL<AMOUNT,…", env = "SKIFF_EVICTION_HARD", value_parser = read_thresholds)]
     pub eviction_hard: Option<Bounds>,
-    /// Thresholds below which the node evicts pods after a grace period
+    /// Evict pods if a free resource stays below its threshold for a grace period
+    ///
+    /// Each threshold needs a grace period in --eviction-soft-grace-period.
     #[arg(long, value_name = "SIGNAL<AMOUNT,…", env = "SKIFF_EVICTION_SOFT", value_parser = read_thresholds)]
     pub eviction_soft: Option<Bounds>,
-    /// The grace periods of --eviction-soft, such as memory.available=1m30s
+    /// How long a resource may stay below its --eviction-soft threshold, such as
+    /// memory.available=1m30s
     #[arg(long, value_name = "SIGNAL=DURATION,…", env = "SKIFF_EVICTION_SOFT_GRACE_PERIOD",
           value_parser = read_graces)]
     pub eviction_soft_grace_period: Option<Graces>,
-    /// Maximum grace period in seconds of pods evicted by a soft threshold; -1 for the pod's own
+    /// Maximum number of seconds that a pod gets to exit when a soft threshold evicts it
+    ///
+    /// If you set -1, each pod gets the grace period from its own spec.
     #[arg(
         long,
         value_name = "SECONDS",
@@ -62,27 +77,29 @@ pub struct ResourceArgs {
         allow_negative_numbers = true
     )]
     pub eviction_max_pod_grace_period: i64,
-    /// Amount above its threshold that must be free before a shortage is over
+    /// Additional amount above an eviction threshold that must be free before the shortage is over
     #[arg(long, value_name = "SIGNAL=AMOUNT,…", env = "SKIFF_EVICTION_MINIMUM_RECLAIM",
           value_parser = read_reclaims)]
     pub eviction_minimum_reclaim: Option<Bounds>,
-    /// Time for which the node keeps a pressure condition after the last shortage
+    /// How long the node keeps a condition such as MemoryPressure after the shortage is over
     #[arg(long, value_name = "DURATION", env = "SKIFF_EVICTION_PRESSURE_TRANSITION_PERIOD",
           default_value = "5m", value_parser = read_duration)]
     pub eviction_pressure_transition_period: Duration,
-    /// Disk usage in percent at which Skiff deletes its unused images; 100 waits for disk pressure
+    /// Disk usage in percent at which Skiff starts to delete its unused images
+    ///
+    /// If you set 100, Skiff deletes images only under disk pressure.
     #[arg(long, value_name = "PERCENT", env = "SKIFF_IMAGE_GC_HIGH_THRESHOLD", default_value_t = 85,
           value_parser = clap::value_parser!(u8).range(0..=100))]
     pub image_gc_high_threshold: u8,
-    /// Disk usage in percent down to which images are deleted
+    /// Disk usage in percent at which Skiff stops deleting unused images
     #[arg(long, value_name = "PERCENT", env = "SKIFF_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80,
           value_parser = clap::value_parser!(u8).range(0..=100))]
     pub image_gc_low_threshold: u8,
-    /// Minimum time after its last use before an image is deleted
+    /// Minimum time for which an image must be unused before Skiff may delete it
     #[arg(long, value_name = "DURATION", env = "SKIFF_MINIMUM_IMAGE_TTL_DURATION",
           default_value = "2m", value_parser = read_duration)]
     pub minimum_image_ttl_duration: Duration,
-    /// Root of the proc and sys directories with hardware data; for tests
+    /// Directory below which the node reads hardware data from proc and sys; only for tests
     #[arg(long, value_name = "DIR", env = "SKIFF_HARDWARE_ROOT", default_value = "/", hide = true)]
     pub hardware_root: std::path::PathBuf,
 }
@@ -94,7 +111,9 @@ impl ResourceArgs {
         let low = self.image_gc_low_threshold;
         if low >= high {
             return Err(format!(
-                "--image-gc-low-threshold {low} is not below --image-gc-high-threshold {high}; images go from the high one down to the low one"
+                "--image-gc-low-threshold {low} is not below --image-gc-high-threshold {high}; \
+                 Skiff deletes images from the high threshold down to the low one, so choose a \
+                 lower value"
             ));
         }
         let Thresholds { soft, soft_grace, .. } = self.thresholds();
@@ -107,7 +126,8 @@ impl ResourceArgs {
         if let Some(signal) = soft_grace.keys().find(|signal| !soft.contains_key(*signal)) {
             let name = signal.name();
             return Err(format!(
-                "--eviction-soft-grace-period {name} has no threshold; add --eviction-soft '{name}<AMOUNT' or leave it out"
+                "--eviction-soft-grace-period {name} has no threshold; add --eviction-soft \
+                 '{name}<AMOUNT', or if you do not need this grace period, leave it out"
             ));
         }
         Ok(())
@@ -162,12 +182,15 @@ fn parse_amounts(text: &str) -> anyhow::Result<Amounts> {
         let (name, amount) =
             part.split_once('=').ok_or_else(|| anyhow!("{part:?} is not of the form cpu=100m"))?;
         if !RESERVABLE_RESOURCES.contains(&name) {
-            bail!("{name:?} is not one of {}", RESERVABLE_RESOURCES.join(", "));
+            bail!(
+                "cannot reserve {name:?}, because it is not one of {}",
+                RESERVABLE_RESOURCES.join(", ")
+            );
         }
         let amount: Option<Quantity> = amount.parse().ok();
-        let amount = amount
-            .filter(|amount| !amount.is_negative())
-            .ok_or_else(|| anyhow!("{part:?} has no amount such as 100m or 200Mi"))?;
+        let amount = amount.filter(|amount| !amount.is_negative()).ok_or_else(|| {
+            anyhow!("{part:?} has no amount such as 100m or 200Mi, or its amount is negative")
+        })?;
         amounts.insert(name.to_owned(), amount);
     }
     Ok(amounts)
@@ -180,7 +203,10 @@ fn parse_extended_resource(text: &str) -> anyhow::Result<(String, String)> {
     let domain =
         name.split_once('/').filter(|(domain, rest)| !domain.is_empty() && !rest.is_empty());
     if domain.is_none_or(|(domain, _)| domain.ends_with("kubernetes.io")) {
-        bail!("{name:?} is not a name in a domain of its own, such as example.com/dongle");
+        bail!(
+            "{name:?} is not a valid extended resource; the name needs a domain other than \
+             kubernetes.io, such as example.com/dongle"
+        );
     }
     match count.parse::<u32>() {
         Ok(count) => Ok((name.to_owned(), count.to_string())),

@@ -11,15 +11,22 @@ use super::parse_duration;
 /// The flags that specify how long pods get to exit when the machine shuts down.
 #[derive(Debug, Clone, Args)]
 pub struct ShutdownArgs {
-    /// Grace period of pods when the machine shuts down; without it Docker stops them
+    /// Time that pods get to exit when the machine shuts down
+    ///
+    /// If the time is 0s, the agent does not terminate the pods, and Docker stops their containers.
     #[arg(long, value_name = "DURATION", env = "SKIFF_SHUTDOWN_GRACE_PERIOD",
           default_value = "0s", value_parser = parse_duration)]
     pub shutdown_grace_period: Duration,
-    /// Last part of --shutdown-grace-period, reserved for pods of priority 2000000000 and above
+    /// The last part of --shutdown-grace-period, which is reserved for critical pods
+    ///
+    /// A pod is critical if its priority is 2000000000 or higher.
     #[arg(long, value_name = "DURATION", env = "SKIFF_SHUTDOWN_GRACE_PERIOD_CRITICAL_PODS",
           default_value = "0s", value_parser = parse_duration)]
     pub shutdown_grace_period_critical_pods: Duration,
-    /// Grace periods by minimum priority, such as 0=20s,1000=10s; replaces the two flags above
+    /// Shutdown grace periods by pod priority, such as 0=20s,1000=10s
+    ///
+    /// Each entry gives the lowest priority to which its grace period applies. This flag cannot be
+    /// combined with --shutdown-grace-period or --shutdown-grace-period-critical-pods.
     #[arg(long, value_name = "PRIORITY=DURATION,…", value_delimiter = ',',
           value_parser = parse_priority_and_grace,
           env = "SKIFF_SHUTDOWN_GRACE_PERIOD_BY_POD_PRIORITY",
@@ -42,7 +49,9 @@ impl ShutdownArgs {
 /// Parses a pod priority and its grace period, written as `PRIORITY=DURATION`.
 fn parse_priority_and_grace(text: &str) -> anyhow::Result<Rank> {
     let (priority, grace) = text.split_once('=').context("expected PRIORITY=DURATION")?;
-    let priority = priority.parse().map_err(|_| anyhow!("{priority:?} is not a priority"))?;
+    let priority = priority
+        .parse()
+        .map_err(|_| anyhow!("{priority:?} is not a priority; expected a whole number"))?;
     Ok(Rank { priority, grace: parse_duration(grace)? })
 }
 

@@ -10,10 +10,14 @@ const WITHOUT_FLAG: &str = "without";
 /// crates build those structs with literals.
 pub(crate) fn flag() -> Arg {
     let flag = Arg::new(WITHOUT_FLAG).long(WITHOUT_FLAG).value_name("PARTS").env("SKIFF_WITHOUT");
-    flag.action(ArgAction::Append).value_parser(str::parse::<Without>).help(
-        "Parts to leave out, so that other programs can take their place: scheduler, controllers, \
-         single ones such as replicaset,job, or none",
-    )
+    flag.action(ArgAction::Append)
+        .value_parser(str::parse::<Without>)
+        .help("Components to leave out: scheduler, controllers, a single controller, or none")
+        .long_help(
+            "Components to leave out: scheduler, controllers, a single controller, or none\n\n\
+             Use this flag to let other programs take the place of these components. Separate \
+             several names with commas, as in replicaset,job.",
+        )
 }
 
 /// Returns the components that `--without` lists in the subcommand of `parent`, or `None` if the
@@ -41,7 +45,9 @@ pub(crate) fn apply_to_lab(lab: &Lab, matches: &ArgMatches) -> anyhow::Result<()
     }
     let without = omitted_in_lab(lab)?;
     if without != Without::default() {
-        eprintln!("skiff: this lab runs without {without}; `--without none` brings all parts back");
+        eprintln!(
+            "skiff: this lab runs without {without}; `--without none` brings all components back"
+        );
     }
     Ok(())
 }

@@ -36,7 +36,9 @@ pub(crate) async fn run(
         &args.server,
         cluster_settings::remembered_masters(&args.common.data_dir),
     )?;
-    let Some(server) = servers.first().copied() else { bail!("--server names no master") };
+    let Some(server) = servers.first().copied() else {
+        bail!("--server does not specify any master")
+    };
     let known_ips = match args.common.node_ip {
         Some(given) => given,
         // A node that has already joined may boot before its network is up, so it waits for a route
@@ -86,7 +88,7 @@ pub(crate) async fn run(
         }
         Err(error) => bail!("cannot join {}: {error}", args.server),
     };
-    skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
+    skiff_agent::name::keep(&data_dir.path, &name).context("cannot save the node's name")?;
     let client = node_cluster.restrict_client(joined.client.clone(), &joined.server_ca_pem);
     // The client above reports a 503 if a master belongs to another cluster. That response must
     // also make the load balancer switch to another master.
@@ -144,7 +146,9 @@ pub(crate) async fn run(
                 pick_address,
             );
             gained_family.run_until_cancelled(serving).await.unwrap_or_else(|| {
-                tracing::info!("the cluster has a second IP family, restarting with it");
+                tracing::info!(
+                    "the cluster has gained a second IP family; restarting the agent to use it"
+                );
                 Ok(AfterStop::StartAgain)
             })
         }
@@ -191,7 +195,10 @@ fn plan_master_addresses(
         if servers.is_empty() || !error.is::<std::io::Error>() {
             return Err(error);
         }
-        tracing::warn!(error = format!("{error:#}"), "going on with the other known masters");
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "cannot resolve a master's name; continuing with the other known masters"
+        );
     }
     Ok(servers)
 }
@@ -212,7 +219,10 @@ pub(super) fn with_default_port(url: &str) -> String {
 }
 
 fn resolve_first_address(url: &str) -> anyhow::Result<SocketAddr> {
-    resolve_server_url(url)?.first().copied().with_context(|| format!("{url} has no address"))
+    resolve_server_url(url)?
+        .first()
+        .copied()
+        .with_context(|| format!("{url} does not resolve to any IP address"))
 }
 
 /// Resolves `https://HOST:PORT` to all of its addresses. One host name may refer to several

@@ -57,13 +57,14 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
     if !failures.is_empty() {
         failures.iter().for_each(|error| eprintln!("skiff: {error:#}"));
         let result = match written.file {
-            Some(incomplete_file) => {
-                format!("was not written, and the rest is in {}", incomplete_file.display())
-            }
-            None => "got only the rest".to_owned(),
+            Some(incomplete_file) => format!(
+                "was not written, and the incomplete backup is in {}",
+                incomplete_file.display()
+            ),
+            None => "received an incomplete backup".to_owned(),
         };
         bail!(
-            "the backup lacks {} volume(s): {file} {result}; --{SKIP_VOLUME_FLAG} leaves one out",
+            "the backup lacks {} volume(s): {file} {result}; use --{SKIP_VOLUME_FLAG} to leave a volume out",
             failures.len()
         );
     }
@@ -71,9 +72,11 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
         "backup of {keys} objects at revision {revision}, {bytes} bytes, in {file}"
     ));
     match written.recovery_key {
-        Some(id) => eprintln!("skiff: a new machine restores it with the recovery key {id}"),
+        Some(id) => eprintln!(
+            "skiff: to restore this backup on a new machine, you need the recovery key {id}"
+        ),
         None => eprintln!(
-            "skiff: a new machine restores it only with a copy of {}; after \
+            "skiff: to restore this backup on a new machine, you need a copy of {}; if you run \
              `skiff key recovery KEY`, that one key opens all later backups",
             access::find_keys_dir(dir)
                 .map_or("the master's pki".into(), |keys| keys.display().to_string())

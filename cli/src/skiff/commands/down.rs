@@ -57,7 +57,7 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     }
     let outcome = tear_down(args, false).await?;
     for (unit, command) in enabled {
-        eprintln!("skiff: disabled {unit}; `skiff install {command}` sets it up anew");
+        eprintln!("skiff: disabled {unit}; `skiff install {command}` sets it up again");
     }
     eprintln!("skiff: {}", teardown_summary(outcome, &data_dir));
     for lab in running_lab_dirs() {
@@ -66,7 +66,8 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
             None => ("lab", format!("{} lab down{}", advice::skiff_as_root(), LAB_DIR.with(&lab))),
         };
         eprintln!(
-            "skiff: the {kind} in {} is separate and still runs; `{command}` removes it, with its volumes",
+            "skiff: the {kind} in {} is separate and still runs; `{command}` removes it, with \
+             its volumes",
             lab.display()
         );
     }
@@ -188,7 +189,7 @@ fn teardown_summary(outcome: TeardownOutcome, dir: &Path) -> String {
     }
     let data_note = match data {
         DataOutcome::Absent if done.is_empty() => format!("nothing found in {dir}"),
-        DataOutcome::Absent => format!("{dir} holds no data"),
+        DataOutcome::Absent => format!("{dir} contains no data"),
         DataOutcome::Kept => {
             let idle = if done.is_empty() { "nothing was running; " } else { "" };
             format!(
@@ -225,8 +226,8 @@ fn network_in_use_message(other: NetworkUser, data_dir: &Path) -> String {
         NetworkUser::Pods => "pods of a skiff with another data directory run here",
     };
     format!(
-        "{what}; its network is left alone. If you meant that one, name its directory: --data-dir \
-         was {}",
+        "{what}; its network is left alone. If you meant to remove that skiff, specify its \
+         directory: --data-dir was {}",
         data_dir.display()
     )
 }
@@ -235,8 +236,8 @@ async fn stop_running_skiff(data_dir: &Path) -> anyhow::Result<()> {
     let Some(holder) = preflight::find_lock_holder(data_dir) else { return Ok(()) };
     let LockHolder::Process(pid) = holder else {
         bail!(
-            "{} is in use by a process that cannot be seen from here; run `skiff down` in its PID \
-             namespace or on its machine",
+            "{} is in use by a process that cannot be seen from here; run `skiff down` in that \
+             process's PID namespace, or on the machine where it runs",
             data_dir.display()
         )
     };
@@ -269,8 +270,8 @@ fn purge_data_dir(dir: &Path) -> anyhow::Result<DataOutcome> {
         }
     } else if !data_dir::entries(dir).with_context(error_context)?.is_empty() {
         bail!(
-            "{} does not look like a data directory of Skiff; it is left alone. If it is one, \
-             create the file {LOCK_FILE} in it",
+            "{} does not look like a data directory of Skiff, so it is left alone. If it is a \
+             data directory, create the file {LOCK_FILE} in it",
             dir.display()
         );
     }
@@ -279,7 +280,10 @@ fn purge_data_dir(dir: &Path) -> anyhow::Result<DataOutcome> {
     if !remaining.is_empty() {
         let dir = dir.display();
         let remaining = remaining.join(", ");
-        eprintln!("skiff: {dir} keeps files, links or mounts that Skiff did not make: {remaining}");
+        eprintln!(
+            "skiff: {dir} still contains files, links or mounts that Skiff did not make: \
+             {remaining}"
+        );
     }
     Ok(if has_data { DataOutcome::Erased } else { DataOutcome::Absent })
 }
@@ -296,7 +300,7 @@ pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()
     }
     let new_path = dir.join(format!("kept-{}.kubeconfig", skiff_clock::now().as_millisecond()));
     skiff_files::rename(&path, &new_path)
-        .with_context(|| format!("cannot keep {}", path.display()))?;
+        .with_context(|| format!("cannot rename {} to keep it", path.display()))?;
     eprintln!("skiff: your entries in {} are now in {}", kubeconfig::FILE, new_path.display());
     Ok(())
 }
@@ -306,8 +310,9 @@ pub(crate) fn report_kept_store(dir: &Path) -> bool {
     let is_kept = data_dir::holds_store(dir);
     if is_kept {
         eprintln!(
-            "skiff: {dir}/store is a link or a mount, so the store and its keys stay; to give the \
-             cluster up and erase its volumes, delete the store's content and run `skiff down --purge --data-dir {}`",
+            "skiff: {dir}/store is a link or a mount, so the store and its keys are kept; to \
+             give the cluster up and erase its volumes, delete the store's content and run \
+             `skiff down --purge --data-dir {}`",
             quote(dir),
             dir = dir.display()
         );
@@ -325,7 +330,7 @@ mod tests {
             (false, 0, false, DataOutcome::Absent, "nothing found in /d"),
             (false, 0, false, DataOutcome::Kept, "nothing was running; the data stays in /d"),
             (false, 0, false, DataOutcome::Erased, "erased /d, with"),
-            (false, 1, false, DataOutcome::Absent, "removed 1 container; /d holds no data"),
+            (false, 1, false, DataOutcome::Absent, "removed 1 container; /d contains no data"),
             (
                 false,
                 0,

@@ -20,10 +20,10 @@ pub struct GatewayArgs {
         required = true
     )]
     pub address: Vec<IpAddr>,
-    /// Name of this pod; without it the gateway writes no status
+    /// Name of this pod; if it is not set, the gateway writes no status
     #[arg(long, value_name = "NAME", env = "SKIFF_POD_NAME")]
     pub pod_name: Option<String>,
-    /// Token of the admin port; without it that port stays closed
+    /// Token that protects the admin port; if it is not set, the port stays closed
     #[arg(long, env = "SKIFF_GATEWAY_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Kubeconfig with a client certificate [default: the pod's ServiceAccount]
@@ -32,7 +32,7 @@ pub struct GatewayArgs {
     /// Do not log requests
     #[arg(long, env = "SKIFF_NO_ACCESS_LOG")]
     pub no_access_log: bool,
-    /// Log level, also by module
+    /// Log level, either for everything or for each module
     #[arg(long, value_name = "FILTER", env = "SKIFF_LOG", default_value = "info")]
     pub log: String,
 }
@@ -45,7 +45,8 @@ pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
             crate::skiff::access::client_for_user(&user, &user.server, "skiff")?
         }
         None => skiff_client::connect_in_pod(
-            kube::Config::incluster().context("not in a pod; pass --kubeconfig")?,
+            kube::Config::incluster()
+                .context("the gateway is not running in a pod; pass --kubeconfig")?,
         )?,
     };
     let stop = stop_signal()?;

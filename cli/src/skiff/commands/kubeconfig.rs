@@ -32,19 +32,26 @@ pub(crate) const SERVER_NAME: &str = "kubernetes";
 #[command(name = "kubeconfig", long_about = None)]
 #[command(about = "Give a user or another machine the administrator's access")]
 pub(crate) struct KubeconfigArgs {
-    /// Directory of the master or the lab [default: this machine's master, else that of the
-    /// admin.kubeconfig in KUBECONFIG, else the lab]
+    /// Directory of the master or the lab [default: found automatically]
+    ///
+    /// By default, Skiff uses this machine's master. If there is none, it uses the directory of the
+    /// admin.kubeconfig in KUBECONFIG. Otherwise it uses the lab.
     #[arg(long, alias = "dir", value_name = "DIR", env = "SKIFF_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// URL at which the client reaches the master, such as a forwarded port [default: the
-    /// master's address; with --user, for a lab and in Skiff's container the loopback]
-    #[arg(long, value_name = "URL", value_parser = server_url)]
+    /// URL at which the client reaches the master, such as a forwarded port [default: the master's
+    /// address]
+    ///
+    /// The default is the loopback address if you pass --user, if the cluster is a lab, or if the
+    /// master runs in Skiff's container.
+    #[arg(long, value_name = "URL", value_parser = parse_server_url)]
     server: Option<http::Uri>,
     /// Merge the kubeconfig into ~/.kube/config of this local user, instead of printing it
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Name of the cluster, its user and its context, so that the kubeconfigs of several clusters
-    /// can be merged [default: skiff, and skiff-admin for the user]
+    /// Name for the cluster, user and context entries [default: skiff, and skiff-admin for the
+    /// user]
+    ///
+    /// Give each cluster its own name, so that the kubeconfigs of several clusters can be merged.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
 }
@@ -82,8 +89,14 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     let (_, expires) = pki::ca::lifetime(&identity.certificate_pem)?;
     // Print the notes as YAML comments, so that a script that captures both stdout and stderr still
     // gets a valid kubeconfig.
-    eprintln!("# This access ends on {}; the same command renews it.", expires.strftime("%F"));
-    eprintln!("# It cannot be revoked; an account of `skiff user add NAME` can.");
+    eprintln!(
+        "# This access ends on {}; run the same command again to renew it.",
+        expires.strftime("%F")
+    );
+    eprintln!(
+        "# It cannot be revoked; for access that you can revoke, create an account with \
+         `skiff user add NAME`."
+    );
     Ok(())
 }
 
@@ -106,7 +119,7 @@ pub(crate) async fn advertised_url(dir: &Path) -> anyhow::Result<http::Uri> {
     }
     let master_address = advertised::of(&access::admin_client(dir)?)
         .await
-        .context("the master does not tell its address; start it, or give --server URL")?;
+        .context("cannot get the master's address; start the master, or give --server URL")?;
     if let Some(port) = crate::published::host_port_for(master_address.port()) {
         return Ok(format!("https://127.0.0.1:{port}").parse()?);
     }
@@ -146,7 +159,8 @@ fn merge_for_local_user(name: &str, entries: &Entries<'_>) -> anyhow::Result<()>
     let shown = dir.display();
     let context = merge_into_config_file(&dir, entries).with_context(|| {
         if !user.dir.exists() {
-            return format!("the home {} of {name} does not exist; create it, or leave out --user and hand over the printed kubeconfig", user.dir.display());
+            return format!("the home directory {} of {name} does not exist; create it, or leave out --user \
+                 and give the printed kubeconfig to the user", user.dir.display());
         }
         format!("cannot update {shown}/config, which must be a kubeconfig that {name} may change; correct its owner, or move it away")
     })?;

@@ -19,12 +19,13 @@ use crate::skiff::args::{MemberArgs, MemberCommand};
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The error message for a cluster that stores its state in etcd, and so has no Raft members.
-const STATE_IN_ETCD_ERROR: &str = "the cluster's state is in etcd, whose members `etcdctl member` lists and \
-    changes; a machine becomes one more master when it is started with the same `--store` and `pki`";
+const STATE_IN_ETCD_ERROR: &str = "the cluster's state is in etcd; use `etcdctl member` to list and change etcd's members. To \
+     add a master, start it with the same `--store` and `pki`";
 
 /// The message that tells the user how to recover from a lost quorum.
-pub(super) const NO_QUORUM_ADVICE: &str = "this master has no quorum; start the other masters. If they are \
-    gone for good, run `skiff member recover`; if they have moved, `skiff member set-address ID=ADDRESS`";
+pub(super) const NO_QUORUM_ADVICE: &str = "this master has no quorum; start the other masters. If they are gone for good, run \
+     `skiff member recover`; if their addresses have changed, run \
+     `skiff member set-address ID=ADDRESS`";
 
 /// Lists or changes the masters through the API of the master on this machine.
 pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
@@ -48,9 +49,10 @@ pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
                 dir.display()
             );
             let fix = format!("after use, run `skiff token delete {}`", new_token.id);
-            eprintln!("skiff: it can take over the cluster; {fix}");
+            eprintln!("skiff: anybody who has this token can take over the cluster; {fix}");
             println!(
-                "On the new machine run, within a day (with `up` for `server` to run pods too):\n"
+                "On the new machine run this within a day (replace `server` with `up` to run \
+                 pods too):\n"
             );
             println!("  {}", join_command(&client, Purpose::Master, &new_token.to_string()).await);
         }

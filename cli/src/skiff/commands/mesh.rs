@@ -25,7 +25,7 @@ pub(crate) struct MeshArgs {
     /// Name of this pod
     #[arg(long, value_name = "NAME", env = "SKIFF_POD_NAME")]
     pod_name: String,
-    /// Log level, also by module
+    /// Log level, either for everything or for each module
     #[arg(long, value_name = "FILTER", env = "SKIFF_LOG", default_value = "info")]
     pub(crate) log: String,
 }
@@ -33,8 +33,10 @@ pub(crate) struct MeshArgs {
 /// Runs the mesh proxy. After SIGTERM or Ctrl-C, the proxy keeps running as long as pods depend on
 /// it.
 pub(crate) async fn run(args: MeshArgs) -> anyhow::Result<()> {
-    let cluster = kube::Config::incluster()
-        .context("not in a pod; `skiffctl mesh enable NAMESPACE` starts the mesh")?;
+    let cluster = kube::Config::incluster().context(
+        "the mesh proxy is not running in a pod; `skiffctl mesh enable NAMESPACE` starts \
+         the mesh",
+    )?;
     let client = skiff_client::connect_in_pod(cluster)?;
     let config = Config { node: args.node_name, addresses: args.address, pod: args.pod_name };
     let stop = Box::pin(super::gateway::stop_signal()?);

@@ -27,24 +27,24 @@ const SHORT_START_TIMEOUT: Duration = Duration::from_secs(15);
 /// enum exhaustively.
 #[derive(Debug, Subcommand)]
 enum Repair {
-    /// Set this master's state aside, and get that of the other masters
+    /// Set this master's data aside, and copy the data of the other masters
     Rejoin {
         /// A master to join, as https://HOST:PORT [default: the masters that this one knows]
         #[arg(value_name = "URL")]
         urls: Option<String>,
-        /// Token from `skiff token create --master`, for a cluster whose keys this master lacks
+        /// Token from `skiff token create --master`, if this master lacks the cluster's keys
         #[arg(long, value_name = "TOKEN", requires = "urls")]
         token: Option<String>,
-        /// Address of this machine [default: that of its settings, or of its last start]
+        /// Address of this machine [default: the address in its settings, or of its last start]
         #[arg(long, value_name = "IP")]
         node_ip: Option<Ips>,
     },
     /// Continue with this master alone, after most masters are lost for good
     Recover,
-    /// Tell this master the new addresses, after most masters have changed theirs at once
+    /// Tell this master the new addresses, after most masters have changed address at once
     SetAddress {
-        /// Id and new address of a master, with a port if that has changed
-        #[arg(value_name = "ID=ADDRESS", required = true, value_parser = parse_address)]
+        /// Id and new address of a master; add the port if it has changed too
+        #[arg(value_name = "ID=ADDRESS", required = true, value_parser = parse_member_address)]
         addresses: Vec<(u64, IpAddr, Option<u16>)>,
     },
 }
@@ -157,7 +157,7 @@ pub(super) async fn apply_repair(
     let repaired = async {
         ensure!(
             preflight::find_lock_holder(data_dir).is_none(),
-            "{} is in use by a running skiff; stop that, and repeat this command",
+            "{} is in use by a running skiff; stop that process, and repeat this command",
             data_dir.display()
         );
         let _locked = preflight::LockedDataDir::create_and_lock(data_dir)?;

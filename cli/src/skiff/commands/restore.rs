@@ -17,10 +17,10 @@ use crate::skiff::args::RestoreArgs;
 /// construct that struct with a literal.
 #[derive(Debug, Args)]
 struct Flags {
-    /// Set the present store aside, and restart the installed service
+    /// Set the existing store aside, and restart the installed service
     #[arg(long)]
     replace: bool,
-    /// The file of `skiff key recovery`, which opens the keys and settings in the backup
+    /// Key file from `skiff key recovery`, which decrypts the backup's keys and settings
     #[arg(long, value_name = "KEY", conflicts_with = "pki")]
     recovery_key: Option<PathBuf>,
     /// Install and start the master's service, with the settings in the backup
@@ -84,7 +84,8 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
         for name in ETCD_FLAGS.into_iter().filter(|_| starts_service) {
             let Some(value) = service.flag_value(name) else { continue };
             println!(
-                "skiff: the restored store is built in, so the service drops --{name} {value}"
+                "skiff: the restored master uses the built-in store, so the service drops \
+                 --{name} {value}"
             );
             service.change_master_flags(&[(name, None)])?;
         }

@@ -28,14 +28,14 @@ pub(crate) fn flags() -> [Arg; 4] {
         flag(VOLUME_FLAG)
             .value_name("NAMESPACE/CLAIM")
             .help("Only bring this claim, or pv/NAME, back into the running cluster"),
-        flag(NODE_FLAG)
-            .value_name("NODE")
-            .requires(VOLUME_FLAG)
-            .help("The node for its files [default: its own if that is ready, else an open one]"),
+        flag(NODE_FLAG).value_name("NODE").requires(VOLUME_FLAG).help(
+            "Node for the claim's files [default: its former node if ready, else a suitable \
+             node]",
+        ),
         flag(OVERWRITE_FLAG)
             .action(ArgAction::SetTrue)
             .requires(VOLUME_FLAG)
-            .help("Delete the files that the claim has"),
+            .help("Delete the claim's existing files, so that the restored files replace them"),
     ]
 }
 

@@ -126,7 +126,7 @@ fn format_report_lines(masters: &[Report], now: Timestamp) -> String {
                 Some((file, time)) => {
                     format!("backup    {name}: {} ago, {file}\n", format_time_between(time, now))
                 }
-                None if error.is_some() => format!("backup    {name}: no complete one\n"),
+                None if error.is_some() => format!("backup    {name}: no complete backup\n"),
                 None => format!("backup    {name}: none yet\n"),
             };
             for last_copy in last_copies {

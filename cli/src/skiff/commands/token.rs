@@ -47,7 +47,8 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
             );
             let at_risk = if master { "the cluster" } else { "any node" };
             eprintln!(
-                "skiff: it can take over {at_risk}; after use, run `skiff token delete {id}`"
+                "skiff: anybody who has this token can take over {at_risk}; after use, run \
+                 `skiff token delete {id}`"
             );
             let command = advertised::join_command(&client, purpose, &token).await;
             eprintln!(
@@ -66,7 +67,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
         }
         TokenCommand::Delete { id } => {
             let Some(existing) = find_token_secret(&client, &id).await? else {
-                bail!("there is no token {id}; `skiff token list` shows them");
+                bail!("there is no token {id}; `skiff token list` shows the existing tokens");
             };
             revoke_token(dir, &client, &existing).await?;
             eprintln!("skiff: deleted token {id} of the cluster in {}", dir.display());
@@ -106,7 +107,8 @@ fn invalidates_existing_token(token: &JoinToken, purpose: Purpose, existing: &Se
 pub(crate) fn explain_connection_error(error: anyhow::Error) -> anyhow::Error {
     match error.chain().next().and_then(|outermost| outermost.downcast_ref()) {
         Some(kube::Error::Service(_)) => anyhow::anyhow!(
-            "cannot connect to the master: {}; start it, or read its log, which names any repair",
+            "cannot connect to the master: {}; start it, or read its log to see whether it \
+             needs a repair",
             error.root_cause()
         ),
         _ => error,

@@ -72,7 +72,7 @@ async fn run_master_and_node(
     let Some(control_plane) = control_plane else { return Ok(AfterStop::Exit) };
     let node_cluster =
         disk::has_joined(&data_dir.path).then(|| NodeCluster::load(&data_dir.path)).transpose()?;
-    skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
+    skiff_agent::name::keep(&data_dir.path, &name).context("cannot save the node's name")?;
     let admin = control_plane.api.client(UserInfo::loopback());
     let mut serving = control_plane.bootstrap_and_lead(&args.common, &mut supervisor).await;
     if skiff_lab::is_machine() && matches!(serving, Ok(Some(()))) {

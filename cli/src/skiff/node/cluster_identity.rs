@@ -116,7 +116,9 @@ impl NodeCluster {
                 let system = Api::<Namespace>::all(client).get("kube-system").await;
                 // Convert the error to text. Otherwise the caller would mistake a 404 for the
                 // response to its own request.
-                let system = system.map_err(|error| format!("unknown cluster: {error}"))?;
+                let system = system.map_err(|error| {
+                    format!("cannot find out which cluster the master serves: {error}")
+                })?;
                 system.metadata.uid.unwrap_or_default()
             }
         };
@@ -137,7 +139,10 @@ impl NodeCluster {
             // Only warn. A node must be able to start on a full disk, because the running node
             // frees disk space.
             if let Err(error) = found.save(&self.data_dir) {
-                tracing::warn!("the next start will not know the node's cluster: {error:#}");
+                tracing::warn!(
+                    "cannot save the cluster's id, so the next start will not know the node's \
+                     cluster: {error:#}"
+                );
             }
             state.recorded = Some(found);
             return Ok(());
@@ -176,7 +181,10 @@ impl Record {
         let Some(text) = none_if_not_found(&file, std::fs::read(&file))? else { return Ok(None) };
         serde_json::from_slice(&text).map(Some).with_context(|| {
             let file = file.display();
-            format!("{file} is damaged; without it the node follows the first master that answers")
+            format!(
+                "{file} is damaged; if you delete it, the node follows the first master that \
+                 answers"
+            )
         })
     }
 
@@ -198,10 +206,12 @@ impl Record {
 #[derive(Debug, Parser)]
 #[command(name = "move-node")]
 pub(crate) struct MoveArgs {
-    /// Id of the new cluster: the UID of its namespace kube-system, which the agent's log shows
+    /// Id of the new cluster, as the agent's log shows it
+    ///
+    /// The id is the UID of the new cluster's namespace kube-system.
     #[arg(value_name = "CLUSTER_ID", value_parser = parse_cluster_id)]
     id: String,
-    /// Data directory of the node [default: the installed one's, else /var/lib/skiff]
+    /// Data directory of the node [default: that of the installed service, or else /var/lib/skiff]
     #[arg(long, value_name = "DIR", env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
     #[arg(hide_default_value = true)]
     pub(crate) data_dir: PathBuf,
@@ -218,14 +228,15 @@ fn parse_cluster_id(text: &str) -> anyhow::Result<String> {
 pub(crate) fn move_node(MoveArgs { id, data_dir }: MoveArgs) -> anyhow::Result<()> {
     let Some(former) = Record::read(&data_dir)? else {
         bail!(
-            "{} has no node that remembers a cluster; name the agent's directory with --data-dir",
+            "{} has no node that remembers a cluster; give the agent's data directory with \
+             --data-dir",
             data_dir.display()
         );
     };
     Record { id: id.clone(), ca: former.ca }.save(&data_dir)?;
     println!(
-        "skiff: this node moves from the cluster {} to {id}. If its agent still reaches a master \
-         of the former one, restart it",
+        "skiff: this node moves from the cluster {} to {id}. If its agent still reaches a \
+         master of the former cluster, restart the agent",
         former.id
     );
     Ok(())

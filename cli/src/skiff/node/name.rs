@@ -45,13 +45,15 @@ fn plan_node_name(
 ) -> anyhow::Result<String> {
     match (given, kept) {
         (Some(given), Some(kept)) if given != kept => bail!(
-            "this data directory is that of node {kept}, which --node-name {given} would cut off \
-             from its pods; leave --node-name out, or end the pods first with `skiff down`"
+            "this data directory belongs to the node {kept}, and --node-name {given} would cut \
+             that node off from its pods; leave --node-name out, or remove the pods first with \
+             `skiff down`"
         ),
         (_, Some(kept)) => Ok(kept),
         (Some(given), None) if dns1123_subdomain(given).is_empty() => Ok(given.to_owned()),
         (Some(given), None) => bail!(
-            "--node-name {given} is no name for a node: use lower-case letters, digits, - and ."
+            "--node-name {given} is not a valid name for a node; use only lower-case letters, \
+             digits, '-' and '.'"
         ),
         (None, None) => default().and_then(validate_host_name),
     }
@@ -64,8 +66,8 @@ pub(crate) fn validate_host_name(host: String) -> anyhow::Result<String> {
         return Ok(host);
     }
     bail!(
-        "this machine's name, {host}, is none for a node, which takes letters, digits, - and .; \
-         give it one, such as --node-name {}",
+        "this machine's name, {host}, is not a valid name for a node, which may contain only \
+         letters, digits, '-' and '.'; give the node another name, such as --node-name {}",
         suggest_valid_name(&host)
     )
 }

@@ -28,7 +28,7 @@ pub(crate) fn announce_ready(text: &str) {
     println!("skiff: {text}");
     let notified = sd_notify::notify(&[NotifyState::Status(text), NotifyState::Ready]);
     if let Err(error) = notified {
-        warn!(%error, "cannot tell the service manager");
+        warn!(%error, "cannot tell the service manager that Skiff is ready");
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) async fn wait_for_heartbeat(client: Client, name: &str, since: jiff::
 /// Waits until the cluster DNS resolves the API server's name.
 pub(crate) async fn wait_for_cluster_dns(server: IpAddr, domain: &str) -> anyhow::Result<()> {
     let name = Name::from_str(&format!("kubernetes.default.svc.{domain}."))
-        .context("the cluster domain is not a name")?;
+        .context("the cluster domain is not a valid DNS name")?;
     let mut question = Message::query();
     question
         .add_query(Query::query(name, Family::of(server).pick(RecordType::A, RecordType::AAAA)));

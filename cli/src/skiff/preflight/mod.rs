@@ -80,7 +80,7 @@ fn require_free_port(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Res
     let ip = bind.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
     match TcpListener::bind((ip, port)) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
-            bail!("{ip} is no address of this machine; correct --bind-address")
+            bail!("{ip} is not an address of this machine; correct --bind-address")
         }
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -88,9 +88,8 @@ fn require_free_port(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Res
                 "port {port} is used by another program; stop it, or choose another port with {flag}"
             )
         }
-        Err(error) => {
-            Err(error).with_context(|| format!("cannot listen on port {port}; see {flag}"))
-        }
+        Err(error) => Err(error)
+            .with_context(|| format!("cannot listen on port {port}, which is set by {flag}")),
     }
 }
 
@@ -121,7 +120,8 @@ pub(super) fn require_unused_data_dir(path: &Path) -> anyhow::Result<()> {
         Some(LockHolder::Unseen) => " by a process that cannot be seen from here".to_owned(),
     };
     bail!(
-        "the data directory {} is in use{by}; stop that skiff, or choose another with --data-dir",
+        "the data directory {} is in use{by}; stop that skiff process, or choose another \
+         directory with --data-dir",
         path.display()
     )
 }
@@ -146,7 +146,7 @@ impl LockedDataDir {
             Ok(_) => {
                 // Only warn, because a full disk must not prevent a start or a purge.
                 if let Err(error) = record_binary_path(&lock) {
-                    tracing::warn!(%error, "cannot record this program in {LOCK_FILE}");
+                    tracing::warn!(%error, "cannot record the path of this binary in {LOCK_FILE}");
                 }
                 Ok(Self { path, _lock: lock })
             }
@@ -207,7 +207,7 @@ fn write_lock_on_whole_file() -> libc::flock {
 pub(super) fn host_name() -> anyhow::Result<String> {
     let name = nix::unistd::gethostname()?.to_string_lossy().to_lowercase();
     if name.is_empty() {
-        bail!("this machine has no host name; give the node one with --node-name");
+        bail!("this machine has no host name; give the node a name with --node-name");
     }
     Ok(name)
 }

@@ -59,7 +59,9 @@ pub(crate) fn overlaps_with_networks(ranges: Ranges, used: &[Used]) -> Vec<Overl
 /// Logs a warning for each of the cluster's ranges that overlaps one of the machine's networks.
 pub(crate) fn log_overlaps(ranges: Ranges, used: &[Used]) {
     for overlap in overlaps_with_networks(ranges, used) {
-        warn!("{overlap}; an address that both use reaches only one of them");
+        warn!(
+            "{overlap}; an address that is used in both ranges can be reached in only one of them"
+        );
     }
 }
 
@@ -98,8 +100,8 @@ pub(crate) fn check_new_node_ranges(
         .find(|overlap| overlap.flag == POD_RANGE_FLAG && overlap.is_inside_cluster_range());
     if let Some(overlap) = found.filter(|_| is_first) {
         bail!(
-            "{overlap}, and routes to pods could cut it off; remove or renumber it, \
-             or create the cluster with another {POD_RANGE_FLAG}"
+            "{overlap}, and the routes to pods could cut this machine off from it; remove or \
+             renumber that network, or create the cluster with another {POD_RANGE_FLAG}"
         );
     }
     log_overlaps(ranges, used);

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The advice to open a firewall. It applies to a silent port, because a firewall may drop packets.
 /// It also applies to an unreachable port, because a firewall may reject packets.
 const OPEN_FIREWALL_ADVICE: &str =
-    "open the port in its firewall (`skiff check` there prints the command)";
+    "open the port in the master's firewall (`skiff check` there prints the command)";
 
 /// The result of an attempt to connect to a master's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,8 +40,11 @@ impl PortState {
         match self {
             Self::Open => None,
             _ if skiff_agent::address::is_shared(host) => Some((
-                format!("no master answers at {master}, and many VMs have {host} for themselves"),
-                "use the master's address in a network of both machines".to_owned(),
+                format!(
+                    "no master answers at {master}; NAT gives the same address {host} to many \
+                     VMs, so it cannot identify the master"
+                ),
+                "use the master's address in a network that both machines share".to_owned(),
             )),
             Self::Closed => Some((
                 format!("nothing listens on port {port} of {host}"),
@@ -52,7 +55,7 @@ impl PortState {
                 format!("start that machine, or {OPEN_FIREWALL_ADVICE}"),
             )),
             Self::Unreachable => Some((
-                format!("there is no way to {host}"),
+                format!("this machine cannot reach {host}"),
                 format!(
                     "connect both machines to one network, correct the address, or {OPEN_FIREWALL_ADVICE}"
                 ),

@@ -20,15 +20,15 @@ use crate::skiffctl::shared::output::{align_columns, escape_controls};
 
 #[derive(Debug, Args)]
 pub(crate) struct TopRoutesArgs {
-    /// Only the routes of this name
+    /// Show only the routes with this name
     name: Option<String>,
-    /// In all namespaces, with the requests that matched no route
+    /// Show all namespaces, and also the requests that matched no route
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// A row for each API key, user or token subject of a route
+    /// Show a row for each consumer of a route: an API key, user or token subject
     #[arg(long, visible_alias = "by-consumer")]
     consumers: bool,
-    /// The order of the rows
+    /// Sort the rows by this measure
     #[arg(long, value_parser = ["requests", "errors", "latency"], default_value = "requests")]
     sort_by: String,
     /// Leave out the table's header
@@ -61,12 +61,14 @@ pub(crate) async fn print_top_routes(
         answered |= answer.is_ok();
         match answer {
             Ok(answer) => routes.extend(answer),
-            Err(error) => warn(&format!("the counts lack one gateway pod: {error}")),
+            Err(error) => warn(&format!(
+                "the counts are incomplete, because one gateway pod could not be queried: {error}"
+            )),
         }
     }
     ensure!(
         answered,
-        "no gateway pod answers; see `skiffctl logs -n {NAMESPACE} daemonset/{NAME}`"
+        "no gateway pod responds; see `skiffctl logs -n {NAMESPACE} daemonset/{NAME}`"
     );
     routes.retain(|(route, _)| args.all_namespaces || route.namespace == session.namespace);
     routes.retain(|(route, _)| args.name.as_ref().is_none_or(|name| *name == route.name));
@@ -151,7 +153,7 @@ pub(crate) fn parse_request_question(
     let headers = headers.iter().map(|header| {
         let (name, value) = header
             .split_once(':')
-            .with_context(|| format!("--header {header:?} is not NAME: VALUE"))?;
+            .with_context(|| format!("--header {header:?} does not have the form NAME: VALUE"))?;
         Ok((name.to_owned(), value.trim().to_owned()))
     });
     let method = method.first().map_or("GET".into(), |method| method.to_uppercase());
@@ -195,7 +197,9 @@ async fn fetch_explanations(
             break;
         }
     }
-    serde_json::from_slice(&answer?).context("the gateway's answer is from another version")
+    serde_json::from_slice(&answer?).context(
+        "cannot parse the gateway's response; the gateway has another version than skiffctl",
+    )
 }
 
 fn render_explanation(explanation: Explanation) -> String {
@@ -205,7 +209,8 @@ fn render_explanation(explanation: Explanation) -> String {
 
 async fn fetch_admin_token(session: &Session) -> anyhow::Result<Vec<u8>> {
     let secret = session.get(&format!("/api/v1/namespaces/{NAMESPACE}/secrets/{NAME}")).await?;
-    skiff_json::bytes(&secret["data"]["token"]).context("the token is not base64")
+    skiff_json::bytes(&secret["data"]["token"])
+        .context("the token in the gateway's Secret is not valid base64")
 }
 
 /// Returns, for each running gateway pod, the API path that proxies to the pod's admin port.
@@ -219,7 +224,7 @@ async fn admin_proxy_paths(session: &Session) -> anyhow::Result<Vec<String>> {
     let paths: Vec<_> = names.map(|name| format!("{path}/{name}:{ADMIN_PORT}/proxy")).collect();
     ensure!(
         !paths.is_empty(),
-        "the gateway is not running; it starts with the first Ingress or Gateway"
+        "the gateway is not running; it starts when you create the first Ingress or Gateway"
     );
     Ok(paths)
 }

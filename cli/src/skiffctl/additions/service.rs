@@ -21,13 +21,13 @@ use crate::skiffctl::shared::target;
 pub(crate) struct ServiceArgs {
     #[command(subcommand)]
     action: Option<Action>,
-    /// The service
+    /// Name of the service
     #[arg(required = true)]
     name: Option<String>,
     /// Print only URLs
     #[arg(long)]
     url: bool,
-    /// Start URLs with https
+    /// Start the URLs with https://
     #[arg(long)]
     https: bool,
 }
@@ -36,7 +36,7 @@ pub(crate) struct ServiceArgs {
 enum Action {
     /// List services with their URLs
     List {
-        /// Only in the namespace of -n or the context
+        /// List only the namespace that -n or the current context selects
         #[arg(long)]
         here: bool,
     },
@@ -57,24 +57,27 @@ pub(crate) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
         }
         print!("{}", align_columns(&rows));
         if published::node_ports().is_some() {
-            eprintln!("Only the addresses with 127.0.0.1 open on the container's host.");
+            eprintln!("On the container's host, only the addresses with 127.0.0.1 are reachable.");
         }
         return Ok(());
     }
-    let name = args.name.context("name the service")?;
+    let name = args.name.context("specify the name of a service")?;
     let service = session.get(&services.object_path(&session.namespace, &name)).await?;
     rows.extend(service_table_rows(&service, &access, args.https).await);
     let urls = Vec::from_iter(rows[1..].iter().map(|row| &*row[3]).filter(|url| !url.is_empty()));
     if urls.is_empty() {
         bail!(
-            "service {name} has no address; `skiffctl port-forward svc/{name} 8080:PORT` reaches its pods"
+            "service {name} has no address; to reach its pods, use `skiffctl port-forward \
+             svc/{name} 8080:PORT`"
         );
     }
     print!("{}", if args.url { urls.join("\n") + "\n" } else { align_columns(&rows) });
     let is_on_host = urls.iter().all(|url| url.contains("127.0.0.1:"));
     if let Some(ports) = published::node_ports().filter(|_| !is_on_host) {
         eprintln!(
-            "This address works only inside the container. For its host use `skiffctl port-forward svc/{name} :PORT`, or give the service a nodePort that is published: {ports}."
+            "This address works only inside the container. From the container's host, use \
+             `skiffctl port-forward svc/{name} :PORT`, or give the service one of these \
+             published ports as its nodePort: {ports}."
         );
     } else if service["spec"]["type"] == "ClusterIP" && matches!(access, ServiceAccess::Node(_)) {
         eprintln!(

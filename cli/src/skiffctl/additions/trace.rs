@@ -29,7 +29,8 @@ const BRIEF_WAIT: Duration = Duration::from_secs(1);
 /// The extra width of the `OBJECT` column, in addition to the traced name. It leaves room for the
 /// kind and the name suffix of objects that appear later.
 const OBJECT_COLUMN_EXTRA_WIDTH: usize = 22;
-const VERSION_MISMATCH: &str = "the server's answer is from another version; update skiffctl";
+const VERSION_MISMATCH: &str =
+    "cannot parse the server's response, because the server has another version; update skiffctl";
 
 /// The arguments of `skiffctl trace`.
 #[derive(Debug, Args)]
@@ -37,10 +38,10 @@ pub(crate) struct TraceArgs {
     /// POD, or TYPE/NAME of a workload, Service, Ingress, route, claim, autoscaler or disruption budget
     #[arg(required = true, num_args = 1..=2)]
     target: Vec<String>,
-    /// Print steps as they happen; the object need not exist yet
+    /// Print steps as they happen, even if the object does not exist yet
     #[arg(short, long)]
     watch: bool,
-    /// Number of pods to follow: those in trouble, then the newest
+    /// Number of pods to follow; pods with problems come first, then the newest
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pods: u32,
     /// Output format
@@ -56,7 +57,8 @@ pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<Ex
     let kind = session.kinds().await?.find(type_name)?;
     if !Kind::of_resource(&kind.group, &kind.plural).is_some_and(Kind::is_traceable) {
         bail!(
-            "{target} has no trace; name a pod, a workload, a Service, an Ingress, a route, a claim, an autoscaler or a disruption budget"
+            "{target} has no trace; specify a pod, a workload, a Service, an Ingress, a route, \
+             a claim, an autoscaler or a disruption budget"
         );
     }
     let path = format!(
@@ -133,7 +135,9 @@ async fn watch_trace(
 /// Other errors, such as an unknown object, are returned unchanged.
 fn explain_missing_trace_api(error: anyhow::Error) -> anyhow::Error {
     if is_unknown_path(&error) {
-        return anyhow!("the server has no traces; it is no Skiff, or older");
+        return anyhow!(
+            "the server does not support traces; it is either not a Skiff server or too old"
+        );
     }
     error
 }

@@ -29,19 +29,19 @@ const COMPARISON_FAILED: u8 = 2;
 pub(crate) struct DiffArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// Only objects with these labels
+    /// Compare only objects that have these labels
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: Selector,
-    /// Compare with a server-side apply
+    /// Compare with the result of a server-side apply
     #[arg(long)]
     server_side: bool,
-    /// Take over fields of other managers instead of failing
+    /// Take over fields that other field managers own, instead of failing
     #[arg(long, requires = "server_side")]
     force_conflicts: bool,
-    /// Name of the manager that owns the fields
+    /// Name of the field manager that owns the applied fields
     #[arg(long, value_name = "NAME")]
     field_manager: Option<String>,
-    /// Show the managers of fields
+    /// Include metadata.managedFields in the comparison
     #[arg(long)]
     show_managed_fields: bool,
 }
@@ -149,7 +149,10 @@ fn run_diff_tool(live: &Path, merged: &Path) -> anyhow::Result<ExitCode> {
     }
     let status = command.arg(live).arg(merged).status();
     let status = status.with_context(|| {
-        format!("cannot start {program:?}; install it, or name another with KUBECTL_EXTERNAL_DIFF")
+        format!(
+            "cannot start {program:?}; install it, or choose another diff tool with \
+             KUBECTL_EXTERNAL_DIFF"
+        )
     })?;
     match status.code() {
         Some(0) => Ok(ExitCode::SUCCESS),
@@ -157,7 +160,7 @@ fn run_diff_tool(live: &Path, merged: &Path) -> anyhow::Result<ExitCode> {
         None if status.signal() == Some(Signal::SIGPIPE as i32) => {
             Ok(crate::console::EXIT_STDOUT_CLOSED.into())
         }
-        _ => bail!("{program:?} failed: {status}"),
+        _ => bail!("the diff tool {program:?} failed: {status}"),
     }
 }
 

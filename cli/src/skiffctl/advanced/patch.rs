@@ -19,25 +19,27 @@ use crate::skiffctl::shared::write::{
 /// The arguments of `skiffctl patch`.
 #[derive(Debug, Args)]
 pub(crate) struct PatchArgs {
-    /// TYPE NAME or TYPE/NAME
+    /// The objects to patch, as TYPE NAME or TYPE/NAME
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// The change, in JSON or YAML
+    /// The patch to apply, in JSON or YAML
     #[arg(short, long)]
     patch: Option<String>,
-    /// File with the change
+    /// Read the patch from this file
     #[arg(long, value_name = "FILE", conflicts_with = "patch")]
     patch_file: Option<String>,
-    /// Patch type: strategic (merges lists with keys), merge (replaces lists) or json (RFC 6902)
+    /// Patch type: strategic (merges lists by key), merge (replaces lists) or json (RFC 6902)
     #[arg(long, default_value = "strategic", value_parser = ["strategic", "merge", "json"], hide_possible_values = true)]
     r#type: String,
     /// Patch a subresource, such as status or scale
     #[arg(long)]
     subresource: Option<String>,
-    /// Work on the objects of files, without a server; -o prints the result
+    /// Patch the objects from the files without contacting a server
+    ///
+    /// Use -o to print the result.
     #[arg(long)]
     local: bool,
 }
@@ -53,7 +55,9 @@ pub(crate) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
     };
     let documents =
         manifest::parse_documents(&text).with_context(|| format!("unable to parse {text:?}"))?;
-    let [patch] = documents.as_slice() else { bail!("the patch is not one document") };
+    let [patch] = documents.as_slice() else {
+        bail!("the patch must contain exactly one JSON or YAML document")
+    };
     let content_type = match args.r#type.as_str() {
         "json" => JSON_PATCH,
         "merge" => MERGE_PATCH,
@@ -83,7 +87,11 @@ pub(crate) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
                 // The server rejects a strategic merge patch for a custom resource with the status
                 // 415 (Unsupported Media Type).
                 if api_status_of(&error).is_some_and(|status| status.code == 415) {
-                    error.context(format!("{} needs --type=merge", found.type_and_name()))
+                    error.context(format!(
+                        "{} needs --type=merge, because it does not support strategic merge \
+                         patches",
+                        found.type_and_name()
+                    ))
                 } else {
                     error
                 }
@@ -114,7 +122,10 @@ fn apply_patch_locally(
     match (content_type, shape) {
         (JSON_PATCH, _) => apply_json(&mut object, patch)?,
         (STRATEGIC_MERGE_PATCH, Some(shape)) => apply_strategic(&mut object, patch, shape)?,
-        (STRATEGIC_MERGE_PATCH, None) => bail!("{} needs --type=merge", found.type_and_name()),
+        (STRATEGIC_MERGE_PATCH, None) => bail!(
+            "{} needs --type=merge, because it does not support strategic merge patches",
+            found.type_and_name()
+        ),
         _ => apply_merge(&mut object, patch),
     }
     Ok(object)

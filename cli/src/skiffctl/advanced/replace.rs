@@ -27,23 +27,23 @@ pub(crate) struct ReplaceArgs {
     /// Delete the old object, then create the new one
     #[arg(long)]
     force: bool,
-    /// With --force: seconds that pods get to end by themselves
+    /// Seconds that pods get to shut down before they are killed; needs --force
     #[arg(long)]
     grace_period: Option<i64>,
     /// Replace a subresource, such as status
     #[arg(long)]
     subresource: Option<String>,
-    /// Keep the manifest for a later `apply`
+    /// Save the manifest in an annotation, for a later `apply`
     #[arg(long)]
     save_config: bool,
 }
 
 pub(crate) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<()> {
     if args.force && args.write.dry_run != DryRun::None {
-        bail!("--force deletes the object, so it cannot go together with --dry-run");
+        bail!("--force deletes the object, so it cannot be combined with --dry-run");
     }
     if args.force && args.subresource.is_some() {
-        bail!("--force deletes the whole object, so it cannot go together with --subresource");
+        bail!("--force deletes the whole object, so it cannot be combined with --subresource");
     }
     if !args.force && args.grace_period.is_some_and(|seconds| seconds >= 0) {
         bail!("--grace-period needs --force");
@@ -62,7 +62,7 @@ pub(crate) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         if name.is_empty() {
             return Err(
-                origin.add_mistake_to_error(anyhow!("an object of {source} has no metadata.name"))
+                origin.add_mistake_to_error(anyhow!("an object in {source} has no metadata.name"))
             );
         }
         if kind.namespaced {

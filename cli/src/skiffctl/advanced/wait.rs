@@ -32,17 +32,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The arguments of `skiffctl wait`.
 #[derive(Debug, Args)]
 pub(crate) struct WaitArgs {
-    /// TYPE NAME…, TYPE/NAME… or TYPE
+    /// The objects to wait for, as TYPE NAME…, TYPE/NAME… or TYPE
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
-    /// create, delete, condition=NAME[=VALUE] or jsonpath='{PATH}'[=VALUE]
+    /// What to wait for: create, delete, condition=NAME[=VALUE] or jsonpath='{PATH}'[=VALUE]
     #[arg(long = "for", required = true, value_name = "CONDITION")]
     condition: Vec<String>,
-    /// Longest time to wait; 0 checks once, and a negative time means a week
+    /// Maximum time to wait; 0 checks only once, and a negative time waits for a week
     #[arg(long, default_value = "30s", allow_hyphen_values = true)]
     timeout: String,
-    /// Format: json, yaml, name, …
+    /// Output format: json, yaml, name, …
     #[arg(short, long)]
     output: Option<String>,
 }
@@ -407,7 +407,10 @@ fn meets_goal(object: &Value, goal: &WaitGoal) -> anyhow::Result<bool> {
             ([], _) => false,
             ([_], None) => true,
             ([Value::Array(_) | Value::Object(_)], _) | ([_, _, ..], _) => {
-                bail!("the jsonpath matches more than one value; narrow it to a single one")
+                bail!(
+                    "the jsonpath matches more than one value; change it so that it selects a \
+                     single value"
+                )
             }
             ([found], Some(value)) => {
                 crate::skiffctl::shared::output::cell_text(found).trim() == value.trim()

@@ -22,35 +22,38 @@ use crate::skiffctl::shared::{duration, target};
 /// The arguments of `skiffctl delete`.
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
-    /// TYPE NAME… or TYPE/NAME…
+    /// The objects to delete, as TYPE NAME… or TYPE/NAME…
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
-    /// Seconds that pods get to end by themselves
+    /// Seconds that pods get to shut down before they are killed
     #[arg(long, allow_negative_numbers = true)]
     grace_period: Option<i64>,
-    /// Let pods end within a second
+    /// Give pods only one second to shut down
     #[arg(long)]
     now: bool,
-    /// Remove pods at once, without waiting for their end
+    /// Remove pods immediately, without waiting for their containers to stop
     #[arg(long)]
     force: bool,
-    /// Treatment of dependent objects: background, foreground or orphan
+    /// How to handle dependent objects: background, foreground or orphan
+    ///
+    /// With background, dependent objects are deleted after their owner. With foreground, they are
+    /// deleted before their owner. With orphan, they are kept.
     #[arg(long, value_parser = ["background", "foreground", "orphan", "true", "false"], num_args = 0..=1, default_value = "background", default_missing_value = "background", hide_possible_values = true)]
     cascade: String,
-    /// Wait until the objects are gone; --wait=false returns at once
+    /// Wait until the objects are removed; --wait=false returns immediately
     #[arg(long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", hide_possible_values = true)]
     wait: bool,
-    /// Longest time to wait, such as 60s; 0s means no limit
+    /// Maximum time to wait, such as 60s; 0s means no limit
     #[arg(long, default_value = "0s")]
     timeout: String,
     /// Succeed even if an object does not exist [default: true with a selector or --all]
     #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
     ignore_not_found: Option<bool>,
-    /// Ask before deleting
+    /// Ask for confirmation before deleting
     #[arg(short, long)]
     interactive: bool,
-    /// `name` prints only the objects' names
+    /// Output format; only `name` is supported, which prints just the objects' names
     #[arg(short, long)]
     output: Option<String>,
     /// Change nothing: `client` only shows the request, `server` also checks it

@@ -27,19 +27,19 @@ const FILE_HEADER: &str = "\
 /// The arguments of `skiffctl edit`.
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
-    /// TYPE NAME… or TYPE/NAME…
+    /// The objects to edit, as TYPE NAME… or TYPE/NAME…
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
     validate: ValidateArgs,
-    /// Output format
+    /// Format in which the objects are edited
     #[arg(short, long, default_value = "yaml", value_parser = ["yaml", "json"])]
     output: String,
     /// Edit a subresource, such as status
     #[arg(long)]
     subresource: Option<String>,
-    /// Name of the manager that owns the written fields
+    /// Name of the field manager that owns the changed fields
     #[arg(long, value_name = "NAME", hide_short_help = true)]
     field_manager: Option<String>,
 }
@@ -145,7 +145,10 @@ fn open_editor(path: &Path) -> anyhow::Result<()> {
         .status()
         .with_context(|| format!("cannot start the editor {editor:?}"))?;
     if !status.success() {
-        bail!("the editor {editor:?} failed: {status}; choose another with EDITOR");
+        bail!(
+            "the editor {editor:?} failed: {status}; choose another editor with the environment \
+             variable EDITOR"
+        );
     }
     Ok(())
 }
@@ -167,7 +170,7 @@ async fn send_edited_objects(
                     .all(|key| original.object["metadata"][*key] == after["metadata"][*key])
         };
         let Some(original) = originals.iter().find(has_same_identity) else {
-            bail!("apiVersion, kind, name and namespace of an object cannot be edited");
+            bail!("the apiVersion, kind, name and namespace of an object cannot be edited");
         };
         let mut before = original.object.clone();
         output::hide_managed_fields(&mut before);

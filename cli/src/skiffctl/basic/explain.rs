@@ -15,15 +15,15 @@ const LINE_WIDTH: usize = 80;
 /// The arguments of `skiffctl explain`.
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// TYPE or TYPE.FIELD.FIELD
+    /// The type or field to describe, as TYPE or TYPE.FIELD.FIELD
     path: String,
-    /// Show the names of all fields below
+    /// List the names of all nested fields
     #[arg(long)]
     recursive: bool,
-    /// Version of the type, such as apps/v1
+    /// API version of the type, such as apps/v1
     #[arg(long)]
     api_version: Option<String>,
-    /// Ignored; there is one format
+    /// This flag is ignored, because there is only one output format
     #[arg(long, hide = true)]
     output: Option<String>,
 }
@@ -79,8 +79,9 @@ fn render_explanation(
     };
     let all = schemas.as_object().into_iter().flatten();
     let schema = all.map(|(_, schema)| schema).find(|schema| describes_kind(schema));
-    let mut schema =
-        schema.with_context(|| format!("the server does not describe {}", kind.kind))?;
+    let mut schema = schema.with_context(|| {
+        format!("the server's OpenAPI document does not describe {}", kind.kind)
+    })?;
     let mut text = String::new();
     if !kind.group.is_empty() {
         text.push_str(&format!("GROUP:      {}\n", kind.group));

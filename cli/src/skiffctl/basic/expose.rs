@@ -14,46 +14,46 @@ use crate::skiffctl::shared::write::{ResultPrinter, create};
 /// The arguments of `skiffctl expose`.
 #[derive(Debug, Args)]
 pub(crate) struct ExposeArgs {
-    /// TYPE NAME or TYPE/NAME
+    /// The objects to expose, as TYPE NAME or TYPE/NAME
     targets: Vec<String>,
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// The service's port [default: the container's]
+    /// Port of the Service [default: the container's port]
     #[arg(long)]
     port: Option<u16>,
-    /// The pods' port, a number or a name [default: the service's]
+    /// Port of the pods, as a number or a name [default: the Service's port]
     #[arg(long, value_name = "PORT")]
     target_port: Option<String>,
-    /// TCP, UDP or SCTP [default: that of the container's port, or TCP]
+    /// Protocol: TCP, UDP or SCTP [default: the container port's protocol, or TCP]
     #[arg(long)]
     protocol: Option<String>,
-    /// The service's name [default: the object's]
+    /// Name of the Service [default: the object's name]
     #[arg(long)]
     name: Option<String>,
-    /// ClusterIP, NodePort, LoadBalancer or ExternalName
+    /// Type of the Service: ClusterIP, NodePort, LoadBalancer or ExternalName
     #[arg(long = "type", value_name = "TYPE")]
     service_type: Option<String>,
-    /// Labels of the pods [default: the object's selector]
+    /// Labels that select the pods [default: the object's selector]
     #[arg(long)]
     selector: Option<String>,
-    /// Labels of the service, as key=value,… [default: the object's]
+    /// Labels of the Service, as key=value,… [default: the object's labels]
     #[arg(short = 'l', long)]
     labels: Option<String>,
-    /// A fixed address, or None
+    /// Fixed cluster IP for the Service, or None for a headless Service
     #[arg(long)]
     cluster_ip: Option<String>,
-    /// An address outside of the cluster that leads to the service
+    /// An IP address outside the cluster at which the Service also accepts traffic
     #[arg(long)]
     external_ip: Option<String>,
-    /// With --type=ExternalName: the host that the service stands for
+    /// With --type=ExternalName: the host name for which the Service is an alias
     #[arg(long, value_name = "HOST", requires = "service_type")]
     external_name: Option<String>,
-    /// Address for the load balancer
+    /// IP address to request for the load balancer
     #[arg(long)]
     load_balancer_ip: Option<String>,
-    /// None or ClientIP, which keeps an active client on the same pod
+    /// Session affinity: None, or ClientIP to keep an active client on the same pod
     #[arg(long)]
     session_affinity: Option<String>,
 }
@@ -62,7 +62,8 @@ pub(crate) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<(
     let is_external_name = args.service_type.as_deref() == Some("ExternalName");
     if is_external_name && args.external_name.is_none() && args.write.dry_run != DryRun::Client {
         bail!(
-            "a service of type ExternalName stands for a host; name it with --external-name=HOST"
+            "a service of type ExternalName is an alias for a host; specify the host with \
+             --external-name=HOST"
         );
     }
     let report = ResultPrinter::new(&args.write)?;
@@ -87,10 +88,13 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
         // A Service's selector cannot contain `matchExpressions`. Leaving them out would select
         // more pods than the object does.
         None if object["spec"]["selector"]["matchExpressions"].get(0).is_some() => {
-            bail!("a service cannot select with the matchExpressions of {name}; use --selector")
+            bail!(
+                "a service cannot select pods with the matchExpressions of {name}; use --selector"
+            )
         }
-        None => pod_selector_labels(object)
-            .context("the object selects no pods; say which with --selector")?,
+        None => pod_selector_labels(object).context(
+            "the object selects no pods; specify the labels of the pods with --selector",
+        )?,
     };
     let ports = plan_ports(args, object);
     if ports.is_empty()
@@ -136,8 +140,9 @@ pub(super) fn parse_key_values<'a>(
 ) -> anyhow::Result<Map<String, Value>> {
     let mut labels = Map::new();
     for pair in pairs {
-        let (key, value) =
-            pair.split_once('=').with_context(|| format!("{pair:?} is not key=value"))?;
+        let (key, value) = pair
+            .split_once('=')
+            .with_context(|| format!("{pair:?} is not in the form key=value"))?;
         labels.insert(key.to_owned(), value.into());
     }
     Ok(labels)

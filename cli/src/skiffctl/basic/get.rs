@@ -27,11 +27,11 @@ const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,applica
 /// The arguments of `skiffctl get`.
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
-    /// TYPE [NAME…], TYPE/NAME…, or TYPE,TYPE
+    /// The objects to show, as TYPE [NAME…], TYPE/NAME… or TYPE,TYPE
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
-    /// Format: wide, yaml, json, name, jsonpath=…, go-template=…, custom-columns=…
+    /// Output format: wide, yaml, json, name, jsonpath=…, go-template=…, custom-columns=…
     #[arg(short, long)]
     output: Option<String>,
     /// Template for -o go-template or -o jsonpath
@@ -40,28 +40,28 @@ pub(crate) struct GetArgs {
     /// Show changes as they happen
     #[arg(short, long)]
     watch: bool,
-    /// Show only changes, without the first list
+    /// Show only changes, without listing the existing objects first
     #[arg(long)]
     watch_only: bool,
-    /// With --watch: show each change with its type
+    /// With --watch: show the type of each change, such as ADDED or DELETED
     #[arg(long, hide_short_help = true)]
     output_watch_events: bool,
     /// Leave out the table's header
     #[arg(long)]
     no_headers: bool,
-    /// Start each name with its type
+    /// Prefix each object's name with its type
     #[arg(long)]
     show_kind: bool,
-    /// Show all labels in a last column
+    /// Show all labels in an extra column
     #[arg(long)]
     show_labels: bool,
-    /// With -o json or yaml: show the managers of fields
+    /// With -o json or yaml: include metadata.managedFields
     #[arg(long)]
     show_managed_fields: bool,
-    /// Show these labels in columns of their own
+    /// Show each of these labels in a separate column
     #[arg(short = 'L', long, value_delimiter = ',')]
     label_columns: Vec<String>,
-    /// Sort by a field, as a JSONPath
+    /// Sort by the field at this JSONPath
     #[arg(long)]
     sort_by: Option<String>,
     /// Succeed even if an object does not exist
@@ -70,10 +70,10 @@ pub(crate) struct GetArgs {
     /// Show a subresource, such as status or scale
     #[arg(long)]
     subresource: Option<String>,
-    /// Print the server's answer to this path unchanged
+    /// Request this URL path and print the server's response unchanged
     #[arg(long, value_name = "PATH")]
     raw: Option<String>,
-    /// Ignored; lists are read in one piece
+    /// This flag is ignored, because a list is always read in one request
     #[arg(long, hide = true)]
     chunk_size: Option<i64>,
 }
@@ -126,13 +126,16 @@ fn check_flag_combinations(args: &GetArgs) -> anyhow::Result<()> {
         !args.targets.is_empty() || args.select.has_selector_or_all() || args.select.has_files();
     let formats = args.output.is_some() || args.template.is_some() || args.sort_by.is_some();
     if args.raw.is_some() && (watches || selects || formats || args.subresource.is_some()) {
-        bail!("--raw prints the answer unchanged; put selectors and options into its path");
+        bail!(
+            "--raw prints the response unchanged, so it cannot be combined with names, \
+             selectors or output options; put selectors and options into its path"
+        );
     }
     if args.output_watch_events && !watches {
         bail!("--output-watch-events needs --watch or --watch-only");
     }
     if watches && selects_separate_subresource(args) {
-        bail!("--watch shows whole objects; use it without --subresource");
+        bail!("--watch shows only whole objects; use it without --subresource");
     }
     if watches && args.sort_by.is_some() {
         warn("--watch prints changes as they happen, regardless of --sort-by");
@@ -150,7 +153,10 @@ fn selects_separate_subresource(args: &GetArgs) -> bool {
 fn target_path(args: &GetArgs, target: &Target) -> anyhow::Result<String> {
     let Some(name) = &target.name else {
         if selects_separate_subresource(args) {
-            bail!("a list has no such --subresource; name the {}", target.kind.plural);
+            bail!(
+                "this --subresource exists only for single objects, not for a list; name the {}",
+                target.kind.plural
+            );
         }
         return Ok(args.select.list_path(&target.kind, &target.namespace));
     };

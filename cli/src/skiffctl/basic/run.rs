@@ -26,70 +26,70 @@ use crate::skiffctl::troubleshooting::attach;
 /// The arguments of `skiffctl run`.
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
-    /// The pod's name
+    /// Name of the pod
     name: String,
-    /// The image
+    /// Container image to run
     #[arg(long)]
     image: String,
-    /// Variables, as NAME=VALUE
+    /// Set an environment variable, as NAME=VALUE
     #[arg(long)]
     env: Vec<String>,
-    /// A port that the container serves
+    /// Port on which the container listens
     #[arg(long)]
     port: Option<u16>,
-    /// Create a service for the port, too
+    /// Also create a Service for the port
     #[arg(long, requires = "port")]
     expose: bool,
-    /// Labels, as key=value,…
+    /// Labels of the pod, as key=value,…
     #[arg(short = 'l', long)]
     labels: Option<String>,
-    /// Annotations, as key=value
+    /// Add an annotation to the pod, as key=value
     #[arg(long)]
     annotations: Vec<String>,
     /// Restart policy: Always, OnFailure or Never
     #[arg(long, default_value = "Always")]
     restart: String,
-    /// Pull the image: Always, IfNotPresent or Never
+    /// When to pull the image: Always, IfNotPresent or Never
     #[arg(long)]
     image_pull_policy: Option<String>,
-    /// The words after `--` are the command, not its arguments
+    /// Use the words after `--` as the container's command instead of its arguments
     #[arg(long)]
     command: bool,
-    /// Changes to the pod, in JSON or YAML
+    /// A patch to apply to the generated pod, in JSON or YAML
     #[arg(long)]
     overrides: Option<String>,
-    /// Form of the changes: merge, strategic or json
+    /// Patch type of --overrides: merge, strategic or json
     #[arg(long, default_value = "merge", value_parser = ["merge", "strategic", "json"], hide_possible_values = true)]
     override_type: String,
     /// Run a privileged container
     #[arg(long)]
     privileged: bool,
-    /// Keep standard input open, and connect to it
+    /// Keep the container's standard input open, and attach to it
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Do not close standard input when the first session ends
+    /// Do not close the container's standard input when the first attached session ends
     #[arg(long)]
     leave_stdin_open: bool,
     /// Give the container a terminal
     #[arg(short, long)]
     tty: bool,
-    /// Connect to the container [default: with -i]
+    /// Attach to the container [default: true if -i is set]
     #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     attach: Option<bool>,
-    /// With -i or --attach: delete the pod afterwards
+    /// Delete the pod when the session ends; needs -i or --attach
     #[arg(long)]
     rm: bool,
     /// Print only the output of the command
     #[arg(short, long)]
     quiet: bool,
-    /// Time for the pod to start before connecting
+    /// Maximum time to wait for the pod to start before attaching
     #[arg(long, default_value = "1m0s")]
     pod_running_timeout: String,
     #[command(flatten)]
     write: WriteArgs,
-    /// Arguments of the container
+    /// Arguments for the container
     first_words: Vec<String>,
-    /// More arguments, after `--`
+    /// More arguments for the container, after `--`
     #[arg(last = true)]
     words: Vec<String>,
 }
@@ -189,7 +189,9 @@ async fn attach_and_wait_for_exit(
     };
     let code =
         wait::watch_object_until(session, kind, &session.namespace, name, false, ended).await?;
-    let code = code.flatten().with_context(|| format!("pod {name} was deleted before its end"))?;
+    let code = code
+        .flatten()
+        .with_context(|| format!("pod {name} was deleted before its container exited"))?;
     // With a terminal, the session detaches when the input ends, so print the remaining output from
     // the log. Ignore errors, because the exit code is valid even if the log cannot be read.
     let _ = backlog.catch_up().await;
@@ -236,18 +238,23 @@ pub(crate) async fn wait_for_pod_start(
     let watched =
         wait::watch_object_until(session, kind, &session.namespace, name, false, result_if_started);
     let pod = tokio::time::timeout(limit, watched).await.with_context(|| {
-        format!("timed out waiting for pod {name} to run; `skiffctl describe pod {name}` tells why")
+        format!(
+            "timed out waiting for pod {name} to run; `skiffctl describe pod {name}` shows the \
+             reason"
+        )
     })??;
     match pod {
         Some(Ok(pod)) => Ok(pod),
-        _ => bail!("pod {name} was deleted"),
+        _ => bail!("pod {name} was deleted before it started"),
     }
 }
 
 /// Applies the patch from `--overrides` to the generated pod.
 fn apply_overrides(pod: &mut Value, text: &str, patch_type: &str) -> anyhow::Result<()> {
     let documents = skiff_yaml::read_all(text).context("invalid --overrides")?;
-    let [patch] = documents.as_slice() else { bail!("--overrides is not one document") };
+    let [patch] = documents.as_slice() else {
+        bail!("--overrides must contain exactly one JSON or YAML document")
+    };
     let shape = skiff_api::shape::Struct::named("core.v1.Pod");
     match (patch_type, shape) {
         ("json", _) => apply_json(pod, patch)?,
@@ -315,8 +322,9 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
 /// if there are no pairs.
 pub(crate) fn set_env(container: &mut Value, pairs: &[String]) -> anyhow::Result<()> {
     let env = pairs.iter().map(|pair| {
-        let (name, value) =
-            pair.split_once('=').with_context(|| format!("{pair:?} is not NAME=VALUE"))?;
+        let (name, value) = pair
+            .split_once('=')
+            .with_context(|| format!("{pair:?} is not in the form NAME=VALUE"))?;
         Ok(json!({"name": name, "value": value}))
     });
     let env = env.collect::<anyhow::Result<Vec<Value>>>()?;

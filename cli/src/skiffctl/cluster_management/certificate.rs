@@ -17,9 +17,9 @@ const CSR_RESOURCE: &str = "certificatesigningrequests.certificates.k8s.io";
 /// The arguments of `skiffctl certificate`.
 #[derive(Debug, Args)]
 pub(crate) struct CertificateArgs {
-    /// The answer to the requests
+    /// Whether to approve or deny the requests
     decision: Decision,
-    /// The requests
+    /// Names of the CertificateSigningRequests
     #[arg(required_unless_present_any = ["filename", "kustomize"])]
     names: Vec<String>,
     #[command(flatten)]

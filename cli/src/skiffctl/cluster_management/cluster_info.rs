@@ -22,15 +22,15 @@ pub(crate) struct ClusterInfoArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterInfoSubcommand {
-    /// Print or save objects and logs, for a report of a problem
+    /// Print or save objects and logs to include in a problem report
     Dump {
-        /// Directory for the files; standard output if missing
+        /// Write files into this directory instead of printing to standard output
         #[arg(long, value_name = "DIR")]
         output_directory: Option<PathBuf>,
-        /// Namespaces to include [default: the current one and kube-system]
+        /// Namespaces to include [default: the current namespace and kube-system]
         #[arg(long, value_delimiter = ',')]
         namespaces: Vec<String>,
-        /// All namespaces
+        /// Include all namespaces
         #[arg(short = 'A', long)]
         all_namespaces: bool,
     },

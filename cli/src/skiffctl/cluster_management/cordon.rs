@@ -14,9 +14,9 @@ use crate::skiffctl::shared::write::{dry_run_suffix, remove_field, update};
 /// The arguments of `skiffctl cordon` and `skiffctl uncordon`.
 #[derive(Debug, Args)]
 pub(crate) struct CordonArgs {
-    /// The nodes
+    /// Names of the nodes
     nodes: Vec<String>,
-    /// Only nodes with these labels
+    /// Select the nodes that have these labels
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: Selector,
     /// Change nothing: `client` only shows the request, `server` also checks it
@@ -50,7 +50,7 @@ pub(crate) async fn find_nodes(
     selector: &Selector,
 ) -> anyhow::Result<Vec<FoundObject>> {
     if names.is_empty() && !selector.is_given() {
-        bail!("name the nodes, or select them with -l");
+        bail!("no nodes were specified; name the nodes, or select them with -l");
     }
     // Accept a node's name both as `node-1` and as `node/node-1`.
     let with_resource_type =

@@ -37,33 +37,35 @@ const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// The arguments of `skiffctl drain`.
 #[derive(Debug, Args)]
 pub(crate) struct DrainArgs {
-    /// The nodes
+    /// Names of the nodes
     nodes: Vec<String>,
-    /// Only nodes with these labels
+    /// Select the nodes that have these labels
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: Selector,
-    /// Leave pods of DaemonSets where they are
+    /// Skip pods of DaemonSets instead of failing
     #[arg(long)]
     ignore_daemonsets: bool,
-    /// Evict pods with emptyDir volumes, too; their data is deleted
+    /// Also evict pods with emptyDir volumes, whose data is then deleted
     #[arg(long, visible_alias = "delete-local-data")]
     delete_emptydir_data: bool,
-    /// Evict pods without a controller, too; nothing replaces them
+    /// Also evict pods that have no controller, although nothing recreates them
     #[arg(long)]
     force: bool,
-    /// Seconds that pods get to end by themselves; -1 means their own setting
+    /// Seconds that pods get to shut down; -1 uses each pod's own grace period
     #[arg(long, default_value_t = -1, allow_negative_numbers = true)]
     grace_period: i64,
     /// Delete pods instead of evicting them, regardless of disruption budgets
     #[arg(long)]
     disable_eviction: bool,
-    /// Only pods with these labels
+    /// Evict only pods that have these labels
     #[arg(long, default_value = "", hide_default_value = true)]
     pod_selector: Selector,
-    /// Longest time to wait, such as 60s; 0s means no limit
+    /// Maximum time to wait for each node, such as 60s; 0s means no limit
     #[arg(long, default_value = "0s")]
     timeout: String,
-    /// Stop waiting for a pod this many seconds after its grace period; 0 means never
+    /// Stop waiting for a pod this many seconds after its grace period has ended
+    ///
+    /// With 0, the command keeps waiting.
     #[arg(long, default_value_t = 0, hide_short_help = true)]
     skip_wait_for_delete_timeout: i64,
     /// Change nothing: `client` only shows the request, `server` also checks it

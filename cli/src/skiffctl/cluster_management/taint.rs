@@ -18,14 +18,14 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 /// The arguments of `skiffctl taint`.
 #[derive(Debug, Args)]
 pub(crate) struct TaintArgs {
-    /// node NAME…, then KEY[=VALUE]:EFFECT to set, KEY[:EFFECT]- to remove
+    /// node NAME…, then KEY[=VALUE]:EFFECT to set a taint, or KEY[:EFFECT]- to remove it
     #[arg(required = true)]
     words: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// Change existing taints, too
+    /// Allow changes to taints that already exist
     #[arg(long)]
     overwrite: bool,
 }
@@ -68,8 +68,12 @@ pub(crate) async fn run(session: &Session, args: TaintArgs) -> anyhow::Result<()
 fn parse_taint_changes(words: &[String]) -> anyhow::Result<TaintChanges> {
     let mut changes = TaintChanges::default();
     for word in words {
-        let invalid_taint_message =
-            || format!("{word:?} is neither KEY[=VALUE]:EFFECT nor KEY[:EFFECT]-");
+        let invalid_taint_message = || {
+            format!(
+                "{word:?} is neither KEY[=VALUE]:EFFECT nor KEY[:EFFECT]-; the first form sets a \
+                 taint, and the second removes it"
+            )
+        };
         let (taint, effect) = match word.trim_end_matches('-').split_once(':') {
             Some((taint, effect)) => (taint, Some(effect)),
             None => (word.trim_end_matches('-'), None),

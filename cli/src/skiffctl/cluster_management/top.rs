@@ -41,21 +41,21 @@ enum TopSubcommand {
 
 #[derive(Debug, Args)]
 struct TopFlags {
-    /// Show only the one with this name
+    /// Show only the node or pod with this name
     name: Option<String>,
-    /// Show only those with these labels
+    /// Show only objects that have these labels
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: Selector,
-    /// Show only those with these fields, such as spec.nodeName=node-1
+    /// Show only objects with these field values, such as spec.nodeName=node-1
     #[arg(long, default_value = "", hide_default_value = true)]
     field_selector: Selector,
-    /// Pods: in all namespaces
+    /// Show pods in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Pods: a row for each container
+    /// Show a row for each container of a pod
     #[arg(long)]
     containers: bool,
-    /// Pods: add a row with the sum
+    /// Add a row with the total usage of the pods
     #[arg(long)]
     sum: bool,
     /// Column to sort by
@@ -64,10 +64,10 @@ struct TopFlags {
     /// Leave out the table's header
     #[arg(long)]
     no_headers: bool,
-    /// Nodes: compare with the capacity, not with what pods can use
+    /// Show percentages of each node's total capacity instead of its allocatable resources
     #[arg(long)]
     show_capacity: bool,
-    /// Ignored; the server has one version of the API
+    /// This flag is ignored, because the server has only one version of the metrics API
     #[arg(long, hide = true)]
     use_protocol_buffers: bool,
 }
@@ -115,7 +115,7 @@ async fn read_metrics(
 ) -> anyhow::Result<Vec<Value>> {
     let query = select::selector_query(&flags.selector, &flags.field_selector);
     let path = match &flags.name {
-        Some(_) if !query.is_empty() => bail!("a name cannot go together with a selector"),
+        Some(_) if !query.is_empty() => bail!("a name cannot be combined with a selector"),
         Some(name) => format!("{collection}/{}", percent_encode(name)),
         None => format!("{collection}{query}"),
     };
@@ -139,7 +139,7 @@ fn sort_by_usage<T>(rows: &mut [T], flags: &TopFlags, usage: impl Fn(&T) -> Reso
 
 async fn print_node_usage(session: &Session, flags: &TopFlags) -> anyhow::Result<()> {
     if flags.containers || flags.sum {
-        bail!("--containers and --sum are for `top pod`");
+        bail!("--containers and --sum work only with `top pod`");
     }
     let mut metrics = read_metrics(session, &format!("{METRICS_API_PATH}/nodes"), flags).await?;
     if metrics.is_empty() {

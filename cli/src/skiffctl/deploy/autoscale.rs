@@ -14,29 +14,30 @@ use crate::skiffctl::shared::write::{ResultPrinter, create};
 /// The arguments of `skiffctl autoscale`.
 #[derive(Debug, Args)]
 pub(crate) struct AutoscaleArgs {
-    /// TYPE NAME or TYPE/NAME
+    /// The workload to autoscale, as TYPE NAME or TYPE/NAME
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// Fewest replicas [default: 1]
+    /// Minimum number of replicas [default: 1]
     #[arg(long, allow_negative_numbers = true)]
     min: Option<i64>,
-    /// Most replicas
+    /// Maximum number of replicas
     #[arg(long, allow_negative_numbers = true)]
     max: i64,
-    /// Average use of the requested CPU to aim for, in percent [default: 80 without --memory]
+    /// Target average CPU usage, in percent of the CPU request [default: 80, unless --memory is
+    /// set]
     #[arg(long, allow_negative_numbers = true, conflicts_with = "cpu")]
     cpu_percent: Option<i64>,
-    /// Average use of CPU to aim for, as 80% of the request or a quantity such as 500m; a bare
-    /// number counts millicores
+    /// Target average CPU usage, as a share of the request (80%) or a quantity (500m); a number
+    /// without a unit means millicores
     #[arg(long)]
     cpu: Option<String>,
-    /// Average use of memory to aim for, as 70% of the request or a quantity such as 500Mi
+    /// Target average memory usage, as a share of the request (70%) or a quantity (500Mi)
     #[arg(long)]
     memory: Option<String>,
-    /// The autoscaler's name [default: the workload's]
+    /// Name of the autoscaler [default: the workload's name]
     #[arg(long)]
     name: Option<String>,
 }
@@ -80,7 +81,8 @@ fn plan_autoscaler(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow
             Some(Err(_)) => bail!("{wanted:?} is not a percentage"),
             None if wanted.parse::<f64>().is_ok() => {
                 warn(&format!(
-                    "--{resource}={wanted} means {wanted}{default_unit}, as in kubectl, not {base_unit}; add a unit or %"
+                    "--{resource}={wanted} is read as {wanted}{default_unit}, as in kubectl, \
+                     and not as a number of {base_unit}; add a unit or % to the value"
                 ));
                 json!({"type": "AverageValue", "averageValue": format!("{wanted}{default_unit}")})
             }

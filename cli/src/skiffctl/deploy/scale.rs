@@ -19,13 +19,13 @@ use crate::skiffctl::shared::write::{
 /// The arguments of `skiffctl scale`.
 #[derive(Debug, Args)]
 pub(crate) struct ScaleArgs {
-    /// TYPE NAME… or TYPE/NAME…
+    /// The objects to scale, as TYPE NAME… or TYPE/NAME…
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// Number of replicas
+    /// The desired number of replicas
     #[arg(long, allow_negative_numbers = true)]
     replicas: i64,
     /// Scale only if the object has this many replicas now
@@ -34,7 +34,7 @@ pub(crate) struct ScaleArgs {
     /// Change the object only if it has this resourceVersion
     #[arg(long, hide_short_help = true)]
     resource_version: Option<String>,
-    /// Time to wait for the replicas to exist; 0s does not wait
+    /// How long to wait until the replicas exist; 0s means do not wait
     #[arg(long, default_value = "0s")]
     timeout: String,
 }
@@ -56,7 +56,10 @@ pub(crate) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<()
     let version = target::check_resource_version_flag(args.resource_version.as_deref(), &objects)?;
     for mut workload in objects {
         if !workload.kind.subresources.iter().any(|subresource| subresource == "scale") {
-            bail!("{} cannot be scaled", workload.kind.plural);
+            bail!(
+                "{} cannot be scaled, because they have no scale subresource",
+                workload.kind.plural
+            );
         }
         if let Err(error) = set_replicas(session, &args, &workload, version).await {
             failures.add(error);
@@ -136,5 +139,8 @@ async fn set_replicas(
             patched => return patched.map(drop),
         }
     }
-    bail!("others keep changing {}; try again", found.type_and_name())
+    bail!(
+        "cannot scale {}, because other clients keep changing it; try again",
+        found.type_and_name()
+    )
 }

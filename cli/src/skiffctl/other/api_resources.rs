@@ -10,16 +10,16 @@ use crate::skiffctl::shared::output::align_columns;
 /// The arguments of `skiffctl api-resources`.
 #[derive(Debug, Args)]
 pub(crate) struct ApiResourcesArgs {
-    /// Only namespaced types; with =false only cluster-wide ones
+    /// List only namespaced types, or with =false only cluster-wide types
     #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     namespaced: Option<bool>,
-    /// Only types of this group; empty for the core group
+    /// List only the types of this API group; an empty value means the core group
     #[arg(long)]
     api_group: Option<String>,
-    /// Only types with all of these verbs
+    /// List only the types that support all of these verbs
     #[arg(long, value_delimiter = ',')]
     verbs: Vec<String>,
-    /// Only types in all of these categories
+    /// List only the types that are in all of these categories
     #[arg(long, value_delimiter = ',')]
     categories: Vec<String>,
     /// Output format
@@ -31,7 +31,7 @@ pub(crate) struct ApiResourcesArgs {
     /// Column to sort by
     #[arg(long, value_parser = ["name", "kind"])]
     sort_by: Option<String>,
-    /// Ignored; nothing is cached
+    /// Has no effect, because skiffctl does not cache the list of types
     #[arg(long, hide = true)]
     cached: bool,
 }

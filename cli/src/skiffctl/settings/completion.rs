@@ -21,7 +21,7 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The arguments of `skiffctl completion`.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionArgs {
-    /// The shell
+    /// The shell for which to print the completion script
     shell: Shell,
 }
 
@@ -36,7 +36,7 @@ enum Shell {
 /// The arguments of the hidden verb `__complete`, which the completion scripts call.
 #[derive(Debug, Args)]
 pub(crate) struct CompleteArgs {
-    /// The words after `skiffctl`, the last one incomplete
+    /// The words after `skiffctl`; the last word is the one to complete
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<String>,
 }

@@ -29,13 +29,13 @@ pub(crate) struct ChangeArgs {
     select: SelectArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// Change existing values, too
+    /// Allow changing the value of a key that already exists
     #[arg(long)]
     overwrite: bool,
-    /// Show the values; save no change
+    /// Print the keys and values without saving any change
     #[arg(long)]
     list: bool,
-    /// Work on the objects of files, without a server; -o prints the result
+    /// Change objects from files without contacting the server; -o prints the result
     #[arg(long)]
     local: bool,
     /// Change the object only if it has this resourceVersion
@@ -61,7 +61,7 @@ pub(crate) async fn update_labels_or_annotations(
         bail!("at least one {singular} update is required, as KEY=VALUE or KEY-");
     }
     if args.list && args.write.output.is_some() {
-        bail!("--list and --output cannot go together; leave one out");
+        bail!("--list cannot be combined with --output; leave out one of them");
     }
     let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();

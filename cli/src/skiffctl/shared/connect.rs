@@ -67,7 +67,11 @@ impl Session {
     /// because it reads the kubeconfig itself. The kubeconfig may be a pipe, which can be read only
     /// once.
     pub(crate) fn offline(global: &GlobalArgs) -> Self {
-        Self::new(global, DryRun::Client, Err(anyhow!("this command asks no server")))
+        Self::new(
+            global,
+            DryRun::Client,
+            Err(anyhow!("this command works offline and cannot send requests to the server")),
+        )
     }
 
     fn new(global: &GlobalArgs, dry_run: DryRun, opened: anyhow::Result<kube::Config>) -> Self {
@@ -110,7 +114,10 @@ impl Session {
     /// requests through this client would bypass the dry run.
     pub(crate) fn client(&self) -> anyhow::Result<&Client> {
         if self.dry_run != DryRun::None {
-            bail!("this command needs a direct connection; run it without --dry-run");
+            bail!(
+                "this command needs a direct connection to the server, which a dry run does not \
+                 allow; run it without --dry-run"
+            );
         }
         self.get_or_build_client()
     }
@@ -153,7 +160,8 @@ impl Session {
         let kind = text("kind");
         Kind::built_in(api_version, kind).with_context(|| {
             format!(
-                "no matches for kind {kind:?} in version {api_version:?}; only the server knows it"
+                "no matches for kind {kind:?} in version {api_version:?}; without the server, \
+                 only built-in kinds are known"
             )
         })
     }
@@ -239,7 +247,7 @@ impl Session {
     ) -> anyhow::Result<T> {
         let Some(limit) = self.request_timeout()? else { return Ok(request.await) };
         tokio::time::timeout(limit, request).await.with_context(|| {
-            format!("the server did not answer within --request-timeout={limit:?}")
+            format!("the server did not respond within --request-timeout={limit:?}")
         })
     }
 
@@ -267,7 +275,7 @@ impl Session {
             .header("Content-Type", content_type)
             .body(body)?;
         let response = self.send_raw_request(request).await?;
-        serde_json::from_slice(&response).context("the server's answer is not JSON")
+        serde_json::from_slice(&response).context("the server's response is not valid JSON")
     }
 
     /// Sends a request and returns the body of its response.
@@ -331,7 +339,7 @@ impl Session {
         let is_connection_refused =
             cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
         let problem = match cause.to_string().contains("invalid peer certificate") {
-            true => "is not trusted",
+            true => "has a certificate that is not trusted",
             false => "does not answer; is it running?",
         };
         anyhow!(
@@ -411,11 +419,11 @@ pub(crate) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
                 bail!("unable to read URL {url}, server reported {status}");
             }
         }
-        bail!("too many redirections");
+        bail!("the server sent too many redirects");
     };
     tokio::time::timeout(DOWNLOAD_TIMEOUT, fetched)
         .await
-        .context("no complete answer within a minute")?
+        .context("the download did not finish within a minute")?
 }
 
 /// Returns a URL that contains only the scheme, the host and the port of `url`.

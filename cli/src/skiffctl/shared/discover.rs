@@ -168,7 +168,10 @@ impl Kinds {
             ));
         }
         if kinds.is_empty() {
-            bail!("the server does not say what it serves; it is too old for this client");
+            bail!(
+                "the server's discovery API lists no resource types; the server is too old for \
+                 this client"
+            );
         }
         Ok(Self(kinds))
     }

@@ -37,12 +37,14 @@ pub(crate) fn exit_code_of(error: &anyhow::Error) -> u8 {
 const CERTIFICATE_FIXES: [(&str, &str); 3] = [
     (
         "certificate not valid for name",
-        "start the master with that name in --tls-san, or give --tls-server-name kubernetes",
+        "start the master with that name in --tls-san, or run this command with \
+         --tls-server-name kubernetes",
     ),
     ("certificate: BadSignature", OTHER_CLUSTER_FIX),
     ("certificate: UnknownIssuer", OTHER_CLUSTER_FIX),
 ];
-const OTHER_CLUSTER_FIX: &str = "if the kubeconfig is of another or a former cluster, root on a master makes a new one with `skiff kubeconfig`";
+const OTHER_CLUSTER_FIX: &str = "if the kubeconfig belongs to another or an earlier cluster, run `skiff kubeconfig` as root \
+     on a master to get a new kubeconfig";
 
 /// Formats an error as one line for the user. Errors from the server are formatted as kubectl
 /// formats them.

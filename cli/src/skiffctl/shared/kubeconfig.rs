@@ -58,7 +58,8 @@ pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result
         {
             diagnose_missing_kubeconfig(global)?;
             bail!(
-                "no kubeconfig found for --context, --cluster or --user; give one with --kubeconfig"
+                "--context, --cluster and --user need a kubeconfig, but no kubeconfig was \
+                 found; specify one with --kubeconfig"
             )
         }
         None => match (&global.server, kube::Config::incluster()) {
@@ -77,7 +78,8 @@ pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result
                     );
                 }
                 bail!(
-                    "no kubeconfig found; give one with --kubeconfig (on a master, root prints it with `skiff kubeconfig`), or start a cluster {}",
+                    "no kubeconfig found; specify one with --kubeconfig (to print one, run \
+                     `skiff kubeconfig` as root on a master), or start a cluster {}",
                     advice::how_to_start(DATA_DIR.default_path())
                 )
             }
@@ -141,7 +143,8 @@ pub(crate) fn expiry_advice(config: &kube::Config) -> Option<String> {
     };
     let expired_at =
         jiff::Timestamp::from_second(seconds).ok().filter(|expiry| *expiry < skiff_clock::now())?;
-    let fix = "root on a master makes a new one with `skiff kubeconfig` or `skiff user add NAME`";
+    let fix = "to get a new kubeconfig, run `skiff kubeconfig` or `skiff user add NAME` as root on a \
+         master";
     Some(format!("the kubeconfig expired on {}; {fix}", expired_at.strftime("%F")))
 }
 
@@ -177,7 +180,10 @@ fn check_user_and_add_context(
     if let Some(user) = non_empty(&global.user)
         && file.auth_infos.iter().all(|known| known.name != user)
     {
-        bail!("the kubeconfig has no user {user:?}; `skiffctl config get-users` lists them");
+        bail!(
+            "the kubeconfig has no user {user:?}; `skiffctl config get-users` lists the \
+             available users"
+        );
     }
     let server = non_empty(&global.server);
     if file.current_context.is_none() && (server.is_some() || non_empty(&global.cluster).is_some())
@@ -245,7 +251,7 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
     }
     let as_user = non_empty(&global.as_user);
     if as_user.is_none() && (!global.as_group.is_empty() || non_empty(&global.as_uid).is_some()) {
-        bail!("--as-group and --as-uid need --as");
+        bail!("--as-group and --as-uid can only be used together with --as");
     }
     user.impersonate = as_user.or(user.impersonate.take());
     user.impersonate_uid = non_empty(&global.as_uid).or(user.impersonate_uid.take());
@@ -367,7 +373,7 @@ fn check_read_permission(path: &Path, global: &GlobalArgs) -> anyhow::Result<()>
 fn unreadable_kubeconfig_advice(path: &Path, has_flag: bool, has_variable: bool) -> String {
     let path = std::path::absolute(path).unwrap_or_default();
     let Some(dir) = path.parent().filter(|_| path.ends_with(ADMIN_FILE)) else {
-        return "correct its owner and mode, or name another one with --kubeconfig".to_owned();
+        return "correct its owner and permissions, or specify another kubeconfig with --kubeconfig".to_owned();
     };
     if let Some(shell) = advice::lesson_command(dir, "shell") {
         return format!("`{shell}` opens a shell for the lesson");
@@ -376,7 +382,7 @@ fn unreadable_kubeconfig_advice(path: &Path, has_flag: bool, has_variable: bool)
     let give = advice::give_access_command(dir, &user.map_or("USER".to_owned(), |user| user.name));
     let unset = if has_variable { " && unset KUBECONFIG" } else { "" };
     let flag = if has_flag { "; then leave out --kubeconfig" } else { "" };
-    format!("`{give}{unset}` writes your own to ~/.kube/config{flag}")
+    format!("`{give}{unset}` writes your own kubeconfig to ~/.kube/config{flag}")
 }
 
 #[cfg(test)]

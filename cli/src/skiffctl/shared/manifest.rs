@@ -59,7 +59,8 @@ impl Manifest {
         });
         if is_misread.get() {
             bail!(
-                "{}: metadata.labels of {} is read as {labels}; write a mapping with values in quotes",
+                "{}: metadata.labels of {} is read as {labels}; write the labels as a mapping, \
+                 and put the values in quotes",
                 self.field_location("metadata.labels"),
                 kind_and_quoted_name(&self.object)
             );
@@ -70,7 +71,7 @@ impl Manifest {
 
 /// The error for a file that contains no objects. The field is the name of the file.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} holds no objects")]
+#[error("{0} contains no objects")]
 pub(crate) struct NoObjectsError(String);
 
 /// Loads the objects of all files, in order. A `List` is replaced by its items.
@@ -121,11 +122,14 @@ fn kind_and_quoted_name(object: &Value) -> String {
 
 async fn load_without_name_checks(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
     if files.is_empty() {
-        bail!("must specify one of -f and -k; name the files");
+        bail!("must specify one of -f and -k; these flags select the manifests to read");
     }
     if let Some(directory) = &files.kustomize {
         if files.recursive {
-            bail!("-R has no meaning for -k; list the directories in the kustomization");
+            bail!(
+                "-R cannot be combined with -k; list the subdirectories in the kustomization \
+                 instead"
+            );
         }
         let source = directory.display().to_string();
         let objects = kustomize::build_with_origins(directory)?;
@@ -177,7 +181,7 @@ fn parse_and_add_manifests(
     let looks_like_object =
         |document: &Value| fields.into_iter().filter_map(|name| document.get(name)).count() > 1;
     if files.skips_other_documents && !documents.iter().all(looks_like_object) {
-        warn(&format!("{source}: skipping a document that is no Kubernetes object"));
+        warn(&format!("{source}: skipping a document that is not a Kubernetes object"));
     }
     let should_read =
         |document: &Value| !files.skips_other_documents || looks_like_object(document);
@@ -215,7 +219,8 @@ fn manifest_files_at(path: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf
     let files = manifest_files_in_directory(path, args)?;
     if files.is_empty() {
         bail!(
-            "no files of objects in {}; expected one of .yaml, .yml, .json, or -R for subdirectories",
+            "the directory {} contains no manifests; expected files that end in .yaml, .yml or \
+             .json (use -R to include subdirectories)",
             path.display()
         );
     }
@@ -241,7 +246,7 @@ fn manifest_files_in_directory(directory: &Path, args: &FileArgs) -> anyhow::Res
             }
         } else if args.recursive && path.is_dir() {
             let text = format!(
-                "-R does not follow the link {}; name the directories with -f",
+                "-R does not follow the symbolic link {}; specify the linked directory with -f",
                 path.display()
             );
             if args.strict {
@@ -310,7 +315,10 @@ pub(crate) fn objects_in_documents(documents: Vec<Value>) -> anyhow::Result<Vec<
 fn push_object_or_list_items(mut object: Value, objects: &mut Vec<Value>) -> anyhow::Result<()> {
     let kind = text(&object["kind"]).to_owned();
     if kind.is_empty() || text(&object["apiVersion"]).is_empty() {
-        bail!("an object has no {}", if kind.is_empty() { "kind" } else { "apiVersion" });
+        bail!(
+            "an object in the manifest has no {} field",
+            if kind.is_empty() { "kind" } else { "apiVersion" }
+        );
     }
     if kind.ends_with("List") && object["items"].is_array() {
         let Value::Array(items) = object.place(&["items"]).take() else { return Ok(()) };

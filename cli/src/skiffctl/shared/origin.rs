@@ -282,8 +282,8 @@ fn suggest_known_kind(object: &Value, served: &[Kind]) -> (&'static str, String)
     let distance =
         |kind: &&Kind| (kind.api_version() != version, !kind.is_listed, kind.group != group);
     let Some(closest) = candidates.min_by_key(distance) else {
-        let why = "`skiffctl api-resources` lists the known kinds, and a custom kind needs its \
-            CustomResourceDefinition first";
+        let why = "`skiffctl api-resources` lists the known kinds; for a custom kind, create its \
+             CustomResourceDefinition first";
         return ("kind", why.into());
     };
     match (closest.kind.as_str(), closest.api_version()) {

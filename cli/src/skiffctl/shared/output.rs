@@ -72,7 +72,9 @@ impl Format {
                 show_headers: true,
             },
             _ => bail!(
-                "--output {output:?} is none of: json, yaml, name, wide, jsonpath=…, jsonpath-as-json=…, jsonpath-file=…, go-template=…, go-template-file=…, custom-columns=…, custom-columns-file=…"
+                "unknown --output format {output:?}; use one of: json, yaml, name, wide, \
+                 jsonpath=…, jsonpath-as-json=…, jsonpath-file=…, go-template=…, \
+                 go-template-file=…, custom-columns=…, custom-columns-file=…"
             ),
         })
     }
@@ -112,7 +114,10 @@ impl Format {
             objects.iter_mut().for_each(|(_, object)| hide_managed_fields(object));
         }
         match self {
-            Self::Table { .. } => bail!("tables come from the server"),
+            Self::Table { .. } => bail!(
+                "cannot print these objects as a table, because only the server builds tables; \
+                 choose another --output format"
+            ),
             Self::Name => {
                 for (kind, object) in &objects {
                     println!("{}", kind.type_and_name(meta::name(object)));
@@ -191,8 +196,9 @@ fn single_object_or_list(mut objects: Vec<(Kind, Value)>, unwrap_single: bool) -
 fn parse_custom_columns(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
     text.split(',')
         .map(|column| {
-            let (header, path) =
-                column.split_once(':').with_context(|| format!("{column:?} is not HEADER:PATH"))?;
+            let (header, path) = column.split_once(':').with_context(|| {
+                format!("the custom column {column:?} must have the form HEADER:PATH")
+            })?;
             Ok((header.to_owned(), Template::parse_path(path)?))
         })
         .collect()
@@ -205,7 +211,7 @@ fn parse_custom_columns_file(text: &str) -> anyhow::Result<Vec<(String, Template
     let header_line = lines.next();
     let path_line = lines.next();
     let Some((headers, paths)) = header_line.zip(path_line) else {
-        bail!("a file of columns has a line of headers and a line of paths");
+        bail!("a custom-columns file must have one line of headers, followed by one line of paths");
     };
     let headers: Vec<_> = headers.collect();
     let paths: Vec<_> = paths.collect();

@@ -63,7 +63,10 @@ async fn copy_in_both_directions(
     // signal. Every server then sends the port number on the data channel and on the error channel.
     let mut end_of_request = Message::Close(None);
     loop {
-        match from_pod.next().await.context("the server opened no stream")??.into_data()[..] {
+        let message = from_pod.next().await.context(
+            "the server closed the connection before it opened the port-forward stream",
+        )??;
+        match message.into_data()[..] {
             [CLOSE_SIGNAL] => end_of_request = Message::binary(vec![CLOSE_SIGNAL, DATA_CHANNEL]),
             [ERROR_CHANNEL, ..] => break,
             _ => {}

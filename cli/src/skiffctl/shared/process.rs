@@ -38,7 +38,7 @@ const CHUNK_SIZE: usize = 32 * 1024;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
-#[error("the connection broke before the command ended")]
+#[error("the connection to the container broke before the command finished")]
 pub(crate) struct ConnectionBroken;
 
 pub(crate) struct ContainerProcess<S = TokioIo<Upgraded>> {

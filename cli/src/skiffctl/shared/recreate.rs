@@ -112,7 +112,7 @@ pub(crate) async fn replace_all(
                 timeout_at(deadline, gone).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
             {
                 warn(&format!(
-                    "cannot wait until {} is gone: {}",
+                    "cannot wait for the deletion of {}: {}",
                     old.type_and_name(),
                     format_error(&error)
                 ));
@@ -139,7 +139,10 @@ async fn create_or_restore(
     let Some(old) = &replacement.old else { return created };
     let cause = format_error(error);
     match create_without_version_and_uid(session, old, query).await {
-        Ok(_) => bail!("{cause}; {} was deleted, and created again as it was", old.type_and_name()),
+        Ok(_) => bail!(
+            "{cause}; {} was deleted, and has been created again in its previous form",
+            old.type_and_name()
+        ),
         Err(error) => bail!(
             "{cause}; {} was deleted and could not be restored ({}); create it again",
             old.type_and_name(),

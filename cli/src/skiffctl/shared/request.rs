@@ -14,7 +14,10 @@ use crate::skiffctl::args::DryRun;
 /// `..`, or a name with `/`.
 pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
     if name.trim().is_empty() {
-        bail!("resource name may not be empty; is a variable unset?");
+        bail!(
+            "resource name may not be empty; check whether a shell variable in the command is \
+             unset"
+        );
     }
     if name == "." || name == ".." || name.contains(['/', '%']) {
         bail!("invalid resource name {name:?}: it may not be '.' or '..', or contain '/' or '%'");

@@ -28,7 +28,7 @@ impl FromStr for Selector {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let has_terms = text.contains(|c: char| c != ',' && !c.is_whitespace());
         if !has_terms && text.contains(',') {
-            return Err("the selector has only commas; give terms such as KEY=VALUE");
+            return Err("the selector contains only commas; specify terms such as KEY=VALUE");
         }
         Ok(Self(has_terms.then(|| text.to_owned())))
     }
@@ -62,13 +62,13 @@ pub(crate) fn selector_query(labels: &Selector, fields: &Selector) -> String {
 /// The flags that select objects by files, labels or fields instead of by name.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct SelectArgs {
-    /// Objects named by files.
+    /// The flags that specify manifest files.
     #[command(flatten)]
     files: FileArgs,
-    /// Only objects with these labels, such as app=web
+    /// Select objects with these labels, such as app=web
     #[arg(short = 'l', long, default_value = "", hide_default_value = true, value_name = "LABELS")]
     selector: Selector,
-    /// Only objects with these fields, such as status.phase=Running
+    /// Select objects with these field values, such as status.phase=Running
     #[arg(
         long,
         default_value = "",
@@ -179,10 +179,16 @@ impl SelectArgs {
         local: bool,
     ) -> anyhow::Result<Vec<(Target, Manifest)>> {
         if !words.is_empty() {
-            bail!("with files or --local, TYPE and NAME are not allowed; name the objects with -f");
+            bail!(
+                "TYPE and NAME cannot be combined with files or --local; select the objects \
+                 with -f only"
+            );
         }
         if self.field_selector.is_given() {
-            bail!("--field-selector cannot filter files; use -l, or a type instead of the files");
+            bail!(
+                "--field-selector cannot filter the objects in files; use -l, or specify a \
+                 resource type instead of the files"
+            );
         }
         let labels = self.selector.to_label_selector()?;
         let mut selected = Vec::new();
@@ -224,7 +230,7 @@ impl SelectArgs {
     fn check_target_against_flags(&self, target: &Target) -> anyhow::Result<()> {
         match target.name {
             Some(_) if self.has_selector_or_all() => {
-                bail!("a name cannot go together with a selector or --all")
+                bail!("a name cannot be combined with a selector or --all")
             }
             Some(_) if self.all_namespaces && target.kind.namespaced => {
                 bail!("a resource cannot be retrieved by name across all namespaces")

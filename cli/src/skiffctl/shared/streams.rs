@@ -49,7 +49,10 @@ pub(crate) fn choose_container(
     };
     if let Some(wanted) = wanted.filter(|name| !name.is_empty()) {
         if !exists(wanted) {
-            bail!("container {wanted} not found in pod {name}; it has {}", container_list());
+            bail!(
+                "container {wanted} not found in pod {name}; the pod's containers are: {}",
+                container_list()
+            );
         }
         return Ok(wanted.to_owned());
     }

@@ -145,17 +145,20 @@ pub(crate) async fn parse_targets(
             .iter()
             .map(|word| {
                 let (kind, name) = word.split_once('/').with_context(|| {
-                    format!("{word:?} is not TYPE/NAME, as the other words are")
+                    format!(
+                        "{word:?} must have the form TYPE/NAME, because another argument has \
+                         that form"
+                    )
                 })?;
                 if name.is_empty() || name.contains('/') {
-                    bail!("{word:?} is not TYPE/NAME");
+                    bail!("{word:?} must have the form TYPE/NAME");
                 }
                 target(kinds.find(kind)?, Some(name))
             })
             .collect();
     }
     let Some((types, names)) = words.split_first().filter(|(types, _)| !types.is_empty()) else {
-        bail!("you must say what; a type such as `pods`, or TYPE/NAME");
+        bail!("you must specify a resource type, such as `pods`, or an object as TYPE/NAME");
     };
     let mut targets = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
@@ -198,7 +201,8 @@ pub(crate) async fn find_best_pod(
     let mut found = find_pods(session, word).await?;
     found.sort_by_key(|pod| pod_sort_key(pod, purpose));
     let count = found.len();
-    let pod = found.into_iter().next().with_context(|| format!("no pods of {word} found"))?;
+    let pod =
+        found.into_iter().next().with_context(|| format!("found no pods that belong to {word}"))?;
     if count > 1 && purpose == PodPurpose::Logs {
         let name = text(&pod["metadata"]["name"]);
         eprintln!("Found {count} pods, using pod/{name}");
@@ -219,7 +223,9 @@ pub(crate) async fn find_pods(session: &Session, word: &str) -> anyhow::Result<V
     if kind.plural == "pods" {
         return Ok(vec![object]);
     }
-    let selector = selector_of(&object).with_context(|| format!("{word} selects no pods"))?;
+    let selector = selector_of(&object).with_context(|| {
+        format!("cannot find the pods of {word}, because it has no pod selector")
+    })?;
     Ok(into_list_items(session.get(&pods.selector_path(&session.namespace, &selector)).await?))
 }
 

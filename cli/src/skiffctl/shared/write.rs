@@ -37,7 +37,9 @@ impl ResultPrinter {
         let format = match write.output.as_deref().filter(|output| !output.is_empty()) {
             None => None,
             Some(output) => match Format::parse(output)? {
-                Format::Table { .. } => bail!("--output {output} is for `get` only"),
+                Format::Table { .. } => {
+                    bail!("--output {output} works only with the `get` command")
+                }
                 format => Some(format.with_managed_fields(write.show_managed_fields)),
             },
         };
@@ -176,7 +178,8 @@ pub(crate) async fn send_patch(
         let (changes_by_others, _) = patch_between(&found.kind, &found.object, &live);
         if let Some(field) = find_conflicting_field(&patch, &changes_by_others) {
             bail!(
-                "somebody else changed {field} of {}; run the command again",
+                "another client has changed the field {field} of {} in the meantime; run the \
+                 command again",
                 found.type_and_name()
             );
         }
@@ -188,7 +191,10 @@ pub(crate) async fn send_patch(
             patched => return patched,
         }
     }
-    bail!("others keep changing {}; try again", found.type_and_name())
+    bail!(
+        "cannot update {}, because other clients keep changing it; try again",
+        found.type_and_name()
+    )
 }
 
 fn replaces_list(patch: &Value) -> bool {

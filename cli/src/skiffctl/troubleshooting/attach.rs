@@ -16,15 +16,15 @@ use crate::skiffctl::shared::{errors, streams};
 /// The arguments of `skiffctl attach`.
 #[derive(Debug, Args)]
 pub(crate) struct AttachArgs {
-    /// POD or TYPE/NAME
+    /// The pod to attach to, as POD or as TYPE/NAME of its workload
     target: String,
-    /// The container
+    /// Name of the container to attach to
     #[arg(short, long)]
     container: Option<String>,
     /// Pass standard input to the container
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// With -i: use the container's terminal
+    /// Use the container's terminal (TTY); requires -i
     #[arg(short, long)]
     tty: bool,
     /// Print only the output of the process

@@ -23,27 +23,27 @@ pub(crate) struct AuthArgs {
 enum AuthCommand {
     /// Check whether an action is allowed
     CanI {
-        /// VERB TYPE, VERB TYPE/NAME or VERB /PATH
+        /// The action to check: VERB TYPE, VERB TYPE/NAME or VERB /PATH
         words: Vec<String>,
-        /// A subresource, such as log
+        /// Check the action on this subresource, such as log
         #[arg(long)]
         subresource: Option<String>,
-        /// Look in all namespaces
+        /// Check the action in all namespaces
         #[arg(short = 'A', long)]
         all_namespaces: bool,
         /// Show everything that is allowed in the namespace
         #[arg(long)]
         list: bool,
-        /// With --list: leave out the table's header
+        /// Omit the header of the table that --list prints
         #[arg(long)]
         no_headers: bool,
-        /// Print nothing; the exit code is the answer
+        /// Print nothing; exit with 0 if the action is allowed, and 1 if not
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Show the user that the server recognizes
+    /// Show the user name and groups that the server sees for you
     Whoami {
-        /// Format: json or yaml
+        /// Output format: json or yaml
         #[arg(short, long)]
         output: Option<String>,
     },
@@ -55,7 +55,8 @@ pub(crate) async fn run(session: &Session, args: AuthArgs) -> anyhow::Result<Exi
         AuthCommand::CanI { list: true, no_headers, words, subresource, all_namespaces, quiet } => {
             if !words.is_empty() || subresource.is_some() || all_namespaces || quiet {
                 bail!(
-                    "--list shows one whole namespace; it takes no action, --subresource, -A or -q"
+                    "--list shows all permissions in one namespace; it cannot be combined with \
+                     an action, --subresource, -A or -q"
                 );
             }
             print_permissions(session, no_headers).await.map(|()| ExitCode::SUCCESS)
@@ -93,7 +94,7 @@ async fn access_review_spec(
     };
     if target.starts_with('/') {
         if subresource.is_some() {
-            bail!("the path {target} has no --subresource");
+            bail!("--subresource cannot be used with the non-resource path {target}");
         }
         return Ok(json!({"nonResourceAttributes": {"path": target, "verb": verb}}));
     }
@@ -146,7 +147,7 @@ async fn print_permissions(session: &Session, no_headers: bool) -> anyhow::Resul
     let status =
         session.request_json(Method::POST, path, Some(&review)).await?.place(&["status"]).take();
     if status["incomplete"] == true {
-        warn("the list may be incomplete");
+        warn("the list of permissions may be incomplete");
     }
     let lists = [&status["resourceRules"], &status["nonResourceRules"]];
     let all: Vec<Value> =
@@ -171,7 +172,9 @@ async fn whoami(session: &Session, output: Option<String>) -> anyhow::Result<()>
     if let Some(output) = output {
         return Format::parse(&output)?.print(vec![(kind.clone(), response)], true);
     }
-    let user = response["status"]["userInfo"].as_object().context("the server names no user")?;
+    let user = response["status"]["userInfo"]
+        .as_object()
+        .context("the server's response contains no user information")?;
     let mut rows = vec![["ATTRIBUTE", "VALUE"].map(str::to_owned).to_vec()];
     let list = |value: &Value| {
         let values = value.as_array().into_iter().flatten().map(cell_text).collect::<Vec<_>>();

@@ -18,17 +18,17 @@ use crate::skiffctl::shared::streams;
 /// The arguments of `skiffctl cp`.
 #[derive(Debug, Args)]
 pub(crate) struct CpArgs {
-    /// A local path, or [NAMESPACE/]POD:PATH
+    /// The file or directory to copy: a local path, or [NAMESPACE/]POD:PATH
     source: String,
-    /// A local path, or [NAMESPACE/]POD:PATH if the source is local
+    /// The path to copy to: a local path, or [NAMESPACE/]POD:PATH if the source is local
     destination: String,
-    /// The container
+    /// Name of the container to copy from or to
     #[arg(short, long)]
     container: Option<String>,
-    /// Give the files to the container's user
+    /// Make the container's user the owner of uploaded files, instead of keeping the local owner
     #[arg(long)]
     no_preserve: bool,
-    /// Number of retries of a download whose connection breaks; negative means no limit
+    /// How often to retry a download if its connection breaks; a negative number means no limit
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     retries: i64,
 }
@@ -68,7 +68,7 @@ pub(crate) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
 /// Parses `[NAMESPACE/]POD:PATH`. Returns `None` if `text` is a local path.
 fn parse_remote_path(text: &str) -> anyhow::Result<Option<RemotePath>> {
     if text.is_empty() {
-        bail!("a path may not be empty; the working directory is `.`");
+        bail!("a path may not be empty; use `.` for the working directory");
     }
     let Some((pod, path)) = text.split_once(':') else { return Ok(None) };
     // A path that begins with `.` or `/` is local, even if it contains a colon.
@@ -80,7 +80,7 @@ fn parse_remote_path(text: &str) -> anyhow::Result<Option<RemotePath>> {
         None => (None, pod),
     };
     if pod.is_empty() || path.is_empty() || pod.contains('/') {
-        bail!("{text:?} is not [NAMESPACE/]POD:PATH");
+        bail!("{text:?} must have the form [NAMESPACE/]POD:PATH");
     }
     Ok(Some(RemotePath { namespace, pod: pod.to_owned(), path: path.to_owned() }))
 }
@@ -142,7 +142,7 @@ async fn download(
         // from unpacking is the real cause.
         (Err(error), Err(cause)) if error.is::<std::io::Error>() => Err(cause),
         (Err(error), _) | (_, Err(error)) => Err(error),
-        (Ok(()), Ok(false)) => bail!("{} has no file {path}", from.pod),
+        (Ok(()), Ok(false)) => bail!("pod {} has no file {path}", from.pod),
         (Ok(()), Ok(true)) => Ok(()),
     }
 }
@@ -162,7 +162,8 @@ fn unpack_archive(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result
     let mut archive = tar::Archive::new(reader);
     let mut has_entries = false;
     for entry in archive.entries()? {
-        let mut entry = entry.context("the container's tar sent no archive")?;
+        let mut entry =
+            entry.context("the output of tar in the container is not a valid archive")?;
         let path = normalize_archive_path(&entry.path()?.to_string_lossy());
         let Ok(relative_path) = path.strip_prefix(prefix) else { bail!("tar contents corrupted") };
         let mut target = to.to_owned();
@@ -193,7 +194,7 @@ fn unpack_archive(reader: impl Read, prefix: &Path, to: &Path) -> anyhow::Result
             std::fs::copy(first, &target)
                 .with_context(|| format!("cannot create {}", target.display()))?;
         } else {
-            eprintln!("warning: skipping {}, which is no regular file", path.display());
+            eprintln!("warning: skipping {}, which is not a regular file", path.display());
         }
     }
     // Padding follows the last entry of the archive. Read it, so that the sender can finish
@@ -222,8 +223,10 @@ async fn upload(
         // the directory's contents, and a symbolic link keeps its own name.
         let from = if from.ends_with("..") { from.canonicalize()? } else { from.to_owned() };
         let from = from.to_string_lossy();
-        let name =
-            from.split('/').rfind(|part| !part.is_empty()).context("the source has no name")?;
+        let name = from
+            .split('/')
+            .rfind(|part| !part.is_empty())
+            .context("cannot copy into a directory, because the source path has no file name")?;
         path = format!("{path}/{name}");
     }
     let (directory, name) = match path.rsplit_once('/') {

@@ -25,39 +25,39 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The arguments of `skiffctl debug`.
 #[derive(Debug, Args)]
 pub(crate) struct DebugArgs {
-    /// POD, pod/NAME or node/NAME
+    /// The pod or node to debug: POD, pod/NAME or node/NAME
     target: String,
     /// Image of the new container
     #[arg(long)]
     image: Option<String>,
-    /// Name of the new container, or of the one to change in a copy
+    /// Name of the new container, or of the container to change in a copy of the pod
     #[arg(short, long)]
     container: Option<String>,
-    /// Container whose processes are visible
+    /// Let the debug container see the processes of this container
     #[arg(long = "target", value_name = "CONTAINER", conflicts_with = "copy_to")]
     of: Option<String>,
-    /// Debug a copy of the pod with this name
+    /// Create a copy of the pod with this name, and debug the copy
     #[arg(long, value_name = "NAME")]
     copy_to: Option<String>,
-    /// With --copy-to: delete the original
+    /// Delete the original pod after --copy-to has copied it
     #[arg(long, requires = "copy_to")]
     replace: bool,
-    /// With --copy-to: containers see each other's processes
+    /// Let the containers of the copy see each other's processes; requires --copy-to
     #[arg(long, requires = "copy_to", default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
     share_processes: bool,
-    /// With --copy-to: the copy starts on the same node
+    /// Run the copy on the same node as the original pod; requires --copy-to
     #[arg(long, requires = "copy_to")]
     same_node: bool,
-    /// With --copy-to: other images, as CONTAINER=IMAGE
+    /// Change images in the copy, as CONTAINER=IMAGE; requires --copy-to
     #[arg(long, requires = "copy_to", value_delimiter = ',')]
     set_image: Vec<String>,
-    /// Rights of the container
+    /// Security profile that sets the privileges of the debug container
     #[arg(long, default_value = "general", value_parser = ["legacy", "general", "baseline", "restricted", "netadmin", "sysadmin"])]
     profile: String,
-    /// Variables, as NAME=VALUE
+    /// Environment variables of the debug container, as NAME=VALUE
     #[arg(long)]
     env: Vec<String>,
-    /// Pull the image: Always, IfNotPresent or Never
+    /// When to pull the image: Always, IfNotPresent or Never
     #[arg(long)]
     image_pull_policy: Option<String>,
     /// Keep standard input open, and connect to it
@@ -66,13 +66,13 @@ pub(crate) struct DebugArgs {
     /// Give the container a terminal
     #[arg(short, long)]
     tty: bool,
-    /// Connect to the container [default: with -i]
+    /// Attach to the container after it starts [default: true if -i is set]
     #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     attach: Option<bool>,
     /// Print only the output of the command
     #[arg(short, long)]
     quiet: bool,
-    /// The command, after `--`
+    /// The command to run in the container, after `--`
     #[arg(last = true)]
     command: Vec<String>,
 }
@@ -114,7 +114,7 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
             session.patch(&path, write::STRATEGIC_MERGE_PATCH, &patch).await?;
             (name.to_owned(), container_name)
         }
-        (other, _) => bail!("cannot debug a {other}; name a pod or a node"),
+        (other, _) => bail!("cannot debug a {other}; specify a pod or a node"),
     };
     if !args.attach.unwrap_or(args.stdin) {
         return Ok(ExitCode::SUCCESS);
@@ -130,11 +130,17 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
     }
     let waited = wait::watch_object_until(session, pods, &session.namespace, &pod, false, started);
     let waited = tokio::time::timeout(START_TIMEOUT, waited).await;
-    let object = waited.with_context(|| format!("timed out waiting for the container {container}; `skiffctl describe pod {pod}` tells why"))??;
+    let object = waited.with_context(|| {
+        format!(
+            "timed out waiting for the container {container} to start; run \
+             `skiffctl describe pod {pod}` to see why"
+        )
+    })??;
     let stdin = args.stdin;
     let tty = args.tty;
     let quiet = args.quiet;
-    let object = object.with_context(|| format!("pod {pod} was deleted"))?;
+    let object = object
+        .with_context(|| format!("pod {pod} was deleted before the debug container started"))?;
     let backlog = &mut OutputBacklog::new(session, &pod, &container);
     attach::attach_or_print_log(session, backlog, &object, &container, stdin, tty, quiet).await
 }
@@ -234,7 +240,7 @@ fn configure_container(args: &DebugArgs, container: &mut Value) -> anyhow::Resul
 /// namespaces and mounts the node's file system at `/host`.
 fn plan_node_debug_pod(args: &DebugArgs, node: &str, suffix: &str) -> anyhow::Result<Value> {
     if args.copy_to.is_some() || args.of.is_some() {
-        bail!("--copy-to and --target are for pods, and {node} is a node");
+        bail!("--copy-to and --target work only for pods, but {node} is a node");
     }
     let mut container = plan_container(args, suffix)?;
     container.put(&["name"], args.container.as_deref().unwrap_or("debugger"));
@@ -290,9 +296,9 @@ fn plan_pod_copy(
         let (wildcards, named): (Vec<_>, Vec<_>) =
             args.set_image.iter().partition(|change| change.starts_with('*'));
         for change in wildcards.into_iter().chain(named) {
-            let (name, image) = change
-                .split_once('=')
-                .with_context(|| format!("{change:?} is not CONTAINER=IMAGE"))?;
+            let (name, image) = change.split_once('=').with_context(|| {
+                format!("the --set-image value {change:?} must have the form CONTAINER=IMAGE")
+            })?;
             if name == "*" || container["name"] == name {
                 container.put(&["image"], image);
             }
@@ -316,7 +322,10 @@ fn plan_pod_copy(
         }
         None if args.image.is_none() && !args.set_image.is_empty() => {
             if !args.command.is_empty() || !args.env.is_empty() || args.container.is_some() {
-                bail!("name an existing container with --container, or add one with --image");
+                bail!(
+                    "cannot tell which container to change; specify an existing container with \
+                     --container, or add a container with --image"
+                );
             }
             text(&containers[0]["name"]).to_owned()
         }

@@ -16,10 +16,10 @@ use crate::skiffctl::shared::target;
 /// The arguments of `skiffctl events`.
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// Only events about this object, as TYPE/NAME
+    /// Show only the events about this object
     #[arg(long = "for", value_name = "TYPE/NAME")]
     about: Option<String>,
-    /// Only events of these types: Normal, Warning
+    /// Show only events of these types: Normal, Warning
     #[arg(long, value_delimiter = ',')]
     types: Vec<String>,
     /// Look in all namespaces
@@ -31,7 +31,7 @@ pub(crate) struct EventsArgs {
     /// Leave out the table's header
     #[arg(long)]
     no_headers: bool,
-    /// Format: json, yaml, …
+    /// Output format, such as json or yaml
     #[arg(short, long)]
     output: Option<String>,
 }
@@ -86,7 +86,10 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
         let change: Value = serde_json::from_str(&line)?;
         let event = &change["object"];
         match change["type"].as_str() {
-            Some("ERROR") => bail!("the watch failed: {}", cell_text(&change["object"]["message"])),
+            Some("ERROR") => bail!(
+                "the watch for new events failed: {}",
+                cell_text(&change["object"]["message"])
+            ),
             Some("ADDED" | "MODIFIED") if is_wanted(event) => match &format {
                 Some(format) => format.print(vec![(kind.clone(), event.clone())], true)?,
                 None => {

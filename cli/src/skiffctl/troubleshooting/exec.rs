@@ -14,15 +14,15 @@ use crate::skiffctl::shared::target::{self, PodPurpose};
 /// The arguments of `skiffctl exec`.
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
-    /// POD or TYPE/NAME
+    /// The pod to run the command in, as POD or as TYPE/NAME of its workload
     target: String,
-    /// The container
+    /// Name of the container to run the command in
     #[arg(short, long)]
     container: Option<String>,
     /// Pass standard input to the container
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// With -i: give the command a terminal
+    /// Give the command a terminal (TTY); requires -i
     #[arg(short, long)]
     tty: bool,
     /// Print only the output of the command

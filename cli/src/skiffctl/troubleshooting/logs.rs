@@ -16,47 +16,47 @@ use crate::skiffctl::shared::{duration, streams};
 /// The arguments of `skiffctl logs`.
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
-    /// POD or TYPE/NAME
+    /// The pod, as POD or as TYPE/NAME of its workload
     target: Option<String>,
-    /// The container, instead of -c
+    /// Name of the container; an alternative to -c
     container_word: Option<String>,
-    /// The container
+    /// Print the log of this container
     #[arg(short, long)]
     container: Option<String>,
-    /// All containers of the pod
+    /// Print the logs of all containers of the pod
     #[arg(long)]
     all_containers: bool,
-    /// All pods of TYPE/NAME
+    /// Print the logs of all pods that belong to TYPE/NAME
     #[arg(long)]
     all_pods: bool,
-    /// Pods with these labels
+    /// Print the logs of the pods with these labels
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: Selector,
     /// Keep printing new output
     #[arg(short, long)]
     follow: bool,
-    /// Print the log of the previous container
+    /// Print the log of the container's previous run
     #[arg(short, long)]
     previous: bool,
-    /// Start each line with its time
+    /// Start each line with its timestamp
     #[arg(long)]
     timestamps: bool,
-    /// Start each line with the pod and the container
+    /// Start each line with the names of the pod and the container
     #[arg(long)]
     prefix: bool,
-    /// Number of last lines [default: all; 10 with -l]
+    /// Print only the last N lines [default: all lines, or 10 with -l]
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     tail: Option<i64>,
     /// Print only lines newer than this, such as 5m
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Only output after a time (RFC 3339)
+    /// Print only lines written after this time, in RFC 3339 format
     #[arg(long, conflicts_with = "since")]
     since_time: Option<String>,
-    /// Maximum number of bytes
+    /// Maximum number of bytes to print from each log
     #[arg(long)]
     limit_bytes: Option<i64>,
-    /// Time for a workload to get a pod
+    /// How long to wait for a workload to have a pod
     #[arg(long, default_value = "20s", hide_short_help = true)]
     pod_running_timeout: String,
     /// Succeed even if a log cannot be read
@@ -70,7 +70,10 @@ pub(crate) struct LogsArgs {
 pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()> {
     let choices = [args.all_containers, args.container.is_some(), args.container_word.is_some()];
     if choices.into_iter().filter(|given| *given).count() > 1 {
-        bail!("choose containers with only one of -c, a second word and --all-containers");
+        bail!(
+            "use only one of these ways to choose containers: -c, a container name after the \
+             pod, or --all-containers"
+        );
     }
     let kind = session.kinds().await?.find("pods")?;
     if let Some(word) = &args.target {
@@ -88,7 +91,7 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
             }
             found
         }
-        _ => bail!("name a pod, or select pods with -l"),
+        _ => bail!("specify either a pod or a label selector with -l, but not both"),
     };
     let mut sources = Vec::new();
     for pod in &pods {

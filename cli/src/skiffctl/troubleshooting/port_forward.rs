@@ -14,15 +14,15 @@ use crate::skiffctl::shared::{duration, pod_port, streams};
 /// The arguments of `skiffctl port-forward`.
 #[derive(Debug, Args)]
 pub(crate) struct PortForwardArgs {
-    /// POD or TYPE/NAME
+    /// The pod to forward to, as POD or as TYPE/NAME of its workload or Service
     target: String,
-    /// PORT, LOCAL:REMOTE, or :REMOTE for any free local port
+    /// The ports to forward: PORT, LOCAL:REMOTE, or :REMOTE to use any free local port
     #[arg(required = true)]
     ports: Vec<String>,
     /// Addresses to listen on; localhost means 127.0.0.1 and ::1
     #[arg(long, value_delimiter = ',', default_value = "localhost")]
     address: Vec<String>,
-    /// Time for a workload or service to get a pod
+    /// How long to wait for a workload or Service to have a pod
     #[arg(long, default_value = "1m0s", value_name = "TIME")]
     pod_running_timeout: String,
 }
@@ -154,11 +154,17 @@ pub(crate) fn plan_forward(
             None => find_named_container_port(pod, target_port.as_str().unwrap_or_default()),
         };
     let remote = remote.filter(|port| *port > 0);
-    let remote = remote
-        .with_context(|| format!("{text:?} is not PORT, LOCAL:REMOTE or :REMOTE of the pod"))?;
+    let remote = remote.with_context(|| {
+        format!(
+            "{text:?} does not refer to a port of the pod; use the form PORT, LOCAL:REMOTE or \
+             :REMOTE"
+        )
+    })?;
     let local = match local {
         Some("") => 0,
-        Some(port) => port.parse().with_context(|| format!("{port:?} is not a local port"))?,
+        Some(port) => {
+            port.parse().with_context(|| format!("{port:?} is not a valid local port number"))?
+        }
         None => number.unwrap_or(remote),
     };
     Ok(PortMapping { local, remote })

@@ -25,7 +25,7 @@ const HOP_BY_HOP: [header::HeaderName; 5] =
 /// The arguments of `skiffctl proxy`.
 #[derive(Debug, Args)]
 pub(crate) struct ProxyArgs {
-    /// The port; 0 means any free one
+    /// The port to listen on; 0 means any free port
     #[arg(short, long, default_value_t = 8001)]
     port: u16,
     /// The address to listen on

@@ -62,15 +62,19 @@ fn findings_from_reports(
                 }
                 None => format!("{name} has no complete backup of the {kind}"),
             };
-            let fix = "remove that cause; the master tries again at the next scheduled time";
+            let fix = "remove the cause of this error; the master tries again at the next scheduled \
+                 time";
             findings.push(match &backups.error {
-                Some(error) => {
-                    Finding::error(SUBJECT, format!("{last}, and has failed: {error}"), fix)
-                }
+                Some(error) => Finding::error(
+                    SUBJECT,
+                    format!("{last}, and its last attempt has failed: {error}"),
+                    fix,
+                ),
                 None if backups.time.is_none() => Finding::warning(
                     SUBJECT,
                     last,
-                    "wait for the first one; if none comes, check its disk",
+                    "wait for the first scheduled backup; if none appears, check the master's \
+                     disk",
                 ),
                 None => Finding::ok(SUBJECT, last),
             });
@@ -85,35 +89,47 @@ fn findings_from_reports(
     let local_backups = reports.first().and_then(|report| report.backups.as_ref());
     let last_local_backup = local_backups.filter(|backups| backups.time.is_some());
     if key.is_some() && last_local_backup.is_some_and(|last| last.recovery_key.as_deref() != key) {
-        let fix = "keep the former key or a copy of the pki until the next one";
+        let fix =
+            "keep the former key, or a copy of the pki directory, until the next backup is made";
         findings.push(Finding::warning(
             SUBJECT,
-            "the last scheduled one predates the recovery key",
+            "the last scheduled backup predates the recovery key",
             fix,
         ));
     }
     findings.extend(check_recovery_keys_match(reports, key));
     if findings.is_empty() {
         let fix = "give a master --backup-dir DIR, and --backup-volumes N for the files of volumes";
-        findings.push(Finding::warning(SUBJECT, "no running master has a schedule for them", fix));
+        findings.push(Finding::warning(
+            SUBJECT,
+            "no running master has a schedule for backups",
+            fix,
+        ));
         masters_without_key.extend(key.is_none().then_some("this master"));
     }
     for name in masters_without_key {
-        let problem =
-            format!("those of {name} have no recovery key, so they need a copy of its pki");
+        let problem = format!(
+            "the backups of {name} have no recovery key, so a restore needs a copy of that \
+             master's pki directory"
+        );
         findings.push(Finding::warning(
             SUBJECT,
             problem,
-            format!("`skiff key recovery KEY` on {name}"),
+            format!("run `skiff key recovery KEY` on {name}"),
         ));
     }
     let has_no_report = |name: &&str| reports.iter().all(|report| report.name != *name);
     let describe_unreported_failure = |event: &Event| {
         let name = event.involved_object.name.as_deref().filter(has_no_report)?;
-        Some(format!("{name} does not answer, and had failed: {}", event.message.as_ref()?))
+        Some(format!(
+            "{name} does not answer, and one of its backups had failed: {}",
+            event.message.as_ref()?
+        ))
     };
     let last = failures.iter().rev().find_map(describe_unreported_failure);
-    findings.extend(last.map(|problem| Finding::error(SUBJECT, problem, "`skiff check` there")));
+    findings.extend(
+        last.map(|problem| Finding::error(SUBJECT, problem, "run `skiff check` on that master")),
+    );
     findings
 }
 
@@ -132,7 +148,7 @@ fn check_recovery_keys_match(reports: &[Report], local_key: Option<&str>) -> Opt
     let uses = Vec::from_iter(keys.iter().map(|(name, key)| format!("{name} uses {key}")));
     let problem = format!("the masters have different recovery keys: {}", uses.join(", "));
     let fix = "copy one key file to every master, and run `skiff key recovery KEY` with it there; \
-               this warning ends with their next backups";
+         this warning disappears after their next backups";
     Some(Finding::warning(SUBJECT, problem, fix))
 }
 
@@ -146,14 +162,18 @@ fn stopped_master_finding(dir: &Path) -> Option<Finding> {
         .filter(|file| file.extension().is_some_and(|end| end == "backup" || end == "tar"))
         .filter_map(|file| Some((file.metadata().ok()?.modified().ok()?.try_into().ok()?, file)))
         .max();
-    let newest = newest.map_or(format!("{backups} has none"), |(time, file)| {
+    let newest = newest.map_or(format!("{backups} contains no backup"), |(time, file)| {
         format!(
-            "the newest is {} old, {}",
+            "the newest backup is {} old, {}",
             format_time_between(time, Timestamp::now()),
             file.display()
         )
     });
-    Some(Finding::error(SUBJECT, format!("none are made; {newest}"), "start this master"))
+    Some(Finding::error(
+        SUBJECT,
+        format!("no backups are being made; {newest}"),
+        "start this master",
+    ))
 }
 
 #[cfg(test)]

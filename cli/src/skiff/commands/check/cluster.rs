@@ -126,14 +126,18 @@ fn check_masters(group: &Group) -> Vec<Finding> {
         findings.push(Finding::warning(
             format!("master {}", member.name),
             format!("does not answer at {}", member.address),
-            format!("start it, or replace it after `skiff member remove {}`; if it has a new address, run `skiff status` there", member.id),
+            format!(
+                "start that master, or replace it after `skiff member remove {}`; if it has a \
+                 new address, run `skiff status` there",
+                member.id
+            ),
         ));
     }
     if voters > 0 && voters.is_multiple_of(2) {
         findings.push(Finding::warning(
             "masters",
             format!("{voters} masters tolerate no more failures than {}", voters - 1),
-            "add one: `skiff token create --master` prints how",
+            "add another master: `skiff token create --master` prints the instructions",
         ));
     }
     if group.sync_micros > SLOW_SYNC_MICROS {
@@ -155,8 +159,8 @@ fn check_certificate_expiry(certificates: &[Certificate], now: Timestamp) -> Fin
         return Finding::ok("certificates", "none on this machine");
     };
     let name = first_to_expire.name;
-    let fix =
-        "restart Skiff, which renews it; a node without a valid one needs `skiff token create`";
+    let fix = "restart Skiff, which renews the certificate; a node without a valid certificate needs \
+         a new token from `skiff token create`";
     if !first_to_expire.is_valid(now) {
         return Finding::error("certificates", format!("{name} has expired"), fix);
     }
@@ -181,7 +185,7 @@ fn node_problems(cluster: &ClusterState) -> Vec<Finding> {
             let is_unreachable = ready.is_none_or(|ready| ready.status == "Unknown");
             let fix = match is_unreachable {
                 true => "start that machine; then `journalctl -u skiff-agent` there",
-                false => "`systemctl status docker` on that machine",
+                false => "run `systemctl status docker` on that machine",
             };
             findings.push(Finding::error(subject, why, fix));
             continue;
@@ -190,12 +194,14 @@ fn node_problems(cluster: &ClusterState) -> Vec<Finding> {
             findings.push(Finding::error(
                 &subject,
                 format!("logs and exec fail: {why}"),
-                "open 10250/tcp there (`skiff check` on that machine tells how), or correct its --node-ip",
+                "open 10250/tcp on that machine (`skiff check` there shows how), or correct its \
+                 --node-ip",
             ));
         }
         for condition in conditions {
             if condition.type_.ends_with("Pressure") && condition.status == "True" {
-                let fix = "free some there, or give the machine more";
+                let fix =
+                    "free some of this resource on that machine, or give the machine more of it";
                 let why = condition.message.as_deref().unwrap_or(&condition.type_);
                 findings.push(Finding::warning(
                     &subject,
@@ -228,7 +234,7 @@ fn duplicate_address_findings(nodes: &[Node]) -> Vec<Finding> {
         let name = node.metadata.name.as_ref()?;
         let address = internal_ips(node)?.primary();
         let message = format!("has the address {address}, like {}", owners.insert(address, name)?);
-        let fix = "give each the address that other machines reach with --node-ip";
+        let fix = "use --node-ip to give each node the address at which other machines reach it";
         Some(Finding::error(format!("node {name}"), message, fix))
     });
     findings.collect()
@@ -236,16 +242,24 @@ fn duplicate_address_findings(nodes: &[Node]) -> Vec<Finding> {
 
 /// The reasons for which a container can be waiting, each with its severity and a suggested fix.
 const WAITING_REASON_FIXES: [(&str, Level, &str); 9] = [
-    ("ErrImagePull", Level::Error, "check the name, or load the image: `skiffctl image load FILE`"),
+    (
+        "ErrImagePull",
+        Level::Error,
+        "check the image's name, or load the image: `skiffctl image load FILE`",
+    ),
     (
         "ImagePullBackOff",
         Level::Error,
-        "check the name, or load the image: `skiffctl image load FILE`",
+        "check the image's name, or load the image: `skiffctl image load FILE`",
     ),
     ("ErrImageNeverPull", Level::Error, "load the image: `skiffctl image load FILE`"),
     ("InvalidImageName", Level::Error, "correct the image's name"),
     ("CrashLoopBackOff", Level::Error, "skiffctl logs --previous, or skiffctl describe pod"),
-    ("CreateContainerConfigError", Level::Error, "create the ConfigMap or Secret that it names"),
+    (
+        "CreateContainerConfigError",
+        Level::Error,
+        "create the ConfigMap or Secret that the pod refers to",
+    ),
     ("CreateContainerError", Level::Error, "skiffctl describe pod"),
     ("RunContainerError", Level::Error, "skiffctl describe pod"),
     ("ContainerCreating", Level::Warning, "skiffctl describe pod"),
@@ -289,8 +303,8 @@ fn pod_problem(pod: &Pod, now: Timestamp) -> Option<Finding> {
     let unscheduled = scheduled.filter(|condition| condition.status == "False")?;
     Some(Finding::error(
         subject,
-        unscheduled.message.as_deref().unwrap_or("no node takes it"),
-        "lower its requests, correct its selectors, or add a node",
+        unscheduled.message.as_deref().unwrap_or("no node can run this pod"),
+        "lower the pod's requests, correct its selectors, or add a node",
     ))
 }
 

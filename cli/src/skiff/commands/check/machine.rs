@@ -97,21 +97,22 @@ pub(super) fn findings(machine: &MachineFacts) -> Vec<Finding> {
         Some(true) => Finding::ok("clock", "synchronized"),
         None => Finding::warning(
             "clock",
-            "the kernel does not tell whether it is synchronized",
+            "the kernel does not report whether the clock is synchronized",
             "compare `date` on all machines",
         ),
     });
     findings.push(match machine.name_servers {
         0 => Finding::warning(
             "dns",
-            "/etc/resolv.conf names no server: pods resolve only names of the cluster",
+            "/etc/resolv.conf lists no name server, so pods can resolve only names inside the \
+             cluster",
             "add a line such as `nameserver 192.168.1.1`",
         ),
         count => Finding::ok("dns", format!("{count} name servers")),
     });
     findings.push(match &machine.host_name {
         Ok(name) => Finding::ok("name", format!("the node will be called {name}")),
-        Err(why) => Finding::error("name", why.to_string(), "choose one with --node-name"),
+        Err(why) => Finding::error("name", why.to_string(), "choose a name with --node-name"),
     });
     findings.push(check_address(machine));
     findings.extend(check_memory_and_disk(machine));
@@ -125,7 +126,7 @@ fn check_kernel(machine: &MachineFacts) -> Finding {
         .map_while(|part| part.parse::<u32>().ok());
     match &machine.missing_modules {
         _ if !machine.is_root => {
-            let message = format!("Linux {version}; only root can try its features");
+            let message = format!("Linux {version}; only root can test the kernel's features");
             Finding::warning("kernel", message, skiff_advice::repeat_with_sudo(&[]))
         }
         _ if !machine.has_nft => {
@@ -154,7 +155,8 @@ fn check_kernel(machine: &MachineFacts) -> Finding {
 /// the kernel's `version`.
 pub(super) fn missing_modules_finding(version: &str, installer: &str, missing: &[&str]) -> Finding {
     let fix = if missing == ["nft_socket"] {
-        "the mesh works without it; give servers a readiness probe, and wait for their Service"
+        "the mesh works without this module; give servers a readiness probe, and let clients \
+         wait for the servers' Service"
             .to_owned()
     } else if version.contains("microsoft") {
         "in Windows: `wsl --update`, then `wsl --shutdown`".to_owned()
@@ -189,7 +191,7 @@ fn check_docker(machine: &MachineFacts) -> Finding {
 fn check_cgroups(machine: &MachineFacts) -> Vec<Finding> {
     match &machine.missing_controllers {
         Ok(missing) if missing.is_empty() => {
-            vec![Finding::ok("cgroups", "limit CPU, memory and processes")]
+            vec![Finding::ok("cgroups", "can limit CPU, memory and processes")]
         }
         Ok(missing) => missing
             .iter()
@@ -209,15 +211,18 @@ fn check_security_modules(machine: &MachineFacts) -> impl Iterator<Item = Findin
             if machine.installer.starts_with("zypper") { "apparmor-parser" } else { "apparmor" };
         Finding::error(
             "apparmor",
-            "on in the kernel, but apparmor_parser is missing: Docker starts no container",
+            "enabled in the kernel, but apparmor_parser is missing, so Docker cannot start any \
+             container",
             format!("{} {package} && systemctl try-restart docker", machine.installer),
         )
     });
     let selinux = machine.selinux.as_ref().map(|labels| match labels {
         Ok(()) => Finding::ok("selinux", "enforcing, and the pods' files can be labelled"),
-        Err(why) => {
-            Finding::error("selinux", why.to_string(), "until then, `setenforce 0` lets pods run")
-        }
+        Err(why) => Finding::error(
+            "selinux",
+            why.to_string(),
+            "until this is fixed, `setenforce 0` lets pods run",
+        ),
     });
     apparmor.into_iter().chain(selinux)
 }
@@ -227,8 +232,13 @@ fn check_security_modules(machine: &MachineFacts) -> impl Iterator<Item = Findin
 fn check_nfs_tools(machine: &MachineFacts) -> Finding {
     let message = match (machine.has_nfs_client, machine.has_nfs_server) {
         (true, true) => return Finding::ok("nfs", "client and server are installed"),
-        (true, false) => "exportfs is missing: other nodes cannot use shared volumes of this one",
-        (false, _) => "mount.nfs is missing: no nfs volumes, and no shared volumes between nodes",
+        (true, false) => {
+            "exportfs is missing: other nodes cannot use the shared volumes of this node"
+        }
+        (false, _) => {
+            "mount.nfs is missing: pods cannot use nfs volumes, or volumes that are shared \
+             between nodes"
+        }
     };
     let packages = match machine.installer.split(' ').next() {
         Some("apt-get") => "nfs-common nfs-kernel-server",
@@ -260,8 +270,10 @@ fn check_ports(machine: &MachineFacts) -> Vec<Finding> {
 /// need no tunnel, and several VXLAN interfaces can share a port.
 fn check_tunnel_port(machine: &MachineFacts) -> Option<Finding> {
     let message = format!("{TUNNEL_PORT}/udp is in use: pods in other networks may be unreachable");
-    let fix =
-        format!("`ss -lnup 'sport = :{TUNNEL_PORT}'` or `ip link show type vxlan` shows its user");
+    let fix = format!(
+        "`ss -lnup 'sport = :{TUNNEL_PORT}'` or `ip link show type vxlan` shows what uses \
+         the port"
+    );
     machine.is_tunnel_port_taken.then(|| Finding::warning("tunnel", message, fix))
 }
 
@@ -269,8 +281,11 @@ fn check_address(machine: &MachineFacts) -> Finding {
     match &machine.address {
         Ok(address) if machine.is_address_shared => Finding::warning(
             "address",
-            format!("{address}, which every virtual machine behind this NAT has"),
-            "give the address that other machines reach with --node-ip",
+            format!(
+                "{address} is not unique: every virtual machine behind this NAT has the same \
+                 address"
+            ),
+            "use --node-ip to give the address at which other machines reach this machine",
         ),
         Ok(address) if address.is_loopback() => Finding::warning(
             "address",
@@ -299,7 +314,7 @@ fn check_memory_and_disk(machine: &MachineFacts) -> [Finding; 2] {
         (Some(path), _) => Finding::error(
             "disk",
             format!("{} is on a read-only file system", path.display()),
-            "`findmnt -T PATH` names it, and `mount -o remount,rw` makes it writable",
+            "`findmnt -T PATH` shows the file system, and `mount -o remount,rw` makes it writable",
         ),
         (None, None) => Finding::warning("disk", "its free space is unknown", "df -h"),
         (None, Some(free @ ..=MIN_FREE_DISK_PERCENT)) => Finding::warning(

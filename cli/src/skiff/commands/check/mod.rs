@@ -157,7 +157,7 @@ pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyho
         .await;
         if let Some(fix) = finding.cure.as_ref().filter(|_| finding.cure != last_fix) {
             tracing::warn!(
-                "firewall: {}. `skiff check` tests more. The fix: {fix}",
+                "firewall: {}. Run `skiff check` for more tests. The fix: {fix}",
                 finding.message
             );
         }
@@ -212,7 +212,7 @@ async fn check_local_cluster(args: &CheckArgs) -> (Option<ClusterState>, Vec<Fin
     let why = match timeout(CLUSTER_TIMEOUT, check).await {
         Ok(Ok(checked)) => return checked,
         Ok(Err(error)) => format!("{error:#}"),
-        Err(_) => "its master does not answer in time".to_owned(),
+        Err(_) => "this machine's master does not answer in time".to_owned(),
     };
     let dir = &args.master.data_dir;
     let fix = match super::install::master_dir().is_some_and(|installed| installed == *dir) {
@@ -293,8 +293,10 @@ async fn check_ip_ranges(
         ));
     }
     let warnings = conflicts.iter().map(|overlap| {
-        let fix =
-            format!("renumber that network, or create the cluster with another {}", overlap.flag);
+        let fix = format!(
+            "give that network another address range, or create the cluster with another {}",
+            overlap.flag
+        );
         Finding::warning("ranges", format!("{overlap} {origin}"), fix)
     });
     Ok((ranges.cluster, warnings.collect()))
@@ -307,7 +309,10 @@ async fn check_token_and_clock(url: &str, token: &str) -> Vec<Finding> {
         Ok(client) => client,
         Err(error) => {
             let fix = match error.is_wrong_name() {
-                true => "use a name of its certificate, or give the master this one with --tls-san",
+                true => {
+                    "use a name that is in the master's certificate, or add this name to the \
+                     certificate with --tls-san"
+                }
                 false => NEW_TOKEN_FIX,
             };
             return vec![Finding::error("token", error.to_string(), fix)];
@@ -319,15 +324,19 @@ async fn check_token_and_clock(url: &str, token: &str) -> Vec<Finding> {
             Ok(Err(kube::Error::Api(status))) if status.code == 401 => {
                 Finding::error("token", "has expired, was deleted or is mistyped", NEW_TOKEN_FIX)
             }
-            _ => Finding::warning("token", "the master does not confirm it", "`skiff check` there"),
+            _ => Finding::warning(
+                "token",
+                "the master did not confirm that the token is valid",
+                "run `skiff check` on the master",
+            ),
         }];
     if let Some(ahead) = reachability::seconds_ahead_of_server(&client).await {
         findings.push(match ahead.abs() {
-            ..=MAX_CLOCK_SKEW_SECONDS => Finding::ok("time", "agrees with the master's"),
+            ..=MAX_CLOCK_SKEW_SECONDS => Finding::ok("time", "agrees with the master's clock"),
             seconds => Finding::warning(
                 "time",
                 format!(
-                    "{seconds}s {} the master's",
+                    "{seconds}s {} the master's clock",
                     if ahead > 0 { "ahead of" } else { "behind" }
                 ),
                 "timedatectl set-ntp true, on both machines",
@@ -392,6 +401,6 @@ async fn agent_health_error(client: &Client, node: &str) -> Option<String> {
         Ok(Ok(_)) => None,
         Ok(Err(kube::Error::Api(status))) => Some(status.message.clone()),
         Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some("no answer in time".to_owned()),
+        Err(_) => Some("the node's agent did not respond in time".to_owned()),
     }
 }

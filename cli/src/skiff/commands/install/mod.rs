@@ -105,7 +105,10 @@ pub(crate) fn check_service_for_restore(command: &str, data_dir: &Path) -> anyho
     if let Some(other) = master_dir().filter(|installed_dir| {
         installed_dir != data_dir && !skiff_files::is_same_place(installed_dir, data_dir)
     }) {
-        bail!("this machine's service uses {}; leave --data-dir or --install out", other.display());
+        bail!(
+            "this machine's service uses the data directory {}; leave --data-dir or --install out",
+            other.display()
+        );
     }
     if wanted == Service::Up { preflight::require_nft() } else { Ok(()) }
 }
@@ -149,7 +152,7 @@ fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::R
             );
         }
         bail!(
-            "systemd does not run this machine; let its init system run `skiff {}`",
+            "systemd does not run this machine; configure its init system to run `skiff {}`",
             wanted.command()
         );
     }
@@ -161,7 +164,7 @@ fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::R
     let custom_unit = Path::new("/etc/systemd/system").join(wanted.unit_name());
     if custom_unit.exists() {
         bail!(
-            "{} is not Skiff's and would be used instead; remove it first",
+            "{} is not Skiff's unit file, and systemd would use it instead; remove it first",
             custom_unit.display()
         );
     }
@@ -236,7 +239,10 @@ fn settings_from_command_line(
     // The server logs the same warning, but to the journal, which nobody reads during the
     // installation.
     if variables.iter().any(|(name, path)| name == "SKIFF_AUDIT_LOG_PATH" && path != "-") {
-        eprintln!("warning: the audit log only grows; use logrotate with copytruncate");
+        eprintln!(
+            "warning: the audit log only grows, because Skiff does not rotate it; use logrotate \
+             with copytruncate"
+        );
     }
     let text = settings::merge_variables(read_settings(service)?.as_deref(), &variables);
     Ok((variables, settings::variables_to_unset(command, given, &text)?))
@@ -362,9 +368,10 @@ async fn ensure_services(
         {
             Ok(()) if is_first => bail!("{error:#}; the service is not installed"),
             Ok(()) => bail!("{error:#}; the service is as it was"),
-            Err(rollback_error) => {
-                bail!("{error:#}; the return to its former state fails too: {rollback_error:#}")
-            }
+            Err(rollback_error) => bail!(
+                "{error:#}; the rollback to the service's former state failed too: \
+                 {rollback_error:#}"
+            ),
         }
     }
     Ok(has_changed)
@@ -425,10 +432,13 @@ async fn warn_of_other_copy(service: Service, active_prefix: &Path) {
         let other = other.display();
         let fix = match active_prefix == Path::new(PACKAGE_PREFIX) {
             true => format!(
-                "`{} uninstall --prefix {quoted} --keep-data` hands it to the package",
+                "`{} uninstall --prefix {quoted} --keep-data` hands the service over to the \
+                 package",
                 skiff_advice::as_root(&active_prefix.join("bin/skiff"))
             ),
-            false => format!("`skiff install --prefix {LOCAL_PREFIX}` gives it this one"),
+            false => {
+                format!("`skiff install --prefix {LOCAL_PREFIX}` makes the service run this copy")
+            }
         };
         eprintln!("warning: {unit} runs {other}/bin/skiff, not this program; {fix}");
     }
@@ -444,7 +454,7 @@ fn print_written_files(changed: &[PathBuf]) {
 
 /// Returns the path of the binary that is running now.
 fn current_binary() -> anyhow::Result<PathBuf> {
-    std::env::current_exe().context("cannot find my own program file")
+    std::env::current_exe().context("cannot find the path of the running skiff binary")
 }
 
 /// Chooses the prefix below which the files are installed. Returns `None` if the running binary

@@ -48,7 +48,10 @@ pub(super) fn variables_to_unset(
             .map(|variable_name| variable_name.to_string_lossy().into_owned());
         let Some(variable) = variable else { bail!("the service has no flag --{name} to unset") };
         if variable_value(text, &variable).is_none() {
-            eprintln!("warning: the service was not given --{name}; --unset edits no config file");
+            eprintln!(
+                "warning: the service was not given --{name}; if the flag is in a config file, \
+                 edit that file, because --unset does not change it"
+            );
         }
         remaining_text = without_variable(&remaining_text, &variable);
         variables.push(variable);
@@ -57,7 +60,8 @@ pub(super) fn variables_to_unset(
         let keeps_data_dir = data_dir(&remaining_text, super::DATA_DIR)? == dir;
         ensure!(
             keeps_data_dir,
-            "--unset would leave the cluster behind; keep it with --data-dir {dir}"
+            "--unset would change the data directory and leave the cluster behind; keep it with \
+             --data-dir {dir}"
         );
     }
     Ok(variables)
@@ -80,7 +84,11 @@ pub(crate) fn given_variables(
         }
         let name = flag.get_long().unwrap_or(id);
         let Some(variable) = flag.get_env() else {
-            bail!("--{name} is for a single start; give it to `skiff {}`", command.get_name())
+            bail!(
+                "--{name} is for a single start and cannot be saved in a service; give it to \
+                 `skiff {}`",
+                command.get_name()
+            )
         };
         let is_path = flag.get_value_hint() == ValueHint::AnyPath;
         let values = matches.get_raw(id).into_iter().flatten();
@@ -101,7 +109,7 @@ fn value_to_text(value: &OsStr, is_path: bool) -> anyhow::Result<String> {
     };
     match value.into_string() {
         Ok(text) if !text.contains(['\n', '\r', '\0']) => Ok(text),
-        _ => bail!("a service's flags are one line of UTF-8 text"),
+        _ => bail!("the value of a service's flag must be one line of UTF-8 text"),
     }
 }
 

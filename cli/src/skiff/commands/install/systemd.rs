@@ -96,7 +96,8 @@ pub(super) async fn apply_step(
     };
     match timeout(limit, systemctl(&[verb, unit])).await {
         Err(_) => Ok(format!(
-            "{unit} is still starting after {} s, and goes on; `journalctl -fu {unit}` shows why",
+            "{unit} is still starting after {} s, and continues in the background; \
+             `journalctl -fu {unit}` shows why",
             limit.as_secs()
         )),
         Ok(Ok(_)) => Ok(match read_unit_property(service, "StatusText").await?.as_str() {

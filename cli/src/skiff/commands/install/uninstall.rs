@@ -37,7 +37,7 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
         let package = Path::new(PACKAGE_PREFIX);
         if is_copy_selected && !is_ours {
             println!(
-                "skiff: {} does not run the copy in {}, and stays",
+                "skiff: {} does not run the copy in {}, so the service is kept",
                 service.unit_name(),
                 removed_prefix.display()
             );
@@ -61,7 +61,10 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
         }
         None => {
             let remove = skiff_advice::complete("`apt remove skiff`");
-            println!("skiff: the programs belong to a package, such as {remove}");
+            println!(
+                "skiff: the programs belong to a package; remove it with a command such as \
+                 {remove}"
+            );
         }
     }
     if systemd::is_running() {

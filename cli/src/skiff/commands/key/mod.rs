@@ -38,18 +38,20 @@ pub(crate) struct KeyArgs {
 enum KeyCommand {
     /// Give all masters a new key, and encrypt all Secrets with it
     Rotate {
-        /// Number of masters, running or not; only for a cluster in an external etcd
+        /// Number of masters in the cluster, whether they run or not
+        ///
+        /// Use this flag only if the cluster stores its state in an external etcd.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
         masters: Option<u16>,
     },
-    /// Print the key's fingerprint; fails while a rotation is unfinished
+    /// Print the encryption key's fingerprint; fails if a rotation is unfinished
     Status,
-    /// Put the cluster's keys into this master's backups, encrypted with one lasting key
+    /// Put the cluster's keys into this master's backups, encrypted with a recovery key
     Recovery {
-        /// File with the recovery key; a new file name creates a new key
+        /// File with the recovery key; if the file name is new, a new key is created
         #[arg(value_name = "KEY")]
         file: PathBuf,
-        /// If the file does not exist, create a new key even if the file's name is not new
+        /// Create a new key if the file does not exist, even if its name was used before
         #[arg(long)]
         replace: bool,
     },
@@ -66,9 +68,12 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
             let has_key = |dir: &PathBuf| matches!(RecoveryKey::of_master(dir), Ok(Some(_)));
             let client = access::admin_client(dir)?;
             let backups = match master_dirs(dir)?.iter().all(has_key) {
-                true => "new backups hold it, encrypted with the recovery key".to_owned(),
+                true => "new backups contain it, encrypted with the recovery key".to_owned(),
                 false => {
-                    format!("copy {} again, because new backups need it", pki::dir(dir).display())
+                    format!(
+                        "copy {} again, because new backups need the new key",
+                        pki::dir(dir).display()
+                    )
                 }
             };
             let query = masters.map(|count| format!("?masters={count}")).unwrap_or_default();
@@ -79,8 +84,8 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
     };
     if let Some(masters) = status.waiting_for {
         bail!(
-            "the rotation to key {} waits for {masters}; it finishes by itself while every master \
-             runs, see `skiff key status`",
+            "the rotation to key {} waits for {masters}; it finishes automatically when every \
+             master is running, see `skiff key status`",
             status.key
         );
     }
@@ -102,7 +107,8 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
                 |dir| path.parent().is_some_and(|parent| skiff_files::is_same_place(parent, dir));
             ensure!(
                 !(path.ends_with(KEY_FILE) && masters.iter().any(|dir| is_in(dir))),
-                "{shown} is the master's own copy, which a purge erases; name another file"
+                "{shown} is the master's own copy of the key, which a purge erases; name \
+                 another file"
             );
             if !replace && keep_key_if_file_was_moved(&masters, file)? {
                 return Ok(());
@@ -115,8 +121,8 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
     };
     ensure!(
         !replace || !masters.iter().any(is_present_key),
-        "{shown} holds the present recovery key, so it cannot replace that key; for a new key, name \
-         a file that does not exist"
+        "{shown} contains the present recovery key, so it cannot replace that key; for a new \
+         key, name a file that does not exist"
     );
     let mut replaced = Vec::new();
     for master in &masters {
@@ -141,7 +147,7 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
     }
     for former in replaced {
         println!(
-            "skiff: it replaces the key {}; keep that one for the earlier backups",
+            "skiff: it replaces the key {}; keep the old key, because the earlier backups need it",
             former.id()
         );
     }
@@ -207,7 +213,10 @@ fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Resul
 fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<RecoveryKey> {
     const ADVICE: &str = "for a new recovery key, name a file that does not exist";
     let shown = file.display();
-    ensure!(!skiff_files::output::is_stdout(file), "{shown} is this command's output; {ADVICE}");
+    ensure!(
+        !skiff_files::output::is_stdout(file),
+        "{shown} is this command's standard output; {ADVICE}"
+    );
     let key = match RecoveryKey::read(file) {
         Err(error @ RecoveryError::NotAKey(_)) => bail!("{error}; {ADVICE}"),
         read => read?,
@@ -216,7 +225,8 @@ fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<Recove
         pki::read_key_history(keys)?.into_iter().chain(pki::read_encryption_key(keys)?);
     ensure!(
         encryption_keys.all(|other| skiff_store::key_id(&other) != key.id()),
-        "{shown} holds a key of Secrets, which must open nothing new after a rotation; {ADVICE}"
+        "{shown} contains a key of Secrets, which cannot be a recovery key because it must not \
+         decrypt anything new after a rotation; {ADVICE}"
     );
     Ok(key)
 }

@@ -43,7 +43,9 @@ pub(super) fn serving_master_names(lab: &Lab) -> anyhow::Result<BTreeSet<String>
         });
         Ok(join_all(checks).await.into_iter().flatten().collect())
     });
-    healthy_names.context("cannot ask the masters, which `skiff lab up` starts after a reboot")
+    healthy_names.context(
+        "cannot ask the masters for their health; after a reboot, start them with `skiff lab up`",
+    )
 }
 
 pub(super) async fn is_healthy(client: &Client) -> bool {
@@ -55,7 +57,8 @@ pub(super) async fn is_healthy(client: &Client) -> bool {
 /// electing a leader, and fails if no master serves.
 pub(super) async fn wait_for_healthy_api(lab: &Lab) -> anyhow::Result<Client> {
     skiff_lab::saved::need_whole(lab)?;
-    let no_master_error = "no master of the lab serves; `skiff lab up` starts them, `skiff lab heal` ends a partition";
+    let no_master_error = "no master of the lab serves; `skiff lab up` starts the masters, and `skiff lab heal` \
+         removes a network partition";
     anyhow::ensure!(lab.plan.masters().any(|master| lab.pid(master).is_some()), no_master_error);
     let client = access::admin_client(&lab.plan.dir)?;
     let healthy = async {

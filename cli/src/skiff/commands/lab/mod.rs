@@ -50,7 +50,8 @@ const EXCLUSIVE_COMMANDS: [&str; 8] =
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     preflight::require_root("skiff lab")?;
     let dir = matches.get_one::<PathBuf>("dir").context("--dir is missing")?;
-    let program = std::env::current_exe().context("cannot find my own program file")?;
+    let program =
+        std::env::current_exe().context("cannot find the path of the running skiff binary")?;
     let (command, flags) = matches.subcommand().context("no command given")?;
     if command == "up" {
         std::fs::create_dir_all(dir)
@@ -194,7 +195,7 @@ async fn run_more_command(
 async fn tear_down_node(lab: &Lab, node: &Machine) -> anyhow::Result<()> {
     let node_namespace = skiff_lab::netns::path(&node.namespace);
     let is_inside = skiff_files::is_same_place(&node_namespace, Path::new("/proc/self/ns/net"));
-    anyhow::ensure!(is_inside, "this command is for {}'s own network namespace", node.name);
+    anyhow::ensure!(is_inside, "this command must run in {}'s own network namespace", node.name);
     let data_dir = lab.plan.data_dir(node);
     let docker_socket = lab.plan.docker_socket(node);
     super::down::run_without_summary(DownArgs { data_dir, docker_socket, purge: false }, true).await

@@ -52,7 +52,10 @@ pub(super) async fn open(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
         }
         name => vec![wait_for_served_object(&client, name, args.namespace.as_deref()).await?],
     };
-    ensure!(lab.nodes().count() > 0, "only real nodes serve Services; run `skiff lab add node`");
+    ensure!(
+        lab.nodes().count() > 0,
+        "the lab has no real node, and only real nodes serve Services; run `skiff lab add node`"
+    );
     warn_of_conflicts(&client, &objects).await?;
     let mut rows = open_ports(front::ensure_running(lab).await?, objects, args.port).await?;
     if args.url || (rows.len() == 1 && !args.name.is_empty()) {
@@ -107,7 +110,8 @@ async fn warn_of_conflicts(client: &Client, shown: &[OpenableObject]) -> anyhow:
             .any(|object| object.namespace == loser.namespace && object.name == loser.name)
         {
             eprintln!(
-                "warning: another application answers for {loser}: {cause}; give each its own host"
+                "warning: another application answers for {loser}: {cause}; give each Ingress \
+                 its own host"
             );
         }
     }
@@ -160,7 +164,8 @@ async fn wait_for_served_object(
         );
         ensure!(
             began.elapsed() < START_TIMEOUT,
-            "{name} gets no address for TCP; see `skiffctl describe {named}`"
+            "{name} gets no address for TCP within the time limit; see \
+             `skiffctl describe {named}`"
         );
         sleep(POLL_INTERVAL).await;
     }
@@ -177,7 +182,10 @@ fn choose_object(
     if let Some((kind, object_name)) = wanted.split_once('/') {
         let known = OPENABLE_KINDS.iter().find(|(names, _)| names.contains(&&*kind.to_lowercase()));
         let (names, _) = known.with_context(|| {
-            format!("{wanted} is no service, ingress or gateway; `skiffctl expose {wanted} --port=80` makes a Service")
+            format!(
+                "{wanted} is not a service, ingress or gateway; \
+                 `skiffctl expose {wanted} --port=80` makes a Service"
+            )
         })?;
         all.retain(|object| object.kind == names[0]);
         name = object_name;

@@ -124,7 +124,7 @@ async fn for_each_running_container(
     let docker = Docker::new(lab.plan.docker_socket(node));
     let node_labels =
         labels::of_node(&skiff_agent::instance_of(&lab.plan.data_dir(node)), &node.name);
-    let error_context = || format!("Docker fails for the containers of {}", node.name);
+    let error_context = || format!("a Docker request for the containers of {} failed", node.name);
     let running = docker.running(&node_labels).await.with_context(error_context)?;
     let results = join_all(running.iter().map(|container| act(&docker, container))).await;
     results.into_iter().collect::<Result<(), _>>().with_context(error_context)?;

@@ -35,7 +35,8 @@ pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<
         for Machine { name, .. } in lab.plan.masters() {
             ensure!(
                 serving.contains(name),
-                "{name} does not serve; first run `skiff lab start {name}`, or if it is lost for good, `skiff lab remove {name}`"
+                "{name} does not serve requests; first run `skiff lab start {name}`, or if it \
+                 is lost for good, `skiff lab remove {name}`"
             );
         }
     }
@@ -45,7 +46,10 @@ pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<
     let names = Vec::from_iter(added.iter().map(|machine| machine.name.as_str()));
     up::start(&lab, &added).await.with_context(|| {
         let names = names.join(" ");
-        format!("the new machines did not join (`skiff lab up` tries again, `skiff lab remove {names}` gives up)")
+        format!(
+            "the new machines did not join (`skiff lab up` tries again, and \
+             `skiff lab remove {names}` removes them)"
+        )
     })?;
     added.iter().for_each(|machine| println!("skiff: {} joined the lab", machine.name));
     eprintln!("skiff: added {} to the lab in {}", names.join(", "), lab.plan.dir.display());
@@ -128,7 +132,8 @@ fn need_no_volumes(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     let volumes = Vec::from_iter(power::volume_names_on_node(lab, machine));
     ensure!(
         volumes.is_empty(),
-        "{name} has the files of the volumes {}; move them with `skiffctl volume move --from {name}`, or lose them with --force",
+        "{name} has the files of the volumes {}; move them with \
+         `skiffctl volume move --from {name}`, or erase them with --force",
         volumes.join(", ")
     );
     Ok(())
@@ -198,7 +203,8 @@ async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<
             .status()?;
         ensure!(
             drained.success(),
-            "{name} is not drained, and stays cordoned; --force removes it all the same, and erases any volumes on it"
+            "{name} is not drained, and stays cordoned; --force removes it anyway, and erases \
+             any volumes on it"
         );
         // Check again, because this node may have received a volume while other machines were
         // drained.

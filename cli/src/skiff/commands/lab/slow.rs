@@ -94,9 +94,10 @@ async fn post_operation<T: DeserializeOwned>(
     match timeout(OPERATION_TIMEOUT, client.request_text(request)).await {
         Ok(Ok(answer)) => Ok(serde_json::from_str(&answer)?),
         Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 405) => bail!(
-            "an older Skiff has started this lab; `skiff lab stop` its machines, then `skiff lab up`"
+            "an older Skiff has started this lab, and does not support slow motion; stop its \
+             machines with `skiff lab stop`, then run `skiff lab up`"
         ),
         Ok(Err(kube::Error::Api(status))) => Err(anyhow!(status.message)),
-        _ => bail!("no master of the lab answers; `skiff lab up` starts those that are down"),
+        _ => bail!("no master of the lab answers; `skiff lab up` starts the masters that are down"),
     }
 }

@@ -61,7 +61,10 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
             dir.display()
         ));
         for machine in lab.plan.machines.iter().filter(|machine| lab.pid(machine).is_none()) {
-            eprintln!("skiff: {} is down now, but runs after a reset", machine.name);
+            eprintln!(
+                "skiff: {} is down now, but it will run after a reset to this state",
+                machine.name
+            );
         }
     }
     Ok(())
@@ -107,7 +110,7 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     if is_late {
         if let Some(node) = nodes_without_heartbeat.first() {
             bail!(
-                "{node} does not come back; its log is {}",
+                "{node} does not come back after the reset; its log is {}",
                 lab.log(lab.machine(node)?).display()
             );
         }
@@ -165,7 +168,10 @@ async fn reset_pods_to_pending(lab: &Lab, client: &Client) -> kube::Result<BTree
         if let Err(error) =
             api.patch_status(&pod.name_any(), &PatchParams::default(), &status).await
         {
-            eprintln!("warning: pod {} counts as restarted: {error}", pod_key(pod));
+            eprintln!(
+                "warning: cannot reset the status of pod {}, so it counts as restarted: {error}",
+                pod_key(pod)
+            );
         }
     };
     futures::stream::iter(&pods).for_each_concurrent(16, renew).await;

@@ -64,7 +64,7 @@ impl StepLayout {
             lines.extend(self.indent_with_label("failed", &text(error, 4)));
         }
         if !step.finished {
-            let note = "It has not ended yet, and goes on beside the next steps.";
+            let note = "This action has not ended yet, and continues during the next steps.";
             lines.extend(self.indent_with_label("", &[note.to_owned()]));
         }
         let room = MAX_STEP_LINES.saturating_sub(lines.len()).min(MAX_DIFF_LINES);
@@ -77,7 +77,8 @@ impl StepLayout {
     pub(super) fn format_waiting_actions(self, progress: &Progress, used: usize) -> Vec<String> {
         let waiting = progress.waiting;
         if waiting == 0 {
-            let text = "Nothing waits now. A change, a probe or a timer brings the next action.";
+            let text =
+                "Nothing waits now. A change, a probe or a timer will cause the next action.";
             return vec![text.into()];
         }
         let room = if self.is_full { usize::MAX } else { SCREEN_HEIGHT.saturating_sub(used + 1) };

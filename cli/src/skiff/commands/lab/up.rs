@@ -187,7 +187,7 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
     };
     timeout(START_TIMEOUT, serve).await.with_context(|| {
         format!(
-            "the masters do not serve; their logs are in {}/master-*.log",
+            "the masters do not serve requests in time; their logs are in {}/master-*.log",
             lab.plan.dir.display()
         )
     })?
@@ -255,7 +255,11 @@ async fn wait_for_first_response(lab: &Lab, started: &[&Machine]) -> anyhow::Res
 fn need_masters_running(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<()> {
     match masters.iter().find(|master| lab.pid(master).is_none()) {
         Some(ended) => {
-            bail!("{} ended at once; its log is {}", ended.name, lab.log(ended).display())
+            bail!(
+                "{} exited right after its start; its log is {}",
+                ended.name,
+                lab.log(ended).display()
+            )
         }
         None => Ok(()),
     }

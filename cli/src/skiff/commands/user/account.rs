@@ -39,7 +39,7 @@ pub(super) async fn check_name_is_available(client: &Client, user: &str) -> anyh
     let Some(namespace) = namespace_api(client).get_opt(user).await? else { return Ok(false) };
     ensure!(
         is_user_namespace(&namespace),
-        "namespace {user} exists and is no user's; choose another name"
+        "namespace {user} exists and does not belong to a user; choose another name"
     );
     ensure!(
         namespace.meta().deletion_timestamp.is_none(),
@@ -94,7 +94,7 @@ pub(super) async fn add(client: &Client, user: &str, changes: &UserChanges) -> a
         Err(kube::Error::Api(status)) if status.code == 404 => create_if_missing(client, &binding).await,
         patched => patched.map(drop).with_context(|| {
             format!(
-                "cannot restore the role; run `skiffctl -n {user} delete rolebinding {OBJECT_NAME}` first"
+"cannot restore the user's RoleBinding; run `skiffctl -n {user} delete rolebinding {OBJECT_NAME}` first"
             )
         }),
     }
@@ -126,7 +126,7 @@ pub(super) async fn check_user_exists(client: &Client, user: &str) -> anyhow::Re
     ensure!(
         find_user_namespace(client, user).await?.is_some()
             || service_account_api(client).get_opt(user).await?.is_some(),
-        "there is no user {user}; `skiff user list` shows them"
+        "there is no user {user}; `skiff user list` shows the existing users"
     );
     Ok(())
 }
@@ -196,7 +196,8 @@ async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
         }
     }
     bail!(
-        "a program keeps granting rights in namespace {user}; stop it, or erase the namespace and its volumes with --purge"
+        "a program keeps granting rights in namespace {user}; stop that program, or erase the \
+         namespace and its volumes with --purge"
     )
 }
 

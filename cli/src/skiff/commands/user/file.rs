@@ -29,7 +29,7 @@ impl<'a> UserKubeconfig<'a> {
         };
         ensure!(
             !path.exists() || kubeconfig::read(&path).is_ok_and(is_earlier),
-            "{} holds something else; move it, or give --output DIR",
+            "{} holds something other than this user's kubeconfig; move it, or give --output DIR",
             path.display()
         );
         Ok(Self { path, user, ca_pem })

@@ -57,7 +57,7 @@ impl AllRoleBindings {
         for (subject, binding) in
             self.describe_matching_subjects(RoleHolder { user, owns_namespace: true })
         {
-            eprintln!("warning: {user} has further rights, because {binding} names {subject}");
+            eprintln!("warning: {user} has further rights, because {binding} refers to {subject}");
         }
     }
 
@@ -65,8 +65,8 @@ impl AllRoleBindings {
     pub(super) fn warn_after_removal(&self, holder: RoleHolder<'_>) {
         for (subject, binding) in self.describe_matching_subjects(holder) {
             eprintln!(
-                "warning: {binding} still names {subject}; the next user {} gets these rights, \
-                 unless you change the binding or remove the user with --purge",
+                "warning: {binding} still refers to {subject}; the next user {} gets these \
+                 rights, unless you change the binding or remove the user with --purge",
                 holder.user
             );
         }
@@ -133,7 +133,7 @@ async fn remove_from_binding(
         }
         return Ok(());
     }
-    bail!("another program keeps changing it")
+    bail!("another program keeps changing the binding")
 }
 
 fn rbac_api(client: &Client, resource: &str, namespace: &str) -> Api<Value> {

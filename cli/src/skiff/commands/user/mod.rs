@@ -37,8 +37,10 @@ const CONCURRENT_ADDITIONS: usize = 8;
 #[command(name = "user", long_about = None)]
 #[command(about = "Add and remove users, each with a namespace, a quota and a kubeconfig")]
 pub(crate) struct UserArgs {
-    /// Directory of the master or the lab [default: that of the admin.kubeconfig in KUBECONFIG,
-    /// else this machine's cluster, else its lab]
+    /// Directory of the master or the lab [default: found automatically]
+    ///
+    /// By default, Skiff uses the directory of the admin.kubeconfig in KUBECONFIG. If there is
+    /// none, it uses this machine's cluster. Otherwise it uses this machine's lab.
     #[arg(long, alias = "dir", global = true, value_name = "DIR", env = "SKIFF_DATA_DIR")]
     data_dir: Option<PathBuf>,
     #[command(subcommand)]
@@ -47,19 +49,20 @@ pub(crate) struct UserArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Add users and write NAME.kubeconfig; for existing ones, renew it and change the quota
+    /// Add users and write NAME.kubeconfig; for existing users, renew the file and change the quota
     Add(Box<AddArgs>),
-    /// List the users with the use of their quotas
+    /// List the users, and how much of their quotas they use
     List,
-    /// End the access of users; their namespaces stay
+    /// Revoke the access of users, but keep their namespaces
     Remove {
-        /// The users
-        #[arg(required = true, value_parser = name)]
+        /// Names of the users to remove
+        #[arg(required = true, value_parser = parse_user_name)]
         names: Vec<String>,
         /// Remove NAME-1 to NAME-N instead of NAME
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
         count: Option<u32>,
-        /// Also delete their namespaces with pods and volumes, and take them out of all bindings
+        /// Also delete the users' namespaces with pods and volumes, and remove the users from all
+        /// bindings
         #[arg(long)]
         purge: bool,
     },
@@ -67,38 +70,42 @@ enum Action {
 
 #[derive(Debug, Args)]
 struct AddArgs {
-    /// The users; each gets a namespace of this name
-    #[arg(required = true, value_parser = name)]
+    /// Names of the users; each user gets a namespace with the same name
+    #[arg(required = true, value_parser = parse_user_name)]
     names: Vec<String>,
     /// Add NAME-1 to NAME-N instead of NAME
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     count: Option<u32>,
-    /// End the users' earlier kubeconfigs, as after a loss; their RoleBindings stay
+    /// Invalidate the users' earlier kubeconfigs, for example if one was lost
+    ///
+    /// The users' RoleBindings are kept.
     #[arg(long)]
     revoke: bool,
-    /// Directory for the kubeconfigs
+    /// Directory in which to write the kubeconfigs
     #[arg(short, long, value_name = "DIR", default_value = ".")]
     output: PathBuf,
-    /// The master's URL [default: its address; for a lab and in Skiff's container the loopback]
-    #[arg(long, value_name = "URL", value_parser = kubeconfig::server_url)]
+    /// URL at which the users reach the master [default: the master's address]
+    ///
+    /// For a lab, and for a master in Skiff's container, the default is the loopback address.
+    #[arg(long, value_name = "URL", value_parser = kubeconfig::parse_server_url)]
     server: Option<http::Uri>,
     /// Days until the kubeconfig expires
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
     days: u32,
-    /// Number of pods [default: 16]
+    /// Maximum number of pods for each user [default: 16]
     #[arg(long, value_name = "N")]
     pods: Option<u32>,
-    /// Sum of the pods' CPU requests [default: 2]
-    #[arg(long, value_name = "AMOUNT", value_parser = amount)]
+    /// Limit for the sum of a user's CPU requests [default: 2]
+    #[arg(long, value_name = "AMOUNT", value_parser = parse_amount)]
     cpu: Option<String>,
-    /// Sum of the pods' memory limits [default: 4Gi]
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    /// Limit for the sum of a user's memory limits [default: 4Gi]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     memory: Option<String>,
-    /// Sum of the claims [default: 10Gi]
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    /// Limit for the total size of a user's claims [default: 10Gi]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     storage: Option<String>,
-    /// Sum of the pods' limits of ephemeral storage [default: 32Gi for every 16 pods]
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    /// Limit for the sum of a user's ephemeral storage limits [default: 32Gi for every 16 pods]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     ephemeral_storage: Option<String>,
 }
 
@@ -136,7 +143,9 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
         if account::service_account_api(client).get_opt(user).await?.is_some() {
             existing_count += 1;
         } else if has_namespace {
-            eprintln!("warning: {user} was removed, and gets access again with the new file");
+            eprintln!(
+                "warning: {user} was removed earlier, and gets access again with the new file"
+            );
         } else if args.revoke {
             eprintln!("warning: {user} is new, so nothing was revoked; see `skiff user list`");
         }
@@ -208,7 +217,8 @@ fn expand_user_names(names: &[String], count: Option<u32>) -> anyhow::Result<Vec
         };
         for user in (1..=count).map(|number| format!("{given}-{number}")) {
             users.push(
-                parse_user_name(&user).with_context(|| format!("{user} is no name for a user"))?,
+                parse_user_name(&user)
+                    .with_context(|| format!("{user} is not a valid name for a user"))?,
             );
         }
     }
@@ -255,7 +265,10 @@ async fn record_revocation(
 
 fn parse_user_name(text: &str) -> anyhow::Result<String> {
     if !dns1123_label(text).is_empty() {
-        bail!("it names a namespace: use up to 63 small letters, digits and inner dashes");
+        bail!(
+            "the name is also used for a namespace: use up to 63 small letters, digits and \
+             inner dashes"
+        );
     }
     if text == "default" || text.starts_with("kube-") || text.starts_with("skiff-") {
         bail!("the cluster keeps this name for itself; choose another");

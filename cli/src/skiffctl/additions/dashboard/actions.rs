@@ -46,8 +46,10 @@ pub(super) async fn perform_page_action(
     cluster: &Value,
     body: &[u8],
 ) -> anyhow::Result<Value> {
-    let action = serde_json::from_slice(body)
-        .context("this skiffctl does not know the page's request; use the server's version")?;
+    let action = serde_json::from_slice(body).context(
+        "this skiffctl does not understand the dashboard's request; use a skiffctl of the \
+         same version as the server",
+    )?;
     match action {
         Action::Apply { text, namespace, dry_run } => {
             let dry_run = if dry_run { DryRun::Server } else { DryRun::None };
@@ -108,7 +110,7 @@ async fn apply_manifests(session: &Session, text: &str) -> anyhow::Result<Value>
         };
         let mut warnings = session.take_warnings();
         if done.is_some() && metadata["deletionTimestamp"].is_string() {
-            warnings.insert("It is being deleted; apply it again when it is gone.".into());
+            warnings.insert("This object is being deleted; apply it again when it is gone.".into());
         }
         results.push(json!({
             "apiVersion": api_version, "kind": kind,

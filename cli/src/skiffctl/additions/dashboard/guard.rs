@@ -24,9 +24,12 @@ pub(super) struct AccessCheck {
 impl AccessCheck {
     pub(super) fn new() -> anyhow::Result<Self> {
         let mut bytes = [0; 24];
-        SystemRandom::new()
-            .fill(&mut bytes)
-            .map_err(|_| anyhow::anyhow!("the system gives no random numbers"))?;
+        SystemRandom::new().fill(&mut bytes).map_err(|_| {
+            anyhow::anyhow!(
+                "cannot create the dashboard's token: the operating system provides no random \
+                 numbers"
+            )
+        })?;
         Ok(Self { token: BASE64_URL_SAFE_NO_PAD.encode(bytes) })
     }
 

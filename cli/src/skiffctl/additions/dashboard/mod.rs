@@ -58,13 +58,13 @@ const FORWARDED_HEADERS: [HeaderName; 6] = [
 /// The arguments of `skiffctl dashboard`.
 #[derive(Debug, Args)]
 pub(crate) struct DashboardArgs {
-    /// The port on 127.0.0.1; 0 means any free one
+    /// Port to listen on at 127.0.0.1; 0 chooses any free port
     #[arg(short, long, default_value_t = 0)]
     port: u16,
     /// Print the address without opening a browser
     #[arg(long)]
     url: bool,
-    /// Take the page's files from this directory, to work on them
+    /// Serve the page's files from this directory, to develop the dashboard
     #[arg(long, value_name = "DIR")]
     page_dir: Option<PathBuf>,
 }
@@ -94,10 +94,13 @@ pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
         percent_encode(&session.namespace)
     );
     println!("{url}");
-    eprintln!("Anybody on this machine who has this address acts as you. Ctrl-C ends it.");
+    eprintln!(
+        "Anybody on this machine who has this address acts as you. Press Ctrl-C to stop the \
+         dashboard."
+    );
     let _redirect = (!args.url).then(|| {
         open_browser(&url).inspect_err(|error| {
-            eprintln!("No browser started ({error}); open the address yourself.")
+            eprintln!("Cannot start a browser ({error}); open the address yourself.")
         })
     });
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -166,7 +169,7 @@ impl DashboardProxy {
             let failed = |error| {
                 error_response(
                     StatusCode::BAD_GATEWAY,
-                    &format!("The API server does not answer: {error:#}"),
+                    &format!("The API server does not respond: {error:#}"),
                 )
             };
             Ok::<_, Infallible>(proxy.handle_request(request).await.unwrap_or_else(failed))

@@ -40,7 +40,9 @@ impl ForwardedPorts {
         let (pod, remote) = backend.pick_ready_pod(0).await?;
         let probe =
             pod_port::open(&streams::pod_api(&backend.session, &key.0)?, &pod, remote).await;
-        probe.with_context(|| format!("cannot use pods/portforward of {pod}"))?;
+        probe.with_context(|| {
+            format!("cannot forward a port to pod {pod} through the subresource pods/portforward")
+        })?;
         let mut addresses = self.0.lock().await;
         if let Some(address) = addresses.get(&key) {
             return Ok(*address);
@@ -67,7 +69,10 @@ impl ServiceBackend {
             let backend = Rc::clone(&self);
             let forwarding = async move {
                 if let Err(error) = backend.forward_connection(connection_number, stream).await {
-                    warn(&format!("forwarding to Service {}: {error:#}", backend.service));
+                    warn(&format!(
+                        "cannot forward a connection to Service {}: {error:#}",
+                        backend.service
+                    ));
                 }
             };
             tokio::task::spawn_local(forwarding.boxed_local());
@@ -92,8 +97,9 @@ impl ServiceBackend {
         let service = session.get(&path).await?;
         let mut pods = target::find_pods(session, &format!("service/{name}")).await?;
         pods.retain(is_serving);
-        let pod = (pods.get(connection_number % pods.len().max(1)))
-            .with_context(|| format!("Service {name} has no ready pod; its trace says why"))?;
+        let pod = (pods.get(connection_number % pods.len().max(1))).with_context(|| {
+            format!("Service {name} has no ready pod; the Service's trace shows why")
+        })?;
         let forward = port_forward::plan_forward(&port.to_string(), Some(&service), pod)?;
         Ok((meta::name(pod).to_owned(), forward.remote))
     }

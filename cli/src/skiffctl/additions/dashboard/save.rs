@@ -44,20 +44,29 @@ pub(super) async fn save_edited_object(
         let warnings = session.take_warnings();
         return Ok(json!({"changed": saved != live, "object": saved, "warnings": warnings}));
     }
-    bail!("others keep changing {}; try again", original.type_and_name())
+    bail!(
+        "cannot save {}, because other clients keep changing it; try again",
+        original.type_and_name()
+    )
 }
 
 /// Parses the edited text, and checks that it still describes the same object.
 fn parse_edited_object(original: &FoundObject, text: &str) -> anyhow::Result<Value> {
     let Ok([mut edited]) = <[Value; 1]>::try_from(manifest::parse(text)?) else {
-        bail!("The text must have exactly one object. Apply YAML takes several.");
+        bail!(
+            "The text must have exactly one object. To apply several objects, use the button \
+             Apply YAML."
+        );
     };
     if original.kind.namespaced && edited["metadata"]["namespace"].is_null() {
         edited.put(&["metadata", "namespace"], original.namespace.as_str());
     }
     let identity = ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace"];
     if identity.iter().any(|field| edited.pointer(field) != original.object.pointer(field)) {
-        bail!("apiVersion, kind, name and namespace cannot change. Apply YAML creates a copy.");
+        bail!(
+            "apiVersion, kind, name and namespace cannot change. To create a copy, use the \
+             button Apply YAML."
+        );
     }
     Ok(edited)
 }

@@ -37,28 +37,28 @@ const MAX_QUEUED_CHUNKS: usize = 16;
 /// The arguments of `skiffctl image build`.
 #[derive(Debug, Args)]
 pub(super) struct BuildArgs {
-    /// Directory with the files of the image
+    /// Directory with the files for the build (the build context)
     #[arg(default_value = ".")]
     directory: PathBuf,
     /// Name of the image, such as web:1
     #[arg(short, long, required = true)]
     tag: Vec<String>,
-    /// The Dockerfile [default: Dockerfile in the directory]
+    /// Path of the Dockerfile [default: Dockerfile in the directory]
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Variables of the build, as NAME=VALUE
+    /// Set a build-time variable (ARG in the Dockerfile)
     #[arg(long, value_name = "NAME=VALUE")]
     build_arg: Vec<String>,
-    /// Stage to build
+    /// Build only up to this stage of a multi-stage Dockerfile
     #[arg(long, value_name = "STAGE")]
     target: Option<String>,
     /// Do not use results of earlier builds
     #[arg(long)]
     no_cache: bool,
-    /// Ask the registry for newer base images
+    /// Pull newer versions of the base images from the registry
     #[arg(long)]
     pull: bool,
-    /// Put the image on all ready nodes now
+    /// Load the image onto all ready nodes right after the build
     #[arg(long)]
     load: bool,
 }
@@ -95,7 +95,9 @@ pub(super) async fn run(
         if args.load || !wanted.is_empty() {
             return Err(error);
         }
-        eprintln!("note: nodes may lack the image or keep an earlier build: {error:#}");
+        eprintln!(
+            "note: some nodes may lack the image, or may still have an earlier build: {error:#}"
+        );
     }
     args.tag.iter().for_each(|tag| warn_if_latest(tag));
     let tag = &args.tag[0];
@@ -117,8 +119,12 @@ fn build_query_string(args: &BuildArgs) -> anyhow::Result<String> {
             Some((name, value)) => (name, value.to_owned()),
             None => (
                 pair.as_str(),
-                std::env::var(pair)
-                    .with_context(|| format!("{pair} is not set; write {pair}=VALUE"))?,
+                std::env::var(pair).with_context(|| {
+                    format!(
+                        "the environment variable {pair} is not set; pass --build-arg \
+                         {pair}=VALUE"
+                    )
+                })?,
             ),
         };
         variables.insert(name.to_owned(), value.into());
@@ -173,11 +179,15 @@ async fn send_to_docker(
         Some(path) => path,
         None if host.is_empty() => DEFAULT_DOCKER_SOCKET,
         None => bail!(
-            "DOCKER_HOST={host} is not a socket of this machine; build there, and use `skiffctl image load`"
+            "DOCKER_HOST={host} is not a Unix socket on this machine; build the image on that \
+             host, and then use `skiffctl image load`"
         ),
     };
     let stream = UnixStream::connect(path).await.with_context(|| {
-        format!("Docker does not answer at {path}; is it running, and may you use it?")
+        format!(
+            "cannot connect to Docker at {path}; check that Docker is running and that you may \
+             use this socket"
+        )
     })?;
     let socket = PathBuf::from(path);
     let api = tokio::task::spawn_blocking(move || engine::negotiate(&socket)).await??;
@@ -191,7 +201,10 @@ async fn send_to_docker(
     let status = response.status();
     let body = response.into_body().collect().await?.to_bytes();
     let refusal: Value = serde_json::from_slice(&body).unwrap_or_default();
-    Err(anyhow!("Docker refuses: {}", refusal["message"].as_str().unwrap_or(status.as_str())))
+    Err(anyhow!(
+        "Docker rejected the request: {}",
+        refusal["message"].as_str().unwrap_or(status.as_str())
+    ))
 }
 
 /// Prints the progress of a build. Returns the ID of the image.
@@ -221,7 +234,7 @@ async fn follow_build_progress(response: Response<Incoming>) -> anyhow::Result<S
         }
     }
     if id.is_empty() {
-        bail!("Docker did not report an image");
+        bail!("the build ended, but Docker did not report an image");
     }
     Ok(id)
 }
@@ -266,7 +279,9 @@ async fn distribute_image(
     for node in &nodes {
         let listed =
             session.get(&format!("/api/v1/nodes/{}/proxy/images", percent_encode(node))).await;
-        let listed = listed.map_err(|error| failures.add(format!("node {node}"), &error));
+        let listed = listed.map_err(|error| {
+            failures.add(format!("cannot list the images of node {node}"), &error)
+        });
         let Ok(listed) = listed else { continue };
         let ids: Vec<_> = args.tag.iter().map(|tag| image_id_for_tag(&listed, tag)).collect();
         if ids.iter().any(|id_on_node| *id_on_node != Some(id)) {
@@ -295,7 +310,7 @@ async fn distribute_image(
     for node in missing {
         match load_archive_on_node(session, node, tar.clone()).await {
             Ok(loaded) => loaded.iter().for_each(|image| println!("{image} loaded on node/{node}")),
-            Err(error) => failures.add(format!("the image is not loaded on node {node}"), &error),
+            Err(error) => failures.add(format!("cannot load the image on node {node}"), &error),
         }
     }
     failures.into_result()

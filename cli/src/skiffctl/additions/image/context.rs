@@ -101,8 +101,8 @@ impl IgnoreRules {
             let parts = exception.unwrap_or(line).trim().split('/');
             let pattern = Vec::from_iter(parts.filter(|part| !matches!(*part, "" | "."))).join("/");
             let regex = Regex::new(&pattern_to_regex(&pattern)).ok();
-            let regex =
-                regex.with_context(|| format!("{line} in {DOCKERIGNORE} is no valid pattern"))?;
+            let regex = regex
+                .with_context(|| format!("{line} in {DOCKERIGNORE} is not a valid pattern"))?;
             rules.patterns.push((regex, exception.is_none()));
             let start = exception.and(pattern.split(['*', '?', '[', '\\']).next());
             rules.exception_prefixes.extend(start.map(str::to_owned));

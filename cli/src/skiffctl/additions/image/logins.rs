@@ -24,7 +24,9 @@ pub(super) fn registry_config_header() -> Option<String> {
     // credentials.
     let query_helper = |helper: &str, server: &str| {
         let note = |error: &anyhow::Error| {
-            eprintln!("note: docker-credential-{helper} gives no login for {server}: {error}");
+            eprintln!(
+                "note: docker-credential-{helper} returned no credentials for {server}: {error}"
+            );
         };
         run_credential_helper(helper, server).inspect_err(note).ok()
     };

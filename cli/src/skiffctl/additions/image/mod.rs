@@ -32,7 +32,7 @@ use crate::skiffctl::shared::output::align_columns;
 /// The arguments of `skiffctl image`.
 #[derive(Debug, Args)]
 pub(crate) struct ImageArgs {
-    /// Only on this node; may be given several times [default: all that are ready]
+    /// Work only on this node; may be repeated [default: all ready nodes]
     #[arg(long, global = true, value_name = "NAME")]
     node: Vec<String>,
     #[command(subcommand)]
@@ -44,7 +44,7 @@ pub(crate) struct ImageArgs {
 enum ImageAction {
     /// Build an image with this machine's Docker, for use in pods
     Build(build::BuildArgs),
-    /// Put the images of a tar of `docker save` on the nodes, `-` for standard input
+    /// Load the images of `docker save` archives onto the nodes; `-` reads standard input
     Load {
         /// Archives that `docker save` wrote
         #[arg(required = true, value_name = "FILE")]
@@ -82,7 +82,7 @@ async fn select_ready_nodes(session: &Session, wanted: &[String]) -> anyhow::Res
     let listed = session.get("/api/v1/nodes").await?;
     let (ready, not_ready) = split_nodes_by_readiness(items(&listed["items"]), wanted)?;
     for node in not_ready {
-        eprintln!("node/{node} is not ready, left out");
+        eprintln!("node/{node} is skipped, because it is not ready");
     }
     if ready.is_empty() {
         bail!("no node is ready");
@@ -150,8 +150,7 @@ async fn load_archives(
                     names.extend(loaded);
                 }
                 Err(error) => {
-                    failures
-                        .add(format!("{} is not loaded on node {node}", file.display()), &error);
+                    failures.add(format!("cannot load {} on node {node}", file.display()), &error);
                 }
             }
         }
@@ -169,8 +168,9 @@ fn has_latest_tag(image: &str) -> bool {
 fn warn_if_latest(image: &str) {
     if has_latest_tag(image) {
         warn(&format!(
-            "pods ask a registry for {image} although the node has it, because the tag latest \
-             implies imagePullPolicy: Always; use another tag, or set imagePullPolicy: IfNotPresent"
+            "pods will pull {image} from a registry although the node has it, because the tag \
+             latest implies imagePullPolicy: Always; use another tag, or set imagePullPolicy: \
+             IfNotPresent"
         ));
     }
 }
@@ -192,7 +192,7 @@ async fn load_archive_on_node(
     let answer = response.into_body().collect_bytes().await?;
     let text = String::from_utf8_lossy(&answer);
     if !status.is_success() {
-        bail!("the server answered {status}: {}", text.trim());
+        bail!("the server responded with {status}: {}", text.trim());
     }
     parse_load_result(text.lines().last().unwrap_or_default())
 }
@@ -224,7 +224,7 @@ async fn print_image_table(session: &Session, nodes: &[String]) -> anyhow::Resul
     for (node, answer) in answers {
         match answer {
             Ok(answer) => node_listings.push((node.as_str(), answer)),
-            Err(error) => failures.add(format!("images of node {node} are not listed"), &error),
+            Err(error) => failures.add(format!("cannot list the images of node {node}"), &error),
         }
     }
     print!("{}", align_columns(&image_table_rows(&node_listings)));
@@ -259,7 +259,7 @@ async fn remove_images(
     names: &[String],
 ) -> anyhow::Result<()> {
     if names.iter().any(|name| name.trim().is_empty()) {
-        bail!("the name of an image may not be empty; is a variable unset?");
+        bail!("the name of an image may not be empty; check whether a shell variable is unset");
     }
     let mut failures = NodeFailures::default();
     for name in names {
@@ -279,12 +279,12 @@ async fn remove_images(
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 Err(error) => {
                     found = true;
-                    failures.add(format!("{name} is not removed from node {node}"), &error.into());
+                    failures.add(format!("cannot remove {name} from node {node}"), &error.into());
                 }
             }
         }
         if !found {
-            failures.0.push(format!("no node has an image {name}"));
+            failures.0.push(format!("no node has an image named {name}"));
         }
     }
     failures.into_result()

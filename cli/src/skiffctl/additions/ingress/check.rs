@@ -46,10 +46,10 @@ pub(super) struct CheckArgs {
     /// Check the cluster's Ingresses in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// ingress-nginx's ConfigMap, if it is not found by itself
+    /// The ConfigMap of ingress-nginx, if the check does not find it automatically
     #[arg(long, value_name = "NAMESPACE/NAME")]
     configmap: Option<String>,
-    /// Assume this value of the setting ingress-nginx-defaults
+    /// Assume this value for the gateway's setting ingress-nginx-defaults
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     ingress_nginx_defaults: Option<bool>,
     /// Output format
@@ -136,9 +136,10 @@ async fn read_objects_from_cluster(session: &Session, input: &mut Input) -> anyh
     input.is_foreign = !text(&session.get("/version").await?["gitVersion"]).contains("skiff");
     if !input.is_foreign {
         match session.get(&format!("/api/v1/namespaces/{NAMESPACE}")).await {
-            Err(error) if is_forbidden_or_unsupported(&error) => {
-                warn("you may not read kube-system; assuming a new cluster's defaults")
-            }
+            Err(error) if is_forbidden_or_unsupported(&error) => warn(
+                "you may not read the namespace kube-system, so the check assumes the \
+                 default settings of a new cluster",
+            ),
             system => {
                 input.is_upgraded = meta::annotation(&system?, NGINX_DEFAULTS) != Some("true")
             }
@@ -158,7 +159,9 @@ async fn list_with_namespace_fallback(
     let mut listed = session.get(&format!("/{api}/{resource}")).await;
     if listed.as_ref().is_err_and(is_forbidden_or_unsupported) {
         static WARNED: Once = Once::new();
-        WARNED.call_once(|| warn("you may not read the whole cluster; findings may be missing"));
+        WARNED.call_once(|| {
+            warn("you may not read the whole cluster, so some findings may be missing")
+        });
         if let Some(namespace) = namespace {
             listed = session.get(&format!("/{api}/namespaces/{namespace}/{resource}")).await;
         }
@@ -243,18 +246,20 @@ fn print_summary(report: &Report, differences: usize, namespace: Option<&str>) {
     eprintln!("Ingresses checked{place}: {}. Differences: {differences}.", report.ingresses);
     if report.with_own_defaults > 0 {
         eprintln!(
-            "With Skiff's own defaults, such as no 1m limit on bodies: {}.",
+            "Ingresses that use Skiff's own defaults instead of ingress-nginx's, such as no 1m \
+             limit on request bodies: {}.",
             report.with_own_defaults
         );
     }
     if report.ingresses > 0 {
         eprintln!(
-            "Backends see a node's address as their proxy: add the nodes to their trusted proxies."
+            "Requests reach the backends from a node's address, so add the nodes to the \
+             backends' trusted proxies."
         );
     }
     if !report.absent.is_empty() {
         eprintln!(
-            "Objects that are named but not read, and taken as valid: {}.",
+            "Referenced objects that were not read, and are assumed to be valid: {}.",
             report.absent.len()
         );
     }

@@ -17,10 +17,11 @@ pub(crate) struct IngressArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Print the CA that signs for hosts without a certificate of their own, and explain how to
-    /// trust it
+    /// Print the CA that signs certificates for hosts that have none, and explain how to trust this
+    /// CA
     Ca,
-    /// List the differences from ingress-nginx for manifests or a cluster
+    /// List where Skiff treats the Ingresses of manifests or a cluster differently from
+    /// ingress-nginx
     Check(check::CheckArgs),
 }
 

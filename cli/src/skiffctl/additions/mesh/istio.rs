@@ -28,8 +28,9 @@ pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> 
         revisions.push(match session.get(&kind.object_path("", name)).await {
             Ok(crd) if is_own(&crd) => Some(crd["metadata"]["resourceVersion"].clone()),
             Ok(_) => bail!(
-                "the definition {name} belongs to an Istio, so nothing is changed; if none runs, \
-                 the label {}={} on a definition makes the mesh obey its objects",
+                "the CRD {name} belongs to an Istio installation, so nothing is changed; if \
+                 Istio is not running, add the label {}={} to a CRD to make the mesh use the \
+                 objects of that CRD",
                 LABEL.0,
                 LABEL.1
             ),
@@ -58,7 +59,10 @@ pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> 
             wait::watch_object_until(session, &kind, "", name, false, check_crd_established),
         );
         served.await.with_context(|| {
-            format!("the definition {name} is not served; see `skiffctl describe crd {name}`")
+            format!(
+                "the API server did not start to serve the CRD {name} in time; see \
+                 `skiffctl describe crd {name}`"
+            )
         })??;
         println!("customresourcedefinition.apiextensions.k8s.io/{name} {done}");
     }

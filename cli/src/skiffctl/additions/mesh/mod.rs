@@ -22,14 +22,15 @@ enum Action {
     Enable(switch::SwitchArgs),
     /// Take a namespace out of the mesh, and wait until its pods have left
     Disable(switch::SwitchArgs),
-    /// Install the CRDs of the Istio kinds that the mesh supports; fails if Istio has installed its
-    /// own
+    /// Install the CRDs of the Istio kinds that the mesh supports; fails if Istio has already
+    /// installed these CRDs
     Istio,
-    /// Show rate, success rate and latency of workloads or routes
+    /// Show the request rate, success rate and latency of workloads or routes
     Stat(stat::StatArgs),
     /// Show traffic and encryption for each pair of workloads
     Edges(stat::TableArgs),
-    /// Print requests as they happen, without credentials; needs a role such as skiff:mesh-tap
+    /// Print requests as they happen, with their credentials hidden; needs a role such as
+    /// skiff:mesh-tap
     Tap(tap::TapArgs),
 }
 

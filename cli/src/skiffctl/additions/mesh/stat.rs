@@ -14,11 +14,11 @@ use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::duration;
 use crate::skiffctl::shared::output::{align_columns, escape_controls};
 
-pub(super) const VERSION_MISMATCH: &str = "cannot read the server's answer; update skiffctl";
+pub(super) const VERSION_MISMATCH: &str = "cannot parse the server's response; update skiffctl";
 
 #[derive(Debug, Args)]
 pub(super) struct StatArgs {
-    /// A row for each route or Service and its backends, as clients see them
+    /// Show a row for each route or Service and its backends, as the clients see them
     #[arg(long)]
     routes: bool,
     #[command(flatten)]
@@ -27,12 +27,12 @@ pub(super) struct StatArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct TableArgs {
-    /// Only rows with this TYPE, NAME or TYPE/NAME
+    /// Show only the rows that match this TYPE, NAME or TYPE/NAME
     target: Option<String>,
     /// Look in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// The period of rates and latencies, from 10s to 1m
+    /// Period over which rates and latencies are measured, from 10s to 1m
     #[arg(long, default_value = "30s")]
     window: String,
     /// Output format; wide adds identities and TCP totals
@@ -134,7 +134,9 @@ async fn print_traffic_table(
                 args.target.as_ref().map(|target| format!(" of {target}")).unwrap_or_default();
             let place = if selected_namespace.is_empty() { "any" } else { selected_namespace };
             eprintln!("No traffic{of_target} found in {place} namespace.");
-            eprintln!("Only members are measured; see: skiffctl mesh enable --help");
+            eprintln!(
+                "Only the traffic of mesh members is measured; see: skiffctl mesh enable --help"
+            );
         }
         wide => {
             let wide_columns = wide.map_or("", |_| " TCP-TOTAL TCP-BYTES CLIENT-ID SERVER-ID");

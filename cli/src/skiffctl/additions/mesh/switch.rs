@@ -18,10 +18,10 @@ use crate::skiffctl::shared::{duration, target};
 
 #[derive(Debug, Args)]
 pub(super) struct SwitchArgs {
-    /// The namespace
+    /// Name of the namespace
     #[arg(value_name = "NAMESPACE")]
     name: String,
-    /// Longest time to wait for the pods; 0 only changes the label
+    /// Maximum time to wait for the pods; with 0, only the label is changed
     #[arg(long, default_value = "2m", allow_hyphen_values = true)]
     timeout: String,
 }
@@ -81,8 +81,9 @@ async fn wait_until_pods_follow_label(
         let Some((pod, cause)) = unsettled else { return Ok(pods) };
         if Instant::now() >= deadline {
             bail!(
-                "the label is changed, but pod {namespace}/{pod} has not followed: {cause}; \
-                 see `skiffctl get nodes` and `skiffctl -n {} logs daemonset/{}`",
+                "the namespace's label was changed, but pod {namespace}/{pod} has not joined or \
+                 left the mesh in time: {cause}; see `skiffctl get nodes` and \
+                 `skiffctl -n {} logs daemonset/{}`",
                 mesh::NAMESPACE,
                 mesh::NAME
             );
@@ -109,15 +110,21 @@ fn reason_to_keep_waiting(pod: &Pod, label: Option<&str>) -> Option<String> {
         if mesh::is_wanted(pod, label) { mesh::is_member(pod) } else { condition.is_none() };
     let unmet_condition = condition.filter(|condition| condition.status != "True");
     let message = unmet_condition.and_then(|condition| condition.message.clone());
-    (!is_settled).then(|| message.unwrap_or("its node's agent is down or too old".into()))
+    (!is_settled)
+        .then(|| message.unwrap_or("the agent on the pod's node is down or too old".into()))
 }
 
 /// Explains why a pod's mesh membership differs from the label of its namespace.
 fn membership_exception_reason(pod: &Pod) -> String {
     match pod.labels().get(LABEL).map(String::as_str) {
-        Some(mesh::DISABLED) => format!("stays outside by its own label {LABEL}"),
-        _ if mesh::is_member(pod) => format!("stays a member by its own label {LABEL}"),
-        _ => "stays outside: it uses its node's network, or has no ServiceAccount".into(),
+        Some(mesh::DISABLED) => {
+            format!("stays outside the mesh, because the pod itself has the label {LABEL}")
+        }
+        _ if mesh::is_member(pod) => {
+            format!("stays a mesh member, because the pod itself has the label {LABEL}")
+        }
+        _ => "stays outside the mesh, because it uses its node's network or has no ServiceAccount"
+            .into(),
     }
 }
 

@@ -23,24 +23,24 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub(super) struct TapArgs {
-    /// NAME or TYPE/NAME of a workload or pod; by default all of the namespace
+    /// NAME or TYPE/NAME of a workload or pod [default: the whole namespace]
     target: Option<String>,
     /// Look in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Only calls from this workload or pod
+    /// Show only the calls from this workload or pod
     #[arg(long)]
     from: Option<String>,
-    /// Only calls to this workload or pod
+    /// Show only the calls to this workload or pod
     #[arg(long)]
     to: Option<String>,
-    /// Only requests with this method
+    /// Show only the requests with this HTTP method
     #[arg(long)]
     method: Option<String>,
-    /// Only requests whose path begins with this
+    /// Show only the requests whose path begins with this prefix
     #[arg(long)]
     path: Option<String>,
-    /// Only failures and refusals
+    /// Show only the calls that failed or were refused
     #[arg(long)]
     errors: bool,
     /// Stop after this many events

@@ -27,8 +27,12 @@ pub(in crate::skiffctl) async fn read_mesh_explainer(
             answer => answer,
         }
     };
-    let unchecked =
-        |error| warn(&format!("the mesh is not checked: {}", errors::format_error(&error)));
+    let unchecked = |error| {
+        warn(&format!(
+            "the mesh is not checked, because its objects cannot be read: {}",
+            errors::format_error(&error)
+        ))
+    };
     Explainer::read(node, pods, get).await.map_err(unchecked).ok()
 }
 
@@ -40,8 +44,11 @@ pub(in crate::skiffctl) fn parse_http_request(
 ) -> anyhow::Result<Option<(String, Parts)>> {
     let Some(question) = routes::parse_request_question(words, headers)? else { return Ok(None) };
     let url = &question.url;
-    ensure!(url.starts_with("http:"), "the mesh cannot read HTTPS; name its HOST:PORT instead");
-    let uri: http::Uri = url.parse().with_context(|| format!("{url:?} is no URL"))?;
+    ensure!(
+        url.starts_with("http:"),
+        "the mesh cannot read HTTPS requests; specify the destination as HOST:PORT instead"
+    );
+    let uri: http::Uri = url.parse().with_context(|| format!("{url:?} is not a valid URL"))?;
     let authority = uri.authority().with_context(|| format!("{url:?} has no host"))?;
     let target = format!("{}?{}", uri.path(), uri.query().unwrap_or_default());
     let start = http::Request::builder().method(&*question.method).uri(target);

@@ -40,24 +40,25 @@ const PROVISIONING_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(super) struct ExportArgs {
-    /// The volume's claim, or pv/NAME
+    /// Name of the volume's claim, or pv/NAME
     claim: String,
-    /// The tar, compressed if it ends in .gz or .tgz; `-` for standard output
+    /// Archive to write, compressed if its name ends in .gz or .tgz; `-` writes to standard output
     #[arg(default_value = "-")]
     file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct ImportArgs {
-    /// The volume's claim, or pv/NAME
+    /// Name of the volume's claim, or pv/NAME
     claim: String,
-    /// The tar or tar.gz; `-` for standard input
+    /// The tar or tar.gz archive to read; `-` reads standard input
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Delete the files that the volume has
+    /// Replace the files that the volume already has
     #[arg(long)]
     overwrite: bool,
-    /// The node for a claim without a volume [default: the open one with the most free space]
+    /// Node for the volume, if the claim has none yet [default: the eligible node with the most
+    /// free space]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
 }
@@ -68,12 +69,15 @@ pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow
     let agent = Agent::new(client, home_among(&volume, &volumes::nodes(client).await?)?, &volume)?;
     if check_volume_unused(client, &volume).await.is_err() {
         warn(&format!(
-            "{} is in use; files that change meanwhile may not fit together",
+            "{} is in use; if its files change during the export, the archive may be inconsistent",
             shown(&volume)
         ));
     }
     if args.file == Path::new("-") {
-        ensure!(!std::io::stdout().is_terminal(), "name a file, or redirect standard output");
+        ensure!(
+            !std::io::stdout().is_terminal(),
+            "cannot write an archive to a terminal; specify a file, or redirect standard output"
+        );
         return export_to_writer(&agent, &mut std::io::stdout(), false).await.map(drop);
     }
     // If this machine is a node, the export must not fill its disk so far that pods are evicted. A
@@ -83,7 +87,7 @@ pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow
         _ => Thresholds::default(),
     };
     let saved = run_until_ctrl_c(export_to_file(&agent, &args.file, &thresholds)).await;
-    let bytes = saved.with_context(|| format!("{} was not written", args.file.display()))?;
+    let bytes = saved.with_context(|| format!("cannot write {}", args.file.display()))?;
     eprintln!("{} ({}) exported to {}", shown(&volume), size(bytes), args.file.display());
     Ok(())
 }
@@ -133,7 +137,10 @@ async fn export_to_writer(
 
 pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow::Result<()> {
     let (total, mut archive): (u64, Archive) = if args.file == Path::new("-") {
-        ensure!(!std::io::stdin().is_terminal(), "name a file, or redirect standard input");
+        ensure!(
+            !std::io::stdin().is_terminal(),
+            "cannot read an archive from a terminal; specify a file, or redirect standard input"
+        );
         (0, Box::new(tokio::io::stdin()))
     } else {
         ensure!(
@@ -175,7 +182,11 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
     let shown = shown(&volume);
     let node = home.name_any();
     let is_on_requested_node = args.node.as_ref().is_none_or(|requested| *requested == node);
-    ensure!(is_on_requested_node, "{shown} is on node {node}; move it first, or leave out --node");
+    ensure!(
+        is_on_requested_node,
+        "{shown} is on node {node}, not on the node that --node specifies; move the volume \
+         first, or leave out --node"
+    );
     let agent = Agent::new(client, home, &volume)?;
     let transfer = Transfer::Import { attempt: attempt() };
     let work = async {
@@ -190,8 +201,10 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         // An older agent cannot report whether the volume has files. That is safe, because the
         // agent keeps existing files unless it is told to overwrite them.
         facts.volume_has_files = agent.has_files().await.unwrap_or(facts.overwrite);
-        let files_kept_error =
-            format!("it has files; {}", facts.advice_about_kept_files("--overwrite"));
+        let files_kept_error = format!(
+            "the volume already has files; {}",
+            facts.advice_about_kept_files("--overwrite")
+        );
         match plan_replacement(facts) {
             Plan::Keep | Plan::Rescue => bail!(files_kept_error),
             plan => plan.warn_if_empty(&shown, stderr_messages()).await,
@@ -241,15 +254,18 @@ async fn provision_claim(
             let provisioner = classes.get(class).await?.provisioner;
             ensure!(
                 is_built_in(&provisioner),
-                "claim {name} gets its volume from {provisioner}; use `skiffctl cp`"
+                "claim {name} gets its volume from the provisioner {provisioner}, which is not \
+                 part of Skiff; use `skiffctl cp`"
             );
         }
         let node = match requested_node {
             Some(node) => node,
-            None => *targets(session.client()?, nodes, class.as_slice(), &[])
-                .await?
-                .first()
-                .context("no node is ready and open to pods and the class; name one with --node")?,
+            None => {
+                *targets(session.client()?, nodes, class.as_slice(), &[]).await?.first().context(
+                    "no node is ready, accepts pods and is allowed by the claim's StorageClass; \
+                     choose a node with --node",
+                )?
+            }
         };
         claim.annotations_mut().entry(SELECTED_NODE.to_owned()).or_insert_with(|| node.name_any());
         match claims.replace(name, &PostParams::default(), &claim).await {
@@ -262,7 +278,10 @@ async fn provision_claim(
     let bound = wait::watch_object_until(session, kind, &session.namespace, name, false, |claim| {
         bound_volume_name(claim?)
     });
-    let timed_out =
-        |_| anyhow!("claim {name} gets no volume; `skiffctl describe pvc {name}` says why");
+    let timed_out = |_| {
+        anyhow!(
+            "claim {name} did not get a volume in time; `skiffctl describe pvc {name}` shows why"
+        )
+    };
     tokio::time::timeout(PROVISIONING_TIMEOUT, bound).await.map_err(timed_out)?.map(drop)
 }

@@ -15,10 +15,10 @@ use skiff_files::progress::size;
 
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {
-    /// Volumes of all namespaces, and those without a claim
+    /// List the volumes of all namespaces, and also volumes without a claim
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// All volumes on this node
+    /// List all volumes on this node, whatever their namespace
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
 }
@@ -60,7 +60,7 @@ async fn volume_table_row(
         // Do not warn about a volume that waits for a restore, because its files are expected to be
         // missing.
         if !(is_lost && Transfer::of(volume) == Some(Transfer::Restore)) {
-            warn(&format!("{} is not measured: {error:#}", shown(volume)));
+            warn(&format!("cannot measure the disk usage of {}: {error:#}", shown(volume)));
         }
         "<unknown>".to_owned()
     });

@@ -56,7 +56,7 @@ pub(super) async fn with_transfer_annotation<T>(
     if result.is_err() && run_until_ctrl_c(update(client, &name, remove_annotation)).await.is_err()
     {
         let fix = format!("repeat the command or run `skiffctl volume cancel pv/{name}`");
-        warn(&format!("pods of {} may wait until you {fix}", shown(volume)));
+        warn(&format!("pods that use {} may be unable to start until you {fix}", shown(volume)));
     }
     result
 }
@@ -100,10 +100,13 @@ pub(super) async fn check_volume_unused(
             let endangered = Endangered::by_scaling_down(client, volume).await?;
             ensure!(
                 endangered.is_empty(),
-                "pod {pod} on node {node} uses it, but do not stop that pod yet: {}",
+                "pod {pod} on node {node} uses the volume, but do not stop that pod yet: {}",
                 endangered.warning()
             );
-            bail!("pod {pod} on node {node} uses it; drain the node, or scale its workload to 0");
+            bail!(
+                "pod {pod} on node {node} uses the volume; drain the node, or scale the pod's \
+                 workload to 0"
+            );
         }
     }
     Ok(())

@@ -33,18 +33,19 @@ pub(crate) struct VolumeArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show local and shared volumes with their nodes and use
+    /// List local and shared volumes with their nodes and disk usage
     #[command(visible_alias = "list")]
     Ls(list::ListArgs),
-    /// Write a volume's files to a tar
+    /// Write a volume's files to a tar archive
     Export(archive::ExportArgs),
-    /// Fill a volume from a tar or tar.gz
+    /// Fill a volume with the files of a tar or tar.gz archive
     Import(archive::ImportArgs),
     /// Move volumes with their data to another node
     Move(moving::MoveArgs),
-    /// Give up an unfinished move, import or restore, so that pods can use the volume as it is
+    /// Cancel an unfinished move, import or restore, so that pods can use the volume in its current
+    /// state
     Cancel {
-        /// The volume's claim, or pv/NAME
+        /// Name of the volume's claim, or pv/NAME
         claim: String,
     },
 }

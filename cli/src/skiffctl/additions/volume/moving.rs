@@ -31,16 +31,17 @@ use skiff_files::progress::{Progress, size};
 
 #[derive(Debug, Args)]
 pub(super) struct MoveArgs {
-    /// The volumes' claims, or pv/NAME
+    /// Names of the volumes' claims, or pv/NAME
     #[arg(value_name = "CLAIM", required_unless_present = "from", requires = "to")]
     claims: Vec<String>,
     /// Move all volumes of this node, in every namespace
     #[arg(long, value_name = "NODE", conflicts_with = "claims")]
     from: Option<String>,
-    /// The new node [default with --from: the one with the most free space that takes their pods]
+    /// Node to move the volumes to [default with --from: the node with the most free space that can
+    /// run their pods]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
-    /// Use the files that the new node has already; copy and delete nothing
+    /// Use the files that the new node already has, without copying or deleting anything
     #[arg(long, conflicts_with = "from")]
     adopt: bool,
 }
@@ -122,10 +123,10 @@ async fn choose_target_node<'a>(
         .retain(|volume| !is_shared(volume) && pods.iter().any(|pod| pod_uses_volume(pod, volume)));
     let node_with_sibling =
         candidates.iter().find(|node| siblings.iter().any(|volume| is_home(volume, node)));
-    node_with_sibling
-        .or(candidates.first())
-        .copied()
-        .context("no other node is ready and open to the pods and classes; name one with --to")
+    node_with_sibling.or(candidates.first()).copied().context(
+        "no other node is ready, can run the volumes' pods and is allowed by their \
+         StorageClasses; choose a node with --to",
+    )
 }
 
 fn storage_class_name(volume: &PersistentVolume) -> &str {
@@ -161,11 +162,15 @@ async fn move_volume(
             let other = other.name_any();
             ensure!(
                 is_named,
-                "node {other} has files of it that may be newer than the backup; keep them with \
-                 {}, or take the backup's with `skiffctl volume move pv/{name} --to {to}`",
+                "node {other} has files of the volume that may be newer than the backup; keep \
+                 these files with {}, or use the backup's files with \
+                 `skiffctl volume move pv/{name} --to {to}`",
                 adopt_command(volume, &other)
             );
-            warn(&format!("the files on node {other} stay there unused, and may be newer"));
+            warn(&format!(
+                "the volume's files on node {other} remain there unused, although they may be \
+                 newer than the backup"
+            ));
         }
         redirect_restore(client, &name, target, is_named).await?;
         println!("{} will be restored on node/{to}", shown(volume));
@@ -189,8 +194,8 @@ async fn move_volume(
     let (source_has_files, target_has_files, ()) = run_until_ctrl_c(Box::pin(inspection)).await?;
     ensure!(
         !target_has_files || copies(volume).contains(&to.as_str()),
-        "node {to} has other data in volumes/{name} of its data directory; choose another \
-         node, or make that data the volume with --adopt"
+        "node {to} has other data in volumes/{name} of its data directory; choose another node, \
+         or pass --adopt to use that data as the volume"
     );
     ensure!(source_has_files || !target_has_files, only_copy_error_message(&name, &to));
     // Measuring the usage fails if the volume's files are lost, and that stops the move.
@@ -202,8 +207,8 @@ async fn move_volume(
         && targets(client, only_target, &[storage_class_name(volume)], &pods).await?.is_empty()
     {
         warn(&format!(
-            "pods may wait: node {to} is cordoned, tainted, not among their nodes or outside the \
-             class's allowedTopologies"
+            "the volume's pods may be unable to start: node {to} is cordoned, tainted, excluded \
+             by their node selection or outside the StorageClass's allowedTopologies"
         ));
     }
     eprintln!(
@@ -245,7 +250,7 @@ async fn redirect_restore(
 ) -> anyhow::Result<PersistentVolume> {
     let redirect = |latest: &mut PersistentVolume| {
         let is_waiting_for_restore = Transfer::of(latest) == Some(Transfer::Restore);
-        ensure!(is_waiting_for_restore, "it was restored meanwhile; try again");
+        ensure!(is_waiting_for_restore, "the volume was restored in the meantime; try again");
         // This annotation lets the restore ignore files on other nodes. So set it only if the user
         // specified this volume itself, or chose the volume's current node.
         if is_named || is_home(latest, target) {
@@ -278,7 +283,7 @@ async fn adopt_existing_files(
     let work = async {
         check_volume_unused(client, volume).await?;
         let target_has_files = Agent::new(client, target, volume)?.has_files().await?;
-        ensure!(target_has_files, "node {to} has no files of it");
+        ensure!(target_has_files, "node {to} has no files of the volume");
         match is_restore {
             true => redirect_restore(client, &name, target, true).await,
             false => update(client, &name, switch).await,
@@ -298,8 +303,8 @@ async fn adopt_existing_files(
 /// the volume itself has none.
 fn only_copy_error_message(name: &str, node: &str) -> String {
     format!(
-        "only node {node} has files of it; keep them with `skiffctl volume move pv/{name} --to \
-         {node} --adopt`"
+        "only node {node} has files of the volume; keep these files with `skiffctl volume move \
+         pv/{name} --to {node} --adopt`"
     )
 }
 
@@ -320,14 +325,15 @@ pub(super) async fn cancel_transfer(
     let nodes = volumes::nodes(client).await?;
     if is_directory_lost(client, volume, &nodes).await {
         warn(&format!(
-            "the files of {} are missing, so its pods wait; run `skiff restore BACKUP --volume \
-             {}`, import them, or start empty with `skiffctl annotate pv {} {CREATED}-`",
+            "the files of {} are missing, so its pods cannot start; run \
+             `skiff restore BACKUP --volume {}`, import the files, or start with an empty \
+             volume by running `skiffctl annotate pv {} {CREATED}-`",
             shown(volume),
             name_in_backups(volume),
             volume.name_any()
         ));
     } else {
-        println!("{} is open to pods", shown(volume));
+        println!("{} is available to pods", shown(volume));
     }
     remove_spare_copies(client, volume, &nodes).await
 }
@@ -362,7 +368,9 @@ async fn remove_spare_copies(
         };
         if let Err(error) = removed.await {
             let shown = shown(&volume);
-            result = Err(anyhow!("a spare copy of {shown} is left: {error:#}; repeat the command"));
+            result = Err(anyhow!(
+                "cannot remove a spare copy of {shown}: {error:#}; repeat the command"
+            ));
         }
     }
     result
@@ -379,6 +387,6 @@ pub(crate) async fn drained_node_advice(session: &Session, name: &str) -> Option
     let node = skiff_client::Api::<Node>::all(client.clone()).get(name).await.ok()?;
     let all_volumes = volumes::list(client).await.ok()?;
     let count = all_volumes.iter().filter(|volume| is_home(volume, &node)).count();
-    let fix = format!("`skiffctl volume move --from {name}` takes them to another node");
-    (count > 0).then(|| format!("node {name} still holds {count} volume(s) that pods need; {fix}"))
+    let fix = format!("`skiffctl volume move --from {name}` moves the volumes to another node");
+    (count > 0).then(|| format!("node {name} still stores {count} volume(s) that pods need; {fix}"))
 }

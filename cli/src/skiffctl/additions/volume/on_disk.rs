@@ -52,11 +52,14 @@ pub(super) async fn ready_home_node<'a>(
     for other in nodes_with_volume_directory(client, volume, nodes).await {
         if Agent::new(client, other, volume)?.has_files().await.unwrap_or(false) {
             let adopt = adopt_command(volume, &other.name_any());
-            fix = format!("{fix}, or use another node's copy, which may be old, with {adopt}");
+            fix = format!("{fix}, or use another node's copy, which may be outdated, with {adopt}");
         }
     }
     let home = home(volume).unwrap_or_default();
-    bail!("node {home} {state}, and has {}; bring it back, or if it is lost {fix}", shown(volume))
+    bail!(
+        "node {home} {state}, and stores {}; bring the node back, or if the node is lost, {fix}",
+        shown(volume)
+    )
 }
 
 /// Returns the command, in backticks, that makes the volume use the files on `node`.
@@ -86,8 +89,9 @@ pub(super) async fn warn_about_orphaned_directories(
         });
         if name.starts_with("pvc-") && !is_known {
             warn(&format!(
-                "node {node_name} has {dir}/{name}, which no volume uses, so it is neither moved \
-                 nor backed up; to keep its files, `skiffctl volume import` a tar of it"
+                "node {node_name} has {dir}/{name}, which no volume uses, so this directory is \
+                 neither moved nor backed up; to keep its files, pack them into a tar and load \
+                 that with `skiffctl volume import`"
             ));
         }
     }

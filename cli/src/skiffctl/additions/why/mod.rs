@@ -25,10 +25,10 @@ pub(crate) struct WhyArgs {
     /// One of: POD, TYPE/NAME, `connect POD HOST:PORT`, `connect POD METHOD URL`, `METHOD URL`
     #[arg(required = true, num_args = 1..=4)]
     target: Vec<String>,
-    /// A header of the request, as NAME: VALUE
+    /// Add a header to the request that is explained, as NAME: VALUE
     #[arg(short = 'H', long)]
     header: Vec<String>,
-    /// Output format; for a pod or workload it prints the scheduler's decision
+    /// Output format; for a pod or workload, the output is the scheduler's decision
     #[arg(short, long, value_parser = ["json", "yaml"])]
     output: Option<String>,
 }
@@ -72,8 +72,10 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
     };
     if let Some(pod) = &pod {
         let mut explanation: Explanation =
-            serde_json::from_value(fetch_scheduling_explanation(session, pod).await?)
-                .context("the server's answer is from another version; try -o json")?;
+            serde_json::from_value(fetch_scheduling_explanation(session, pod).await?).context(
+                "cannot parse the server's response, because the server has another version; \
+                 try -o json",
+            )?;
         // If a step has failed, hide the nodes' scores, because they would distract from the
         // failure.
         if trace.as_ref().is_ok_and(|found| found.trace.state == State::Failed) {
@@ -104,7 +106,10 @@ async fn fetch_scheduling_explanation(session: &Session, pod: &str) -> anyhow::R
     let pods = session.kinds().await?.find("pods")?;
     match session.get(&format!("{}/scheduling", pods.object_path(&session.namespace, pod))).await {
         Err(error) if errors::is_unknown_path(&error) => {
-            bail!("the server cannot explain decisions of its scheduler; it is no Skiff, or older")
+            bail!(
+                "the server cannot explain decisions of its scheduler; it is either not a Skiff \
+                 server or too old"
+            )
         }
         answer => answer,
     }
@@ -113,10 +118,12 @@ async fn fetch_scheduling_explanation(session: &Session, pod: &str) -> anyhow::R
 fn render_scheduling_explanation(pod: &str, explanation: &Explanation) -> String {
     let state = match explanation.verdict {
         Verdict::Scheduled => "is scheduled",
-        Verdict::Unschedulable if explanation.fitting > 0 => "is pending: a claim gets no volume",
+        Verdict::Unschedulable if explanation.fitting > 0 => {
+            "is pending: one of its claims cannot get a volume"
+        }
         Verdict::Unschedulable => "is pending: no node fits",
         Verdict::Schedulable => "is pending: it is about to be scheduled",
-        Verdict::Preempting => "is pending: other pods are ending to make room for it",
+        Verdict::Preempting => "is pending: other pods are terminating to make room for it",
         Verdict::Gated => "is pending: it has scheduling gates",
         Verdict::Ignored => "has no node",
     };

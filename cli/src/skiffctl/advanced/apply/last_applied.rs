@@ -11,9 +11,9 @@ use crate::skiffctl::shared::target;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ApplySubcommand {
-    /// Show the manifest of the last apply
+    /// Show the manifest that was last applied to an object
     ViewLastApplied {
-        /// TYPE NAME, or TYPE/NAME
+        /// The objects to show, as TYPE NAME or TYPE/NAME
         targets: Vec<String>,
         #[command(flatten)]
         select: SelectArgs,
@@ -30,8 +30,9 @@ pub(super) async fn run(session: &Session, action: &ApplySubcommand) -> anyhow::
         let text = text.with_context(|| {
             format!("no last-applied-configuration annotation found on resource: {}", found.name())
         })?;
-        let manifest: Value = serde_json::from_str(text)
-            .with_context(|| format!("{LAST_APPLIED} of {} is not JSON", found.type_and_name()))?;
+        let manifest: Value = serde_json::from_str(text).with_context(|| {
+            format!("the annotation {LAST_APPLIED} of {} is not valid JSON", found.type_and_name())
+        })?;
         match output.as_str() {
             "json" => println!("{manifest:#}"),
             _ => print!("{}", skiff_yaml::write(&manifest)?),

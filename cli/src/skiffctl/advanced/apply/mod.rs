@@ -43,31 +43,39 @@ pub(crate) struct ApplyArgs {
     write: WriteArgs,
     #[command(flatten)]
     validate: ValidateArgs,
-    /// Let the server merge and record the owners of fields
+    /// Let the server merge the changes and record which manager owns each field
     #[arg(long)]
     server_side: bool,
-    /// Take over fields of other managers instead of failing
+    /// Take over fields that other field managers own, instead of failing
     #[arg(long, requires = "server_side")]
     force_conflicts: bool,
-    /// Delete and create an object that cannot be changed
+    /// Delete and recreate an object if it cannot be updated
     #[arg(long)]
     force: bool,
-    /// Delete applied objects of common types that the files lack; needs -l or --all
+    /// Delete previously applied objects that are not in the files; needs -l or --all
+    ///
+    /// Only objects of common types are deleted, unless you set --prune-allowlist.
     #[arg(long)]
     prune: bool,
-    /// With --prune: these types instead of the common ones, as GROUP/VERSION/KIND
+    /// With --prune: prune these types instead of the common types, as GROUP/VERSION/KIND
     #[arg(long, visible_alias = "prune-whitelist", requires = "prune")]
     prune_allowlist: Vec<String>,
-    /// Only objects with these labels
+    /// Apply and prune only objects that have these labels
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: Selector,
-    /// With --prune: all applied objects of the namespaces, and all applied Namespaces and PersistentVolumes
+    /// Let --prune delete applied objects whatever their labels are
+    ///
+    /// This includes all applied objects in the affected namespaces, and all applied Namespaces and
+    /// PersistentVolumes.
     #[arg(long)]
     all: bool,
-    /// Replace changes of others to fields of the files; false refuses the object
+    /// Overwrite changes that others have made to the fields in the files
+    ///
+    /// With --overwrite=false, an object that has such changes is not applied, and the command
+    /// fails.
     #[arg(long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
     overwrite: bool,
-    /// Whether the annotation with the last applied manifest stays as it is, as in kubectl's diff.
+    /// Whether to leave the last-applied annotation unchanged, as `kubectl diff` does.
     #[arg(skip)]
     keeps_annotation: bool,
 }
@@ -114,7 +122,7 @@ impl ApplyArgs {
             (self.force_conflicts && !self.overwrite, "--force-conflicts and --overwrite=false"),
         ];
         if let Some((_, flags)) = contradictions.iter().find(|(are_both_set, _)| *are_both_set) {
-            bail!("{flags} cannot go together; leave one out");
+            bail!("{flags} cannot be combined; remove one of these flags");
         }
         if self.prune && !self.selector.is_given() && !self.all {
             bail!(
@@ -123,10 +131,14 @@ impl ApplyArgs {
         }
         let tolerated = [
             (self.force && self.server_side, "--force with --server-side; --force has no effect"),
-            (self.force && self.prune, "--force with --prune; it needs a command for each"),
+            (
+                self.force && self.prune,
+                "--force with --prune; with kubectl, use a separate command for each flag",
+            ),
             (
                 self.prune && self.server_side,
-                "--prune with --server-side; only objects of client-side applies are pruned",
+                "--prune with --server-side; only objects that were applied client-side are \
+                 pruned",
             ),
             (self.all && self.selector.is_given(), "--all with --selector; --all has no effect"),
         ];
@@ -255,7 +267,7 @@ async fn load_selected_objects(
         planned.push((source, origin, FoundObject { kind, namespace, object }));
     }
     if planned.is_empty() && unknown_kind_errors.is_empty() {
-        bail!("no objects passed to apply; the files have none, or none that match -l");
+        bail!("no objects passed to apply; the files contain no objects, or no object matches -l");
     }
     Ok(LoadedObjects { planned, unknown_kind_errors })
 }
@@ -314,7 +326,9 @@ pub(crate) async fn apply_object(
         if !args.overwrite {
             let (changes_by_others, _) = write::patch_between(kind, &original, &live);
             if let Some(field) = find_conflicting_field(&patch, &changes_by_others) {
-                bail!("{field} has another value in the cluster, and --overwrite is false");
+                bail!(
+                    "the field {field} has another value in the cluster, and --overwrite is false"
+                );
             }
         }
         if is_client_dry_run {
@@ -349,7 +363,7 @@ pub(crate) async fn apply_object(
             changed => return Ok(("configured", changed?)),
         }
     }
-    bail!("others keep changing {}; try again", kind.type_and_name(&name))
+    bail!("other clients keep changing {}; try again", kind.type_and_name(&name))
 }
 
 /// Removes the last-applied annotation from an object or a patch. Also removes `annotations` and
@@ -395,7 +409,7 @@ fn read_last_applied_manifest(
         ));
     }
     serde_json::from_str(text.filter(|text| !text.is_empty()).unwrap_or("{}"))
-        .context("the annotation with the last applied manifest is damaged")
+        .context("the annotation with the last applied manifest is not valid JSON")
 }
 
 /// Builds the URL query that sets the field manager and the field validation of a write request.

@@ -46,13 +46,14 @@ pub(super) async fn find_kinds_to_prune(
     let allowlist: Vec<&str> = args.prune_allowlist.iter().map(String::as_str).collect();
     if allowlist.is_empty() && session.global.given_namespace().is_some() {
         warn(
-            "despite -n, --prune also deletes Namespaces and PersistentVolumes; choose the types with --prune-allowlist",
+            "despite -n, --prune also deletes Namespaces and PersistentVolumes; choose the \
+             types to prune with --prune-allowlist",
         );
     }
     let mut kinds = Vec::new();
     for name in if allowlist.is_empty() { DEFAULT_PRUNED_KINDS.to_vec() } else { allowlist } {
         let Some((api_version, kind)) = name.trim_start_matches("core/").rsplit_once('/') else {
-            bail!("--prune-allowlist {name:?} is not GROUP/VERSION/KIND");
+            bail!("--prune-allowlist {name:?} is not in the form GROUP/VERSION/KIND");
         };
         let object = json!({"apiVersion": api_version.trim_start_matches('/'), "kind": kind});
         kinds.push(session.kind_of(&object, false).await?);

@@ -44,7 +44,8 @@ pub(super) async fn apply(
     let display_name = kind.type_and_name(skiff_api::meta::name(desired));
     let applied = send().await.map_err(|error| match error.downcast_ref::<kube::Error>() {
         Some(kube::Error::Api(status)) if is_field_manager_conflict(status) => anyhow::anyhow!(
-            "{display_name}: {}; leave these fields out, or take them over with --force-conflicts",
+            "{display_name}: {}; remove these fields from the manifest, or take them over with \
+             --force-conflicts",
             status.message.replace('\n', " "),
         ),
         _ => error,
@@ -61,7 +62,8 @@ pub(super) async fn apply(
     Ok(second_apply.unwrap_or_else(|error| {
         let cause = format_error(&error);
         warn(&format!(
-            "{display_name} is applied, but keeps the other fields of its client-side apply: {cause}"
+            "{display_name} is applied, but it keeps the other fields from its earlier \
+             client-side apply, because they could not be removed: {cause}"
         ));
         applied
     }))

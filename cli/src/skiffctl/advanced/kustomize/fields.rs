@@ -7,7 +7,8 @@ use skiff_yaml::Scalar;
 use skiff_yaml::mistakes::Written;
 
 /// The advice that is added to every error about an unsupported field.
-const WORKAROUND: &str = "build with the program `kustomize`, and apply its output with -f -";
+const WORKAROUND: &str =
+    "build with the standalone `kustomize` tool, and apply its output with -f -";
 
 /// The names of the fields that take a boolean. The next two constants list the fields that take a
 /// list or a mapping. A field that takes a string is not listed.
@@ -25,13 +26,13 @@ pub(super) fn check_kustomization(kustomization: &Value, content: &str) -> anyho
         super::non_empty_string(&kustomization["kind"]),
         None | Some("Kustomization" | "Component")
     ) {
-        bail!("the kind has to be Kustomization or Component");
+        bail!("the kind in a kustomization file has to be Kustomization or Component");
     }
     // Reject an empty kustomization, because its file may have been truncated by accident.
     // `--prune` would then delete all objects that the file used to list.
     let mut fields = kustomization.as_object().into_iter().flatten();
     if fields.all(|(field, value)| value.is_null() || field == "apiVersion" || field == "kind") {
-        bail!("the kustomization is empty; if that is meant, write `resources: []`");
+        bail!("the kustomization is empty; if this is intended, write `resources: []`");
     }
     check_nested_fields("", "", kustomization, content)
 }

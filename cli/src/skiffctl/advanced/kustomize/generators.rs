@@ -29,7 +29,7 @@ pub(super) fn run_generators(
     for (field, kind) in [("configMapGenerator", "ConfigMap"), ("secretGenerator", "Secret")] {
         for generator in items(&kustomization[field]) {
             let name = non_empty_string(&generator["name"])
-                .with_context(|| format!("a {field} needs a name"))?;
+                .with_context(|| format!("each entry of {field} needs a name"))?;
             let behavior = non_empty_string(&generator["behavior"]).unwrap_or("create");
             generate_resource(directory, generator, kind, &kustomization["generatorOptions"])
                 .and_then(|generated| add_generated_resource(generated, behavior, resources))
@@ -114,8 +114,12 @@ fn add_generated_resource(
 ) -> anyhow::Result<()> {
     match (behavior, find_resource_index(resources, &new.object)?) {
         ("create" | "add", None) => resources.push(new),
-        ("create" | "add", Some(_)) => bail!("the object exists; set behavior to merge or replace"),
-        ("merge" | "replace", None) => bail!("no object of this namespace is there to {behavior}"),
+        ("create" | "add", Some(_)) => {
+            bail!("an object with this name already exists; set behavior to merge or replace")
+        }
+        ("merge" | "replace", None) => {
+            bail!("there is no object to {behavior}, because no object has this name and namespace")
+        }
         ("merge" | "replace", Some(index)) => {
             let old = &mut resources[index];
             let mut combined = json!({"metadata": {"name": old.id().name}});

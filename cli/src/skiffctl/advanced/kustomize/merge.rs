@@ -53,7 +53,9 @@ fn merge_base_for_directive(old: Value, patch: &Value) -> anyhow::Result<Option<
         None | Some("merge") => Ok(Some(old)),
         Some("replace") => Ok(Some(Value::Null)),
         Some("delete") => Ok(None),
-        Some(other) => bail!("$patch: {other} is not merge, replace or delete"),
+        Some(other) => {
+            bail!("$patch: {other} is not a valid directive; use merge, replace or delete")
+        }
     }
 }
 
@@ -101,7 +103,10 @@ fn merge_list_by_key(
     let mut front_items = Vec::new();
     for change in changes {
         if change[key].is_null() {
-            bail!("an item of the patch has no {key}; add it");
+            bail!(
+                "a list item in the patch has no field {key}; add this field, because it \
+                 identifies the item"
+            );
         }
         let has_key = |item: &Value| item[key] == change[key];
         let mut indexes: Vec<_> = (0..old.len())

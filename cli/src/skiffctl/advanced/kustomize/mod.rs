@@ -41,10 +41,10 @@ const MAX_DEPTH: usize = 50;
 /// The arguments of `skiffctl kustomize`.
 #[derive(Debug, Args)]
 pub(crate) struct KustomizeArgs {
-    /// Directory with a kustomization.yaml
+    /// Directory that contains a kustomization.yaml
     #[arg(default_value = ".")]
     directory: PathBuf,
-    /// File for the objects; standard output if missing
+    /// Write the objects to this file instead of standard output
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
 }
@@ -139,7 +139,10 @@ fn accumulate(
 ) -> anyhow::Result<Vec<Resource>> {
     let directory_name = directory.display();
     if depth > MAX_DEPTH {
-        bail!("{directory_name} refers to itself");
+        bail!(
+            "the kustomization in {directory_name} refers to itself, directly or through other \
+             directories"
+        );
     }
     let mut files =
         KUSTOMIZATION_FILES.iter().map(|name| directory.join(name)).filter(|path| path.is_file());
@@ -149,13 +152,16 @@ fn accumulate(
             "unable to find one of {} in directory \"{directory_name}\"",
             KUSTOMIZATION_FILES.join(", ")
         ),
-        _ => bail!("{directory_name} has several of {}; keep one", KUSTOMIZATION_FILES.join(", ")),
+        _ => bail!(
+            "{directory_name} contains more than one of the files {}; keep only one",
+            KUSTOMIZATION_FILES.join(", ")
+        ),
     };
     let content = manifest::read(&file).with_context(|| file.display().to_string())?;
     let build = || {
         let mut documents = skiff_yaml::read_all(&content)?;
         let [kustomization @ Value::Object(_)] = documents.as_mut_slice() else {
-            bail!("expected one mapping, such as `resources: []`");
+            bail!("the kustomization must be one mapping, such as `resources: []`");
         };
         for tag in fields::quote_integer_tags(kustomization, &content) {
             let file = file.display();
@@ -163,7 +169,10 @@ fn accumulate(
         }
         fields::check_kustomization(kustomization, &content)?;
         if depth > 0 && parent.is_some() != (kustomization["kind"] == "Component") {
-            bail!("list the kind Component under components, and Kustomization under resources");
+            bail!(
+                "the directory is listed in the wrong field; list the kind Component under \
+                 components, and the kind Kustomization under resources"
+            );
         }
         apply_kustomization(directory, kustomization, parent.unwrap_or_default(), depth)
     };
@@ -178,7 +187,10 @@ fn resolve_file_inside(directory: &Path, name: &str) -> anyhow::Result<PathBuf> 
     let path =
         directory.join(name).canonicalize().with_context(|| format!("cannot read {name:?}"))?;
     if !path.starts_with(directory.canonicalize()?) || !path.is_file() {
-        bail!("{name:?} is not a file below {}; copy it there", directory.display());
+        bail!(
+            "{name:?} is not a file below {}; copy the file into that directory",
+            directory.display()
+        );
     }
     Ok(path)
 }
@@ -238,7 +250,10 @@ fn load_resources_entry(
         return accumulate(&path, None, depth + 1);
     }
     if !path.is_file() {
-        bail!("it does not exist; remote resources need the program `kustomize`");
+        bail!(
+            "the file or directory does not exist; remote resources need the standalone \
+             `kustomize` tool"
+        );
     }
     let content = manifest::read(&resolve_file_inside(directory, name)?)?;
     let documents = skiff_yaml::read_all_as_kustomize(&content)

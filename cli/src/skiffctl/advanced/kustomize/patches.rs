@@ -74,7 +74,7 @@ pub(super) fn compile_anchored_regex(expression: &str) -> anyhow::Result<Regex> 
         // Retry with escaped braces, because Go treats braces without a repetition count as literal
         // text. An example is the placeholder `{{image}}`.
         .or_else(|_| Regex::new(&anchored.replace('{', r"\{")))
-        .with_context(|| format!("{expression:?} is not a regular expression"))
+        .with_context(|| format!("{expression:?} is not a valid regular expression"))
 }
 
 fn read_patch_text(directory: &Path, entry: &Value, field: &str) -> anyhow::Result<String> {
@@ -82,7 +82,7 @@ fn read_patch_text(directory: &Path, entry: &Value, field: &str) -> anyhow::Resu
         (Some(path), None) => manifest::read(&resolve_file_inside(directory, path)?)?,
         (None, Some(patch)) if field == "patches" => patch.trim_end().to_owned(),
         (None, Some(patch)) => patch.to_owned(),
-        _ => bail!("an entry takes either path or patch"),
+        _ => bail!("each entry in a list of patches needs either path or patch, but not both"),
     })
 }
 
@@ -102,11 +102,13 @@ fn parse_patches(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
         // reads `yes` as a boolean there.
         [Value::Array(_)] => Ok(vec![skiff_yaml::read(content)?]),
         [operation] if operation["op"].is_string() && operation["kind"].is_null() => {
-            bail!("operations have to be a list; put a dash before op")
+            bail!("JSON patch operations have to be a list; put a dash before op")
         }
         [list] if list["kind"] == "List" => Ok(items(&list["items"]).to_vec()),
         [_, _, ..] if !entry["target"].is_null() => {
-            bail!("a target takes one patch; give each an entry")
+            bail!(
+                "an entry with a target can contain only one patch; give each patch its own entry"
+            )
         }
         _ => Ok(patches),
     }
@@ -121,7 +123,9 @@ fn find_patch_targets(
 ) -> anyhow::Result<Vec<usize>> {
     let Some(target) = target.as_object() else {
         if !patch.is_object() {
-            bail!("a list of operations needs a target");
+            bail!(
+                "a list of JSON patch operations needs a target that selects the objects to patch"
+            );
         }
         let kind = text(&patch["kind"]);
         let name = text(&patch["metadata"]["name"]);

@@ -36,7 +36,8 @@ pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()
         if let Some(reference) = ambiguous {
             let id = referrer.id();
             bail!(
-                "{} {}: the reference {reference} fits several objects; use the final name of one",
+                "{} {}: the reference {reference} fits several objects; use the final name of \
+                 the object that you mean",
                 id.kind,
                 id.name
             );

@@ -31,7 +31,10 @@ pub(super) fn apply_entry(
     let Some(path) = non_empty_string(&entry["path"]) else {
         return apply_replacement(entry, resources);
     };
-    ensure!(entry["source"].is_null() && entry["targets"].is_null(), "path has to stand alone");
+    ensure!(
+        entry["source"].is_null() && entry["targets"].is_null(),
+        "a replacement with path cannot also have source or targets"
+    );
     let content = skiff_yaml::read(&manifest::read(&resolve_file_inside(directory, path)?)?)?;
     let list = if content.is_array() { content } else { json!([content]) };
     // Pass no file content, so that errors have no line number. The list is wrapped in
@@ -46,11 +49,17 @@ fn apply_replacement(replacement: &Value, resources: &mut [Resource]) -> anyhow:
             read_source_value(source, resources).with_context(|| format!("source {source}"))?
         }
         (Value::Null, value @ Value::String(_)) => value.clone(),
-        _ => bail!("a replacement takes either source or sourceValue"),
+        _ => bail!("a replacement needs either source or sourceValue, but not both"),
     };
     let default_paths = [json!(DEFAULT_FIELD_PATH)];
-    for target in replacement["targets"].as_array().context("a replacement needs targets")? {
-        ensure!(target["select"].is_object(), "a target needs select");
+    for target in replacement["targets"]
+        .as_array()
+        .context("a replacement needs targets, which list the fields to write")?
+    {
+        ensure!(
+            target["select"].is_object(),
+            "each target of a replacement needs select, which chooses the objects"
+        );
         let paths = items(&target["fieldPaths"]);
         let paths = if paths.is_empty() { &default_paths[..] } else { paths };
         for resource in resources.iter_mut() {
@@ -122,7 +131,11 @@ fn read_source_value(source: &Value, resources: &[Resource]) -> anyhow::Result<V
         .iter()
         .filter(|resource| matches_identity(resource, source) != Some(false))
         .collect();
-    ensure!(matching.len() == 1, "{} objects fit; name exactly one", matching.len());
+    ensure!(
+        matching.len() == 1,
+        "{} objects fit the source of the replacement; specify exactly one object",
+        matching.len()
+    );
     let mut value = &matching[0].object;
     for segment in
         split_field_path(non_empty_string(&source["fieldPath"]).unwrap_or(DEFAULT_FIELD_PATH))
@@ -139,12 +152,22 @@ fn read_source_value(source: &Value, resources: &[Resource]) -> anyhow::Result<V
         };
         value = next.unwrap_or(&Value::Null);
     }
-    ensure!(!is_missing_or_empty(value) && *value != json!([]), "the field is missing or empty");
+    ensure!(
+        !is_missing_or_empty(value) && *value != json!([]),
+        "the source field of the replacement is missing or empty"
+    );
     let Some((parts, index)) = split_at_delimiter(value, &source["options"])? else {
         return Ok(value.clone());
     };
     let part = usize::try_from(index).ok().and_then(|position| parts.get(position));
-    Ok(part.with_context(|| format!("the value has no part {index}"))?.as_str().into())
+    Ok(part
+        .with_context(|| {
+            format!(
+                "after splitting at the delimiter, the value has no part with the index {index}"
+            )
+        })?
+        .as_str()
+        .into())
 }
 
 fn write_target_fields(
@@ -159,7 +182,10 @@ fn write_target_fields(
             fields.extend(matching_children(parent, &segment, options["create"] == true)?);
         }
     }
-    ensure!(!fields.is_empty(), "the field is missing; correct the path, or set options.create");
+    ensure!(
+        !fields.is_empty(),
+        "the target field is missing; correct the path, or set options.create"
+    );
     let is_label_or_annotation =
         path.contains("metadata.labels.") || path.contains("metadata.annotations.");
     for field in fields {
@@ -193,7 +219,10 @@ fn write_target_fields(
                 typed
             }
             (Value::Null | Value::String(_), _) => new.into(),
-            (old, _) => bail!("the value has another type than {old}; put that in quotes"),
+            (old, _) => bail!(
+                "the new value has another type than the field's current value {old}; put the \
+                 current value in quotes"
+            ),
         };
     }
     Ok(())
@@ -239,11 +268,14 @@ fn matching_children<'a>(
             }
             vec![
                 list.get_mut(position)
-                    .with_context(|| format!("the list has no item {position}"))?,
+                    .with_context(|| format!("the list has no item with the index {position}"))?,
             ]
         }
         (Value::Array(list), ..) if is_list => list.iter_mut().collect(),
-        _ => bail!("the value before {segment} is no {}", if is_list { "list" } else { "mapping" }),
+        _ => bail!(
+            "cannot follow the path segment {segment}, because the value before it is not a {}",
+            if is_list { "list" } else { "mapping" }
+        ),
     })
 }
 

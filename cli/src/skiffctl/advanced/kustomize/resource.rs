@@ -133,7 +133,8 @@ pub(super) fn find_resource_index(
     match (matching.next(), matching.next()) {
         (first, None) => Ok(first.map(|(index, _)| index)),
         _ => bail!(
-            "the {} {} fits several objects; use the present name and namespace of one",
+            "the {} {} fits several objects; use the current name and namespace of the object \
+             that you mean",
             id.kind,
             id.name
         ),
@@ -146,11 +147,17 @@ pub(super) fn check_unique_names(resources: &[Resource]) -> anyhow::Result<()> {
     for resource in resources {
         let ResourceId { kind, namespace, name } = resource.id();
         if name.is_empty() {
-            let error = anyhow!("a {kind} has no name; give it one, in quotes if it is a number");
+            let error = anyhow!(
+                "a {kind} has no name; set metadata.name, and put the name in quotes if it is a \
+                 number"
+            );
             return Err(resource.origin.add_mistake_to_error(error));
         }
         if !seen.insert((text(&resource.object["apiVersion"]), resource.id())) {
-            bail!("two objects are the {kind} {name} of namespace {namespace:?}; rename one");
+            bail!(
+                "the {kind} {name} is defined twice in namespace {namespace:?}; rename one of \
+                 the two objects"
+            );
         }
     }
     Ok(())

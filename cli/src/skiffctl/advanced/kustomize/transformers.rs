@@ -106,7 +106,7 @@ pub(super) fn set_replicas(resources: &mut [Resource], entry: &Value) -> anyhow:
         }
     }
     if !found {
-        bail!("replicas: no workload is named {name:?}");
+        bail!("cannot apply the field replicas: no workload is named {name:?}");
     }
     Ok(())
 }

@@ -16,13 +16,13 @@ use crate::skiffctl::shared::write::remove_field;
 /// The flags that provide the keys and values of a ConfigMap or Secret.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct DataSources {
-    /// A file, KEY=FILE, or a directory; the key is the file's name
+    /// Add a file, or all files of a directory; the key is the file's name unless KEY is given
     #[arg(long, value_name = "[KEY=]FILE")]
     pub(crate) from_file: Vec<String>,
-    /// An entry, as KEY=VALUE; may be repeated
+    /// Add an entry, as KEY=VALUE; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) from_literal: Vec<String>,
-    /// A file with lines of KEY=VALUE
+    /// Add the entries from a file that has one KEY=VALUE on each line
     #[arg(long, value_name = "FILE")]
     pub(crate) from_env_file: Vec<String>,
 }
@@ -58,7 +58,8 @@ impl DataSources {
                 {
                     if file.is_symlink() {
                         warn(&format!(
-                            "skipped the link {}; name it with --from-file",
+                            "skipped the symbolic link {}; to include it, name it with \
+                             --from-file",
                             file.display()
                         ));
                         continue;
@@ -114,7 +115,9 @@ fn split_file_lists(flags: &[String]) -> Vec<String> {
 }
 
 fn file_name_as_key(path: &Path) -> anyhow::Result<String> {
-    let name = path.file_name().with_context(|| format!("{} has no name", path.display()))?;
+    let name = path.file_name().with_context(|| {
+        format!("cannot derive a key from the path {}, because it has no file name", path.display())
+    })?;
     Ok(name.to_string_lossy().into_owned())
 }
 
@@ -153,7 +156,7 @@ pub(crate) fn build_secret(secret_type: &str, values: Vec<(String, Vec<u8>)>) ->
 pub(super) struct ConfigMap {
     #[command(flatten)]
     sources: DataSources,
-    /// End the name with a hash of the data
+    /// Append a hash of the data to the name
     #[arg(long)]
     append_hash: bool,
 }
@@ -184,11 +187,11 @@ pub(super) struct SecretArgs {
 
 #[derive(Debug, Subcommand)]
 enum SecretKind {
-    /// A Secret from any files and values
+    /// Create a Secret from any files and literal values
     Generic(GeneratorArgs<GenericSecret>),
-    /// Credentials of an image registry
+    /// Create a Secret with the credentials for an image registry
     DockerRegistry(GeneratorArgs<DockerRegistrySecret>),
-    /// A certificate and its key
+    /// Create a Secret with a TLS certificate and its private key
     Tls(GeneratorArgs<TlsSecret>),
 }
 
@@ -217,10 +220,10 @@ impl SecretArgs {
 struct GenericSecret {
     #[command(flatten)]
     sources: DataSources,
-    /// Type of the secret
+    /// Type of the Secret
     #[arg(long = "type", default_value = "Opaque")]
     kind: String,
-    /// End the name with a hash of the data
+    /// Append a hash of the data to the name
     #[arg(long)]
     append_hash: bool,
 }
@@ -238,22 +241,22 @@ impl Generator for GenericSecret {
 
 #[derive(Debug, Args)]
 struct DockerRegistrySecret {
-    /// The registry
+    /// Address of the image registry
     #[arg(long, default_value = "https://index.docker.io/v1/", value_name = "URL")]
     docker_server: String,
-    /// The user
+    /// User name for the registry
     #[arg(long, value_name = "NAME")]
     docker_username: Option<String>,
-    /// The user's password
+    /// Password for the registry
     #[arg(long, value_name = "TEXT")]
     docker_password: Option<String>,
     /// The user's email address
     #[arg(long)]
     docker_email: Option<String>,
-    /// Take the credentials from a file of `docker login`
+    /// Read the credentials from a file that `docker login` wrote
     #[arg(long, value_name = "[KEY=]FILE")]
     from_file: Option<String>,
-    /// End the name with a hash of the data
+    /// Append a hash of the data to the name
     #[arg(long)]
     append_hash: bool,
 }
@@ -285,13 +288,13 @@ impl Generator for DockerRegistrySecret {
 
 #[derive(Debug, Args)]
 struct TlsSecret {
-    /// File with the certificate
+    /// PEM file that contains the certificate
     #[arg(long)]
     cert: String,
-    /// File with its key
+    /// PEM file that contains the certificate's private key
     #[arg(long)]
     key: String,
-    /// End the name with a hash of the data
+    /// Append a hash of the data to the name
     #[arg(long)]
     append_hash: bool,
 }

@@ -38,58 +38,58 @@ pub(crate) struct CreateArgs {
     write: WriteArgs,
     #[command(flatten)]
     validate: ValidateArgs,
-    /// Keep the manifest for a later `apply`
+    /// Save the manifest in an annotation, for a later `apply`
     #[arg(long)]
     save_config: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum CreateSubcommand {
-    /// A Deployment: replicas of a pod
+    /// Create a Deployment, which runs replicas of a pod
     #[command(visible_alias = "deploy")]
     Deployment(GeneratorArgs<workload::Deployment>),
-    /// A Job: a pod that ends
+    /// Create a Job, which runs a pod until it completes
     Job(GeneratorArgs<workload::Job>),
-    /// A CronJob: a Job at certain times
+    /// Create a CronJob, which starts Jobs on a schedule
     #[command(name = "cronjob", visible_alias = "cj")]
     CronJob(GeneratorArgs<workload::CronJob>),
-    /// A ConfigMap from files and values
+    /// Create a ConfigMap from files and literal values
     #[command(name = "configmap", visible_alias = "cm")]
     ConfigMap(GeneratorArgs<config::ConfigMap>),
-    /// A Secret from files and values
+    /// Create a Secret from files and literal values
     Secret(config::SecretArgs),
-    /// A Service: one address for a set of pods
+    /// Create a Service, which gives a set of pods one address
     #[command(visible_alias = "svc")]
     Service(network::ServiceArgs),
-    /// An Ingress: HTTP rules to services
+    /// Create an Ingress, which routes HTTP requests to Services
     #[command(visible_alias = "ing")]
     Ingress(GeneratorArgs<network::Ingress>),
-    /// A Namespace
+    /// Create a Namespace
     #[command(visible_alias = "ns")]
     Namespace(GeneratorArgs<policy::Namespace>),
-    /// A ServiceAccount: an identity for pods
+    /// Create a ServiceAccount, which is an identity for pods
     #[command(name = "serviceaccount", visible_alias = "sa")]
     ServiceAccount(GeneratorArgs<policy::ServiceAccount>),
-    /// A token of a ServiceAccount
+    /// Request a token for a ServiceAccount
     Token(policy::TokenArgs),
-    /// A ResourceQuota: limits of a namespace
+    /// Create a ResourceQuota, which limits what a namespace can use
     #[command(visible_alias = "resourcequota")]
     Quota(GeneratorArgs<policy::Quota>),
-    /// A PodDisruptionBudget: how many pods have to stay
+    /// Create a PodDisruptionBudget, which limits how many pods can be evicted
     #[command(name = "poddisruptionbudget", visible_alias = "pdb")]
     DisruptionBudget(GeneratorArgs<policy::DisruptionBudget>),
-    /// A PriorityClass for pods
+    /// Create a PriorityClass, which defines a priority for pods
     #[command(name = "priorityclass", visible_alias = "pc")]
     PriorityClass(GeneratorArgs<policy::PriorityClass>),
-    /// A Role: permissions in a namespace
+    /// Create a Role, which defines permissions in a namespace
     Role(GeneratorArgs<rbac::Role>),
-    /// A ClusterRole: permissions to grant anywhere
+    /// Create a ClusterRole, which defines permissions for any namespace or the whole cluster
     #[command(name = "clusterrole")]
     ClusterRole(GeneratorArgs<rbac::ClusterRole>),
-    /// A RoleBinding: grants a role in a namespace
+    /// Create a RoleBinding, which grants a role in one namespace
     #[command(name = "rolebinding")]
     RoleBinding(GeneratorArgs<rbac::RoleBinding>),
-    /// A ClusterRoleBinding: grants a role everywhere
+    /// Create a ClusterRoleBinding, which grants a ClusterRole in the whole cluster
     #[command(name = "clusterrolebinding")]
     ClusterRoleBinding(GeneratorArgs<rbac::ClusterRoleBinding>),
 }
@@ -98,13 +98,13 @@ enum CreateSubcommand {
 /// flags that all generators share.
 #[derive(Debug, Args)]
 struct GeneratorArgs<T: Args> {
-    /// Name of the object
+    /// Name of the new object
     name: String,
     #[command(flatten)]
     flags: T,
     #[command(flatten)]
     write: WriteArgs,
-    /// Keep the manifest for a later `apply`
+    /// Save the manifest in an annotation, for a later `apply`
     #[arg(long, hide_short_help = true)]
     save_config: bool,
 }
@@ -218,8 +218,9 @@ async fn create_from_files(session: &Session, args: &CreateArgs) -> anyhow::Resu
 fn parse_unique_key_values(words: &[String]) -> anyhow::Result<Map<String, Value>> {
     let mut map = Map::new();
     for word in words {
-        let (key, value) =
-            word.split_once('=').with_context(|| format!("{word:?} is not KEY=VALUE"))?;
+        let (key, value) = word
+            .split_once('=')
+            .with_context(|| format!("{word:?} is not in the form KEY=VALUE"))?;
         if map.insert(key.to_owned(), value.into()).is_some() {
             bail!("cannot add key {key:?}, another key by that name already exists");
         }

@@ -16,16 +16,16 @@ pub(super) struct ServiceArgs {
 
 #[derive(Debug, Subcommand)]
 enum ServiceKind {
-    /// An address inside the cluster
+    /// Create a Service with an address inside the cluster
     #[command(name = "clusterip")]
     ClusterIp(GeneratorArgs<ClusterIpService>),
-    /// An address inside the cluster, and a port on every node
+    /// Create a Service with an address inside the cluster and a port on every node
     #[command(name = "nodeport")]
     NodePort(GeneratorArgs<NodePortService>),
-    /// An address inside the cluster, and one of a load balancer
+    /// Create a Service with an address inside the cluster and a load balancer address
     #[command(name = "loadbalancer")]
     LoadBalancer(GeneratorArgs<LoadBalancerService>),
-    /// Another name for a host outside
+    /// Create a Service that is a DNS alias for an external host
     #[command(name = "externalname")]
     ExternalName(GeneratorArgs<ExternalNameService>),
 }
@@ -64,7 +64,7 @@ fn build_service(name: &str, service_type: &str, tcp_ports: &[String]) -> anyhow
         .iter()
         .map(|text| {
             let (port, target) = text.split_once(':').unwrap_or((text, text));
-            let port: u16 = port.parse().with_context(|| format!("{text:?} is not PORT[:TARGET]"))?;
+            let port: u16 = port.parse().with_context(|| format!("{text:?} is not in the form PORT[:TARGET]"))?;
             let target = match target.parse::<u16>() {
                 Ok(number) => json!(number),
                 Err(_) => json!(target),
@@ -87,7 +87,7 @@ struct ClusterIpService {
     /// Port of the Service and of its pods, as PORT[:TARGET]
     #[arg(long, value_delimiter = ',')]
     tcp: Vec<String>,
-    /// A fixed address, or None for the pods' own addresses
+    /// Fixed cluster IP, or None for a headless Service, which uses the pods' addresses
     #[arg(long = "clusterip", value_name = "IP")]
     cluster_ip: Option<String>,
 }
@@ -110,7 +110,7 @@ struct NodePortService {
     /// Port of the Service and of its pods, as PORT[:TARGET]
     #[arg(long, required = true, value_delimiter = ',')]
     tcp: Vec<String>,
-    /// Node port of the first --tcp [default: a free one]
+    /// Node port for the first --tcp port [default: any free port]
     #[arg(long, value_name = "PORT")]
     node_port: Option<u16>,
 }
@@ -142,7 +142,7 @@ impl Generator for LoadBalancerService {
 
 #[derive(Debug, Args)]
 struct ExternalNameService {
-    /// The host
+    /// Host name for which the Service is an alias
     #[arg(long, value_name = "HOST")]
     external_name: String,
     /// Port of the Service, as PORT[:TARGET]
@@ -160,16 +160,16 @@ impl Generator for ExternalNameService {
 
 #[derive(Debug, Args)]
 pub(super) struct Ingress {
-    /// HOST/PATH=SERVICE:PORT[,tls[=SECRET]]; a path that ends with * matches all below
+    /// Routing rule, as HOST/PATH=SERVICE:PORT[,tls[=SECRET]]; a path that ends with * is a prefix
     #[arg(long)]
     rule: Vec<String>,
-    /// The ingress class
+    /// Name of the IngressClass to use
     #[arg(long)]
     class: Option<String>,
-    /// SERVICE:PORT for requests that no rule matches
+    /// Backend for requests that match no rule, as SERVICE:PORT
     #[arg(long, value_name = "BACKEND")]
     default_backend: Option<String>,
-    /// An entry, as KEY=VALUE; may be repeated
+    /// Add an annotation, as KEY=VALUE; may be repeated
     #[arg(long)]
     annotation: Vec<String>,
 }
@@ -251,8 +251,9 @@ impl Generator for Ingress {
 }
 
 fn parse_ingress_backend(text: &str) -> anyhow::Result<Value> {
-    let (service, port) =
-        text.split_once(':').with_context(|| format!("{text:?} is not SERVICE:PORT"))?;
+    let (service, port) = text
+        .split_once(':')
+        .with_context(|| format!("{text:?} is not in the form SERVICE:PORT"))?;
     let port = match port.parse::<u16>() {
         Ok(number) => json!({"number": number}),
         Err(_) => json!({"name": port}),

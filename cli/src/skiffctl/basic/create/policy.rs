@@ -35,24 +35,24 @@ impl Generator for ServiceAccount {
 
 #[derive(Debug, Args)]
 pub(super) struct TokenArgs {
-    /// The ServiceAccount
+    /// Name of the ServiceAccount
     account: String,
-    /// Life of the token, such as 10m [default: the server's]
+    /// How long the token is valid, such as 10m [default: chosen by the server]
     #[arg(long)]
     duration: Option<String>,
     /// Audience that accepts the token [default: the API server]
     #[arg(long)]
     audience: Vec<String>,
-    /// End the token with this object: Pod, Secret or Node
+    /// Kind of the object whose deletion invalidates the token: Pod, Secret or Node
     #[arg(long, requires = "bound_object_name")]
     bound_object_kind: Option<String>,
-    /// Name of the object
+    /// Name of the object that the token is bound to
     #[arg(long, requires = "bound_object_kind")]
     bound_object_name: Option<String>,
-    /// UID of the object
+    /// UID of the object that the token is bound to
     #[arg(long, requires = "bound_object_kind")]
     bound_object_uid: Option<String>,
-    /// Print the server's whole answer as json or yaml
+    /// Print the server's whole response as json or yaml
     #[arg(short, long)]
     output: Option<String>,
 }
@@ -95,10 +95,10 @@ impl TokenArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct Quota {
-    /// Limits, such as cpu=1,memory=1Gi,pods=10
+    /// Limits for the namespace, such as cpu=1,memory=1Gi,pods=10
     #[arg(long, value_delimiter = ',')]
     hard: Vec<String>,
-    /// Only pods of these scopes, such as BestEffort
+    /// Count only pods that are in these scopes, such as BestEffort
     #[arg(long, value_delimiter = ',')]
     scopes: Vec<String>,
 }
@@ -115,13 +115,13 @@ impl Generator for Quota {
 
 #[derive(Debug, Args)]
 pub(super) struct DisruptionBudget {
-    /// Labels of the pods, such as app=web
+    /// Labels of the pods to protect, such as app=web
     #[arg(long)]
     selector: String,
-    /// Pods that have to stay, as a number or a percentage
+    /// Number or percentage of pods that must remain available
     #[arg(long, value_name = "N")]
     min_available: Option<String>,
-    /// Pods that may be unavailable, as a number or a percentage
+    /// Number or percentage of pods that may be unavailable
     #[arg(long, conflicts_with = "min_available", value_name = "N")]
     max_unavailable: Option<String>,
 }
@@ -176,16 +176,16 @@ impl Generator for DisruptionBudget {
 
 #[derive(Debug, Args)]
 pub(super) struct PriorityClass {
-    /// The priority; higher numbers go first
+    /// Priority of the pods; pods with higher numbers are scheduled first
     #[arg(long, allow_negative_numbers = true, default_value_t = 0)]
     value: i64,
-    /// Make it the default for pods without a class
+    /// Use this class for pods that specify no PriorityClass
     #[arg(long)]
     global_default: bool,
     /// Text that tells users when to choose this class
     #[arg(long, default_value = "", value_name = "TEXT")]
     description: String,
-    /// Whether its pods may displace others: PreemptLowerPriority or Never
+    /// Whether pods of this class may preempt others: PreemptLowerPriority or Never
     #[arg(long, default_value = "PreemptLowerPriority", value_name = "POLICY")]
     preemption_policy: String,
 }

@@ -18,13 +18,13 @@ const SPECIAL_VERBS: [&str; 4] = ["impersonate", "approve", "sign", "attest"];
 
 #[derive(Debug, Args)]
 pub(super) struct Role {
-    /// Allowed actions, such as get,list,watch
+    /// Verbs that the role allows, such as get,list,watch
     #[arg(long, required = true, value_delimiter = ',')]
     verb: Vec<String>,
-    /// Types, such as pods,deployments.apps,pods/log
+    /// Resources that the role covers, such as pods,deployments.apps,pods/log
     #[arg(long, required = true, value_delimiter = ',')]
     resource: Vec<String>,
-    /// Only the objects with these names
+    /// Limit the role to objects with these names
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     resource_name: Vec<String>,
 }
@@ -87,19 +87,19 @@ impl Generator for Role {
 
 #[derive(Debug, Args)]
 pub(super) struct ClusterRole {
-    /// Allowed actions, such as get,list,watch
+    /// Verbs that the role allows, such as get,list,watch
     #[arg(long, value_delimiter = ',')]
     verb: Vec<String>,
-    /// Types, such as nodes,deployments.apps,pods/log
+    /// Resources that the role covers, such as nodes,deployments.apps,pods/log
     #[arg(long, value_delimiter = ',')]
     resource: Vec<String>,
-    /// Only the objects with these names
+    /// Limit the role to objects with these names
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     resource_name: Vec<String>,
-    /// Paths that belong to no type, such as /metrics
+    /// URL paths that are not resources, such as /metrics
     #[arg(long = "non-resource-url", value_delimiter = ',')]
     url: Vec<String>,
-    /// Collect the rules of ClusterRoles with these labels
+    /// Combine the rules of all ClusterRoles that have these labels
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["verb", "resource", "url"])]
     aggregation_rule: Vec<String>,
 }
@@ -141,13 +141,13 @@ impl Generator for ClusterRole {
 /// The flags that specify the users, groups and ServiceAccounts to which a binding grants its role.
 #[derive(Debug, Args)]
 struct SubjectFlags {
-    /// Users that get the role; --user is the same
+    /// Users that get the role; you can also write --user
     #[arg(long, value_name = "USER")]
     subject_user: Vec<String>,
     /// Groups that get the role
     #[arg(long)]
     group: Vec<String>,
-    /// ServiceAccounts, as NAMESPACE:NAME
+    /// ServiceAccounts that get the role, as NAMESPACE:NAME
     #[arg(long = "serviceaccount", value_delimiter = ',')]
     account: Vec<String>,
 }
@@ -197,10 +197,10 @@ fn build_binding(
 
 #[derive(Debug, Args)]
 pub(super) struct RoleBinding {
-    /// A ClusterRole
+    /// Name of the ClusterRole to grant
     #[arg(long = "clusterrole", value_name = "NAME")]
     cluster_role: Option<String>,
-    /// A Role
+    /// Name of the Role to grant
     #[arg(long, value_name = "NAME")]
     role: Option<String>,
     #[command(flatten)]
@@ -220,7 +220,7 @@ impl Generator for RoleBinding {
 
 #[derive(Debug, Args)]
 pub(super) struct ClusterRoleBinding {
-    /// The ClusterRole
+    /// Name of the ClusterRole to grant
     #[arg(long = "clusterrole", value_name = "NAME")]
     cluster_role: String,
     #[command(flatten)]

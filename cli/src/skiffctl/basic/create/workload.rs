@@ -10,16 +10,16 @@ use crate::skiffctl::shared::connect::Session;
 
 #[derive(Debug, Args)]
 pub(super) struct Deployment {
-    /// The images; one container for each
+    /// Images to run; each image gets its own container
     #[arg(long, required = true, value_delimiter = ',')]
     image: Vec<String>,
     /// Number of replicas
     #[arg(short, long, default_value_t = 1)]
     replicas: u32,
-    /// A port that the first container serves
+    /// Port on which the first container listens
     #[arg(long)]
     port: Option<u16>,
-    /// The command, after `--`
+    /// Command that the container runs, after `--`
     #[arg(last = true)]
     command: Vec<String>,
 }
@@ -71,13 +71,13 @@ fn build_container(name: &str, image: &str, command: &[String]) -> Value {
 
 #[derive(Debug, Args)]
 pub(super) struct Job {
-    /// The image
+    /// Container image to run
     #[arg(long)]
     image: Option<String>,
-    /// Run the job of a CronJob now, as cronjob/NAME
+    /// Create the Job from a CronJob's template, as cronjob/NAME
     #[arg(long, value_name = "TYPE/NAME", conflicts_with_all = ["image", "command"])]
     from: Option<String>,
-    /// The command, after `--`
+    /// Command that the container runs, after `--`
     #[arg(last = true)]
     command: Vec<String>,
 }
@@ -101,7 +101,7 @@ async fn build_job_from_cron_job(
     from: &str,
     name: &str,
 ) -> anyhow::Result<Value> {
-    let (kind, source) = from.split_once('/').context("--from must be cronjob/NAME")?;
+    let (kind, source) = from.split_once('/').context("--from must be in the form cronjob/NAME")?;
     let kind = session.kinds().await?.find(kind)?;
     if kind.kind != "CronJob" {
         bail!("from must be an existing cronjob, not a {}", kind.kind);
@@ -130,16 +130,16 @@ async fn build_job_from_cron_job(
 
 #[derive(Debug, Args)]
 pub(super) struct CronJob {
-    /// The image
+    /// Container image to run
     #[arg(long)]
     image: String,
-    /// Minute, hour, day, month and weekday, such as '0 3 * * *'
+    /// When to run, as minute, hour, day, month and weekday, such as '0 3 * * *'
     #[arg(long)]
     schedule: String,
     /// Restart policy: Never or OnFailure
     #[arg(long, default_value = "OnFailure")]
     restart: String,
-    /// The command, after `--`
+    /// Command that the container runs, after `--`
     #[arg(last = true)]
     command: Vec<String>,
 }

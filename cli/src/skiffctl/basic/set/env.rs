@@ -15,25 +15,25 @@ use crate::skiffctl::shared::write::remove_field;
 pub(super) struct EnvArgs {
     #[command(flatten)]
     common: CommonSetArgs,
-    /// Only containers with this name; `*` stands for anything
+    /// Change only containers with this name; `*` matches any text
     #[arg(short, long, default_value = "*")]
     containers: String,
-    /// More variables, as NAME=VALUE; `-` reads them from standard input
+    /// Set another variable, as NAME=VALUE; `-` reads variables from standard input
     #[arg(short, long)]
     env: Vec<String>,
-    /// Take all keys of a ConfigMap or Secret, as TYPE/NAME
+    /// Set a variable for each key of a ConfigMap or Secret, as TYPE/NAME
     #[arg(long, value_name = "TYPE/NAME")]
     from: Option<String>,
-    /// With --from: only these keys
+    /// With --from: use only these keys
     #[arg(long, value_delimiter = ',', requires = "from")]
     keys: Vec<String>,
-    /// With --from: start the names with this text
+    /// With --from: add this prefix to the names of the variables
     #[arg(long, requires = "from")]
     prefix: Option<String>,
-    /// Change existing variables; --overwrite=false refuses to
+    /// Allow changes to existing variables; with --overwrite=false, such a change is an error
     #[arg(long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
     overwrite: bool,
-    /// Show the variables
+    /// List the variables instead of updating the objects
     #[arg(long)]
     list: bool,
 }
@@ -74,7 +74,7 @@ async fn print_variables(
     changes: &EnvChanges,
 ) -> anyhow::Result<()> {
     if args.common.write.output.is_some() {
-        bail!("--list and --output cannot go together; leave one out");
+        bail!("--list and --output cannot be combined; remove one of these flags");
     }
     for mut found in
         target::find_objects(session, targets, &args.common.select, args.common.local).await?
@@ -117,12 +117,15 @@ fn parse_env_changes(words: &[String], env_flags: &[String]) -> anyhow::Result<E
                 changes.set.push(json!({"name": name, "value": value}));
             }
             (None, Some(name)) => changes.removed.push(name.to_owned()),
-            _ => bail!("{word:?} is neither NAME=VALUE nor NAME-"),
+            _ => bail!(
+                "{word:?} is neither NAME=VALUE nor NAME-; the first form sets a variable, and \
+                 the second removes it"
+            ),
         }
     }
     let is_set = |name: &&String| changes.set.iter().any(|set| set["name"] == **name);
     if let Some(name) = changes.removed.iter().find(is_set) {
-        bail!("{name} is both set and removed; leave one out");
+        bail!("the variable {name} is both set and removed; leave out one of the two changes");
     }
     Ok(changes)
 }
@@ -134,12 +137,12 @@ async fn variables_from_object_keys(
     args: &EnvArgs,
     from: &str,
 ) -> anyhow::Result<Vec<Value>> {
-    let (kind, name) = from.split_once('/').context("--from must be TYPE/NAME")?;
+    let (kind, name) = from.split_once('/').context("--from must be in the form TYPE/NAME")?;
     let kind = session.kinds().await?.find(kind)?;
     let reference = match kind.kind.as_str() {
         "ConfigMap" => "configMapKeyRef",
         "Secret" => "secretKeyRef",
-        other => bail!("unsupported resource {other}; only ConfigMaps and Secrets have values"),
+        other => bail!("unsupported resource {other}; --from accepts only ConfigMaps and Secrets"),
     };
     let object = session.get(&kind.object_path(&session.namespace, name)).await?;
     let keys = object["data"].as_object().into_iter().flatten().map(|(key, _)| key);

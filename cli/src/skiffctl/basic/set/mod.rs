@@ -27,31 +27,33 @@ pub(crate) struct SetArgs {
 /// The subcommands of `set`. Each subcommand changes one part of an object.
 #[derive(Debug, Subcommand)]
 enum SetSubcommand {
-    /// Set images: TYPE/NAME CONTAINER=IMAGE…; `*` means every container
+    /// Set container images: TYPE/NAME CONTAINER=IMAGE…; `*` means every container
     Image(CommonSetArgs),
-    /// Set and remove variables: TYPE/NAME NAME=VALUE… NAME-…
+    /// Set environment variables with NAME=VALUE, or remove them with NAME-
     Env(env::EnvArgs),
-    /// Set requests and limits
+    /// Set the resource requests and limits of containers
     Resources(resources::ResourcesArgs),
-    /// Set the pods of a service: TYPE/NAME KEY=VALUE,…
+    /// Set the pod selector of a Service: TYPE/NAME KEY=VALUE,…
     Selector(CommonSetArgs),
-    /// Set the identity of the pods: TYPE/NAME ACCOUNT
+    /// Set the ServiceAccount of a workload's pods: TYPE/NAME ACCOUNT
     #[command(name = "serviceaccount", visible_alias = "sa")]
     ServiceAccount(CommonSetArgs),
-    /// Add users to a role's binding
+    /// Add users, groups or ServiceAccounts to a role binding
     Subject(simple::SubjectArgs),
 }
 
 /// The arguments that all subcommands of `set` share.
 #[derive(Debug, Args)]
 struct CommonSetArgs {
-    /// TYPE NAME or TYPE/NAME, then any changes that are not flags
+    /// The objects, as TYPE NAME or TYPE/NAME, followed by any changes that are not flags
     words: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
     write: WriteArgs,
-    /// Work on the objects of files, without a server; -o prints the result
+    /// Change the objects from the files without contacting a server
+    ///
+    /// Use -o to print the result.
     #[arg(long)]
     local: bool,
 }
@@ -79,7 +81,7 @@ pub(crate) async fn run(session: &Session, args: SetArgs) -> anyhow::Result<()> 
         SetSubcommand::ServiceAccount(common) => {
             let words = common.words.split_last().filter(|(account, _)| !account.is_empty());
             let Some((account, targets)) = words else {
-                bail!("name the objects, then the service account");
+                bail!("the service account is missing; name the objects, then the service account");
             };
             edit_and_update_objects(session, &common, targets, "serviceaccount updated", |object| {
                 pod_spec_mut(object)?.put(&["serviceAccountName"], account.clone());

@@ -13,13 +13,13 @@ use crate::skiffctl::shared::connect::Session;
 pub(super) struct ResourcesArgs {
     #[command(flatten)]
     common: CommonSetArgs,
-    /// Only containers with this name; `*` stands for anything
+    /// Change only containers with this name; `*` matches any text
     #[arg(short, long, default_value = "*")]
     containers: String,
-    /// Resource requests, such as cpu=100m,memory=64Mi; 0 removes one
+    /// Resource requests, such as cpu=100m,memory=64Mi; the amount 0 removes a request
     #[arg(long, value_delimiter = ',')]
     requests: Vec<String>,
-    /// Resource limits
+    /// Resource limits, such as cpu=200m,memory=128Mi; the amount 0 removes a limit
     #[arg(long, value_delimiter = ',')]
     limits: Vec<String>,
 }
@@ -55,10 +55,11 @@ pub(super) async fn run(session: &Session, args: ResourcesArgs) -> anyhow::Resul
 
 fn parse_resource_amounts(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     let pair = |word: &String| {
-        let (resource, amount) =
-            word.split_once('=').with_context(|| format!("{word:?} is not RESOURCE=AMOUNT"))?;
+        let (resource, amount) = word
+            .split_once('=')
+            .with_context(|| format!("{word:?} is not in the form RESOURCE=AMOUNT"))?;
         let parsed = amount.parse::<skiff_api::quantity::Quantity>();
-        parsed.with_context(|| format!("{amount:?} of {resource}"))?;
+        parsed.with_context(|| format!("invalid amount {amount:?} of {resource}"))?;
         Ok((resource.to_owned(), amount.to_owned()))
     };
     words.iter().map(pair).collect()

@@ -18,12 +18,16 @@ pub(super) struct MissingContainers(Vec<String>);
 /// Parses `CONTAINER=IMAGE` words.
 pub(super) fn parse_image_assignments(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     if words.is_empty() {
-        bail!("say which image, as CONTAINER=IMAGE");
+        bail!("no image was given; specify the image as CONTAINER=IMAGE");
     }
     let pair = |word: &String| {
-        let (container, image) = word.split_once('=').context("not CONTAINER=IMAGE")?;
+        let (container, image) =
+            word.split_once('=').context("an image must be given as CONTAINER=IMAGE")?;
         if container.contains('*') && (container != "*" || words.len() > 1) {
-            bail!("{word:?}: name each container, or all of them with a single *=IMAGE");
+            bail!(
+                "cannot use * in {word:?}: name each container, or select all containers with a \
+                 single *=IMAGE"
+            );
         }
         Ok((container.to_owned(), image.to_owned()))
     };
@@ -56,7 +60,7 @@ pub(super) fn parse_selector_labels(words: &[String]) -> anyhow::Result<Map<Stri
         let (key, value) = term
             .split_once("==")
             .or(term.split_once('='))
-            .with_context(|| format!("{term:?} is not KEY=VALUE"))?;
+            .with_context(|| format!("{term:?} is not in the form KEY=VALUE"))?;
         labels.insert(key.to_owned(), value.into());
     }
     if labels.is_empty() {
@@ -78,10 +82,10 @@ pub(super) fn set_selector(object: &mut Value, labels: &Map<String, Value>) -> a
 pub(super) struct SubjectArgs {
     #[command(flatten)]
     common: CommonSetArgs,
-    /// Users to add; --user is the same
+    /// Users to add to the binding; you can also write --user
     #[arg(long, value_name = "USER")]
     subject_user: Vec<String>,
-    /// Groups to add
+    /// Groups to add to the binding
     #[arg(long)]
     group: Vec<String>,
     /// ServiceAccounts to add, as NAMESPACE:NAME

@@ -31,35 +31,35 @@ enum RolloutCommand {
     Status {
         #[command(flatten)]
         objects: WorkloadArgs,
-        /// Longest time to wait, such as 60s; 0s means no limit
+        /// Maximum time to wait, such as 60s; 0s means no limit
         #[arg(long, default_value = "0s")]
         timeout: String,
         /// Wait until the rollout is complete
         #[arg(short, long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", hide_possible_values = true)]
         watch: bool,
-        /// Fail if a Deployment is at another revision
+        /// Fail if the Deployment is not at this revision; 0 accepts any revision
         #[arg(long, default_value_t = 0)]
         revision: i64,
     },
-    /// List revisions
+    /// List the revisions of a workload
     History {
         #[command(flatten)]
         objects: WorkloadArgs,
-        /// Show this revision's pod template
+        /// Show the pod template of this revision
         #[arg(long, default_value_t = 0)]
         revision: i64,
     },
-    /// Go back to an earlier revision
+    /// Roll a workload back to an earlier revision
     Undo {
         #[command(flatten)]
         objects: WorkloadArgs,
         #[command(flatten)]
         write: WriteArgs,
-        /// Revision to return to; 0 means the previous one
+        /// The revision to roll back to; 0 means the previous revision
         #[arg(long, default_value_t = 0, value_name = "N")]
         to_revision: i64,
     },
-    /// Replace the pods in a new rollout
+    /// Start a rollout that replaces all pods of a workload
     Restart(ChangeWorkloadArgs),
     /// Pause a Deployment's rollout
     Pause(ChangeWorkloadArgs),
@@ -69,7 +69,7 @@ enum RolloutCommand {
 
 #[derive(Debug, Args)]
 struct WorkloadArgs {
-    /// TYPE NAME or TYPE/NAME
+    /// The workload, as TYPE NAME or TYPE/NAME
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
@@ -170,7 +170,7 @@ impl WorkloadKind {
             ("apps", "DaemonSet") => Ok(Self::DaemonSet),
             ("apps", "StatefulSet") => Ok(Self::StatefulSet),
             _ => bail!(
-                "{} have no rollouts; deployments, daemonsets and statefulsets have",
+                "{} have no rollouts; only deployments, daemonsets and statefulsets have rollouts",
                 kind.plural
             ),
         }
@@ -196,14 +196,17 @@ fn plan_restart(found: &FoundObject) -> anyhow::Result<Value> {
     }
     metadata.put(&["annotations", "kubectl.kubernetes.io/restartedAt"], now);
     if after == found.object {
-        bail!("{} was restarted within this second; try again", found.type_and_name());
+        bail!(
+            "{} was already restarted within this second; wait a second and try again",
+            found.type_and_name()
+        );
     }
     Ok(after)
 }
 
 fn plan_pause_or_resume(found: &FoundObject, should_pause: bool) -> anyhow::Result<Value> {
     if WorkloadKind::from_kind(&found.kind)? != WorkloadKind::Deployment {
-        bail!("{} cannot be paused; only deployments can", found.kind.plural);
+        bail!("{} cannot be paused or resumed; only deployments can", found.kind.plural);
     }
     if (found.object["spec"]["paused"] == true) == should_pause {
         let state = if should_pause { "already paused" } else { "not paused" };

@@ -32,24 +32,24 @@ pub(crate) struct ConfigArgs {
 enum Action {
     /// Show the merged kubeconfig
     View {
-        /// Only what the current context uses
+        /// Show only the entries that the current context uses
         #[arg(long)]
         minify: bool,
-        /// Include certificate and key files; implies --raw
+        /// Embed the content of certificate and key files; implies --raw
         #[arg(long)]
         flatten: bool,
-        /// Show certificates, keys and passwords
+        /// Show certificates, keys and passwords instead of hiding them
         #[arg(long)]
         raw: bool,
-        /// Format: yaml, json, jsonpath=…
+        /// Output format: yaml, json, jsonpath=…
         #[arg(short, long, default_value = "yaml")]
         output: String,
     },
     /// List contexts
     GetContexts {
-        /// Show only the one with this name
+        /// Show only the context with this name
         name: Option<String>,
-        /// `name` prints only the contexts' names
+        /// Output format; `name` prints only the contexts' names
         #[arg(short, long, value_parser = ["name"])]
         output: Option<String>,
         /// Leave out the table's header
@@ -65,65 +65,66 @@ enum Action {
     /// Choose the context for later commands
     #[command(visible_alias = "use")]
     UseContext {
-        /// The context
+        /// Name of the context to use
         name: String,
     },
     /// Create or change a context; takes --cluster, --user and --namespace
     SetContext {
-        /// The context
+        /// Name of the context to create or change
         name: Option<String>,
-        /// Change the current context
+        /// Change the current context instead of a named one
         #[arg(long, conflicts_with = "name")]
         current: bool,
     },
     /// Create or change a cluster; takes --server, --certificate-authority and others
     SetCluster {
-        /// The cluster
+        /// Name of the cluster to create or change
         name: String,
-        /// Keep the certificate itself, not its path
+        /// Store the certificate's content in the kubeconfig, instead of its path
         #[arg(long)]
         embed_certs: bool,
     },
     /// Create or change a user; takes --token, --client-certificate and --client-key
     SetCredentials {
-        /// The user
+        /// Name of the user to create or change
         name: String,
-        /// Keep certificate and key themselves, not their paths
+        /// Store the content of the certificate and the key in the kubeconfig, instead of their
+        /// paths
         #[arg(long)]
         embed_certs: bool,
     },
     /// Set one field, such as clusters.lab.server
     Set {
-        /// current-context, or LIST.NAME.FIELD
+        /// The field to set: current-context, or LIST.NAME.FIELD
         property: String,
-        /// The value
+        /// The field's new value
         value: String,
     },
     /// Remove a field or an entry, such as users.jane
     Unset {
-        /// current-context, LIST.NAME or LIST.NAME.FIELD
+        /// The field or entry to remove: current-context, LIST.NAME or LIST.NAME.FIELD
         property: String,
     },
     /// Rename a context
     RenameContext {
-        /// The old name
+        /// The context's current name
         from: String,
-        /// The new name
+        /// The context's new name
         to: String,
     },
     /// Remove a context
     DeleteContext {
-        /// The context
+        /// Name of the context to remove
         name: String,
     },
     /// Remove a cluster
     DeleteCluster {
-        /// The cluster
+        /// Name of the cluster to remove
         name: String,
     },
     /// Remove a user
     DeleteUser {
-        /// The user
+        /// Name of the user to remove
         name: String,
     },
 }
@@ -186,7 +187,7 @@ impl KubeconfigFiles {
             .iter()
             .position(|(_, file)| has_entry(file))
             .unwrap_or(self.default_file_index());
-        self.0.get_mut(index).context("there is no kubeconfig; name one with --kubeconfig")
+        self.0.get_mut(index).context("there is no kubeconfig; specify one with --kubeconfig")
     }
 
     /// Sets fields of an entry and saves the file. Creates the entry if it is missing, and returns
@@ -273,7 +274,10 @@ fn save_kubeconfig_file(path: &Path, file: &Value) -> anyhow::Result<()> {
     let old = target.metadata();
     // Replace only regular files. Otherwise root could replace a device such as `/dev/null`.
     if old.as_ref().is_ok_and(|old| !old.is_file()) {
-        bail!("the kubeconfig {} is no regular file; name one with --kubeconfig", path.display());
+        bail!(
+            "the kubeconfig {} is not a regular file; specify another one with --kubeconfig",
+            path.display()
+        );
     }
     let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
     written.with_context(|| format!("cannot write {}", path.display()))?;
@@ -392,7 +396,7 @@ fn changed_cluster_fields(
     let authority = &global.certificate_authority;
     let ((path, data), insecure) = match (authority, global.insecure_skip_tls_verify) {
         (Some(_), Some(true)) => {
-            bail!("--certificate-authority and --insecure-skip-tls-verify cannot go together")
+            bail!("--certificate-authority cannot be combined with --insecure-skip-tls-verify")
         }
         (Some(_), _) => (path_and_data_fields(authority, embeds)?, Some(false)),
         (None, _) if embeds => bail!("--embed-certs needs --certificate-authority"),
@@ -560,7 +564,7 @@ fn print_merged_kubeconfig(
             Format::Go(template) => {
                 print!("{}", template.render(&merged)?)
             }
-            _ => bail!("--output {other:?} is none of: yaml, json, jsonpath=…, go-template=…"),
+            _ => bail!("--output {other:?} must be one of: yaml, json, jsonpath=…, go-template=…"),
         },
     }
     Ok(())

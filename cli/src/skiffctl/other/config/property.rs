@@ -55,14 +55,15 @@ fn set_or_unset_in_list(
 ) -> anyhow::Result<()> {
     let (list, name_and_field) = property.split_once('.').unwrap_or_default();
     let known = SETTABLE_FIELDS.into_iter().find(|(known, _)| known.name == list);
-    let (list, fields) =
-        known.with_context(|| format!("{property:?} is not in contexts, clusters or users"))?;
+    let (list, fields) = known.with_context(|| {
+        format!("{property:?} must be current-context, or start with contexts, clusters or users")
+    })?;
     let split = name_and_field
         .rsplit_once('.')
         .filter(|(_, last)| fields.split(' ').any(|field| field == *last));
     let Some((name, field)) = split else {
         if value.is_some() {
-            bail!("{property:?} has to end with one of: {fields}");
+            bail!("{property:?} has to end with one of these fields: {fields}");
         }
         // The path does not end in a known field, so it should be the name of an entry to remove.
         // If it is an entry's name followed by a misspelt field, the removal fails with an error.

@@ -89,8 +89,13 @@ pub(super) fn call_function(name: &str, arguments: &[Value]) -> anyhow::Result<V
         }
         ("base64decode", [Value::String(text)]) => {
             let bytes = crate::skiffctl::shared::output::from_base64(text)
-                .context("template: not base64")?;
-            String::from_utf8(bytes).context("template: the value is binary; print it with -o jsonpath, and pipe it to `base64 -d`")?.into()
+                .context("template: the argument of base64decode is not valid base64")?;
+            String::from_utf8(bytes)
+                .context(
+                    "template: the decoded value is binary data, not text; print it with -o \
+                     jsonpath, and pipe it to `base64 -d`",
+                )?
+                .into()
         }
         (
             "and" | "or" | "not" | "len" | "index" | "slice" | "exists" | "eq" | "ne" | "lt" | "le"

@@ -109,7 +109,8 @@ fn tokenize_action(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
             '"' => {
                 let mut characters = serde_json::Deserializer::from_str(rest).into_iter::<String>();
                 let text = characters.next().context("template: unclosed \"")?;
-                tokens.push(Token::Literal(text.context("template: bad text in quotes")?.into()));
+                tokens
+                    .push(Token::Literal(text.context("template: invalid quoted string")?.into()));
                 rest = &rest[characters.byte_offset()..];
             }
             c if c.is_ascii_digit() || c == '-' || c == '+' => {

@@ -46,14 +46,14 @@ const KINDS_WITHOUT_EVENTS: [&str; 9] = [
 /// The arguments of `skiffctl describe`.
 #[derive(Debug, Args)]
 pub(crate) struct DescribeArgs {
-    /// TYPE [NAME…] or TYPE/NAME…; the start of a name is enough
+    /// The objects, as TYPE [NAME…] or TYPE/NAME…; a prefix of a name is enough
     targets: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
-    /// Leave out the events
+    /// Show the events of each object
     #[arg(long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide = true)]
     show_events: bool,
-    /// Ignored; lists are read in one piece
+    /// This flag is ignored, because each list is read in a single request
     #[arg(long, hide = true)]
     chunk_size: Option<i64>,
 }

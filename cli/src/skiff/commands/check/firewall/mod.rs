@@ -42,7 +42,8 @@ pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
     if let Some(by) = internet_obstacles.iter().flatten().find(|by| firewall.is_of_vpn(by)) {
         finding.level = finding.level.max(Level::Warning);
         finding.message += &format!(
-            "; Skiff leaves the kill switch in table {} {} alone, which keeps pods from the internet outside the VPN",
+            "; Skiff leaves the kill switch in table {} {} alone, and it keeps pods from \
+             reaching the internet outside the VPN",
             by.family, by.table
         );
         let advice = "# connect the VPN, and allow local networks in its client";
@@ -74,14 +75,18 @@ fn finding_for_blocked_flows(
     }
     let (command, survives_reboot) = fix::plan_fix_command(blocked, read);
     if !survives_reboot {
-        parts.push("put the fix also where these rules are loaded at boot".to_owned());
+        parts.push(
+            "also add the fix to the file from which these rules are loaded at boot".to_owned(),
+        );
     }
     if is_alone && !blocked.iter().any(|entry| entry.flow.is_needed_alone) {
-        parts.push("only other machines need that".to_owned());
+        parts.push("only other machines need these packets to pass".to_owned());
     }
     let mut incoming = blocked.iter().filter(|entry| entry.flow.packet.output.is_none());
     if incoming.clone().any(|entry| entry.opening == AcceptRule::Port(ADMIN_PORT, "tcp")) {
-        parts.push(format!("on a public network, limit {ADMIN_PORT} to the cluster's machines"));
+        parts.push(format!(
+            "on a public network, limit port {ADMIN_PORT} to the cluster's machines"
+        ));
     }
     if incoming
         .any(|entry| matches!(entry.opening, AcceptRule::Port(..) | AcceptRule::PortFrom(..)))

@@ -162,7 +162,10 @@ impl ServiceDialler {
         // URL that is requested with the administrator's rights.
         for name in [&target.namespace, &target.service] {
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            ensure!(is_plain && !name.is_empty(), "{name:?} names no namespace or service");
+            ensure!(
+                is_plain && !name.is_empty(),
+                "{name:?} is not a valid name for a namespace or service"
+            );
         }
         let client = self.client().await?;
         let services = Api::<Service>::namespaced(client.clone(), &target.namespace);

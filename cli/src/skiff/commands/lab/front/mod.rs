@@ -59,7 +59,7 @@ pub(super) async fn ensure_running(lab: &Lab) -> anyhow::Result<FrontProxyClient
         lab.ensure_front()?;
         while front.send_request(&Request::Reload).await.is_err() {
             let dir = lab.plan.dir.display();
-            ensure!(is_running(lab), "the front proxy ended; its log is {dir}/front.log");
+            ensure!(is_running(lab), "the front proxy exited; its log is {dir}/front.log");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -84,13 +84,14 @@ pub(super) fn ensure_api_port(lab: &mut Lab, wanted: Option<u16>) -> anyhow::Res
     let port = wanted.or_else(free).unwrap_or(0);
     let listener = published::listen("127.0.0.1", port).with_context(|| match wanted {
         Some(port) => format!("cannot listen on 127.0.0.1:{port}; try another --api-port"),
-        None => "the lab gets no port for its API".to_owned(),
+        None => "cannot find a free port for the lab's API".to_owned(),
     })?;
     let port = listener.local_addr()?.port();
     ["dashboard", "front"].into_iter().try_for_each(|name| lab.stop_on_host(name))?;
     if lab.kubeconfig().exists() && port != former {
         let advice = format!(
-            "renew copies of its kubeconfig and those of users, or run `skiff lab up --api-port {former}` when that port is free"
+            "renew the copies of its kubeconfig and the kubeconfigs of its users, or run \
+             `skiff lab up --api-port {former}` when that port is free"
         );
         eprintln!("skiff: the lab's API moves from port {former} to {port}; {advice}");
     }
@@ -184,7 +185,10 @@ impl ForwardedPorts {
     async fn apply_request(&self, request: Request, is_root: bool) -> anyhow::Result<u16> {
         let is_allowed_for_any_user =
             matches!(request, Request::Open(Target { site: None, .. }, None));
-        ensure!(is_root || is_allowed_for_any_user, "this request needs root");
+        ensure!(
+            is_root || is_allowed_for_any_user,
+            "this request to the lab's front proxy needs root"
+        );
         match request {
             Request::Open(target, wanted) => return self.open_port(target, wanted).await,
             Request::Reload => self.masters.follow(&self.dialler.reload_lab()?.servers()),

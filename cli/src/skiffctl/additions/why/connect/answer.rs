@@ -91,8 +91,8 @@ impl ConnectionReport {
                 format!("Pod {client} cannot connect to {to}: it cannot resolve the name with DNS.")
             }
             (0, ..) if self.routes.is_empty() => format!(
-                "Not checked whether pod {client} reaches {to}: the name is no Service that you \
-                 can see. Name its address instead."
+                "Not checked whether pod {client} reaches {to}: the name is not a Service that \
+                 you can see. Specify the destination's IP address instead."
             ),
             (0, ..) => format!("The routes of pod {client} for {to} lead to no pod."),
             (.., 0) => format!("Pod {client} cannot connect to {to}: nothing listens there."),

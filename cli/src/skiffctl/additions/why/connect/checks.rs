@@ -65,7 +65,7 @@ impl ConnectionExplainer<'_> {
             if lookup == DnsLookup::Outside {
                 return;
             }
-            let reason = format!("dnsPolicy {policy} does not ask for cluster DNS");
+            let reason = format!("dnsPolicy {policy} does not use cluster DNS");
             check = PolicyCheck { allowed: false, reason, packets: None, ..check };
             answer.add_advice("Set the pod's dnsPolicy to ClusterFirst.".into());
         } else if !check.allowed {
@@ -98,7 +98,7 @@ impl ConnectionExplainer<'_> {
             .iter()
             .find(|client_address| client_address.is_ipv4() == address.is_ipv4());
         let source = *source.with_context(|| {
-            format!("pod {} has no address of the family of {address}", client.name)
+            format!("pod {} has no address of the same IP family as {address}", client.name)
         })?;
         let direction = Direction::Egress;
         let peer_address = address.ip();
@@ -186,9 +186,11 @@ impl ConnectionExplainer<'_> {
         let requests = join_all(nodes.into_iter().map(|node| async move {
             let path = format!("/api/v1/nodes/{node}/proxy/networkPolicyCounters");
             let answer = tokio::time::timeout(COUNTERS_TIMEOUT, self.session.get(&path)).await;
-            let answer = answer.context("it does not answer").and_then(|answer| answer);
             let answer =
-                answer.map_err(|error| warn(&format!("no counters from node {node}: {error}")));
+                answer.context("the node did not respond in time").and_then(|answer| answer);
+            let answer = answer.map_err(|error| {
+                warn(&format!("cannot get the packet counters from node {node}: {error}"))
+            });
             let mut counters = serde_json::from_value(answer.ok()?).ok()?;
             self.view.add_cached(node, &mut counters);
             Some((node, counters))
@@ -208,12 +210,12 @@ impl ConnectionExplainer<'_> {
         let request = async {
             anyhow::ensure!(
                 index < MAX_CHECKED_SOCKETS,
-                "only {MAX_CHECKED_SOCKETS} endpoints are asked"
+                "only the first {MAX_CHECKED_SOCKETS} endpoints are checked"
             );
-            anyhow::ensure!(protocol != Protocol::Sctp, "SCTP sockets are not read");
+            anyhow::ensure!(protocol != Protocol::Sctp, "SCTP sockets cannot be checked");
             let pod = self
                 .pod_at_address(address.ip())
-                .context("no known pod has this address of its own")?
+                .context("this is not the pod address of any known pod")?
                 .name
                 .to_string();
             let (namespace, name) = pod.split_once('/').unwrap_or_default();
@@ -256,8 +258,10 @@ impl ConnectionExplainer<'_> {
             format!("To allow it, add an {direction} rule for port {port} {peer}.{remark}{namespace_remark}")
         }));
         if socket.open == Some(false) && address.ip().is_loopback() {
-            remedies
-                .push(format!("{} is the pod itself. Name other pods by their Service.", to.host));
+            remedies.push(format!(
+                "{} is the pod itself. To reach another pod, use the name of its Service.",
+                to.host
+            ));
         } else {
             remedies.extend(socket.advice.clone());
         }

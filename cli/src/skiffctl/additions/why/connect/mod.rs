@@ -54,19 +54,21 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let (url_destination, request) = in_mesh::parse_http_request(&words[1..], headers)?.unzip();
     let (([from, to], None) | ([from, ..], Some(to))) = (words, &url_destination) else {
-        bail!("name pod and destination: why connect POD HOST:PORT")
+        bail!("specify a pod and a destination: why connect POD HOST:PORT")
     };
     let destination =
         parse_destination(to).with_context(|| format!("{to:?} is not HOST:PORT[/tcp|udp|sctp]"))?;
     let pod = target::find_best_pod(session, from, PodPurpose::Logs).await?;
     if pod["spec"]["hostNetwork"] == true {
         bail!(
-            "{from} uses its node's network, so it has no pod address and no policy selects it; \
-             it resolves Services only with dnsPolicy: ClusterFirstWithHostNet"
+            "{from} uses its node's network, so it has no pod address and no NetworkPolicy \
+             applies to it; it can resolve the names of Services only with dnsPolicy: \
+             ClusterFirstWithHostNet"
         );
     }
     let client = Pod::read(&pod).filter(|pod| !pod.addresses.is_empty());
-    let client = client.with_context(|| format!("{from} has no pod address: it is not running"))?;
+    let client =
+        client.with_context(|| format!("{from} has no pod address, because it is not running"))?;
     let explainer = ConnectionExplainer::read_from_cluster(session, client, request).await?;
     let answer = explainer.explain_connection(&pod, &destination).await?;
     match output {
@@ -140,7 +142,9 @@ impl<'a> ConnectionExplainer<'a> {
     ) -> anyhow::Result<ConnectionReport> {
         let mut answer = ConnectionReport::default();
         if self.sees_only_one_namespace {
-            answer.notes.push("Other namespaces are not checked: you may not read them.".into());
+            answer
+                .notes
+                .push("Other namespaces are not checked, because you may not read them.".into());
         }
         let ResolvedDestination { servers, lookup } =
             match to.host.parse().ok().or(address_in_hosts_file(pod, to.host)) {

@@ -101,7 +101,10 @@ impl ConnectionExplainer<'_> {
                 });
             };
             if target.parse::<IpAddr>().is_ok() {
-                bail!("{host} does not resolve: its externalName {target} is no host name");
+                bail!(
+                    "{host} does not resolve: its externalName {target} is an IP address, not a \
+                     host name"
+                );
             }
             answer.notes.push(format!("{host} is an alias of {target}."));
             host = target.to_owned();
@@ -136,8 +139,8 @@ impl ConnectionExplainer<'_> {
             && self.find_service(namespace, name).is_none();
         if let Some(&ip) = pod.filter(|_| may_be_pod).and_then(|pod| pod.addresses.first()) {
             answer.notes.push(format!(
-                "{host} is a pod, which has no name in DNS: its address is checked. A client needs \
-                 a Service to use a name."
+                "{host} is a pod, which has no name in DNS, so its address is checked instead. \
+                 A client can use a name only if the pod has a Service."
             ));
             return Ok(ResolvedDestination {
                 servers: vec![(ip, port).into()],
@@ -173,9 +176,11 @@ impl ConnectionExplainer<'_> {
             (Some(home), _) => {
                 format!("Service {name} is in namespace {home}: use {name}.{home}")
             }
-            (None, None) => "`skiffctl expose` gives a workload a name".into(),
+            (None, None) => {
+                "`skiffctl expose` creates a Service, which gives a workload a name".into()
+            }
         };
-        bail!("{host:?} is no Service or running pod, so it does not resolve; {hint}")
+        bail!("{host:?} matches no Service or running pod, so it does not resolve; {hint}")
     }
 
     /// Returns the endpoints of a Service, or only those of `pod` if the DNS name specifies one
@@ -218,7 +223,10 @@ impl ConnectionExplainer<'_> {
                 self.pod_at_address(endpoint.ip()).is_none_or(|pod| pod.node == *node)
             });
             endpoints.first().with_context(|| {
-                format!("service {name} has no pod on {node}; set internalTrafficPolicy to Cluster")
+                format!(
+                    "service {name} has no pod on {node}, the client's node; set \
+                     internalTrafficPolicy to Cluster"
+                )
             })?;
         }
         Ok(endpoints)
@@ -334,6 +342,7 @@ fn wrong_port_hint(service: &Value, wanted: u16) -> String {
         let port = ports.iter().find(|port| port[field] == wanted && port["port"] != wanted)?;
         Some(format!("that is its {field}, and clients use port {}", show(port)))
     });
-    confused
-        .unwrap_or_else(|| format!("it has {}", Vec::from_iter(ports.iter().map(show)).join(", ")))
+    confused.unwrap_or_else(|| {
+        format!("the Service's ports are {}", Vec::from_iter(ports.iter().map(show)).join(", "))
+    })
 }
