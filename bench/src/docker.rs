@@ -16,7 +16,7 @@ use crate::{IMAGE, WAIT};
 const SOCKET: &str = "/var/run/docker.sock";
 
 /// The API version that the agent uses, too.
-static API: LazyLock<Result<ApiVersion, engine::Unfit>> =
+static API_VERSION: LazyLock<Result<ApiVersion, engine::Unfit>> =
     LazyLock::new(|| engine::negotiate(SOCKET.as_ref()));
 
 /// Label of plain containers.
@@ -29,17 +29,17 @@ const SERVICE: &str = "skiff-bench";
 const SWARM_NETWORK: &str = "docker_gwbridge";
 
 /// Polling interval for Swarm, which has no events for its tasks.
-const SWARM_CHECK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Pairs of containers as in a pod: a sandbox without a network, and a container
 /// in its network namespace.
 pub struct Pairs {
-    pairs: Vec<Pair>,
+    pairs: Vec<ContainerPair>,
 }
 
 /// The ids of two containers.
 #[derive(Clone)]
-struct Pair {
+struct ContainerPair {
     sandbox: String,
     joined: String,
 }
@@ -47,9 +47,9 @@ struct Pair {
 impl Pairs {
     /// Starts `count` pairs in parallel and returns the duration.
     pub fn start(count: usize) -> anyhow::Result<(Self, Duration)> {
-        LazyLock::force(&API);
+        LazyLock::force(&API_VERSION);
         let begin = Instant::now();
-        let pairs = all_at_once(vec![(); count], |()| Pair::start())?;
+        let pairs = run_in_parallel(vec![(); count], |()| ContainerPair::start())?;
         Ok((Self { pairs }, begin.elapsed()))
     }
 
@@ -57,41 +57,41 @@ impl Pairs {
     /// joined container is stopped first, then both are removed.
     pub fn remove(self) -> anyhow::Result<Duration> {
         let begin = Instant::now();
-        all_at_once(self.pairs, Pair::remove)?;
+        run_in_parallel(self.pairs, ContainerPair::remove)?;
         Ok(begin.elapsed())
     }
 }
 
-impl Pair {
+impl ContainerPair {
     fn start() -> anyhow::Result<Self> {
-        let start = |network: &str| -> anyhow::Result<String> {
+        let start_container = |network: &str| -> anyhow::Result<String> {
             let config = json!({"Image": IMAGE, "Cmd": WAIT, "Labels": {LABEL: "1"},
                 "NetworkDisabled": network == "none", "HostConfig": {"NetworkMode": network}});
-            let created = call("POST", "/containers/create", Some(&config))?;
+            let created = call_docker_api("POST", "/containers/create", Some(&config))?;
             let id = created["Id"].as_str().context("no id")?.to_owned();
-            call("POST", &format!("/containers/{id}/start"), None)?;
+            call_docker_api("POST", &format!("/containers/{id}/start"), None)?;
             Ok(id)
         };
-        let sandbox = start("none")?;
-        let joined = start(&format!("container:{sandbox}"))?;
+        let sandbox = start_container("none")?;
+        let joined = start_container(&format!("container:{sandbox}"))?;
         Ok(Self { sandbox, joined })
     }
 
     fn remove(self) -> anyhow::Result<()> {
-        call("POST", &format!("/containers/{}/stop?t=1", self.joined), None)?;
+        call_docker_api("POST", &format!("/containers/{}/stop?t=1", self.joined), None)?;
         for id in [self.joined, self.sandbox] {
-            call("DELETE", &format!("/containers/{id}?force=true"), None)?;
+            call_docker_api("DELETE", &format!("/containers/{id}?force=true"), None)?;
         }
         Ok(())
     }
 }
 
-fn all_at_once<I: Send + 'static, O: Send + 'static>(
+fn run_in_parallel<I: Send + 'static, O: Send + 'static>(
     inputs: Vec<I>,
-    act: impl Fn(I) -> anyhow::Result<O> + Copy + Send + 'static,
+    action: impl Fn(I) -> anyhow::Result<O> + Copy + Send + 'static,
 ) -> anyhow::Result<Vec<O>> {
     let threads: Vec<_> =
-        inputs.into_iter().map(|input| std::thread::spawn(move || act(input))).collect();
+        inputs.into_iter().map(|input| std::thread::spawn(move || action(input))).collect();
     let ended = threads.into_iter().map(std::thread::JoinHandle::join);
     ended.map(|end| end.map_err(|_| anyhow::anyhow!("a thread panicked"))?).collect()
 }
@@ -103,38 +103,38 @@ impl Swarm {
     /// Initializes the Swarm. Fails if the engine is part of one already, which
     /// may be in use.
     pub fn init() -> anyhow::Result<Self> {
-        let info = call("GET", "/info", None)?;
+        let info = call_docker_api("GET", "/info", None)?;
         if info["Swarm"]["LocalNodeState"] != "inactive" {
             bail!("this Docker belongs to a swarm, which is not to be touched");
         }
-        docker(&["swarm", "init", "--advertise-addr", "127.0.0.1"])?;
+        run_docker_command(&["swarm", "init", "--advertise-addr", "127.0.0.1"])?;
         Ok(Self)
     }
 
     /// Time from `docker service create` until all tasks run.
     pub fn start(&self, count: usize) -> anyhow::Result<Duration> {
         // With a name instead of an id, each task would first ask a registry.
-        let image = call("GET", &format!("/images/{IMAGE}/json"), None)?;
+        let image = call_docker_api("GET", &format!("/images/{IMAGE}/json"), None)?;
         let image = image["Id"].as_str().context("the image has no id")?;
         let begin = Instant::now();
         let replicas = count.to_string();
         let mut create = vec!["service", "create", "--detach", "--no-resolve-image"];
         create.extend(["--replicas", &replicas, "--name", SERVICE, image]);
         create.extend(WAIT);
-        docker(&create)?;
+        run_docker_command(&create)?;
         loop {
-            let services = call("GET", "/services?status=true", None)?;
+            let services = call_docker_api("GET", "/services?status=true", None)?;
             if services[0]["ServiceStatus"]["RunningTasks"] == json!(count) {
                 return Ok(begin.elapsed());
             }
-            std::thread::sleep(SWARM_CHECK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Time from `docker service rm` until all its containers are gone.
     pub fn remove(&self) -> anyhow::Result<Duration> {
         let begin = Instant::now();
-        docker(&["service", "rm", SERVICE])?;
+        run_docker_command(&["service", "rm", SERVICE])?;
         let label = format!("com.docker.swarm.service.name={SERVICE}");
         wait_until_none(&label)?;
         Ok(begin.elapsed())
@@ -144,7 +144,7 @@ impl Swarm {
 impl Drop for Swarm {
     fn drop(&mut self) {
         for command in [&["swarm", "leave", "--force"][..], &["network", "rm", SWARM_NETWORK]] {
-            if let Err(error) = docker(command) {
+            if let Err(error) = run_docker_command(command) {
                 eprintln!("clean-up: {error:#}");
             }
         }
@@ -156,13 +156,16 @@ pub fn wait_until_none(label: &str) -> anyhow::Result<()> {
     // JSON with percent-encoded braces, brackets and quotes.
     let filters = format!("%7B%22label%22%3A%5B%22{}%22%5D%7D", label.replace('=', "%3D"));
     let path = format!("/containers/json?all=true&filters={filters}");
-    while call("GET", &path, None)?.as_array().is_some_and(|left| !left.is_empty()) {
-        std::thread::sleep(SWARM_CHECK);
+    while call_docker_api("GET", &path, None)?
+        .as_array()
+        .is_some_and(|containers| !containers.is_empty())
+    {
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-fn docker(arguments: &[&str]) -> anyhow::Result<()> {
+fn run_docker_command(arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new("docker").args(arguments).output().context("docker")?;
     if !output.status.success() {
         bail!("docker {arguments:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
@@ -171,8 +174,8 @@ fn docker(arguments: &[&str]) -> anyhow::Result<()> {
 }
 
 /// Sends one request to the engine.
-fn call(method: &str, path: &str, body: Option<&Value>) -> anyhow::Result<Value> {
-    let path = (*API).clone()?.path(path);
+fn call_docker_api(method: &str, path: &str, body: Option<&Value>) -> anyhow::Result<Value> {
+    let path = (*API_VERSION).clone()?.path(path);
     let mut stream = UnixStream::connect(SOCKET)?;
     let body = body.map(Value::to_string).unwrap_or_default();
     let length = body.len();
@@ -180,9 +183,9 @@ fn call(method: &str, path: &str, body: Option<&Value>) -> anyhow::Result<Value>
         stream,
         "{method} {path} HTTP/1.0\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
     )?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("no answer")?;
     let status = head.split(' ').nth(1).unwrap_or_default();
     if !status.starts_with('2') {
         bail!("docker {method} {path}: {head}\n{body}");

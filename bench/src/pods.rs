@@ -16,10 +16,11 @@ use crate::{IMAGE, WAIT};
 const SELECTOR: &str = "bench=pods";
 
 /// The columns of the watch: event type, pod name, phase.
-const COLUMNS: &str = "jsonpath={.type} {.object.metadata.name} {.object.status.phase}{\"\\n\"}";
+const WATCH_OUTPUT_FORMAT: &str =
+    "jsonpath={.type} {.object.metadata.name} {.object.status.phase}{\"\\n\"}";
 
 /// Time for `kubectl` to establish a watch.
-const WATCH_BEGINS: Duration = Duration::from_millis(500);
+const WATCH_START_DELAY: Duration = Duration::from_millis(500);
 
 /// The pods of one namespace of a cluster.
 #[derive(Clone, Copy)]
@@ -39,23 +40,23 @@ impl Pods<'_> {
     /// Time from `kubectl apply` of `pods`, a List, until all are Running.
     pub fn start(&self, pods: &Value) -> anyhow::Result<Duration> {
         let count = pods["items"].as_array().context("no list")?.len();
-        let mut watch = Watch::begin(self)?;
+        let mut watch = PodWatch::start(self)?;
         let begin = Instant::now();
         self.kubectl(&["apply", "-f", "-"], Some(&pods.to_string()))?;
-        watch.until(count, |event, phase| event != "DELETED" && phase == "Running")?;
+        watch.wait_for_pods(count, |event, phase| event != "DELETED" && phase == "Running")?;
         Ok(begin.elapsed())
     }
 
     /// Time from `kubectl delete` until all `count` pods are gone.
     pub fn delete(&self, count: usize) -> anyhow::Result<Duration> {
-        let mut watch = Watch::begin(self)?;
+        let mut watch = PodWatch::start(self)?;
         let begin = Instant::now();
         self.kubectl(&["delete", "pods", "-l", SELECTOR, "--wait=false"], None)?;
-        watch.until(count, |event, _| event == "DELETED")?;
+        watch.wait_for_pods(count, |event, _| event == "DELETED")?;
         Ok(begin.elapsed())
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    fn kubectl_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("kubectl");
         command.env("KUBECONFIG", self.kubeconfig).args(["--namespace", self.namespace]);
         command.args(arguments).stdout(Stdio::piped());
@@ -64,7 +65,8 @@ impl Pods<'_> {
 
     /// Runs `kubectl` and returns its output.
     pub fn kubectl(&self, arguments: &[&str], input: Option<&str>) -> anyhow::Result<String> {
-        let mut child = self.command(arguments).stdin(Stdio::piped()).spawn().context("kubectl")?;
+        let mut child =
+            self.kubectl_command(arguments).stdin(Stdio::piped()).spawn().context("kubectl")?;
         child.stdin.take().context("no stdin")?.write_all(input.unwrap_or_default().as_bytes())?;
         let output = child.wait_with_output()?;
         if !output.status.success() {
@@ -90,40 +92,44 @@ pub fn container(name: &str) -> Value {
     json!({"name": name, "image": IMAGE, "imagePullPolicy": "IfNotPresent", "command": WAIT})
 }
 
-struct Watch {
+struct PodWatch {
     kubectl: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Watch {
-    fn begin(pods: &Pods<'_>) -> anyhow::Result<Self> {
+impl PodWatch {
+    fn start(pods: &Pods<'_>) -> anyhow::Result<Self> {
         let mut kubectl = pods
-            .command(&["get", "pods", "-l", SELECTOR, "--watch", "--output-watch-events"])
-            .args(["-o", COLUMNS])
+            .kubectl_command(&["get", "pods", "-l", SELECTOR, "--watch", "--output-watch-events"])
+            .args(["-o", WATCH_OUTPUT_FORMAT])
             .stderr(Stdio::null())
             .spawn()?;
         let lines = BufReader::new(kubectl.stdout.take().context("no stdout")?).lines();
-        std::thread::sleep(WATCH_BEGINS);
+        std::thread::sleep(WATCH_START_DELAY);
         Ok(Self { kubectl, lines })
     }
 
     /// Reads events until `count` pods have reached a state.
-    fn until(&mut self, count: usize, far: impl Fn(&str, &str) -> bool) -> anyhow::Result<()> {
-        let mut there = BTreeSet::new();
-        while there.len() < count {
+    fn wait_for_pods(
+        &mut self,
+        count: usize,
+        is_expected: impl Fn(&str, &str) -> bool,
+    ) -> anyhow::Result<()> {
+        let mut matching_pods = BTreeSet::new();
+        while matching_pods.len() < count {
             let line = self.lines.next().context("the watch ended")??;
             let words: Vec<&str> = line.split(' ').collect();
             if let [event, name, phase] = words[..]
-                && far(event, phase)
+                && is_expected(event, phase)
             {
-                there.insert(name.to_owned());
+                matching_pods.insert(name.to_owned());
             }
         }
         Ok(())
     }
 }
 
-impl Drop for Watch {
+impl Drop for PodWatch {
     fn drop(&mut self) {
         // It may have exited already.
         let _ = self.kubectl.kill();

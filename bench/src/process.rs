@@ -42,15 +42,15 @@ pub fn cpu_micros(pid: u32) -> anyhow::Result<f64> {
 
 /// CPU time that a process has used so far.
 pub fn cpu(pid: u32) -> anyhow::Result<Duration> {
-    cpu_fields(pid, 2)
+    sum_cpu_time_fields(pid, 2)
 }
 
 /// CPU time of a process and of its children that have ended.
 pub fn cpu_with_children(pid: u32) -> anyhow::Result<Duration> {
-    cpu_fields(pid, 4)
+    sum_cpu_time_fields(pid, 4)
 }
 
-fn cpu_fields(pid: u32, count: usize) -> anyhow::Result<Duration> {
+fn sum_cpu_time_fields(pid: u32, count: usize) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // Fields from the 14th on, counted behind the name in brackets.
     let fields: Vec<&str> = stat[stat.rfind(')').context("no name")? + 2..].split(' ').collect();

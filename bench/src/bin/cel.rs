@@ -11,39 +11,41 @@ use skiff_cel::{ANY, Budget, Env, OBJECT_LIMIT, Type, Value};
 
 const EXPRESSIONS: &str = include_str!("../../../api/cel/src/tests/hostile.cel");
 
-static USED: AtomicUsize = AtomicUsize::new(0);
-static PEAK: AtomicUsize = AtomicUsize::new(0);
+static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
+static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// The system's allocator, with a count of the bytes in use.
-struct Counting;
+struct CountingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 // SAFETY: all calls go to the system's allocator unchanged.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        PEAK.fetch_max(USED.fetch_add(layout.size(), Relaxed) + layout.size(), Relaxed);
+        let used = USED_BYTES.fetch_add(layout.size(), Relaxed) + layout.size();
+        PEAK_BYTES.fetch_max(used, Relaxed);
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        USED.fetch_sub(layout.size(), Relaxed);
+        USED_BYTES.fetch_sub(layout.size(), Relaxed);
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        USED.fetch_sub(layout.size(), Relaxed);
-        PEAK.fetch_max(USED.fetch_add(size, Relaxed) + size, Relaxed);
+        USED_BYTES.fetch_sub(layout.size(), Relaxed);
+        let used = USED_BYTES.fetch_add(size, Relaxed) + size;
+        PEAK_BYTES.fetch_max(used, Relaxed);
         unsafe { System.realloc(pointer, layout, size) }
     }
 }
 
 fn main() -> anyhow::Result<()> {
-    let long = "a".repeat(1 << 20);
+    let long_text = "a".repeat(1 << 20);
     let numbers = Vec::from_iter(0..100_000);
     let object = json!({
-        "text": long, "twin": long, "few": numbers[..1_000], "numbers": numbers, "again": numbers,
+        "text": long_text, "twin": long_text, "few": numbers[..1_000], "numbers": numbers, "again": numbers,
         "pattern": "(a{0,900}b?){20}",
     });
     let env = Env::new().with_variable("object", Type::Dyn);
@@ -51,14 +53,14 @@ fn main() -> anyhow::Result<()> {
     let mut megabytes = Vec::new();
     for source in EXPRESSIONS.lines().filter(|line| !line.starts_with("//")) {
         let began = Instant::now();
-        let before = USED.load(Relaxed);
-        PEAK.store(before, Relaxed);
+        let before = USED_BYTES.load(Relaxed);
+        PEAK_BYTES.store(before, Relaxed);
         let program = env.compile(source)?;
         let result =
             program.evaluate(&[Value::json(&object, &ANY)], &mut Budget::new(OBJECT_LIMIT));
         ensure!(result.is_err(), "no limit ends {source}");
         millis.push(began.elapsed().as_secs_f64() * 1e3);
-        megabytes.push((PEAK.load(Relaxed) - before) as f64 / 1e6);
+        megabytes.push((PEAK_BYTES.load(Relaxed) - before) as f64 / 1e6);
     }
     head();
     let what = format!("{} hostile expressions", millis.len());

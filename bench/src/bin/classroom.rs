@@ -18,13 +18,13 @@ use skiff_bench::{IMAGE, process};
 use skiff_tests::{Lab, client_of, eventually, run, skiff, skiffctl};
 use tokio::task::JoinSet;
 
-const LIMIT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const ROUNDS: usize = 5;
 const REPLICAS: u32 = 2;
 /// Period in which the page reads the object whose panel is open, if the overview reports a change.
-const REFRESH: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for start-up work to finish before a measurement.
-const SETTLE: Duration = Duration::from_secs(8);
+const START_UP_DELAY: Duration = Duration::from_secs(8);
 
 #[derive(Parser)]
 struct Args {
@@ -42,18 +42,18 @@ struct Args {
     seconds: u64,
 }
 
-struct Class {
+struct Classroom {
     lab: Lab,
     students: Vec<String>,
     /// The master's process.
-    pid: u32,
+    master_pid: u32,
 }
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let files = tempfile::tempdir()?;
-    let class = Class::start(&args, files.path())?;
-    let closed = class.measure(&args, "closed")?;
+    let class = Classroom::start(&args, files.path())?;
+    let closed = class.measure_column(&args, "closed")?;
 
     let runtime = tokio::runtime::Runtime::new()?;
     let mut requests = JoinSet::new();
@@ -73,24 +73,36 @@ fn main() -> anyhow::Result<()> {
             let note_change = move |line: Value| {
                 changed.fetch_or(line["items"].get(&id).is_some(), Ordering::Relaxed);
             };
-            let overview =
-                follow(client.clone(), overview.clone(), Arc::clone(&opened), note_change);
-            let trace = follow(client.clone(), trace.clone(), Arc::clone(&opened), drop);
+            let overview = follow_json_stream(
+                client.clone(),
+                overview.clone(),
+                Arc::clone(&opened),
+                note_change,
+            );
+            let trace =
+                follow_json_stream(client.clone(), trace.clone(), Arc::clone(&opened), drop);
             requests.spawn_on(overview, runtime.handle());
             requests.spawn_on(trace, runtime.handle());
-            requests
-                .spawn_on(refresh(client.clone(), object.clone(), has_changed), runtime.handle());
+            requests.spawn_on(
+                reload_object_when_changed(client.clone(), object.clone(), has_changed),
+                runtime.handle(),
+            );
         }
     }
     // A request that fails would make the class look cheap.
-    let mut check = || requests.try_join_next().map_or(Ok(()), |ended| ended?);
+    let mut check_requests = || match requests.try_join_next() {
+        Some(joined) => joined?,
+        None => Ok(()),
+    };
     let streams = 2 * args.tabs * args.students;
-    eventually("all streams", LIMIT, || match (check(), opened.load(Ordering::Relaxed)) {
-        (Ok(()), open) if open < streams => Err(format!("{open} of {streams} are open")),
-        (checked, _) => Ok(checked),
+    eventually("all streams", TIMEOUT, || {
+        match (check_requests(), opened.load(Ordering::Relaxed)) {
+            (Ok(()), open) if open < streams => Err(format!("{open} of {streams} are open")),
+            (checked, _) => Ok(checked),
+        }
     })?;
-    let open = class.measure(&args, "open")?;
-    check()?;
+    let open = class.measure_column(&args, "open")?;
+    check_requests()?;
 
     println!(
         "| master with {} students | no dashboards | {} tabs each |",
@@ -103,7 +115,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Class {
+impl Classroom {
     /// Starts a lab with the accounts and an application for each. Kubeconfigs go to `files`.
     fn start(args: &Args, files: &Path) -> anyhow::Result<Self> {
         let lab = Lab::planned();
@@ -117,37 +129,45 @@ impl Class {
         add.arg(lab.path()).arg("--output").arg(files).args(&students);
         run(add, None).ok();
         let master = lab.machines().into_iter().find(|machine| machine["role"] == "master");
-        let pid = master.and_then(|it| it["pid"].as_u64()).context("no master")?.try_into()?;
-        let class = Self { lab, students, pid };
+        let master_pid =
+            master.and_then(|it| it["pid"].as_u64()).context("no master")?.try_into()?;
+        let class = Self { lab, students, master_pid };
         class.roll_out("first");
         Ok(class)
     }
 
-    /// The rows of one column. Its `name` is the version that the students roll out.
-    fn measure(&self, args: &Args, name: &str) -> anyhow::Result<[(&'static str, String); 6]> {
-        let resident = || process::resident(self.pid).map(|it| format!("{:.0} MB", megabytes(it)));
-        std::thread::sleep(SETTLE);
-        let before = process::cpu(self.pid)?;
+    /// The rows of one column. Its `version` is the version that the students roll out.
+    fn measure_column(
+        &self,
+        args: &Args,
+        version: &str,
+    ) -> anyhow::Result<[(&'static str, String); 6]> {
+        let resident = || {
+            process::resident(self.master_pid).map(|bytes| format!("{:.0} MB", megabytes(bytes)))
+        };
+        std::thread::sleep(START_UP_DELAY);
+        let before = process::cpu(self.master_pid)?;
         std::thread::sleep(Duration::from_secs(args.seconds));
-        let idle = (process::cpu(self.pid)? - before).as_secs_f64() / args.seconds as f64 * 100.0;
+        let idle =
+            (process::cpu(self.master_pid)? - before).as_secs_f64() / args.seconds as f64 * 100.0;
         let idle_memory = resident()?;
-        let trace = self.time_trace();
-        let before = process::cpu(self.pid)?;
+        let trace = self.time_teacher_trace();
+        let before = process::cpu(self.master_pid)?;
         let began = Instant::now();
-        self.roll_out(name);
-        let busy = process::cpu(self.pid)? - before;
+        self.roll_out(version);
+        let rollout_cpu_time = process::cpu(self.master_pid)? - before;
         let took = began.elapsed();
         Ok([
             ("resident, idle", idle_memory),
             ("CPU, idle", format!("{idle:.1}% of a core")),
             ("the teacher's trace", trace),
             ("all roll out", format!("{:.1} s", took.as_secs_f64())),
-            ("CPU time for that", format!("{:.1} s", busy.as_secs_f64())),
+            ("CPU time for that", format!("{:.1} s", rollout_cpu_time.as_secs_f64())),
             ("resident after that", resident()?),
         ])
     }
 
-    fn time_trace(&self) -> String {
+    fn time_teacher_trace(&self) -> String {
         let line = ["trace", "deploy/web", "-n", &self.students[0]];
         let mut millis = [(); ROUNDS].map(|()| {
             let began = Instant::now();
@@ -160,10 +180,11 @@ impl Class {
 
     /// Gives all students' Deployments a new template, and waits until only its pods are left.
     fn roll_out(&self, version: &str) {
-        let objects = self.students.iter().flat_map(|student| application(student, version));
+        let objects =
+            self.students.iter().flat_map(|student| application_manifests(student, version));
         self.lab.apply(&Vec::from_iter(objects));
         let list = ["get", "deployments", "-A", "-l", "app=web", "-o", "json"];
-        eventually("the rollouts", LIMIT, || {
+        eventually("the rollouts", TIMEOUT, || {
             std::thread::sleep(Duration::from_millis(500));
             let all: Value =
                 serde_json::from_str(&self.lab.kubectl(&list).ok()).unwrap_or_default();
@@ -176,7 +197,7 @@ impl Class {
     }
 }
 
-fn application(namespace: &str, version: &str) -> [Value; 2] {
+fn application_manifests(namespace: &str, version: &str) -> [Value; 2] {
     let labels = json!({"app": "web"});
     let metadata = json!({"name": "web", "namespace": namespace, "labels": labels});
     let container = json!({
@@ -203,34 +224,34 @@ fn is_rolled_out(deployment: &Value) -> bool {
 }
 
 /// Reads a stream, and opens it again when the master ends it. Counts each first line in `opened`.
-async fn follow(
+async fn follow_json_stream(
     client: kube::Client,
     path: String,
     opened: Arc<AtomicUsize>,
-    take: impl Fn(Value),
+    on_line: impl Fn(Value),
 ) -> anyhow::Result<()> {
     loop {
         let stream = client.request_stream(http::Request::get(&path).body(Vec::new())?).await;
         let mut lines = std::pin::pin!(stream.with_context(|| path.clone())?.lines());
         let first = lines.try_next().await?.with_context(|| format!("{path} sends nothing"))?;
-        take(serde_json::from_str(&first)?);
+        on_line(serde_json::from_str(&first)?);
         opened.fetch_add(1, Ordering::Relaxed);
         while let Some(line) = lines.try_next().await? {
-            take(serde_json::from_str(&line)?);
+            on_line(serde_json::from_str(&line)?);
         }
     }
 }
 
-async fn refresh(
+async fn reload_object_when_changed(
     client: kube::Client,
     path: String,
     has_changed: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
     loop {
         if has_changed.swap(false, Ordering::Relaxed) {
-            let answer = client.request_text(http::Request::get(&path).body(Vec::new())?).await;
-            answer.with_context(|| path.clone())?;
+            let response = client.request_text(http::Request::get(&path).body(Vec::new())?).await;
+            response.with_context(|| path.clone())?;
         }
-        tokio::time::sleep(REFRESH).await;
+        tokio::time::sleep(REFRESH_INTERVAL).await;
     }
 }

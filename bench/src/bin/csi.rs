@@ -19,23 +19,27 @@ fn main() -> anyhow::Result<()> {
     driver.called("NotifyRegistrationStatus");
     let kubeconfig = lab.kubeconfig();
     let pods = Pods { kubeconfig: &kubeconfig, namespace: "default" };
-    let plain = pods::pod("p", vec![pods::container("c")]);
-    let mut mounting = plain.clone();
-    mounting["spec"]["volumes"] =
+    let pod_without_volume = pods::pod("p", vec![pods::container("c")]);
+    let mut pod_with_volume = pod_without_volume.clone();
+    pod_with_volume["spec"]["volumes"] =
         json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
-    mounting["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
+    pod_with_volume["spec"]["containers"][0]["volumeMounts"] =
+        json!([{"name": "v", "mountPath": "/v"}]);
 
-    let mut with = Vec::new();
-    let mut without = Vec::new();
+    let mut times_with_volume = Vec::new();
+    let mut times_without_volume = Vec::new();
     for _ in 0..ROUNDS {
-        for (pod, times) in [(&plain, &mut without), (&mounting, &mut with)] {
+        for (pod, times) in [
+            (&pod_without_volume, &mut times_without_volume),
+            (&pod_with_volume, &mut times_with_volume),
+        ] {
             times.push(pods.start(&pods::list(vec![pod.clone()]))?.as_secs_f64());
             pods.delete(1)?;
         }
         driver.assert_released();
     }
-    let (_, with, slowest) = spread(&mut with);
-    let without = spread(&mut without).1;
+    let (_, with, slowest) = spread(&mut times_with_volume);
+    let without = spread(&mut times_without_volume).1;
     head();
     let measured =
         format!("{:.2} s ({with:.2} against {without:.2}; slowest {slowest:.2})", with - without);

@@ -14,7 +14,7 @@ use skiff_tests::{Browser, Lab, dashboard};
 const ROUNDS: u32 = 7;
 
 /// Defines `painted(test)`: the time after the first frame in which `test` holds.
-const PAINTED: &str = "
+const PAINT_TIMER_SCRIPT: &str = "
     window.painted = (test) => new Promise((resolve) => new MutationObserver((_, observer) => {
         if (!test()) return;
         observer.disconnect();
@@ -22,8 +22,9 @@ const PAINTED: &str = "
     }).observe(document, {childList: true, subtree: true}));
     window.firstPicture = painted(() => document.querySelector('.pod'));";
 
-const BYTES: &str = "performance.getEntries().filter((one) => one.name.includes('/ui/'))
-    .reduce((sum, one) => sum + one.decodedBodySize, 0)";
+const PAGE_SIZE_SCRIPT: &str = "performance.getEntries()
+    .filter((entry) => entry.name.includes('/ui/'))
+    .reduce((sum, entry) => sum + entry.decodedBodySize, 0)";
 
 #[derive(Parser)]
 struct Args {
@@ -55,32 +56,38 @@ fn main() -> anyhow::Result<()> {
     pids.push(relay.pid().into());
     // Waits for start-up work to finish.
     std::thread::sleep(Duration::from_secs(15));
-    let closed = cpu_percent(&pids, args.seconds)?;
+    let cpu_without_page = measure_cpu_percent(&pids, args.seconds)?;
 
     let mut browser = Browser::open(&url);
     browser.see(".paths", "many");
-    browser.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": PAINTED}));
-    let first = repeat(|_| {
+    browser.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": PAINT_TIMER_SCRIPT}));
+    let first_picture_time = measure_rounds_and_format(|_| {
         browser.eval("window.firstPicture = null; location.reload()");
         browser.until("window.firstPicture != null");
         browser.eval("firstPicture").as_f64()
     })?;
     browser.click("[data-id='Deployment/default/many']");
     browser.see(".steps", "Packets");
-    let open = cpu_percent(&pids, args.seconds)?;
-    let step = repeat(|round| scale(&mut browser, args.pods + round + 1))?;
-    let bytes = browser.eval(BYTES).as_f64().context("no size")?;
+    let cpu_with_page = measure_cpu_percent(&pids, args.seconds)?;
+    let scale_step_time = measure_rounds_and_format(|round| {
+        time_scaling_in_dashboard(&mut browser, args.pods + round + 1)
+    })?;
+    let bytes = browser.eval(PAGE_SIZE_SCRIPT).as_f64().context("no size")?;
 
     head();
     row("files of the page", &format!("{:.0} kB", bytes / 1e3), "≤ 165 kB");
-    row(&format!("first picture with {} pods", args.pods), &first, "≤ 300 ms");
-    row("click on Scale until its step is painted", &step, "≤ 200 ms");
-    row("CPU of the lab without a page", &format!("{closed:.2}% of a core"), "");
-    row("more with overview and trace open", &format!("{:.2}% of a core", open - closed), "≤ 1%");
+    row(&format!("first picture with {} pods", args.pods), &first_picture_time, "≤ 300 ms");
+    row("click on Scale until its step is painted", &scale_step_time, "≤ 200 ms");
+    row("CPU of the lab without a page", &format!("{cpu_without_page:.2}% of a core"), "");
+    row(
+        "more with overview and trace open",
+        &format!("{:.2}% of a core", cpu_with_page - cpu_without_page),
+        "≤ 1%",
+    );
     Ok(())
 }
 
-fn repeat(measure: impl FnMut(u32) -> Option<f64>) -> anyhow::Result<String> {
+fn measure_rounds_and_format(measure: impl FnMut(u32) -> Option<f64>) -> anyhow::Result<String> {
     let mut millis =
         (0..ROUNDS).map(measure).collect::<Option<Vec<_>>>().context("the page failed")?;
     let (least, median, most) = spread(&mut millis);
@@ -88,7 +95,7 @@ fn repeat(measure: impl FnMut(u32) -> Option<f64>) -> anyhow::Result<String> {
 }
 
 /// Scales through the page, and returns the milliseconds until the trace shows it.
-fn scale(browser: &mut Browser, replicas: u32) -> Option<f64> {
+fn time_scaling_in_dashboard(browser: &mut Browser, replicas: u32) -> Option<f64> {
     browser.fill("[aria-label=Replicas]", &replicas.to_string());
     let millis = browser.eval(&format!(
         "{{ const began = performance.now();
@@ -101,7 +108,7 @@ fn scale(browser: &mut Browser, replicas: u32) -> Option<f64> {
 }
 
 /// CPU use of processes with their children, such as `nft`.
-fn cpu_percent(pids: &[u64], seconds: u64) -> anyhow::Result<f64> {
+fn measure_cpu_percent(pids: &[u64], seconds: u64) -> anyhow::Result<f64> {
     let used = || {
         pids.iter()
             .map(|pid| process::cpu_with_children((*pid).try_into()?))

@@ -15,7 +15,7 @@ use skiff_bench::report::{head, mebibytes, row, spread};
 use skiff_tests::{kubectl_in, skiff};
 
 /// Time-out until the server answers.
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Parser)]
 struct Args {
@@ -58,7 +58,7 @@ impl Server {
         let begun = Instant::now();
         while !server.kubectl(&["get", "--raw", "/readyz"]).output()?.status.success() {
             let log = std::fs::read_to_string(server.dir.path().join("log"))?;
-            ensure!(begun.elapsed() < LIMIT, "the server is not ready: {log}");
+            ensure!(begun.elapsed() < TIMEOUT, "the server is not ready: {log}");
             std::thread::sleep(Duration::from_millis(100));
         }
         // Controllers finish their first lists.
@@ -71,7 +71,7 @@ impl Server {
     }
 
     /// Runs `kubectl` and returns its time.
-    fn timed(&self, arguments: &[&str]) -> anyhow::Result<Duration> {
+    fn time_kubectl(&self, arguments: &[&str]) -> anyhow::Result<Duration> {
         let begun = Instant::now();
         let output = self.kubectl(arguments).output()?;
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -79,16 +79,21 @@ impl Server {
         Ok(begun.elapsed())
     }
 
-    fn resident(&self) -> anyhow::Result<f64> {
+    fn resident_mebibytes(&self) -> anyhow::Result<f64> {
         Ok(mebibytes(process::resident(self.process.id())?))
     }
 
     /// Writes definitions to a file and applies it.
-    fn apply(&self, group: &str, count: usize, kilobytes: usize) -> anyhow::Result<Duration> {
+    fn time_applying_crds(
+        &self,
+        group: &str,
+        count: usize,
+        kilobytes: usize,
+    ) -> anyhow::Result<Duration> {
         let path = self.dir.path().join(group);
-        write(&path, group, count, kilobytes)?;
+        write_crd_file(&path, group, count, kilobytes)?;
         let file = path.to_str().context("the path is not text")?;
-        self.timed(&["apply", "--server-side", "-f", file])
+        self.time_kubectl(&["apply", "--server-side", "-f", file])
     }
 }
 
@@ -96,38 +101,38 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     head();
     let server = Server::start()?;
-    let before = server.resident()?;
-    let used = process::cpu_with_children(server.process.id())?;
-    let took = server.apply("one.example", args.applied, args.size)?;
-    let used = process::cpu_with_children(server.process.id())? - used;
+    let before = server.resident_mebibytes()?;
+    let cpu_before = process::cpu_with_children(server.process.id())?;
+    let took = server.time_applying_crds("one.example", args.applied, args.size)?;
+    let used = process::cpu_with_children(server.process.id())? - cpu_before;
     let what =
         format!("{} definitions of {} kB, `kubectl apply --server-side`", args.applied, args.size);
     row(&what, &format!("{took:.2?}, with {used:.2?} of the server's CPU"), "3 s");
-    let more = server.resident()? - before;
-    row("more resident memory after that", &format!("{more:.1} MiB"), "30 MiB");
-    served(&server)?;
+    let added_memory = server.resident_mebibytes()? - before;
+    row("more resident memory after that", &format!("{added_memory:.1} MiB"), "30 MiB");
+    measure_time_until_kind_is_served(&server)?;
     drop(server);
 
     let server = Server::start()?;
-    let took = server.apply("many.example", args.many, args.many_size)?;
+    let took = server.time_applying_crds("many.example", args.many, args.many_size)?;
     let what = format!("{} definitions of {} kB, applied", args.many, args.many_size);
     row(&what, &format!("{:.1} s", took.as_secs_f64()), "");
     let mut times = Vec::new();
     for nth in 0..3 {
         let cache = server.dir.path().join(format!("cache-{nth}"));
         let cache = cache.to_str().context("the path is not text")?;
-        let took = server.timed(&["get", "kind7s.many.example", "--cache-dir", cache])?;
+        let took = server.time_kubectl(&["get", "kind7s.many.example", "--cache-dir", cache])?;
         times.push(took.as_secs_f64());
     }
-    let (_, middle, most) = spread(&mut times);
-    let measured = format!("{middle:.2} s (at most {most:.2})");
+    let (_, median, most) = spread(&mut times);
+    let measured = format!("{median:.2} s (at most {most:.2})");
     row("first `kubectl get` with an empty cache", &measured, "1 s");
-    row("resident memory", &format!("{:.0} MiB", server.resident()?), "200 MiB");
+    row("resident memory", &format!("{:.0} MiB", server.resident_mebibytes()?), "200 MiB");
     Ok(())
 }
 
 /// Measures the time from the creation of a definition to the first answer of its kind.
-fn served(server: &Server) -> anyhow::Result<()> {
+fn measure_time_until_kind_is_served(server: &Server) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let config = kube::config::Kubeconfig::read_from(server.dir.path().join("admin.kubeconfig"))?;
     runtime.block_on(async {
@@ -136,7 +141,7 @@ fn served(server: &Server) -> anyhow::Result<()> {
         let client = kube::Client::try_from(config)?;
         let mut times = Vec::new();
         for nth in 0..20 {
-            let definition = definition("served.example", nth, 50);
+            let definition = crd_of_size("served.example", nth, 50);
             let create =
                 http::Request::post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions")
                     .header("content-type", "application/json")
@@ -145,38 +150,38 @@ fn served(server: &Server) -> anyhow::Result<()> {
             let begun = Instant::now();
             let path = format!("/apis/served.example/v1/kind{nth}s");
             while client.request_text(http::Request::get(&path).body(Vec::new())?).await.is_err() {
-                ensure!(begun.elapsed() < LIMIT, "{path} is not served");
+                ensure!(begun.elapsed() < TIMEOUT, "{path} is not served");
             }
             times.push(begun.elapsed().as_secs_f64() * 1000.0);
         }
-        let (_, middle, most) = spread(&mut times);
-        let measured = format!("{middle:.1} ms (at most {most:.1})");
+        let (_, median, most) = spread(&mut times);
+        let measured = format!("{median:.1} ms (at most {most:.1})");
         row("creation of a definition to the first list of its kind", &measured, "50 ms");
         Ok(())
     })
 }
 
-fn write(path: &Path, group: &str, count: usize, kilobytes: usize) -> anyhow::Result<()> {
+fn write_crd_file(path: &Path, group: &str, count: usize, kilobytes: usize) -> anyhow::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     for nth in 0..count {
-        writeln!(file, "---\n{}", definition(group, nth, kilobytes))?;
+        writeln!(file, "---\n{}", crd_of_size(group, nth, kilobytes))?;
     }
     Ok(file.flush()?)
 }
 
 /// A definition with about this size, as generated from commented types.
-fn definition(group: &str, nth: usize, kilobytes: usize) -> Value {
-    let field = |at: usize| {
+fn crd_of_size(group: &str, nth: usize, kilobytes: usize) -> Value {
+    let field = |index: usize| {
         let schema = json!({
-            "description": format!("Field {at} of the kind, with a sentence about its meaning and its default."),
+            "description": format!("Field {index} of the kind, with a sentence about its meaning and its default."),
             "type": "string",
             "minLength": 1,
             "pattern": "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$",
         });
-        (format!("field{at}"), schema)
+        (format!("field{index}"), schema)
     };
-    let length = field(100).1.to_string().len() + 12;
-    let fields: Map<String, Value> = (0..kilobytes * 1000 / length).map(field).collect();
+    let bytes_per_field = field(100).1.to_string().len() + 12;
+    let fields: Map<String, Value> = (0..kilobytes * 1000 / bytes_per_field).map(field).collect();
     let plural = format!("kind{nth}s");
     let kind = format!("Kind{nth}");
     json!({

@@ -25,9 +25,9 @@ use skiff_lab::{Plan, netns, process};
 use skiff_tests::{Lab, client_of, eventually};
 
 /// Interval between two writes.
-const EVERY: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// Time-out for a round.
-const LIMIT: Duration = Duration::from_secs(60);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The port of the API servers in a lab.
 const PORT: u16 = 6443;
 
@@ -39,18 +39,18 @@ struct Args {
 }
 
 /// Results of one round.
-struct Failover {
+struct FailoverTimes {
     write: Duration,
     controllers: Duration,
 }
 
 /// One round, seen by a client.
-struct Round {
+struct FailoverRound {
     number: usize,
     kubeconfig: PathBuf,
     leader: Pid,
     /// URLs of the other control-plane nodes.
-    others: Vec<String>,
+    survivor_urls: Vec<String>,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -60,16 +60,18 @@ fn main() -> anyhow::Result<()> {
     let mut writes = Vec::new();
     let mut controllers = Vec::new();
     for number in 0..args.rounds {
-        let leader = leader(&lab);
-        let others = plan.masters().filter(|master| master.name != leader);
+        let leader = wait_for_leader(&lab);
+        let survivors = plan.masters().filter(|master| master.name != leader);
         let pid = process::running(&lab.path().join(format!("{leader}.pid")));
-        let round = Round {
+        let round = FailoverRound {
             number,
             kubeconfig: lab.kubeconfig(),
             leader: Pid::from_raw(pid.context("the leader is gone")?.cast_signed()),
-            others: others.map(|master| format!("https://{}:{PORT}", master.address)).collect(),
+            survivor_urls: survivors
+                .map(|master| format!("https://{}:{PORT}", master.address))
+                .collect(),
         };
-        let run = move || async move { Ok(round.run().await) };
+        let run = move || async move { Ok(round.measure_with_timeout().await) };
         let failover = netns::run_in(&plan.switch, run)??;
         writes.push(failover.write);
         controllers.push(failover.controllers);
@@ -81,22 +83,22 @@ fn main() -> anyhow::Result<()> {
     }
     println!("| after the leader's SIGKILL | median | p99 | budget |");
     println!("|---|---|---|---|");
-    row("next acknowledged write", &mut writes, "1 s, 2 s");
-    row("controllers active", &mut controllers, "2 s");
+    print_percentile_row("next acknowledged write", &mut writes, "1 s, 2 s");
+    print_percentile_row("controllers active", &mut controllers, "2 s");
     Ok(())
 }
 
-fn row(what: &str, times: &mut [Duration], budget: &str) {
+fn print_percentile_row(what: &str, times: &mut [Duration], budget: &str) {
     times.sort_unstable();
     // With fewer than a hundred rounds, percentile 99 is the slowest one.
-    let place = |percent: usize| (times.len() * percent / 100).min(times.len() - 1);
-    let [median, p99] = [50, 99].map(|percent| times[place(percent)].as_secs_f64());
+    let index_of = |percent: usize| (times.len() * percent / 100).min(times.len() - 1);
+    let [median, p99] = [50, 99].map(|percent| times[index_of(percent)].as_secs_f64());
     println!("| {what} | {median:.2} s | {p99:.2} s | {budget} |");
 }
 
 /// Waits until all control-plane nodes serve and one leads; returns its name.
-fn leader(lab: &Lab) -> String {
-    eventually("three masters and a leader", LIMIT, || {
+fn wait_for_leader(lab: &Lab) -> String {
+    eventually("three masters and a leader", ROUND_TIMEOUT, || {
         let machines = lab.machines();
         let ready = machines.iter().all(|machine| machine["ready"] == true);
         let leader = machines.iter().find(|machine| machine["leader"] == true);
@@ -105,32 +107,35 @@ fn leader(lab: &Lab) -> String {
     })
 }
 
-impl Round {
-    async fn run(&self) -> anyhow::Result<Failover> {
-        tokio::time::timeout(LIMIT, self.measure()).await.context("nobody takes over")?
+impl FailoverRound {
+    async fn measure_with_timeout(&self) -> anyhow::Result<FailoverTimes> {
+        tokio::time::timeout(ROUND_TIMEOUT, self.kill_leader_and_measure())
+            .await
+            .context("nobody takes over")?
     }
 
-    async fn measure(&self) -> anyhow::Result<Failover> {
+    async fn kill_leader_and_measure(&self) -> anyhow::Result<FailoverTimes> {
         let mut clients = Vec::new();
-        for server in &self.others {
+        for server in &self.survivor_urls {
             let client = client_of(&self.kubeconfig, server).await;
             // Opens the connection before the kill, as a real client would.
             client.apiserver_version().await?;
             clients.push(client);
         }
-        let sets = clients.iter().cloned().map(Api::<ReplicaSet>::default_namespaced);
-        let sets: Vec<_> = sets.collect();
+        let replica_set_apis = clients.iter().cloned().map(Api::<ReplicaSet>::default_namespaced);
+        let replica_set_apis: Vec<_> = replica_set_apis.collect();
         let pods: Api<Pod> = Api::default_namespaced(clients[0].clone());
-        let ours = format!("round={}", self.number);
-        let of_ours = ListParams::default().labels(&ours);
-        let watch = WatchParams::default().labels(&ours);
-        let now = pods.list(&of_ours).await?.metadata.resource_version.unwrap_or_default();
-        let events = pods.watch(&watch, &now).await?;
+        let round_selector = format!("round={}", self.number);
+        let list_params = ListParams::default().labels(&round_selector);
+        let watch_params = WatchParams::default().labels(&round_selector);
+        let resource_version =
+            pods.list(&list_params).await?.metadata.resource_version.unwrap_or_default();
+        let events = pods.watch(&watch_params, &resource_version).await?;
 
         kill(self.leader, Signal::SIGKILL)?;
         let killed = Instant::now();
         let write = async {
-            self.first_write(&sets).await?;
+            self.write_until_acknowledged(&replica_set_apis).await?;
             anyhow::Ok(killed.elapsed())
         };
         let controllers = async {
@@ -141,20 +146,23 @@ impl Round {
             }
         };
         let (write, controllers) = tokio::try_join!(write, controllers)?;
-        sets[0].delete_collection(&DeleteParams::background(), &of_ours).await?;
-        Ok(Failover { write, controllers })
+        replica_set_apis[0].delete_collection(&DeleteParams::background(), &list_params).await?;
+        Ok(FailoverTimes { write, controllers })
     }
 
     /// Writes to all in turn until one write is acknowledged.
-    async fn first_write(&self, sets: &[Api<ReplicaSet>]) -> anyhow::Result<()> {
-        let mut ticks = tokio::time::interval(EVERY);
+    async fn write_until_acknowledged(
+        &self,
+        replica_set_apis: &[Api<ReplicaSet>],
+    ) -> anyhow::Result<()> {
+        let mut ticks = tokio::time::interval(WRITE_INTERVAL);
         let mut attempts = FuturesUnordered::new();
-        let mut places = sets.iter().cycle().zip(0..);
+        let mut targets = replica_set_apis.iter().cycle().zip(0..);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let (set, attempt) = places.next().context("no masters")?;
-                    attempts.push(self.attempt(set, attempt));
+                    let (api, attempt) = targets.next().context("no masters")?;
+                    attempts.push(self.create_replica_set(api, attempt));
                 }
                 // Errors mean that no leader is elected yet.
                 Some(Ok(_)) = attempts.next() => return Ok(()),
@@ -162,9 +170,13 @@ impl Round {
         }
     }
 
-    async fn attempt(&self, set: &Api<ReplicaSet>, attempt: usize) -> kube::Result<ReplicaSet> {
+    async fn create_replica_set(
+        &self,
+        api: &Api<ReplicaSet>,
+        attempt: usize,
+    ) -> kube::Result<ReplicaSet> {
         let labels = json!({"round": self.number.to_string()});
-        let set_of_one = json!({
+        let manifest = json!({
             "metadata": {"name": format!("round-{}-{attempt}", self.number), "labels": labels},
             "spec": {
                 "replicas": 1,
@@ -175,7 +187,7 @@ impl Round {
                 },
             },
         });
-        let body = serde_json::from_value(set_of_one).map_err(kube::Error::SerdeError)?;
-        set.create(&PostParams::default(), &body).await
+        let body = serde_json::from_value(manifest).map_err(kube::Error::SerdeError)?;
+        api.create(&PostParams::default(), &body).await
     }
 }

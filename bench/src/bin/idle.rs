@@ -10,7 +10,7 @@ use skiff_bench::report::megabytes;
 use skiff_tests::Lab;
 
 /// Time-out until all parts of a lab are ready.
-const LIMIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
 struct Args {
@@ -26,7 +26,7 @@ struct Args {
 }
 
 /// A process of the lab with its usage at the start of the measurement.
-struct Watched {
+struct MeasuredProcess {
     what: String,
     pid: u32,
     cpu: Duration,
@@ -36,27 +36,27 @@ struct Watched {
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let lab = Lab::up_with(args.masters, args.nodes);
-    lab.wait_for_machines(LIMIT);
+    lab.wait_for_machines(READY_TIMEOUT);
     // Waits for start-up work to finish, such as the renewal of new leases.
     std::thread::sleep(Duration::from_secs(15));
-    let mut watched = Vec::new();
+    let mut processes = Vec::new();
     for machine in lab.machines() {
         let role = machine["role"].as_str().context("no role")?;
         let what = if machine["leader"] == true { "leading master" } else { role };
         let pid = machine["pid"].as_u64().context("no process")?.try_into()?;
         let cpu = process::cpu(pid)?;
         let written = process::written(pid)?;
-        watched.push(Watched { what: what.to_owned(), pid, cpu, written });
+        processes.push(MeasuredProcess { what: what.to_owned(), pid, cpu, written });
     }
     std::thread::sleep(Duration::from_secs(args.seconds));
     println!("| idle over {} s | CPU | resident | written |", args.seconds);
     println!("|---|---|---|---|");
-    for one in watched {
-        let cpu = process::cpu(one.pid)? - one.cpu;
+    for initial in processes {
+        let cpu = process::cpu(initial.pid)? - initial.cpu;
         let share = cpu.as_secs_f64() / args.seconds as f64 * 100.0;
-        let resident = megabytes(process::resident(one.pid)?);
-        let written = (process::written(one.pid)? - one.written) / 1024;
-        println!("| {} | {share:.2}% of a core | {resident:.1} MB | {written} kB |", one.what);
+        let resident = megabytes(process::resident(initial.pid)?);
+        let written = (process::written(initial.pid)? - initial.written) / 1024;
+        println!("| {} | {share:.2}% of a core | {resident:.1} MB | {written} kB |", initial.what);
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ const ROUNDS: usize = 5;
 
 fn main() -> anyhow::Result<()> {
     head();
-    lab();
+    measure_lab_commands();
     let dir = tempfile::tempdir()?;
     let learn = |line: &str| {
         let mut command = skiff(&words(line));
@@ -19,31 +19,33 @@ fn main() -> anyhow::Result<()> {
     for (lesson, pods, budget) in [("first-pod", "no", "3 s"), ("services", "ready", "")] {
         // The first start builds the images. A reset removes the lab, and starts the lesson again.
         learn(&format!("learn start {lesson}"));
-        time(&format!("restart of `{lesson}`, with {pods} pods"), budget, || learn("learn reset"));
+        time_and_print_row(&format!("restart of `{lesson}`, with {pods} pods"), budget, || {
+            learn("learn reset")
+        });
     }
     learn("learn stop");
     Ok(())
 }
 
-fn lab() {
+fn measure_lab_commands() {
     let lab = Lab::up(2);
     lab.lab(&["save"]).ok();
-    time("`lab reset`, without pods", "3 s", || lab.lab(&["reset"]).ok());
+    time_and_print_row("`lab reset`, without pods", "3 s", || lab.lab(&["reset"]).ok());
 
     let guestbook = repository().join("examples/guestbook");
     lab.kubectl(&["apply", "-f", &guestbook.to_string_lossy()]).ok();
     lab.kubectl_line("wait --for=condition=Available deployment --all --timeout=120s").ok();
-    time("`lab save`, with the guestbook", "3 s", || lab.lab(&["save"]).ok());
-    time("`lab reset`, until its pods are ready", "", || lab.lab(&["reset"]).ok());
+    time_and_print_row("`lab save`, with the guestbook", "3 s", || lab.lab(&["save"]).ok());
+    time_and_print_row("`lab reset`, until its pods are ready", "", || lab.lab(&["reset"]).ok());
 
     lab.kubectl_line("expose deployment flask-app --name=broken --port=80").ok();
     let trace = || run(skiffctl(&lab.kubeconfig(), &["trace", "service/broken"]), None);
-    time("trace of a Service with the wrong port", "1 s", || trace().refused());
+    time_and_print_row("trace of a Service with the wrong port", "1 s", || trace().refused());
     lab.lab(&["kill", "--power", "node-2"]).ok();
-    time("the same, just after a node's power cut", "1 s", trace);
+    time_and_print_row("the same, just after a node's power cut", "1 s", trace);
 }
 
-fn time<T>(what: &str, budget: &str, action: impl Fn() -> T) {
+fn time_and_print_row<T>(what: &str, budget: &str, action: impl Fn() -> T) {
     let mut seconds = [(); ROUNDS].map(|()| {
         let began = Instant::now();
         action();

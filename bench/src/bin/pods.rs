@@ -47,71 +47,80 @@ fn main() -> anyhow::Result<()> {
     pods.kubectl(&["create", "namespace", &namespace], None)?;
     let swarm = Swarm::init()?;
     head();
-    let agent = lab.agent()?;
+    let agent_pid = lab.agent_pid()?;
     row(
         "agent, idle",
-        &format!("{:.1} MB resident", megabytes(process::resident(agent)?)),
+        &format!("{:.1} MB resident", megabytes(process::resident(agent_pid)?)),
         "32 MB",
     );
     for &count in &args.pods {
-        side_by_side(pods, &swarm, count, args.rounds)?;
+        compare_with_docker_and_swarm(pods, &swarm, count, args.rounds)?;
     }
     if args.singles > 0 {
-        one_by_one(pods, args.singles)?;
+        measure_single_pod_starts(pods, args.singles)?;
     }
     if args.probing > 0 {
-        probing(&lab, pods, args.probing)?;
+        measure_probe_cost(&lab, pods, args.probing)?;
     }
     Ok(())
 }
 
 /// Alternates between the three, so that noise on the machine affects all alike.
-fn side_by_side(pods: Pods<'_>, swarm: &Swarm, count: usize, rounds: usize) -> anyhow::Result<()> {
-    let mut bare = Times::default();
-    let mut ours = Times::default();
-    let mut theirs = Times::default();
+fn compare_with_docker_and_swarm(
+    pods: Pods<'_>,
+    swarm: &Swarm,
+    count: usize,
+    rounds: usize,
+) -> anyhow::Result<()> {
+    let mut docker_times = StartAndRemovalTimes::default();
+    let mut skiff_times = StartAndRemovalTimes::default();
+    let mut swarm_times = StartAndRemovalTimes::default();
     let names: Vec<String> = (0..count).map(|number| format!("p{number}")).collect();
     for _ in 0..rounds {
         let (pairs, started) = Pairs::start(count)?;
-        bare.push(started, pairs.remove()?);
+        docker_times.push(started, pairs.remove()?);
 
         let started = pods.start(&Pods::plain(&names))?;
         let deleted = pods.delete(count)?;
         let begin = Instant::now();
         // The containers must be gone, too, not just the objects.
         docker::wait_until_none(&format!("skiff.pod.namespace={}", pods.namespace))?;
-        ours.push(started, deleted + begin.elapsed());
+        skiff_times.push(started, deleted + begin.elapsed());
 
         let started = swarm.start(count)?;
-        theirs.push(started, swarm.remove()?);
+        swarm_times.push(started, swarm.remove()?);
     }
-    let bare = bare.medians();
-    let ours = ours.medians();
-    let theirs = theirs.medians();
-    let figures = |ours: f64, bare: f64, theirs: f64| {
+    let (docker_start, docker_removal) = docker_times.medians();
+    let (skiff_start, skiff_removal) = skiff_times.medians();
+    let (swarm_start, swarm_removal) = swarm_times.medians();
+    let format_comparison = |skiff: f64, bare: f64, swarm: f64| {
         format!(
-            "{ours:.2} s; bare Docker {bare:.2} s, ratio {:.2}; Swarm {theirs:.2} s, ratio {:.2}",
-            ours / bare,
-            ours / theirs
+            "{skiff:.2} s; bare Docker {bare:.2} s, ratio {:.2}; Swarm {swarm:.2} s, ratio {:.2}",
+            skiff / bare,
+            skiff / swarm
         )
     };
     row(
         &format!("{count} pods, create to Running"),
-        &figures(ours.0, bare.0, theirs.0),
+        &format_comparison(skiff_start, docker_start, swarm_start),
         "1.15 × bare, 0.7 × Swarm",
     );
-    row(&format!("{count} pods, delete to gone"), &figures(ours.1, bare.1, theirs.1), "1.3 × bare");
+    row(
+        &format!("{count} pods, delete to gone"),
+        &format_comparison(skiff_removal, docker_removal, swarm_removal),
+        "1.3 × bare",
+    );
     Ok(())
 }
 
 /// Durations of starts and removals, in seconds.
 #[derive(Default)]
-struct Times {
+struct StartAndRemovalTimes {
     starts: Vec<f64>,
     removals: Vec<f64>,
 }
 
-impl Times {
+impl StartAndRemovalTimes {
     fn push(&mut self, start: Duration, removal: Duration) {
         self.starts.push(start.as_secs_f64());
         self.removals.push(removal.as_secs_f64());
@@ -122,18 +131,18 @@ impl Times {
     }
 }
 
-fn one_by_one(pods: Pods<'_>, count: usize) -> anyhow::Result<()> {
+fn measure_single_pod_starts(pods: Pods<'_>, count: usize) -> anyhow::Result<()> {
     let mut times = Vec::new();
     for number in 0..count {
         let started = pods.start(&Pods::plain(&[format!("single-{number}")]))?;
         times.push(started.as_secs_f64());
         pods.delete(1)?;
     }
-    let (_, middle, slowest) = spread(&mut times);
+    let (_, median, slowest) = spread(&mut times);
     let p99 = times[(times.len() * 99).div_ceil(100) - 1];
     row(
         &format!("one pod at a time, {count} times, `kubectl apply` included"),
-        &format!("p50 {middle:.2} s, p99 {p99:.2} s, slowest {slowest:.2} s"),
+        &format!("p50 {median:.2} s, p99 {p99:.2} s, slowest {slowest:.2} s"),
         "p99 2 s",
     );
     Ok(())
@@ -141,8 +150,8 @@ fn one_by_one(pods: Pods<'_>, count: usize) -> anyhow::Result<()> {
 
 /// 100 pods with 150 containers, each with a readiness probe over HTTP and a
 /// liveness probe over TCP, every 10 s.
-fn probing(lab: &Lab, pods: Pods<'_>, seconds: u64) -> anyhow::Result<()> {
-    let probed = |name: &str, port: u16| -> Value {
+fn measure_probe_cost(lab: &Lab, pods: Pods<'_>, seconds: u64) -> anyhow::Result<()> {
+    let container_with_probes = |name: &str, port: u16| -> Value {
         let mut container = pods::container(name);
         let serve =
             format!("mkdir /www; echo ok >/www/index.html; exec httpd -f -p {port} -h /www");
@@ -153,21 +162,24 @@ fn probing(lab: &Lab, pods: Pods<'_>, seconds: u64) -> anyhow::Result<()> {
         container
     };
     let pod = |number: u32| {
-        let mut containers = vec![probed("a", 8080)];
+        let mut containers = vec![container_with_probes("a", 8080)];
         if number.is_multiple_of(2) {
-            containers.push(probed("b", 8081));
+            containers.push(container_with_probes("b", 8081));
         }
         pods::pod(&format!("probed-{number}"), containers)
     };
     pods.start(&pods::list((0..100).map(pod).collect()))?;
     pods.kubectl(&["wait", "--for=condition=Ready", "pods", "--all", "--timeout=120s"], None)?;
-    let agent = lab.agent()?;
-    let before = process::cpu(agent)?;
+    let agent_pid = lab.agent_pid()?;
+    let before = process::cpu(agent_pid)?;
     std::thread::sleep(Duration::from_secs(seconds));
-    let share = (process::cpu(agent)? - before).as_secs_f64() / seconds as f64 * 100.0;
+    let share = (process::cpu(agent_pid)? - before).as_secs_f64() / seconds as f64 * 100.0;
     row(
         &format!("agent with 100 pods and 300 probes every 10 s, over {seconds} s"),
-        &format!("{share:.2}% of a core, {:.1} MB resident", megabytes(process::resident(agent)?)),
+        &format!(
+            "{share:.2}% of a core, {:.1} MB resident",
+            megabytes(process::resident(agent_pid)?)
+        ),
         "2%, 40 MB",
     );
     pods.delete(100)?;
@@ -188,11 +200,11 @@ impl Lab {
             dir: tempfile::Builder::new().prefix("skiff-bench-").disable_cleanup(true).tempdir()?,
             skiff,
         };
-        lab.skiff(&["up", "--nodes", "1"])?;
+        lab.run_lab_command(&["up", "--nodes", "1"])?;
         Ok(lab)
     }
 
-    fn skiff(&self, arguments: &[&str]) -> anyhow::Result<String> {
+    fn run_lab_command(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(&self.skiff);
         command.arg("lab").args(arguments).arg("--dir").arg(self.dir.path());
         let output = command.output()?;
@@ -203,8 +215,9 @@ impl Lab {
     }
 
     /// The pid of the agent.
-    fn agent(&self) -> anyhow::Result<u32> {
-        let status: Value = serde_json::from_str(&self.skiff(&["status", "-o", "json"])?)?;
+    fn agent_pid(&self) -> anyhow::Result<u32> {
+        let status: Value =
+            serde_json::from_str(&self.run_lab_command(&["status", "-o", "json"])?)?;
         let machines = status["machines"].as_array().context("no machines")?;
         let node = machines.iter().find(|machine| machine["role"] == "node").context("no node")?;
         Ok(node["pid"].as_u64().context("no process")?.try_into()?)
@@ -213,7 +226,7 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        if let Err(error) = self.skiff(&["down"]) {
+        if let Err(error) = self.run_lab_command(&["down"]) {
             eprintln!("clean-up: {error:#}");
         }
         if let Err(error) = skiff_files::remove_tree(self.dir.path()) {

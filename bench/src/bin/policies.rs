@@ -18,7 +18,7 @@ use skiff_bench::report::{head, megabytes, row, spread};
 use skiff_bench::{IMAGE, process};
 use skiff_tests::{Lab, Sandbox, client_of};
 
-const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+const POLICIES_PATH: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
 const PORT: u16 = 9000;
 
 #[derive(Parser)]
@@ -42,31 +42,35 @@ fn main() -> Result<()> {
     let binaries = args.binaries.canonicalize().context("build the binaries first")?;
     // SAFETY: there is no other thread yet.
     unsafe { std::env::set_var("TEST_BINARIES", binaries) };
-    let bench = Bench::start()?;
-    let idle = bench.resident()?;
-    bench.create(0..args.policies, args.selecting)?;
-    bench.change(false)?;
-    bench.change(true)?;
+    let bench = PolicyBenchmark::start()?;
+    let idle_memory = bench.agent_resident_bytes()?;
+    bench.create_policies(0..args.policies, args.selecting)?;
+    bench.time_policy_change(false)?;
+    bench.time_policy_change(true)?;
     head();
     let among =
         format!("{} policies, {} on the pod", args.policies, args.selecting.min(args.policies));
 
-    let times = (0..40).map(|turn| bench.change(turn % 2 == 1));
+    let times = (0..40).map(|round| bench.time_policy_change(round % 2 == 1));
     let (_, median, most) = spread(&mut times.collect::<Result<Vec<_>>>()?);
     let measured = format!("{median:.1} ms, at most {most:.1} ms");
     row(&format!("write → in force on an open connection, {among}"), &measured, "10 ms");
 
     // The rules stay, and no agent repairs them.
     bench.lab.lab(&["stop", "node-1"]).ok();
-    let ratios = (0..101).map(|_| Ok(bench.connect(false)? / bench.connect(true)?));
+    let ratios = (0..101).map(|_| {
+        let without_policies = bench.median_connection_seconds(false)?;
+        let with_policies = bench.median_connection_seconds(true)?;
+        Ok(without_policies / with_policies)
+    });
     let (_, ratio, _) = spread(&mut ratios.collect::<Result<Vec<_>>>()?);
     row(&format!("new connections ÷ no policies, {among}"), &format!("{ratio:.3}"), "0.95");
 
-    bench.create(args.policies..args.loaded, args.selecting)?;
-    bench.write(false)?;
+    bench.create_policies(args.policies..args.loaded, args.selecting)?;
+    bench.set_udp_allowed(false)?;
     let took = std::thread::scope(|scope| {
         scope.spawn(|| bench.lab.lab(&["start", "node-1"]).ok());
-        bench.wait(false)
+        bench.wait_for_policy_effect(false)
     })?;
     row(
         &format!("agent's start → {} policies in force", args.loaded),
@@ -74,22 +78,22 @@ fn main() -> Result<()> {
         "2 s",
     );
     std::thread::sleep(Duration::from_secs(2));
-    let more = megabytes(bench.resident()?.saturating_sub(idle));
-    row("their memory in the agent", &format!("{more:.1} MB"), "20 MB");
+    let added_memory = megabytes(bench.agent_resident_bytes()?.saturating_sub(idle_memory));
+    row("their memory in the agent", &format!("{added_memory:.1} MB"), "20 MB");
     Ok(())
 }
 
-struct Bench {
+struct PolicyBenchmark {
     api: kube::Client,
     runtime: tokio::runtime::Runtime,
     client: Sandbox,
     listener: TcpListener,
     /// The client's and the server's end of a UDP connection.
-    datagrams: (UdpSocket, UdpSocket),
+    udp_sockets: (UdpSocket, UdpSocket),
     lab: Lab,
 }
 
-impl Bench {
+impl PolicyBenchmark {
     fn start() -> Result<Self> {
         let lab = Lab::up(1);
         let [client, server] = ["client", "server"].map(|name| {
@@ -100,29 +104,29 @@ impl Bench {
         });
         let address = SocketAddr::new(server.addresses[0], PORT);
         let listener = server.run(|| TcpListener::bind(address))?;
-        let datagrams = (
+        let udp_sockets = (
             client.run(|| UdpSocket::bind("0.0.0.0:0"))?,
             server.run(|| UdpSocket::bind(address))?,
         );
-        datagrams.0.connect(address)?;
-        datagrams.1.set_nonblocking(true)?;
+        udp_sockets.0.connect(address)?;
+        udp_sockets.1.set_nonblocking(true)?;
         let url = lab.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]);
         let runtime = tokio::runtime::Runtime::new()?;
         let api = runtime.block_on(client_of(&lab.kubeconfig(), &url.ok()));
-        Ok(Self { api, runtime, client, listener, datagrams, lab })
+        Ok(Self { api, runtime, client, listener, udp_sockets, lab })
     }
 
-    fn create(&self, numbers: Range<usize>, selecting: usize) -> Result<()> {
+    fn create_policies(&self, numbers: Range<usize>, selecting: usize) -> Result<()> {
         let writes = futures::stream::iter(numbers).map(|number| {
             let name = format!("app-{number}");
             let pod = if number < selecting { "server" } else { &name }.to_owned();
-            self.apply(name, pod, json!([{"port": 10_000 + number % 50_000}]))
+            self.apply_policy(name, pod, json!([{"port": 10_000 + number % 50_000}]))
         });
         self.runtime.block_on(writes.buffer_unordered(32).try_collect())
     }
 
     /// Allows the client these ports of a pod.
-    async fn apply(&self, name: String, pod: String, ports: Value) -> Result<()> {
+    async fn apply_policy(&self, name: String, pod: String, ports: Value) -> Result<()> {
         let from = json!([{"podSelector": {"matchLabels": {"run": "client"}}}]);
         let policy = json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name},
@@ -131,7 +135,7 @@ impl Bench {
                 "ingress": [{"from": from, "ports": ports}],
             },
         });
-        let request = http::Request::patch(format!("{POLICIES}/{name}?fieldManager=bench"))
+        let request = http::Request::patch(format!("{POLICIES_PATH}/{name}?fieldManager=bench"))
             .header("content-type", "application/apply-patch+yaml")
             .body(policy.to_string().into_bytes())?;
         self.api.request_text(request).await?;
@@ -139,25 +143,26 @@ impl Bench {
     }
 
     /// Allows or forbids the UDP connection.
-    fn write(&self, allowed: bool) -> Result<()> {
+    fn set_udp_allowed(&self, allowed: bool) -> Result<()> {
         let ports =
             json!([{"port": PORT}, {"protocol": "UDP", "port": if allowed { PORT } else { 1 }}]);
-        self.runtime.block_on(self.apply("last".into(), "server".into(), ports))
+        self.runtime.block_on(self.apply_policy("last".into(), "server".into(), ports))
     }
 
     /// Milliseconds from the acknowledgement of a write to its effect.
-    fn change(&self, allowed: bool) -> Result<f64> {
+    fn time_policy_change(&self, allowed: bool) -> Result<f64> {
         std::thread::sleep(Duration::from_millis(100));
-        self.write(allowed)?;
-        Ok(self.wait(allowed)?.as_secs_f64() * 1e3)
+        self.set_udp_allowed(allowed)?;
+        Ok(self.wait_for_policy_effect(allowed)?.as_secs_f64() * 1e3)
     }
 
-    fn wait(&self, allowed: bool) -> Result<Duration> {
+    fn wait_for_policy_effect(&self, allowed: bool) -> Result<Duration> {
         let began = Instant::now();
         loop {
-            self.datagrams.0.send(b"x")?;
+            self.udp_sockets.0.send(b"x")?;
             std::thread::sleep(Duration::from_micros(200));
-            if self.datagrams.1.recv(&mut [0]).is_ok() == allowed {
+            let has_arrived = self.udp_sockets.1.recv(&mut [0]).is_ok();
+            if has_arrived == allowed {
                 return Ok(began.elapsed());
             }
             ensure!(began.elapsed() < Duration::from_secs(120), "the policy has no effect");
@@ -167,11 +172,11 @@ impl Bench {
     /// Median seconds for opening and closing a connection. A dormant table has no hooks,
     /// like the missing one of a node without policies. Two labs would differ by more than
     /// the policies cost.
-    fn connect(&self, enforced: bool) -> Result<f64> {
+    fn median_connection_seconds(&self, enforced: bool) -> Result<f64> {
         let flags = if enforced { "" } else { "{ flags dormant; }" };
         self.lab.exec("node-1", &["nft", &format!("add table inet skiff-policy {flags}")]).ok();
         let address = self.listener.local_addr()?;
-        let once = |_| {
+        let time_connection = |_| {
             let began = Instant::now();
             let stream = TcpStream::connect(address)?;
             let _accepted = self.listener.accept()?;
@@ -180,10 +185,13 @@ impl Bench {
             drop(stream);
             Ok(began.elapsed().as_secs_f64())
         };
-        Ok(spread(&mut self.client.run(|| (0..300).map(once).collect::<Result<Vec<_>>>())?).1)
+        let mut seconds =
+            self.client.run(|| (0..300).map(time_connection).collect::<Result<Vec<_>>>())?;
+        let (_, median, _) = spread(&mut seconds);
+        Ok(median)
     }
 
-    fn resident(&self) -> Result<u64> {
+    fn agent_resident_bytes(&self) -> Result<u64> {
         let node = self.lab.machines().into_iter().find(|machine| machine["role"] == "node");
         process::resident(
             node.and_then(|node| node["pid"].as_u64()).context("no node")?.try_into()?,

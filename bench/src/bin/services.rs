@@ -22,10 +22,10 @@ use skiff_tests::{Lab, Sandbox, client_of, eventually};
 
 const PORT: u16 = 8080;
 /// Turns of each comparison.
-const TURNS: usize = 101;
+const ROUNDS: usize = 101;
 /// Bytes per write; they fit the buffers of a socket.
-const BLOCK: usize = 60_000;
-const LIMIT: Duration = Duration::from_secs(120);
+const BLOCK_BYTES: usize = 60_000;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Parser)]
 struct Args {
@@ -38,14 +38,14 @@ struct Args {
 }
 
 /// A server with both ways to it.
-struct Path<'a> {
+struct NetworkPath<'a> {
     client: &'a Sandbox,
     listener: TcpListener,
-    direct: IpAddr,
-    vip: IpAddr,
+    pod_ip: IpAddr,
+    cluster_ip: IpAddr,
 }
 
-struct Api {
+struct ApiClient {
     client: kube::Client,
     runtime: tokio::runtime::Runtime,
 }
@@ -59,28 +59,29 @@ fn main() -> Result<()> {
     lab.set("SKIFF_CLUSTER_CIDR", "10.244.0.0/16,fd00:10:244::/56");
     lab.begin(1, 2);
     let [client, near, far] = [("client", "node-1"), ("near", "node-1"), ("far", "node-2")]
-        .map(|(name, node)| pod(&lab, name, node));
+        .map(|(name, node)| start_pod_on_node(&lab, name, node));
     let url = lab.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]).ok();
     let runtime = tokio::runtime::Runtime::new()?;
-    let api = Api { client: runtime.block_on(client_of(&lab.kubeconfig(), &url)), runtime };
+    let api = ApiClient { client: runtime.block_on(client_of(&lab.kubeconfig(), &url)), runtime };
 
     head();
     let mut paths = Vec::new();
     for (place, server) in [("same node", &near), ("across nodes", &far)] {
-        for &direct in &server.addresses {
-            let vip = api.runtime.block_on(api.service(
+        for &pod_ip in &server.addresses {
+            let cluster_ip = api.runtime.block_on(api.apply_service(
                 format!("path-{}", paths.len()),
                 "TCP",
-                direct,
+                pod_ip,
             ))?;
-            let listener = server.run(|| TcpListener::bind((direct, PORT)))?;
-            let path = Path { client: &client, listener, direct, vip };
-            eventually("the Service", LIMIT, || {
-                client.run(|| path.open(vip)).map_err(|error| error.to_string())
+            let listener = server.run(|| TcpListener::bind((pod_ip, PORT)))?;
+            let path = NetworkPath { client: &client, listener, pod_ip, cluster_ip };
+            eventually("the Service", TIMEOUT, || {
+                client.run(|| path.open_connection(cluster_ip)).map_err(|error| error.to_string())
             });
-            let what = format!("VIP ÷ direct, {place}, {}", family(direct));
-            let (ratio, seconds) = path.compare(|ip| path.echo(ip, BLOCK))?;
-            let gigabits = (2 * 8 * BLOCK) as f64 / seconds / 1e9;
+            let what = format!("VIP ÷ direct, {place}, {}", ip_family_name(pod_ip));
+            let (ratio, seconds) =
+                path.compare_cluster_ip_with_pod_ip(|ip| path.round_trip_seconds(ip, BLOCK_BYTES))?;
+            let gigabits = (2 * 8 * BLOCK_BYTES) as f64 / seconds / 1e9;
             row(
                 &format!("throughput, {what}"),
                 &format!("{:.3} ({gigabits:.1} Gbit/s)", 1.0 / ratio),
@@ -88,7 +89,9 @@ fn main() -> Result<()> {
             );
             row(
                 &format!("round trip, {what}"),
-                &show(path.compare(|ip| path.echo(ip, 1))?),
+                &format_ratio_and_time(
+                    path.compare_cluster_ip_with_pod_ip(|ip| path.round_trip_seconds(ip, 1))?,
+                ),
                 "≤ 1.05",
             );
             paths.push(path);
@@ -98,21 +101,27 @@ fn main() -> Result<()> {
     let path = &paths[0];
     let mut count = paths.len();
     for total in [10, args.services] {
-        api.fill(count..total, path.direct)?;
+        api.create_filler_services(count..total, path.pod_ip)?;
         count = total;
-        let (_, median, most) = spread(&mut changes(&api, &client, &near)?);
+        let (_, median, most) = spread(&mut time_endpoint_changes(&api, &client, &near)?);
         row(
             &format!("change in force, {total} services"),
             &format!("{median:.1} ms (at most {most:.1})"),
             "≤ 10 ms",
         );
-        let first = path.compare(|ip| median_time(|| path.open(ip).map(drop)))?;
-        row(&format!("new connection, VIP ÷ direct, {total} services"), &show(first), "flat");
+        let new_connection = path.compare_cluster_ip_with_pod_ip(|ip| {
+            median_seconds(|| path.open_connection(ip).map(drop))
+        })?;
+        row(
+            &format!("new connection, VIP ÷ direct, {total} services"),
+            &format_ratio_and_time(new_connection),
+            "flat",
+        );
     }
     Ok(())
 }
 
-fn pod(lab: &Lab, name: &str, node: &str) -> Sandbox {
+fn start_pod_on_node(lab: &Lab, name: &str, node: &str) -> Sandbox {
     let on_node = json!({"apiVersion": "v1", "spec": {"nodeName": node}}).to_string();
     let run =
         ["run", name, "--image", IMAGE, "--image-pull-policy=Never", "--overrides", &on_node, "--"];
@@ -120,20 +129,24 @@ fn pod(lab: &Lab, name: &str, node: &str) -> Sandbox {
     Sandbox::of(lab, name)
 }
 
-impl Path<'_> {
+impl NetworkPath<'_> {
     /// The median of VIP ÷ direct, and the median seconds through the VIP.
-    fn compare(&self, seconds: impl Fn(IpAddr) -> Result<f64> + Sync) -> Result<(f64, f64)> {
-        let turn = |_| {
-            let direct = seconds(self.direct)?;
-            let vip = seconds(self.vip)?;
-            Ok((vip / direct, vip))
+    fn compare_cluster_ip_with_pod_ip(
+        &self,
+        measure_seconds: impl Fn(IpAddr) -> Result<f64> + Sync,
+    ) -> Result<(f64, f64)> {
+        let measure_round = |_| {
+            let pod_ip_seconds = measure_seconds(self.pod_ip)?;
+            let cluster_ip_seconds = measure_seconds(self.cluster_ip)?;
+            Ok((cluster_ip_seconds / pod_ip_seconds, cluster_ip_seconds))
         };
-        let turns: Result<(Vec<_>, Vec<_>)> = self.client.run(|| (0..TURNS).map(turn).collect());
-        let (mut ratios, mut times) = turns?;
+        let rounds: Result<(Vec<_>, Vec<_>)> =
+            self.client.run(|| (0..ROUNDS).map(measure_round).collect());
+        let (mut ratios, mut times) = rounds?;
         Ok((spread(&mut ratios).1, spread(&mut times).1))
     }
 
-    fn open(&self, ip: IpAddr) -> Result<[TcpStream; 2]> {
+    fn open_connection(&self, ip: IpAddr) -> Result<[TcpStream; 2]> {
         let stream = TcpStream::connect((ip, PORT))?;
         // A reset leaves no socket behind.
         setsockopt(&stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
@@ -141,11 +154,11 @@ impl Path<'_> {
     }
 
     /// Seconds to send this many bytes there and back.
-    fn echo(&self, ip: IpAddr, bytes: usize) -> Result<f64> {
-        let ends = self.open(ip)?;
+    fn round_trip_seconds(&self, ip: IpAddr, bytes: usize) -> Result<f64> {
+        let ends = self.open_connection(ip)?;
         ends.iter().try_for_each(|end| end.set_nodelay(true))?;
         let mut block = vec![0; bytes];
-        median_time(|| {
+        median_seconds(|| {
             for (mut from, mut to) in [(&ends[0], &ends[1]), (&ends[1], &ends[0])] {
                 from.write_all(&block)?;
                 to.read_exact(&mut block)?;
@@ -155,28 +168,30 @@ impl Path<'_> {
     }
 }
 
-fn median_time(mut work: impl FnMut() -> Result<()>) -> Result<f64> {
-    let once = |_| {
+fn median_seconds(mut work: impl FnMut() -> Result<()>) -> Result<f64> {
+    let time_once = |_| {
         let began = Instant::now();
         work().map(|()| began.elapsed().as_secs_f64())
     };
-    Ok(spread(&mut (0..100).map(once).collect::<Result<Vec<_>>>()?).1)
+    let mut seconds = (0..100).map(time_once).collect::<Result<Vec<_>>>()?;
+    let (_, median, _) = spread(&mut seconds);
+    Ok(median)
 }
 
 /// Milliseconds from the acknowledged change of an endpoint to its first packet.
-fn changes(api: &Api, client: &Sandbox, server: &Sandbox) -> Result<Vec<f64>> {
-    let direct = server.addresses[0];
-    let vip = api.runtime.block_on(api.service("changing".into(), "UDP", direct))?;
+fn time_endpoint_changes(api: &ApiClient, client: &Sandbox, server: &Sandbox) -> Result<Vec<f64>> {
+    let pod_ip = server.addresses[0];
+    let cluster_ip = api.runtime.block_on(api.apply_service("changing".into(), "UDP", pod_ip))?;
     let change = |port| {
-        let socket = server.run(|| UdpSocket::bind((direct, port)))?;
+        let socket = server.run(|| UdpSocket::bind((pod_ip, port)))?;
         socket.set_nonblocking(true)?;
         std::thread::sleep(Duration::from_millis(100));
-        api.runtime.block_on(api.slice("changing", "UDP", direct, port))?;
+        api.runtime.block_on(api.apply_endpoint_slice("changing", "UDP", pod_ip, port))?;
         let began = Instant::now();
         while socket.recv(&mut [0]).is_err() {
-            ensure!(began.elapsed() < LIMIT, "the change has no effect");
+            ensure!(began.elapsed() < TIMEOUT, "the change has no effect");
             // Only a new flow passes the rules.
-            UdpSocket::bind("0.0.0.0:0")?.send_to(b"x", (vip, PORT))?;
+            UdpSocket::bind("0.0.0.0:0")?.send_to(b"x", (cluster_ip, PORT))?;
             std::thread::sleep(Duration::from_micros(200));
         }
         Ok(began.elapsed().as_secs_f64() * 1e3)
@@ -187,26 +202,32 @@ fn changes(api: &Api, client: &Sandbox, server: &Sandbox) -> Result<Vec<f64>> {
     Ok(times)
 }
 
-impl Api {
-    fn fill(&self, numbers: Range<usize>, endpoint: IpAddr) -> Result<()> {
+impl ApiClient {
+    fn create_filler_services(&self, numbers: Range<usize>, endpoint: IpAddr) -> Result<()> {
         let writes = futures::stream::iter(numbers)
-            .map(|number| self.service(format!("other-{number}"), "TCP", endpoint));
+            .map(|number| self.apply_service(format!("other-{number}"), "TCP", endpoint));
         self.runtime.block_on(writes.buffer_unordered(32).map_ok(drop).try_collect())
     }
 
     /// Applies a Service with one endpoint. Returns its cluster IP.
-    async fn service(&self, name: String, protocol: &str, endpoint: IpAddr) -> Result<IpAddr> {
+    async fn apply_service(
+        &self,
+        name: String,
+        protocol: &str,
+        endpoint: IpAddr,
+    ) -> Result<IpAddr> {
         let service = json!({
             "apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
-            "spec": {"ipFamilies": [family(endpoint)], "ports": [{"protocol": protocol, "port": PORT}]},
+            "spec": {"ipFamilies": [ip_family_name(endpoint)], "ports": [{"protocol": protocol, "port": PORT}]},
         });
-        let service =
-            self.apply(format!("/api/v1/namespaces/default/services/{name}"), service).await?;
-        self.slice(&name, protocol, endpoint, PORT).await?;
+        let service = self
+            .server_side_apply(format!("/api/v1/namespaces/default/services/{name}"), service)
+            .await?;
+        self.apply_endpoint_slice(&name, protocol, endpoint, PORT).await?;
         Ok(service["spec"]["clusterIP"].as_str().context("no cluster IP")?.parse()?)
     }
 
-    async fn slice(
+    async fn apply_endpoint_slice(
         &self,
         name: &str,
         protocol: &str,
@@ -216,17 +237,17 @@ impl Api {
         let slice = json!({
             "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
             "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
-            "addressType": family(endpoint), "endpoints": [{"addresses": [endpoint]}],
+            "addressType": ip_family_name(endpoint), "endpoints": [{"addresses": [endpoint]}],
             "ports": [{"protocol": protocol, "port": port}],
         });
-        self.apply(
+        self.server_side_apply(
             format!("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/{name}"),
             slice,
         )
         .await
     }
 
-    async fn apply(&self, path: String, object: Value) -> Result<Value> {
+    async fn server_side_apply(&self, path: String, object: Value) -> Result<Value> {
         let request = http::Request::patch(format!("{path}?fieldManager=bench"))
             .header("content-type", "application/apply-patch+yaml")
             .body(object.to_string().into_bytes())?;
@@ -236,10 +257,10 @@ impl Api {
     }
 }
 
-fn family(ip: IpAddr) -> &'static str {
+fn ip_family_name(ip: IpAddr) -> &'static str {
     if ip.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-fn show((ratio, seconds): (f64, f64)) -> String {
+fn format_ratio_and_time((ratio, seconds): (f64, f64)) -> String {
     format!("{ratio:.3} ({:.1} µs)", seconds * 1e6)
 }

@@ -49,10 +49,10 @@ fn main() -> anyhow::Result<()> {
         let cluster = Cluster::start(&skiff)?;
         starts.push(cluster.started_in.as_secs_f64());
     }
-    let (fastest, middle, slowest) = spread(&mut starts);
+    let (fastest, median, slowest) = spread(&mut starts);
     row(
         "`skiff up` to ready, empty data directory",
-        &format!("{middle:.2} s (median of {}, {fastest:.2}–{slowest:.2})", args.starts),
+        &format!("{median:.2} s (median of {}, {fastest:.2}–{slowest:.2})", args.starts),
         "0.5 s",
     );
 
@@ -88,19 +88,22 @@ fn main() -> anyhow::Result<()> {
         "leases only",
     );
 
-    let mut pods = Vec::new();
-    let mut bare = Vec::new();
+    let mut pod_times = Vec::new();
+    let mut docker_times = Vec::new();
     for _ in 0..args.rounds {
-        let (pairs, taken) = Pairs::start(args.pods)?;
-        bare.push(taken.as_secs_f64());
+        let (pairs, took) = Pairs::start(args.pods)?;
+        docker_times.push(took.as_secs_f64());
         pairs.remove()?;
-        pods.push(cluster.run_pods(args.pods)?.as_secs_f64());
+        pod_times.push(cluster.time_pod_starts(args.pods)?.as_secs_f64());
     }
-    let (_, bare, _) = spread(&mut bare);
-    let (_, pods_time, _) = spread(&mut pods);
+    let (_, docker_time, _) = spread(&mut docker_times);
+    let (_, pods_time, _) = spread(&mut pod_times);
     row(
         &format!("{} one-container pods, create to Running", args.pods),
-        &format!("{pods_time:.2} s; bare Docker {bare:.2} s; ratio {:.2}", pods_time / bare),
+        &format!(
+            "{pods_time:.2} s; bare Docker {docker_time:.2} s; ratio {:.2}",
+            pods_time / docker_time
+        ),
         "1.15 ×",
     );
     row(
@@ -125,7 +128,7 @@ impl Cluster {
         let dir =
             tempfile::Builder::new().prefix("skiff-bench-").disable_cleanup(true).tempdir()?;
         let port = skiff_tests::free_port();
-        let (process, started_in) = launch(skiff, dir.path(), port)?;
+        let (process, started_in) = start_skiff_up(skiff, dir.path(), port)?;
         Ok(Self { dir, skiff: skiff.to_owned(), process, started_in, port })
     }
 
@@ -135,22 +138,22 @@ impl Cluster {
             nix::sys::signal::Signal::SIGTERM,
         )?;
         self.process.wait()?;
-        (self.process, self.started_in) = launch(skiff, self.dir.path(), self.port)?;
+        (self.process, self.started_in) = start_skiff_up(skiff, self.dir.path(), self.port)?;
         Ok(())
     }
 
     /// Time from `apply` until all pods are Running. Deletes them afterwards.
-    fn run_pods(&self, count: usize) -> anyhow::Result<Duration> {
+    fn time_pod_starts(&self, count: usize) -> anyhow::Result<Duration> {
         let kubeconfig = self.dir.path().join("data/admin.kubeconfig");
         let pods = Pods { kubeconfig: &kubeconfig, namespace: "default" };
         let names: Vec<String> = (0..count).map(|number| format!("p{number}")).collect();
-        let taken = pods.start(&Pods::plain(&names))?;
+        let took = pods.start(&Pods::plain(&names))?;
         pods.delete(count)?;
-        Ok(taken)
+        Ok(took)
     }
 }
 
-fn launch(skiff: &Path, dir: &Path, port: u16) -> anyhow::Result<(Child, Duration)> {
+fn start_skiff_up(skiff: &Path, dir: &Path, port: u16) -> anyhow::Result<(Child, Duration)> {
     let log = std::fs::File::create(dir.join("log"))?;
     let begin = Instant::now();
     let mut process = Command::new(skiff)

@@ -31,23 +31,23 @@ fn main() -> anyhow::Result<()> {
     let lab = Lab::up(2);
     report::head();
     for (claim, files, kib) in [("large", 1, args.size << 10), ("small", args.size * 25, 8)] {
-        let name = provision(&lab, claim);
+        let name = create_empty_volume(&lab, claim);
         let dir = |node: &str| lab.path().join(node).join("volumes").join(&name);
         let mut from = "node-1";
         let mut to = "node-2";
         let fill = format!("head -c {}K /dev/urandom | split -a 5 -b {kib}K", files * kib);
-        shell(&lab, from, &dir(from), &fill);
-        let mut moves = Vec::new();
-        let mut pipes = Vec::new();
+        run_script_on_node(&lab, from, &dir(from), &fill);
+        let mut move_times = Vec::new();
+        let mut pipe_times = Vec::new();
         for _ in 0..args.rounds {
-            shell(&lab, from, &dir(from), "tar -c . | wc -c; sync");
-            pipes.push(time_pipe(&lab, from, to, &dir(from))?);
-            shell(&lab, from, &dir(from), "sync");
-            moves.push(time_move(&lab, claim, to)?);
+            run_script_on_node(&lab, from, &dir(from), "tar -c . | wc -c; sync");
+            pipe_times.push(time_copy_with_tar_and_nc(&lab, from, to, &dir(from))?);
+            run_script_on_node(&lab, from, &dir(from), "sync");
+            move_times.push(time_volume_move(&lab, claim, to)?);
             (from, to) = (to, from);
         }
-        let moved = report::spread(&mut moves).1;
-        let piped = report::spread(&mut pipes).1;
+        let moved = report::spread(&mut move_times).1;
+        let piped = report::spread(&mut pipe_times).1;
         let measured = format!("{moved:.2} s; `tar \\| nc` {piped:.2} s; {:.2}", piped / moved);
         report::row(&format!("move of {files} × {kib} KiB"), &measured, "0.8 of its speed");
     }
@@ -55,7 +55,7 @@ fn main() -> anyhow::Result<()> {
 }
 
 /// Creates an empty volume on node-1, and returns its name.
-fn provision(lab: &Lab, claim: &str) -> String {
+fn create_empty_volume(lab: &Lab, claim: &str) -> String {
     lab.apply(&[json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "9Gi"}}},
@@ -65,11 +65,11 @@ fn provision(lab: &Lab, claim: &str) -> String {
     lab.kubectl(&["get", "pvc", claim, "-o=jsonpath={.spec.volumeName}"]).ok()
 }
 
-fn shell(lab: &Lab, node: &str, dir: &Path, script: &str) -> String {
+fn run_script_on_node(lab: &Lab, node: &str, dir: &Path, script: &str) -> String {
     lab.exec(node, &["sh", "-ec", &format!("cd \"$0\"; {script}"), &dir.to_string_lossy()]).ok()
 }
 
-fn time_move(lab: &Lab, claim: &str, to: &str) -> anyhow::Result<f64> {
+fn time_volume_move(lab: &Lab, claim: &str, to: &str) -> anyhow::Result<f64> {
     let mut command = skiffctl(&lab.kubeconfig(), &["volume", "move", claim, "--to", to]);
     let start = Instant::now();
     let mut moving = command.stdout(Stdio::piped()).spawn()?;
@@ -80,19 +80,24 @@ fn time_move(lab: &Lab, claim: &str, to: &str) -> anyhow::Result<f64> {
 }
 
 /// The shells read the clock, so that their own start does not count.
-fn time_pipe(lab: &Lab, from: &str, to: &str, source: &Path) -> anyhow::Result<f64> {
+fn time_copy_with_tar_and_nc(
+    lab: &Lab,
+    from: &str,
+    to: &str,
+    source: &Path,
+) -> anyhow::Result<f64> {
     let copy = tempfile::tempdir_in(lab.path())?;
     let address = "-o=jsonpath={.status.addresses[?(@.type==\"InternalIP\")].address}";
     let address = lab.kubectl(&["get", "node", to, address]).ok();
     let receive = format!("nc -dl {PORT} | tar -x; sync -f .; date +%s.%N");
     let (start, end) = std::thread::scope(|scope| {
-        let end = scope.spawn(|| shell(lab, to, copy.path(), &receive));
+        let end = scope.spawn(|| run_script_on_node(lab, to, copy.path(), &receive));
         let listens = format!("ss -ltn | grep :{PORT}");
         eventually("nc", Duration::from_secs(10), || {
             lab.exec(to, &["sh", "-c", &listens]).result()
         });
         let send = format!("date +%s.%N; tar -c . | nc -N {address} {PORT}");
-        (shell(lab, from, source, &send), end.join().unwrap_or_default())
+        (run_script_on_node(lab, from, source, &send), end.join().unwrap_or_default())
     });
     Ok(end.parse::<f64>()? - start.parse::<f64>()?)
 }

@@ -21,11 +21,11 @@ async fn main() -> anyhow::Result<()> {
     let server = format!("https://127.0.0.1:{}", cluster.port());
     let client = client_of(&cluster.kubeconfig(), &server).await;
     let write = async |namespace: &str, key: &str| {
-        let map = json!({"metadata": {"name": "bench"}, "data": {key: "value"}});
+        let config_map = json!({"metadata": {"name": "bench"}, "data": {key: "value"}});
         let request =
             http::Request::post(format!("/api/v1/namespaces/{namespace}/configmaps?dryRun=All"))
                 .header("content-type", "application/json")
-                .body(map.to_string().into_bytes())?;
+                .body(config_map.to_string().into_bytes())?;
         let begun = Instant::now();
         client.request_text(request).await?;
         anyhow::Ok(begun.elapsed().as_secs_f64() * 1000.0)

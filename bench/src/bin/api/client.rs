@@ -19,26 +19,27 @@ use tokio_rustls::client::TlsStream;
 
 /// The address of a server, and the client's credentials.
 #[derive(Clone)]
-pub(crate) struct Target {
+pub(crate) struct TargetServer {
     address: SocketAddr,
     config: Arc<ClientConfig>,
 }
 
-impl Target {
+impl TargetServer {
     /// The administrator of `kubeconfig`, on connections to `address`.
     pub(crate) fn from_kubeconfig(path: &Path, address: SocketAddr) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path).context("cannot read the kubeconfig")?;
         let file: serde_json::Value = serde_yaml::from_str(&text)?;
-        let pem = |pointer: &str| -> anyhow::Result<Vec<u8>> {
+        let decode_pem = |pointer: &str| -> anyhow::Result<Vec<u8>> {
             let text = file.pointer(pointer).and_then(serde_json::Value::as_str);
             Ok(STANDARD.decode(text.with_context(|| format!("no {pointer}"))?)?)
         };
         let mut roots = RootCertStore::empty();
-        let authority = pem("/clusters/0/cluster/certificate-authority-data")?;
+        let authority = decode_pem("/clusters/0/cluster/certificate-authority-data")?;
         roots.add(CertificateDer::from_pem_slice(&authority)?)?;
-        let chain = CertificateDer::pem_slice_iter(&pem("/users/0/user/client-certificate-data")?)
-            .collect::<Result<Vec<_>, _>>()?;
-        let key = PrivateKeyDer::from_pem_slice(&pem("/users/0/user/client-key-data")?)?;
+        let chain =
+            CertificateDer::pem_slice_iter(&decode_pem("/users/0/user/client-certificate-data")?)
+                .collect::<Result<Vec<_>, _>>()?;
+        let key = PrivateKeyDer::from_pem_slice(&decode_pem("/users/0/user/client-key-data")?)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
@@ -48,7 +49,7 @@ impl Target {
     }
 
     /// The same client of another server that has the same certificate.
-    pub(crate) fn at(&self, address: SocketAddr) -> Self {
+    pub(crate) fn with_address(&self, address: SocketAddr) -> Self {
         Self { address, config: Arc::clone(&self.config) }
     }
 
@@ -63,57 +64,57 @@ impl Target {
 /// A connection with one request at a time.
 pub(crate) struct Connection {
     stream: TlsStream<TcpStream>,
-    read: BytesMut,
+    received: BytesMut,
 }
 
 impl Connection {
-    pub(crate) async fn open(target: &Target) -> anyhow::Result<Self> {
-        Ok(Self { stream: target.connect().await?, read: BytesMut::with_capacity(64 << 10) })
+    pub(crate) async fn open(target: &TargetServer) -> anyhow::Result<Self> {
+        Ok(Self { stream: target.connect().await?, received: BytesMut::with_capacity(64 << 10) })
     }
 
     /// Sends an encoded request; returns status code and body.
     pub(crate) async fn send(&mut self, request: &[u8]) -> anyhow::Result<(u16, Bytes)> {
         self.stream.write_all(request).await?;
         self.stream.flush().await?;
-        let (code, length, head) = loop {
-            if let Some(end) = memchr::memmem::find(&self.read, b"\r\n\r\n") {
-                let head = self.read.get(..end).unwrap_or_default();
-                break (code(head)?, content_length(head)?, end + 4);
+        let (code, length, head_length) = loop {
+            if let Some(end) = memchr::memmem::find(&self.received, b"\r\n\r\n") {
+                let head = self.received.get(..end).unwrap_or_default();
+                break (parse_status_code(head)?, parse_content_length(head)?, end + 4);
             }
-            self.fill().await?;
+            self.receive_more_bytes().await?;
         };
-        while self.read.len() < head + length {
-            self.fill().await?;
+        while self.received.len() < head_length + length {
+            self.receive_more_bytes().await?;
         }
-        let body = self.read.split_to(head + length).freeze().slice(head..);
+        let body = self.received.split_to(head_length + length).freeze().slice(head_length..);
         Ok((code, body))
     }
 
-    async fn fill(&mut self) -> anyhow::Result<()> {
-        self.read.reserve(64 << 10);
-        ensure!(self.stream.read_buf(&mut self.read).await? > 0, "the server hung up");
+    async fn receive_more_bytes(&mut self) -> anyhow::Result<()> {
+        self.received.reserve(64 << 10);
+        ensure!(self.stream.read_buf(&mut self.received).await? > 0, "the server hung up");
         Ok(())
     }
 }
 
 /// Parses the status code out of `HTTP/1.1 200 OK`.
-fn code(head: &[u8]) -> anyhow::Result<u16> {
+fn parse_status_code(head: &[u8]) -> anyhow::Result<u16> {
     let text = head.get(9..12).and_then(|digits| std::str::from_utf8(digits).ok());
     Ok(text.context("not an HTTP response")?.parse()?)
 }
 
-fn content_length(head: &[u8]) -> anyhow::Result<usize> {
+fn parse_content_length(head: &[u8]) -> anyhow::Result<usize> {
     for line in head.split(|byte| *byte == b'\n') {
-        let Some(at) = memchr::memchr(b':', line) else { continue };
-        if line[..at].eq_ignore_ascii_case(b"content-length") {
-            return Ok(std::str::from_utf8(&line[at + 1..])?.trim().parse()?);
+        let Some(colon) = memchr::memchr(b':', line) else { continue };
+        if line[..colon].eq_ignore_ascii_case(b"content-length") {
+            return Ok(std::str::from_utf8(&line[colon + 1..])?.trim().parse()?);
         }
     }
     bail!("a response without a length: {}", String::from_utf8_lossy(head))
 }
 
 /// A request with a body.
-pub(crate) fn write(method: &str, path: &str, body: &str) -> Vec<u8> {
+pub(crate) fn encode_json_request(method: &str, path: &str, body: &str) -> Vec<u8> {
     format!(
         "{method} {path} HTTP/1.1\r\nhost: bench\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
@@ -122,7 +123,7 @@ pub(crate) fn write(method: &str, path: &str, body: &str) -> Vec<u8> {
 }
 
 /// A request without one.
-pub(crate) fn get(path: &str) -> Vec<u8> {
+pub(crate) fn encode_get_request(path: &str) -> Vec<u8> {
     format!("GET {path} HTTP/1.1\r\nhost: bench\r\n\r\n").into_bytes()
 }
 
@@ -131,11 +132,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_are_read() {
+    fn status_code_and_content_length_are_parsed() {
         let head = b"HTTP/1.1 201 Created\r\nContent-Type: x\r\ncontent-LENGTH: 42\r";
-        assert_eq!(code(head).ok(), Some(201));
-        assert_eq!(content_length(head).ok(), Some(42));
-        assert!(content_length(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked").is_err());
-        assert!(code(b"HTTP").is_err());
+        assert_eq!(parse_status_code(head).ok(), Some(201));
+        assert_eq!(parse_content_length(head).ok(), Some(42));
+        assert!(parse_content_length(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked").is_err());
+        assert!(parse_status_code(b"HTTP").is_err());
     }
 }

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-pub(crate) const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-pub(crate) const WIDGETS: &str = "/apis/bench.example/v1/namespaces/default/widgets";
+pub(crate) const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub(crate) const WIDGETS_PATH: &str = "/apis/bench.example/v1/namespaces/default/widgets";
 
 const RULES: [&str; 10] = [
     "self.min <= self.replicas",
@@ -18,7 +18,7 @@ const RULES: [&str; 10] = [
     "self.mode in ['fast', 'safe']",
 ];
 
-pub(crate) fn definition() -> String {
+pub(crate) fn widget_crd_json() -> String {
     let number = json!({"type": "integer"});
     let text = json!({"type": "string", "maxLength": 63});
     let spec = json!({
@@ -43,7 +43,7 @@ pub(crate) fn definition() -> String {
     definition.to_string()
 }
 
-pub(crate) fn widget(name: &str) -> String {
+pub(crate) fn widget_json(name: &str) -> String {
     const SPEC: &str = r#"{"min":1,"replicas":2,"max":3,"host":"shop.example","timeout":"30s","memory":"64Mi","mode":"safe","ports":[80,443,8080]}"#;
     format!(
         r#"{{"apiVersion":"bench.example/v1","kind":"Widget","metadata":{{"name":"{name}"}},"spec":{SPEC}}}"#

@@ -4,20 +4,20 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::load::Measured;
+use crate::load::Measurement;
 
-const BLOCK: usize = 4096;
+const BLOCK_BYTES: usize = 4096;
 
 /// Appends blocks to a file and syncs each one.
-pub(crate) fn syncs(dir: &Path, span: Duration) -> anyhow::Result<Measured> {
+pub(crate) fn measure_synced_writes(dir: &Path, duration: Duration) -> anyhow::Result<Measurement> {
     let mut file = std::fs::File::create(dir.join("syncs"))?;
     let mut micros = Vec::new();
     let begin = Instant::now();
-    while begin.elapsed() < span {
+    while begin.elapsed() < duration {
         let before = Instant::now();
-        file.write_all(&[7; BLOCK])?;
+        file.write_all(&[7; BLOCK_BYTES])?;
         file.sync_data()?;
         micros.push(u32::try_from(before.elapsed().as_micros()).unwrap_or(u32::MAX));
     }
-    Ok(Measured::of(micros, begin.elapsed()))
+    Ok(Measurement::from_latencies(micros, begin.elapsed()))
 }

@@ -9,20 +9,20 @@ use bytes::Bytes;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::client::{Connection, Target, get, write};
+use crate::client::{Connection, TargetServer, encode_get_request, encode_json_request};
 use crate::custom;
-use crate::serve::Process;
+use crate::serve::ServerProcess;
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 
 /// Number of objects for `Get` requests.
-const READ: usize = 100;
+const CONFIG_MAPS_TO_READ: usize = 100;
 
 /// Counter for unique object names.
-static NAMES: AtomicUsize = AtomicUsize::new(0);
+static NAME_COUNTER: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum Workload {
     /// Creates small ConfigMaps.
     Create,
     /// Reads one of a hundred ConfigMaps.
@@ -33,7 +33,7 @@ pub(crate) enum Work {
     CreateCustom,
 }
 
-impl Work {
+impl Workload {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Create => "create",
@@ -46,7 +46,7 @@ impl Work {
 
 /// Result of one measurement.
 #[derive(Debug, Default)]
-pub(crate) struct Measured {
+pub(crate) struct Measurement {
     pub(crate) per_second: f64,
     pub(crate) p50_micros: f64,
     pub(crate) p99_micros: f64,
@@ -54,12 +54,12 @@ pub(crate) struct Measured {
     pub(crate) server_micros: f64,
 }
 
-impl Measured {
+impl Measurement {
     /// Summarizes the latencies of all requests, in microseconds.
-    pub(crate) fn of(mut micros: Vec<u32>, span: Duration) -> Self {
+    pub(crate) fn from_latencies(mut micros: Vec<u32>, duration: Duration) -> Self {
         micros.sort_unstable();
         Self {
-            per_second: micros.len() as f64 / span.as_secs_f64(),
+            per_second: micros.len() as f64 / duration.as_secs_f64(),
             p50_micros: percentile(&micros, 0.5),
             p99_micros: percentile(&micros, 0.99),
             server_micros: f64::NAN,
@@ -67,35 +67,37 @@ impl Measured {
     }
 }
 
-pub(crate) fn percentile(sorted: &[u32], part: f64) -> f64 {
-    let place = (sorted.len() as f64 * part) as usize;
-    sorted.get(place.min(sorted.len().saturating_sub(1))).copied().map_or(f64::NAN, f64::from)
+pub(crate) fn percentile(sorted: &[u32], fraction: f64) -> f64 {
+    let index = (sorted.len() as f64 * fraction) as usize;
+    let last_index = sorted.len().saturating_sub(1);
+    sorted.get(index.min(last_index)).copied().map_or(f64::NAN, f64::from)
 }
 
-/// Runs all connections for `span`, after a warm-up of a fifth of it.
-pub(crate) async fn run(
-    target: &Target,
-    server: &Process,
-    work: Work,
+/// Runs all connections for `duration`, after a warm-up of a fifth of it.
+pub(crate) async fn measure_workload(
+    target: &TargetServer,
+    server: &ServerProcess,
+    work: Workload,
     connections: usize,
-    span: Duration,
-) -> anyhow::Result<Measured> {
-    if work == Work::Get {
+    duration: Duration,
+) -> anyhow::Result<Measurement> {
+    if work == Workload::Get {
         let mut connection = Connection::open(target).await?;
-        for n in 0..READ {
-            // It may exist from an earlier run.
-            connection.send(&write("POST", MAPS, &map(&format!("read-{n}"), ""))).await?;
+        for n in 0..CONFIG_MAPS_TO_READ {
+            let config_map = config_map_json(&format!("read-{n}"), "");
+            // Ignore the status code, because an earlier measurement may have created the object.
+            connection.send(&encode_json_request("POST", CONFIG_MAPS_PATH, &config_map)).await?;
         }
     }
-    if work == Work::CreateCustom {
-        let define = write("POST", custom::DEFINITIONS, &custom::definition());
-        Connection::open(target).await?.send(&define).await?;
+    if work == Workload::CreateCustom {
+        let create_crd = encode_json_request("POST", custom::CRDS_PATH, &custom::widget_crd_json());
+        Connection::open(target).await?.send(&create_crd).await?;
     }
-    let begin = Instant::now() + span / 5;
-    let end = begin + span;
+    let begin = Instant::now() + duration / 5;
+    let end = begin + duration;
     let mut tasks = JoinSet::new();
     for number in 0..connections {
-        let mut worker = Worker::new(target, work, number).await?;
+        let mut worker = LoadWorker::new(target, work, number).await?;
         tasks.spawn(async move {
             let mut micros: Vec<u32> = Vec::new();
             loop {
@@ -103,7 +105,7 @@ pub(crate) async fn run(
                 if sent >= end {
                     return anyhow::Ok(micros);
                 }
-                worker.ask().await?;
+                worker.send_next_request().await?;
                 if sent >= begin {
                     micros.push(u32::try_from(sent.elapsed().as_micros()).unwrap_or(u32::MAX));
                 }
@@ -111,76 +113,94 @@ pub(crate) async fn run(
         });
     }
     tokio::time::sleep_until(begin.into()).await;
-    let before = server.cpu()?;
+    let before = server.cpu_time()?;
     tokio::time::sleep_until(end.into()).await;
-    let used = server.cpu()?.saturating_sub(before);
+    let server_cpu_time = server.cpu_time()?.saturating_sub(before);
     let mut micros = Vec::new();
     while let Some(task) = tasks.join_next().await {
         micros.extend(task??);
     }
     let count = micros.len().max(1) as f64;
-    let server_micros = used.as_secs_f64() * 1e6 / count;
-    Ok(Measured { server_micros, ..Measured::of(micros, span) })
+    let server_micros = server_cpu_time.as_secs_f64() * 1e6 / count;
+    Ok(Measurement { server_micros, ..Measurement::from_latencies(micros, duration) })
 }
 
-struct Worker {
+struct LoadWorker {
     connection: Connection,
-    work: Work,
+    work: Workload,
     name: String,
-    version: String,
-    turn: usize,
+    resource_version: String,
+    request_number: usize,
 }
 
-impl Worker {
-    async fn new(target: &Target, work: Work, number: usize) -> anyhow::Result<Self> {
+impl LoadWorker {
+    async fn new(target: &TargetServer, work: Workload, number: usize) -> anyhow::Result<Self> {
         let connection = Connection::open(target).await?;
-        let name = format!("own-{}", NAMES.fetch_add(1, Ordering::Relaxed));
-        let mut worker = Self { connection, work, name, version: String::new(), turn: number };
-        if work == Work::Update {
-            let request = write("POST", MAPS, &map(&worker.name, ""));
+        let name = format!("own-{}", NAME_COUNTER.fetch_add(1, Ordering::Relaxed));
+        let mut worker = Self {
+            connection,
+            work,
+            name,
+            resource_version: String::new(),
+            request_number: number,
+        };
+        if work == Workload::Update {
+            let request =
+                encode_json_request("POST", CONFIG_MAPS_PATH, &config_map_json(&worker.name, ""));
             let (_, body) = worker.connection.send(&request).await?;
-            worker.version = version(&body);
+            worker.resource_version = find_resource_version(&body);
         }
         Ok(worker)
     }
 
-    async fn ask(&mut self) -> anyhow::Result<()> {
-        self.turn += 1;
-        let new_name = || format!("made-{}", NAMES.fetch_add(1, Ordering::Relaxed));
+    async fn send_next_request(&mut self) -> anyhow::Result<()> {
+        self.request_number += 1;
+        let new_name = || format!("made-{}", NAME_COUNTER.fetch_add(1, Ordering::Relaxed));
         let request = match self.work {
-            Work::Create => write("POST", MAPS, &map(&new_name(), "")),
-            Work::CreateCustom => write("POST", custom::WIDGETS, &custom::widget(&new_name())),
-            Work::Get => get(&format!("{MAPS}/read-{}", self.turn % READ)),
-            Work::Update => {
-                write("PUT", &format!("{MAPS}/{}", self.name), &map(&self.name, &self.version))
+            Workload::Create => {
+                encode_json_request("POST", CONFIG_MAPS_PATH, &config_map_json(&new_name(), ""))
             }
+            Workload::CreateCustom => {
+                encode_json_request("POST", custom::WIDGETS_PATH, &custom::widget_json(&new_name()))
+            }
+            Workload::Get => encode_get_request(&format!(
+                "{CONFIG_MAPS_PATH}/read-{}",
+                self.request_number % CONFIG_MAPS_TO_READ
+            )),
+            Workload::Update => encode_json_request(
+                "PUT",
+                &format!("{CONFIG_MAPS_PATH}/{}", self.name),
+                &config_map_json(&self.name, &self.resource_version),
+            ),
         };
         let (code, body) = self.connection.send(&request).await?;
         ensure!(code < 300, "{code}: {}", String::from_utf8_lossy(&body));
-        if self.work == Work::Update {
-            self.version = version(&body);
+        if self.work == Workload::Update {
+            self.resource_version = find_resource_version(&body);
         }
         Ok(())
     }
 }
 
 /// A small ConfigMap. Its content differs between versions.
-fn map(name: &str, version: &str) -> String {
+fn config_map_json(name: &str, version: &str) -> String {
     format!(
         r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}","resourceVersion":"{version}"}},"data":{{"key":"value","after":"{version}"}}}}"#
     )
 }
 
 /// Finds the resource version without a JSON parser.
-fn version(body: &Bytes) -> String {
+fn find_resource_version(body: &Bytes) -> String {
     const FIELD: &[u8] = b"\"resourceVersion\":\"";
-    let found = memchr::memmem::find(body, FIELD).map(|at| &body[at + FIELD.len()..]);
-    let digits = found.unwrap_or_default().iter().take_while(|byte| byte.is_ascii_digit());
+    let after_field_name =
+        memchr::memmem::find(body, FIELD).map(|start| &body[start + FIELD.len()..]);
+    let digits =
+        after_field_name.unwrap_or_default().iter().take_while(|byte| byte.is_ascii_digit());
     digits.map(|byte| char::from(*byte)).collect()
 }
 
 /// Parses a JSON response, for requests that are not measured.
-pub(crate) fn read(body: &[u8]) -> anyhow::Result<Value> {
+pub(crate) fn parse_json_body(body: &[u8]) -> anyhow::Result<Value> {
     serde_json::from_slice(body).context("an answer that is not JSON")
 }
 
@@ -191,8 +211,8 @@ mod tests {
     #[test]
     fn versions_are_found() {
         let body = Bytes::from_static(br#"{"metadata":{"resourceVersion":"42","name":"a"}}"#);
-        assert_eq!(version(&body), "42");
-        assert_eq!(version(&Bytes::new()), "");
+        assert_eq!(find_resource_version(&body), "42");
+        assert_eq!(find_resource_version(&Bytes::new()), "");
     }
 
     #[test]

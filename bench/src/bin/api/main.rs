@@ -20,15 +20,15 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 
-use crate::client::Target;
-use crate::load::{Measured, Work};
-use crate::serve::Process;
+use crate::client::TargetServer;
+use crate::load::{Measurement, Workload};
+use crate::serve::ServerProcess;
 
 /// Measures the API server.
 #[derive(Parser)]
 struct Flags {
     #[command(subcommand)]
-    side: Option<Side>,
+    side: Option<ServerCommand>,
     /// Seconds per measurement.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
@@ -53,7 +53,7 @@ struct Flags {
 /// A server in a process of its own. It prints its address and ends when its
 /// standard input closes.
 #[derive(Subcommand)]
-enum Side {
+enum ServerCommand {
     /// The API server.
     #[command(hide = true)]
     Serve {
@@ -72,21 +72,21 @@ fn main() -> anyhow::Result<()> {
     let flags = Flags::parse();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     match &flags.side {
-        Some(Side::Serve { dir }) => runtime.block_on(serve::api(dir)),
-        Some(Side::Hello { dir }) => runtime.block_on(serve::hello(dir)),
-        None => runtime.block_on(measure(&flags)),
+        Some(ServerCommand::Serve { dir }) => runtime.block_on(serve::run_api_server(dir)),
+        Some(ServerCommand::Hello { dir }) => runtime.block_on(serve::run_hello_server(dir)),
+        None => runtime.block_on(run_all_measurements(&flags)),
     }
 }
 
-async fn measure(flags: &Flags) -> anyhow::Result<()> {
+async fn run_all_measurements(flags: &Flags) -> anyhow::Result<()> {
     let dir = tempfile::tempdir_in(&flags.dir).context("cannot make a data directory")?;
-    let api = Process::start("serve", dir.path()).await?;
-    let hello = Process::start("hello", dir.path()).await?;
-    let target = Target::from_kubeconfig(&dir.path().join("admin.kubeconfig"), api.address)?;
-    let floor = target.at(hello.address);
-    let span = Duration::from_secs(flags.seconds);
+    let api = ServerProcess::start("serve", dir.path()).await?;
+    let hello = ServerProcess::start("hello", dir.path()).await?;
+    let target = TargetServer::from_kubeconfig(&dir.path().join("admin.kubeconfig"), api.address)?;
+    let baseline_target = target.with_address(hello.address);
+    let duration = Duration::from_secs(flags.seconds);
 
-    let syncs = floor::syncs(dir.path(), span.min(Duration::from_secs(3)))?;
+    let syncs = floor::measure_synced_writes(dir.path(), duration.min(Duration::from_secs(3)))?;
     println!(
         "disk floor: {:.0} fdatasync/s of one block each, median {:.0} us",
         syncs.per_second, syncs.p50_micros
@@ -97,21 +97,29 @@ async fn measure(flags: &Flags) -> anyhow::Result<()> {
         "", "conns", "per s", "p50 us", "p99 us", "server us", "hello/s", "ratio to hello"
     );
     for &connections in &flags.connections {
-        for work in [Work::Create, Work::Get, Work::Update, Work::CreateCustom] {
-            let bare = load::run(&floor, &hello, work, connections, span).await?;
-            let measured = load::run(&target, &api, work, connections, span).await?;
-            row(work, connections, &measured, &bare);
+        for work in [Workload::Create, Workload::Get, Workload::Update, Workload::CreateCustom] {
+            let baseline =
+                load::measure_workload(&baseline_target, &hello, work, connections, duration)
+                    .await?;
+            let measured =
+                load::measure_workload(&target, &api, work, connections, duration).await?;
+            print_result_row(work, connections, &measured, &baseline);
         }
     }
     println!();
-    pods::measure(&target, &api, &floor, flags.pods).await?;
+    pods::measure_memory_and_lists(&target, &api, &baseline_target, flags.pods).await?;
     println!();
-    fanout::measure(&target, &api, flags.watches, flags.changes).await?;
+    fanout::measure_watch_delays(&target, &api, flags.watches, flags.changes).await?;
     hello.stop().await?;
     api.stop().await
 }
 
-fn row(work: Work, connections: usize, measured: &Measured, bare: &Measured) {
+fn print_result_row(
+    work: Workload,
+    connections: usize,
+    measured: &Measurement,
+    baseline: &Measurement,
+) {
     println!(
         "{:>11} {connections:>5} {:>9.0} {:>9.0} {:>9.0} {:>12.0} {:>9.0} {:>14.2}",
         work.name(),
@@ -119,7 +127,7 @@ fn row(work: Work, connections: usize, measured: &Measured, bare: &Measured) {
         measured.p50_micros,
         measured.p99_micros,
         measured.server_micros,
-        bare.per_second,
-        measured.per_second / bare.per_second,
+        baseline.per_second,
+        measured.per_second / baseline.per_second,
     );
 }

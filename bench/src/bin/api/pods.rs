@@ -7,36 +7,38 @@ use serde_json::json;
 use skiff_bench::report::mebibytes;
 use tokio::task::JoinSet;
 
-use crate::client::{Connection, Target, get, write};
-use crate::load::read;
-use crate::serve::Process;
+use crate::client::{Connection, TargetServer, encode_get_request, encode_json_request};
+use crate::load::parse_json_body;
+use crate::serve::ServerProcess;
 
-const PODS: &str = "/api/v1/namespaces/default/pods";
+const PODS_PATH: &str = "/api/v1/namespaces/default/pods";
 
 /// Connections that create the pods.
 const CONNECTIONS: usize = 32;
 
 /// Lists of each kind; the median counts.
-const LISTS: usize = 9;
+const LIST_REPETITIONS: usize = 9;
 
 /// Size of a stored pod, in bytes.
-const SIZE: usize = 2048;
+const POD_BYTES: usize = 2048;
 
 /// Creates `count` pods of 2 KB and prints memory and lists.
-pub(crate) async fn measure(
-    target: &Target,
-    server: &Process,
-    floor: &Target,
+pub(crate) async fn measure_memory_and_lists(
+    target: &TargetServer,
+    server: &ServerProcess,
+    baseline_target: &TargetServer,
     count: usize,
 ) -> anyhow::Result<()> {
     let mut connection = Connection::open(target).await?;
     let account = json!({"metadata": {"name": "default"}}).to_string();
     let path = "/api/v1/namespaces/default/serviceaccounts";
-    connection.send(&write("POST", path, &account)).await?;
+    connection.send(&encode_json_request("POST", path, &account)).await?;
     // One pod shows how many bytes the server adds.
-    let (_, body) = connection.send(&write("POST", PODS, &pod("probe", 0))).await?;
-    let padding = SIZE.saturating_sub(body.len());
-    let before = server.resident()?;
+    let (_, body) = connection
+        .send(&encode_json_request("POST", PODS_PATH, &padded_pod_json("probe", 0)))
+        .await?;
+    let padding = POD_BYTES.saturating_sub(body.len());
+    let before = server.resident_bytes()?;
     let begun = Instant::now();
     let mut tasks = JoinSet::new();
     for first in 0..CONNECTIONS {
@@ -44,7 +46,11 @@ pub(crate) async fn measure(
         tasks.spawn(async move {
             let mut connection = Connection::open(&target).await?;
             for n in (first..count).step_by(CONNECTIONS) {
-                let request = write("POST", PODS, &pod(&format!("pod-{n:06}"), padding));
+                let request = encode_json_request(
+                    "POST",
+                    PODS_PATH,
+                    &padded_pod_json(&format!("pod-{n:06}"), padding),
+                );
                 let (code, body) = connection.send(&request).await?;
                 ensure!(code == 201, "{code}: {}", String::from_utf8_lossy(&body));
             }
@@ -55,48 +61,55 @@ pub(crate) async fn measure(
         task??;
     }
     let rate = count as f64 / begun.elapsed().as_secs_f64();
-    let after = server.resident()?;
+    let after = server.resident_bytes()?;
     println!(
-        "{count} pods of {SIZE} bytes: created {rate:.0}/s; resident {:.1} MiB, before {:.1} MiB",
+        "{count} pods of {POD_BYTES} bytes: created {rate:.0}/s; resident {:.1} MiB, before {:.1} MiB",
         mebibytes(after),
         mebibytes(before),
     );
-    let (whole, _) = list(&mut connection, "").await?;
-    ensure!(read(&whole)?["items"].as_array().map_or(0, Vec::len) >= count, "pods are missing");
+    let (whole, _) = time_pod_list(&mut connection, "").await?;
+    ensure!(
+        parse_json_body(&whole)?["items"].as_array().map_or(0, Vec::len) >= count,
+        "pods are missing"
+    );
     for (name, query) in [("500", "?limit=500"), ("all", "")] {
-        let (body, millis) = list(&mut connection, query).await?;
-        let mut bare = Connection::open(floor).await?;
-        let floor = repeat(&mut bare, &format!("/bytes/{}", body.len())).await?;
+        let (body, millis) = time_pod_list(&mut connection, query).await?;
+        let mut baseline_connection = Connection::open(baseline_target).await?;
+        let baseline_millis =
+            median_get_millis(&mut baseline_connection, &format!("/bytes/{}", body.len())).await?;
         println!(
-            "list of {name:>5} pods: {millis:>7.2} ms, {:.1} MB; as many bytes from hello {floor:.2} ms; ratio {:.2}",
+            "list of {name:>5} pods: {millis:>7.2} ms, {:.1} MB; as many bytes from hello {baseline_millis:.2} ms; ratio {:.2}",
             body.len() as f64 / 1e6,
-            millis / floor,
+            millis / baseline_millis,
         );
     }
-    println!("resident after the lists: {:.1} MiB", mebibytes(server.resident()?));
+    println!("resident after the lists: {:.1} MiB", mebibytes(server.resident_bytes()?));
     Ok(())
 }
 
-async fn list(connection: &mut Connection, query: &str) -> anyhow::Result<(bytes::Bytes, f64)> {
-    let path = format!("{PODS}{query}");
-    let (code, body) = connection.send(&get(&path)).await?;
+async fn time_pod_list(
+    connection: &mut Connection,
+    query: &str,
+) -> anyhow::Result<(bytes::Bytes, f64)> {
+    let path = format!("{PODS_PATH}{query}");
+    let (code, body) = connection.send(&encode_get_request(&path)).await?;
     ensure!(code == 200, "{code}: {}", String::from_utf8_lossy(&body));
-    Ok((body, repeat(connection, &path).await?))
+    Ok((body, median_get_millis(connection, &path).await?))
 }
 
 /// The median time of a GET, in milliseconds.
-async fn repeat(connection: &mut Connection, path: &str) -> anyhow::Result<f64> {
+async fn median_get_millis(connection: &mut Connection, path: &str) -> anyhow::Result<f64> {
     let mut millis = Vec::new();
-    for _ in 0..LISTS {
+    for _ in 0..LIST_REPETITIONS {
         let begun = Instant::now();
-        connection.send(&get(path)).await?;
+        connection.send(&encode_get_request(path)).await?;
         millis.push(begun.elapsed().as_secs_f64() * 1e3);
     }
     millis.sort_by(f64::total_cmp);
-    Ok(millis.get(LISTS / 2).copied().unwrap_or(f64::NAN))
+    Ok(millis.get(LIST_REPETITIONS / 2).copied().unwrap_or(f64::NAN))
 }
 
-fn pod(name: &str, padding: usize) -> String {
+fn padded_pod_json(name: &str, padding: usize) -> String {
     json!({
         "apiVersion": "v1",
         "kind": "Pod",

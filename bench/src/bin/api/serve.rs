@@ -25,16 +25,16 @@ use tokio_rustls::TlsAcceptor;
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Response body of `hello`, about as long as a small ConfigMap.
-const HELLO: &[u8] = &[b'h'; 400];
+const HELLO_BODY: &[u8] = &[b'h'; 400];
 
 /// Runs the API server until standard input ends.
-pub(crate) async fn api(dir: &Path) -> anyhow::Result<()> {
+pub(crate) async fn run_api_server(dir: &Path) -> anyhow::Result<()> {
     let encryption_key = pki::encryption_key(dir)?;
     let store = Store::open(StoreConfig::new(dir.join("store"), encryption_key)).await?;
     let config = Config::new(dir, SocketAddr::new(LOOPBACK, 0), LOOPBACK);
     let server = skiff_apiserver::start(config, store.clone()).await?;
     println!("{}", server.local_addr());
-    stop_requested().await?;
+    wait_until_stdin_closes().await?;
     server.shutdown().await;
     store.close().await?;
     Ok(())
@@ -42,7 +42,7 @@ pub(crate) async fn api(dir: &Path) -> anyhow::Result<()> {
 
 /// Runs a server with a constant response, and N bytes for `/bytes/N`, until
 /// standard input ends.
-pub(crate) async fn hello(dir: &Path) -> anyhow::Result<()> {
+pub(crate) async fn run_hello_server(dir: &Path) -> anyhow::Result<()> {
     let read = |name: &str| std::fs::read(dir.join("pki").join(name));
     let chain = CertificateDer::pem_slice_iter(&read("apiserver.crt")?)
         .collect::<Result<Vec<_>, _>>()
@@ -56,7 +56,7 @@ pub(crate) async fn hello(dir: &Path) -> anyhow::Result<()> {
     let tls = TlsAcceptor::from(Arc::new(tls));
     let listener = TcpListener::bind((LOOPBACK, 0)).await?;
     println!("{}", listener.local_addr()?);
-    let stop = stop_requested();
+    let stop = wait_until_stdin_closes();
     tokio::pin!(stop);
     let mut connections = tokio::task::JoinSet::new();
     loop {
@@ -64,20 +64,24 @@ pub(crate) async fn hello(dir: &Path) -> anyhow::Result<()> {
             ended = &mut stop => return ended,
             accepted = listener.accept() => {
                 let socket = accepted?.0;
-                connections.spawn(answer(tls.clone(), socket));
+                connections.spawn(serve_hello_connection(tls.clone(), socket));
             }
         }
     }
 }
 
-async fn answer(tls: TlsAcceptor, socket: TcpStream) -> anyhow::Result<()> {
+async fn serve_hello_connection(tls: TlsAcceptor, socket: TcpStream) -> anyhow::Result<()> {
     socket.set_nodelay(true)?;
     let stream = tls.accept(socket).await?;
     let service = hyper::service::service_fn(|request: http::Request<Incoming>| async move {
-        let length = request.uri().path().strip_prefix("/bytes/").and_then(|n| n.parse().ok());
+        let length =
+            request.uri().path().strip_prefix("/bytes/").and_then(|digits| digits.parse().ok());
         // An incomplete body ends the connection anyway.
         drop(request.into_body().collect().await);
-        let body = length.map_or(Bytes::from_static(HELLO), |n| Bytes::from(vec![b'h'; n]));
+        let body = match length {
+            Some(length) => Bytes::from(vec![b'h'; length]),
+            None => Bytes::from_static(HELLO_BODY),
+        };
         Ok::<_, Infallible>(http::Response::new(Full::new(body)))
     });
     let http = hyper::server::conn::http1::Builder::new();
@@ -85,22 +89,22 @@ async fn answer(tls: TlsAcceptor, socket: TcpStream) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn stop_requested() -> anyhow::Result<()> {
+async fn wait_until_stdin_closes() -> anyhow::Result<()> {
     tokio::io::stdin().read_to_end(&mut Vec::new()).await?;
     Ok(())
 }
 
 /// A child process of this program that runs a server.
-pub(crate) struct Process {
+pub(crate) struct ServerProcess {
     child: Child,
     pub(crate) address: SocketAddr,
     pid: u32,
 }
 
-impl Process {
-    pub(crate) async fn start(side: &str, dir: &Path) -> anyhow::Result<Self> {
+impl ServerProcess {
+    pub(crate) async fn start(subcommand: &str, dir: &Path) -> anyhow::Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
-            .arg(side)
+            .arg(subcommand)
             .arg("--dir")
             .arg(dir)
             .stdin(Stdio::piped())
@@ -111,19 +115,21 @@ impl Process {
         let stdout = child.stdout.take().context("no output")?;
         let mut line = String::new();
         let mut stdout = BufReader::new(stdout);
-        let first = stdout.read_line(&mut line);
-        tokio::time::timeout(Duration::from_secs(60), first).await.context("no word of it")??;
-        let address = line.trim().parse().with_context(|| format!("{side} said {line:?}"))?;
+        let first_line = stdout.read_line(&mut line);
+        tokio::time::timeout(Duration::from_secs(60), first_line)
+            .await
+            .context("no word of it")??;
+        let address = line.trim().parse().with_context(|| format!("{subcommand} said {line:?}"))?;
         Ok(Self { child, address, pid })
     }
 
     /// CPU time used so far.
-    pub(crate) fn cpu(&self) -> anyhow::Result<Duration> {
+    pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
         process::cpu(self.pid)
     }
 
     /// Resident memory in bytes.
-    pub(crate) fn resident(&self) -> anyhow::Result<u64> {
+    pub(crate) fn resident_bytes(&self) -> anyhow::Result<u64> {
         process::resident(self.pid)
     }
 

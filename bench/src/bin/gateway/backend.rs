@@ -34,14 +34,15 @@ impl Backend {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let io = TokioIo::new(stream);
-                connections.spawn(http1::Builder::new().serve_connection(io, service_fn(answer)));
+                connections
+                    .spawn(http1::Builder::new().serve_connection(io, service_fn(handle_request)));
             }
         });
         Ok(Self { port, _task: AbortOnDropHandle::new(task) })
     }
 }
 
-async fn answer(
+async fn handle_request(
     mut request: Request<Incoming>,
 ) -> anyhow::Result<Response<BoxBody<Bytes, Infallible>>> {
     if request.method() == Method::PUT {

@@ -8,40 +8,49 @@ use tokio::process::Command;
 
 use crate::backend::{LARGE_BYTES, LARGE_PATH};
 use crate::compare::median;
-use crate::load::Mode;
+use crate::load::Protocol;
 use crate::{ADDRESS, Proxy};
 
 /// Prints a row for each protocol and direction.
-pub(crate) async fn run(dir: &Path, rounds: usize, proxies: [&Proxy<'_>; 2]) -> anyhow::Result<()> {
+pub(crate) async fn compare_large_transfers(
+    dir: &Path,
+    rounds: usize,
+    proxies: [&Proxy<'_>; 2],
+) -> anyhow::Result<()> {
     let file = dir.join("upload");
     File::create(&file)?.set_len(LARGE_BYTES as u64)?;
     println!("\n| CPU time for 1 GB | Skiff | nginx | Skiff ÷ nginx |\n|---|---|---|---|");
-    for (protocol, mode) in Mode::ALL {
+    for (protocol_name, protocol) in Protocol::ALL {
         for (direction, upload) in [("down", None), ("up", Some(&*file))] {
             let mut seconds = [Vec::new(), Vec::new()];
             for round in 0..rounds {
-                for turn in [round % 2, 1 - round % 2] {
-                    seconds[turn].push(transfer(proxies[turn], mode, upload).await?);
+                for index in [round % 2, 1 - round % 2] {
+                    seconds[index]
+                        .push(cpu_seconds_for_transfer(proxies[index], protocol, upload).await?);
                 }
             }
             let [skiff, nginx] = seconds.map(|samples| median(&samples));
             let ratio = skiff / nginx;
-            println!("| {protocol}, {direction} | {skiff:.2} s | {nginx:.2} s | {ratio:.2} |");
+            println!("| {protocol_name}, {direction} | {skiff:.2} s | {nginx:.2} s | {ratio:.2} |");
         }
     }
     Ok(())
 }
 
 /// Returns the proxy's CPU time in seconds.
-async fn transfer(proxy: &Proxy<'_>, mode: Mode, upload: Option<&Path>) -> anyhow::Result<f64> {
-    let (scheme, flag, version) = match mode {
-        Mode::Plain => ("http", "--http1.1", "1.1"),
-        Mode::Tls => ("https", "--http1.1", "1.1"),
-        Mode::Http2 => ("https", "--http2", "2"),
+async fn cpu_seconds_for_transfer(
+    proxy: &Proxy<'_>,
+    protocol: Protocol,
+    upload: Option<&Path>,
+) -> anyhow::Result<f64> {
+    let (scheme, flag, version) = match protocol {
+        Protocol::Plain => ("http", "--http1.1", "1.1"),
+        Protocol::Tls => ("https", "--http1.1", "1.1"),
+        Protocol::Http2 => ("https", "--http2", "2"),
     };
     let mut curl = Command::new("curl");
     curl.args(["-sSk", flag, "--noproxy", "*", "-o", "/dev/null", "--connect-to"])
-        .arg(format!("::{ADDRESS}:{}", proxy.target.port(mode)))
+        .arg(format!("::{ADDRESS}:{}", proxy.target.port(protocol)))
         .arg(format!("{scheme}://r0.bench.test{LARGE_PATH}"));
     match upload {
         Some(file) => {

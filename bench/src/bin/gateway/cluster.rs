@@ -47,19 +47,13 @@ impl Cluster {
         config.proxy_url = None;
         let cluster = Self { gateway, _server: server, client: config.try_into()? };
         let secret = json!({"kind": "Secret", "type": "kubernetes.io/tls", "stringData": {"tls.crt": certificate, "tls.key": key}});
-        cluster.apply("v1", "secrets", "tls", secret).await?;
-        cluster
-            .apply(
-                "v1",
-                "services",
-                "app",
-                json!({"kind": "Service", "spec": {"ports": [{"name": "http", "port": 80}]}}),
-            )
-            .await?;
+        cluster.server_side_apply("v1", "secrets", "tls", secret).await?;
+        let service = json!({"kind": "Service", "spec": {"ports": [{"name": "http", "port": 80}]}});
+        cluster.server_side_apply("v1", "services", "app", service).await?;
         Ok(cluster)
     }
 
-    pub(crate) async fn set_endpoint(&self, port: u16) -> anyhow::Result<()> {
+    pub(crate) async fn set_backend_port(&self, port: u16) -> anyhow::Result<()> {
         let slice = json!({
             "kind": "EndpointSlice",
             "metadata": {"labels": {"kubernetes.io/service-name": "app"}},
@@ -67,7 +61,7 @@ impl Cluster {
             "ports": [{"name": "http", "port": port}],
             "endpoints": [{"addresses": [ADDRESS]}],
         });
-        self.apply("discovery.k8s.io/v1", "endpointslices", "app", slice).await
+        self.server_side_apply("discovery.k8s.io/v1", "endpointslices", "app", slice).await
     }
 
     /// Creates an Ingress for each route. The first brings the wildcard certificate.
@@ -83,12 +77,18 @@ impl Cluster {
             if route == 0 {
                 ingress["spec"]["tls"] = json!([{"hosts": ["*.bench.test"], "secretName": "tls"}]);
             }
-            self.apply("networking.k8s.io/v1", "ingresses", &format!("r{route}"), ingress).await
+            self.server_side_apply(
+                "networking.k8s.io/v1",
+                "ingresses",
+                &format!("r{route}"),
+                ingress,
+            )
+            .await
         };
         stream::iter(routes).map(add).buffer_unordered(32).try_collect().await
     }
 
-    async fn apply(
+    async fn server_side_apply(
         &self,
         version: &str,
         plural: &str,

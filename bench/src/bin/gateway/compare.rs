@@ -10,52 +10,52 @@ use anyhow::ensure;
 use skiff_bench::{process, report};
 use tokio_util::sync::CancellationToken;
 
-use crate::load::{self, Client, Mode, Target};
+use crate::load::{self, Client, Protocol, ProxyTarget};
 use crate::{Args, Process, Proxy};
 
 /// One proxy's connections, and its results by round.
-struct Series<'a> {
+struct ProxySamples<'a> {
     process: &'a Process,
-    target: &'a Target,
+    target: &'a ProxyTarget,
     clients: Vec<Client>,
     cpu_micros: Vec<f64>,
     p99_millis: Vec<f64>,
 }
 
 /// Prints the rows for one number of routes. Skiff is the first proxy.
-pub(crate) async fn run(args: &Args, proxies: &[Proxy<'_>]) -> anyhow::Result<()> {
+pub(crate) async fn compare_proxies(args: &Args, proxies: &[Proxy<'_>]) -> anyhow::Result<()> {
     let routes = proxies[0].target.routes;
     let names = Vec::from_iter(proxies.iter().map(|proxy| proxy.name));
     println!("\n| {routes} routes | {} |\n|---|{}", names.join(" | "), "---|".repeat(names.len()));
     for Proxy { target, .. } in proxies {
-        target.await_routes(0..routes).await?;
+        target.wait_for_routes(0..routes).await?;
     }
     let mut rows = Vec::new();
-    for (name, mode) in Mode::ALL {
-        let mut all = Vec::new();
+    for (name, protocol) in Protocol::ALL {
+        let mut samples = Vec::new();
         for Proxy { process, target, .. } in proxies {
-            let clients = target.clients(mode).await?;
+            let clients = target.connect_clients(protocol).await?;
             let cpu_micros = vec![];
             let p99_millis = vec![];
-            all.push(Series { process, target, clients, cpu_micros, p99_millis });
+            samples.push(ProxySamples { process, target, clients, cpu_micros, p99_millis });
         }
-        rows.push((name, all));
+        rows.push((name, samples));
     }
     for round in 0..args.turns {
-        for (_, all) in &mut rows {
-            for turn in 0..proxies.len() {
-                all[(round + turn) % proxies.len()].take_turn(args).await?;
+        for (_, samples) in &mut rows {
+            for position in 0..proxies.len() {
+                samples[(round + position) % proxies.len()].measure_round(args).await?;
             }
         }
     }
-    for (name, all) in rows {
+    for (name, samples) in rows {
         print!("| {name} |");
-        for Series { cpu_micros, p99_millis, .. } in &all {
+        for ProxySamples { cpu_micros, p99_millis, .. } in &samples {
             print!(" {:.0} µs, {:.2} ms |", median(cpu_micros), median(p99_millis));
         }
         print!("\n| CPU time, Skiff ÷ peer | |");
-        for peer in &all[1..] {
-            print!(" {} |", ratio(&all[0].cpu_micros, &peer.cpu_micros));
+        for peer in &samples[1..] {
+            print!(" {} |", format_median_ratio(&samples[0].cpu_micros, &peer.cpu_micros));
         }
         println!();
     }
@@ -67,12 +67,17 @@ pub(crate) async fn run(args: &Args, proxies: &[Proxy<'_>]) -> anyhow::Result<()
     Ok(())
 }
 
-impl Series<'_> {
-    async fn take_turn(&mut self, args: &Args) -> anyhow::Result<()> {
+impl ProxySamples<'_> {
+    async fn measure_round(&mut self, args: &Args) -> anyhow::Result<()> {
         let before = self.process.cpu_micros()?;
         let stop = CancellationToken::new();
         let (outcome, ()) = tokio::join!(
-            load::run(&mut self.clients, self.target.routes, args.rate, stop.clone()),
+            load::send_at_fixed_rate(
+                &mut self.clients,
+                self.target.routes,
+                args.rate,
+                stop.clone()
+            ),
             async {
                 tokio::time::sleep(Duration::from_secs_f64(args.seconds)).await;
                 stop.cancel();
@@ -92,8 +97,8 @@ impl Series<'_> {
 }
 
 /// Formats the median of the ratios by round, and its interval.
-fn ratio(own: &[f64], peer: &[f64]) -> String {
-    let mut ratios = Vec::from_iter(own.iter().zip(peer).map(|(own, peer)| own / peer));
+fn format_median_ratio(skiff: &[f64], peer: &[f64]) -> String {
+    let mut ratios = Vec::from_iter(skiff.iter().zip(peer).map(|(skiff, peer)| skiff / peer));
     ratios.sort_by(f64::total_cmp);
     let (low, high) = confidence_interval(&ratios);
     format!("{:.2} ({low:.2}–{high:.2})", median(&ratios))
@@ -103,8 +108,8 @@ fn ratio(own: &[f64], peer: &[f64]) -> String {
 /// below the median is binomial, with a standard deviation of √n ÷ 2. Needs 6 samples.
 fn confidence_interval(sorted: &[f64]) -> (f64, f64) {
     let count = sorted.len() as f64;
-    let outside = ((count - 1.96 * count.sqrt()) / 2.0 - 1.0).round().max(0.0) as usize;
-    (sorted[outside], sorted[sorted.len() - 1 - outside])
+    let skipped_at_each_end = ((count - 1.96 * count.sqrt()) / 2.0 - 1.0).round().max(0.0) as usize;
+    (sorted[skipped_at_each_end], sorted[sorted.len() - 1 - skipped_at_each_end])
 }
 
 pub(crate) fn median(samples: &[f64]) -> f64 {

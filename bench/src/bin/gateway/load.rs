@@ -22,19 +22,19 @@ use crate::ADDRESS;
 use crate::backend::PAGE;
 
 const CONNECTIONS: u32 = 16;
-static SERIAL: AtomicUsize = AtomicUsize::new(0);
+static NEXT_FIRST_SERIAL: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Mode {
+pub(crate) enum Protocol {
     Plain,
     Tls,
     Http2,
 }
 
 #[derive(Clone)]
-pub(crate) struct Target {
+pub(crate) struct ProxyTarget {
     pub(crate) ports: [u16; 2],
-    pub(crate) root: CertificateDer<'static>,
+    pub(crate) root_certificate: CertificateDer<'static>,
     pub(crate) routes: usize,
 }
 
@@ -43,74 +43,72 @@ pub(crate) enum Client {
     Http2(http2::SendRequest<Empty<Bytes>>),
 }
 
-pub(crate) struct Outcome {
+pub(crate) struct RequestResults {
     /// The sorted latencies of successful requests, each from the moment it was sent.
     pub(crate) millis: Vec<f64>,
     pub(crate) failed: usize,
 }
 
 /// Spreads requests evenly over time and routes.
-pub(crate) async fn run(
+pub(crate) async fn send_at_fixed_rate(
     clients: &mut [Client],
     routes: usize,
     rate: u32,
     stop: CancellationToken,
-) -> Outcome {
+) -> RequestResults {
     let start = Instant::now();
     let gap = Duration::from_secs(1) / rate;
     let stop = &stop;
     // A short run must not always ask for the same few routes.
-    let first = SERIAL.fetch_add(211, Ordering::Relaxed);
-    let drive = async |number: u32, client: &mut Client| {
+    let first = NEXT_FIRST_SERIAL.fetch_add(211, Ordering::Relaxed);
+    let send_requests = async |number: u32, client: &mut Client| {
         let mut ticks = tokio::time::interval_at(start + gap * number, gap * CONNECTIONS);
         let mut results = Vec::new();
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let sent = Instant::now();
             let serial = first + results.len() * CONNECTIONS as usize + number as usize;
-            results.push(
-                client
-                    .get(serial * 7919 % routes)
-                    .await
-                    .map(|()| sent.elapsed().as_secs_f64() * 1e3),
-            );
+            // Multiplying by a large prime scatters consecutive requests over the routes.
+            let route = serial * 7919 % routes;
+            let result = client.get_page(route).await;
+            results.push(result.map(|()| sent.elapsed().as_secs_f64() * 1e3));
         }
         results
     };
-    let mut driven = Vec::new();
+    let mut senders = Vec::new();
     for (number, client) in (0..).zip(clients) {
-        driven.push(drive(number, client));
+        senders.push(send_requests(number, client));
     }
-    let results: Vec<_> = join_all(driven).await.into_iter().flatten().collect();
+    let results: Vec<_> = join_all(senders).await.into_iter().flatten().collect();
     let mut millis: Vec<f64> = results.iter().flatten().copied().collect();
     millis.sort_by(f64::total_cmp);
-    Outcome { failed: results.len() - millis.len(), millis }
+    RequestResults { failed: results.len() - millis.len(), millis }
 }
 
-impl Mode {
+impl Protocol {
     pub(crate) const ALL: [(&str, Self); 3] =
         [("plain", Self::Plain), ("TLS", Self::Tls), ("HTTP/2", Self::Http2)];
 }
 
-impl Target {
-    pub(crate) fn port(&self, mode: Mode) -> u16 {
-        self.ports[usize::from(mode != Mode::Plain)]
+impl ProxyTarget {
+    pub(crate) fn port(&self, protocol: Protocol) -> u16 {
+        self.ports[usize::from(protocol != Protocol::Plain)]
     }
 
     /// Opens connections and uses each once.
-    pub(crate) async fn clients(&self, mode: Mode) -> anyhow::Result<Vec<Client>> {
-        try_join_all((0..CONNECTIONS).map(|_| self.connect(mode))).await
+    pub(crate) async fn connect_clients(&self, protocol: Protocol) -> anyhow::Result<Vec<Client>> {
+        try_join_all((0..CONNECTIONS).map(|_| self.connect(protocol))).await
     }
 
-    pub(crate) async fn await_routes(&self, routes: Range<usize>) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for_routes(&self, routes: Range<usize>) -> anyhow::Result<()> {
         let deadline = Instant::now() + Duration::from_secs(120);
         let mut client = loop {
-            match self.connect(Mode::Plain).await {
+            match self.connect(Protocol::Plain).await {
                 Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(20)).await,
                 client => break client?,
             }
         };
         for route in routes {
-            while let Err(error) = client.get(route).await {
+            while let Err(error) = client.get_page(route).await {
                 ensure!(
                     Instant::now() < deadline,
                     "route {route} on port {}: {error}",
@@ -122,24 +120,22 @@ impl Target {
         Ok(())
     }
 
-    async fn connect(&self, mode: Mode) -> anyhow::Result<Client> {
-        let stream = TcpStream::connect((ADDRESS, self.port(mode))).await?;
+    async fn connect(&self, protocol: Protocol) -> anyhow::Result<Client> {
+        let stream = TcpStream::connect((ADDRESS, self.port(protocol))).await?;
         stream.set_nodelay(true)?;
-        let io = TokioIo::new(if mode == Mode::Plain {
+        let io = TokioIo::new(if protocol == Protocol::Plain {
             Either::Left(stream)
         } else {
             let mut roots = rustls::RootCertStore::empty();
-            roots.add(self.root.clone())?;
+            roots.add(self.root_certificate.clone())?;
             let mut config =
                 rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
-            config.alpn_protocols.push(if mode == Mode::Http2 { "h2" } else { "http/1.1" }.into());
-            Either::Right(
-                tokio_rustls::TlsConnector::from(Arc::new(config))
-                    .connect("r0.bench.test".try_into()?, stream)
-                    .await?,
-            )
+            let alpn = if protocol == Protocol::Http2 { "h2" } else { "http/1.1" };
+            config.alpn_protocols.push(alpn.into());
+            let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+            Either::Right(connector.connect("r0.bench.test".try_into()?, stream).await?)
         });
-        let mut client = if mode == Mode::Http2 {
+        let mut client = if protocol == Protocol::Http2 {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), io).await?;
             tokio::spawn(connection);
             Client::Http2(sender)
@@ -148,27 +144,23 @@ impl Target {
             tokio::spawn(connection);
             Client::Http1(sender)
         };
-        client.get(0).await.map(|()| client)
+        client.get_page(0).await.map(|()| client)
     }
 }
 
 impl Client {
-    async fn get(&mut self, route: usize) -> anyhow::Result<()> {
+    async fn get_page(&mut self, route: usize) -> anyhow::Result<()> {
         let host = format!("r{route}.bench.test");
         let request = Request::builder().header("user-agent", "bench").header("accept", "*/*");
         let response = match self {
             Self::Http1(sender) => {
                 sender.ready().await?;
-                sender
-                    .send_request(request.uri("/app/page").header("host", host).body(Empty::new())?)
-                    .await?
+                let request = request.uri("/app/page").header("host", host).body(Empty::new())?;
+                sender.send_request(request).await?
             }
             Self::Http2(sender) => {
-                sender
-                    .send_request(
-                        request.uri(format!("https://{host}/app/page")).body(Empty::new())?,
-                    )
-                    .await?
+                let request = request.uri(format!("https://{host}/app/page")).body(Empty::new())?;
+                sender.send_request(request).await?
             }
         };
         let status = response.status();

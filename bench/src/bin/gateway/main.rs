@@ -18,8 +18,8 @@ use anyhow::{Context, ensure};
 use backend::Backend;
 use clap::Parser;
 use cluster::Cluster;
-use load::{Mode, Target};
-use peers::Setup;
+use load::{Protocol, ProxyTarget};
+use peers::ProxySettings;
 use skiff_bench::process::{self, Process};
 use skiff_bench::report;
 use tokio_util::sync::CancellationToken;
@@ -65,7 +65,7 @@ struct Args {
 struct Proxy<'a> {
     name: &'static str,
     process: &'a Process,
-    target: Target,
+    target: ProxyTarget,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -74,66 +74,80 @@ fn main() -> anyhow::Result<()> {
     for words in [&["link", "set", "lo", "up"][..], &["address", "add", ADDRESS, "dev", "lo"]] {
         ensure!(Command::new("ip").args(words).status()?.success(), "cannot set up the namespace");
     }
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(args))
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(run_all_measurements(args))
 }
 
-async fn run(args: Args) -> anyhow::Result<()> {
+async fn run_all_measurements(args: Args) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let made = rcgen::generate_simple_self_signed(["*.bench.test".to_owned()])?;
-    let certificate = made.cert.pem();
-    let key = made.signing_key.serialize_pem();
+    let self_signed = rcgen::generate_simple_self_signed(["*.bench.test".to_owned()])?;
+    let certificate = self_signed.cert.pem();
+    let key = self_signed.signing_key.serialize_pem();
     std::fs::write(dir.path().join("tls.pem"), format!("{certificate}{key}"))?;
     let backend = Backend::start().await?;
     let cluster = Cluster::start(&args, dir.path(), &certificate, &key).await?;
-    cluster.set_endpoint(backend.port).await?;
-    let mut skiff = Target { ports: [80, 443], root: made.cert.der().clone(), routes: 0 };
+    cluster.set_backend_port(backend.port).await?;
+    let mut skiff = ProxyTarget {
+        ports: [80, 443],
+        root_certificate: self_signed.cert.der().clone(),
+        routes: 0,
+    };
 
     for &routes in &args.routes {
         cluster.add_routes(skiff.routes..routes).await?;
         skiff.routes = routes;
-        let setup =
-            Setup { dir: dir.path(), routes, backend: backend.port, logs: !args.no_access_log };
-        let peers = peers::start(&args, setup)?;
+        let setup = ProxySettings {
+            dir: dir.path(),
+            routes,
+            backend: backend.port,
+            logs: !args.no_access_log,
+        };
+        let peers = peers::start_other_proxies(&args, setup)?;
         let mut proxies =
             vec![Proxy { name: "Skiff", process: &cluster.gateway, target: skiff.clone() }];
         for (name, process, ports) in &peers {
             proxies.push(Proxy {
                 name,
                 process,
-                target: Target { ports: *ports, ..skiff.clone() },
+                target: ProxyTarget { ports: *ports, ..skiff.clone() },
             });
         }
-        compare::run(&args, &proxies).await?;
+        compare::compare_proxies(&args, &proxies).await?;
         if routes == args.routes[0] && args.bodies > 0 {
-            bodies::run(dir.path(), args.bodies, [&proxies[0], &proxies[1]]).await?;
+            bodies::compare_large_transfers(dir.path(), args.bodies, [&proxies[0], &proxies[1]])
+                .await?;
         }
     }
     println!();
-    churn(&args, &cluster, &skiff, backend).await
+    measure_changes_under_load(&args, &cluster, &skiff, backend).await
 }
 
 /// Adds routes and replaces the backend under load.
-async fn churn(
+async fn measure_changes_under_load(
     args: &Args,
     cluster: &Cluster,
-    skiff: &Target,
+    skiff: &ProxyTarget,
     mut backend: Backend,
 ) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let mut delays = Vec::new();
-    let mut clients = skiff.clients(Mode::Plain).await?;
+    let mut clients = skiff.connect_clients(Protocol::Plain).await?;
     let routes = skiff.routes;
     let rate = args.rate;
-    let stopped = stop.clone();
-    let load = tokio::spawn(async move { load::run(&mut clients, routes, rate, stopped).await });
+    let stop_load = stop.clone();
+    let load = tokio::spawn(async move {
+        load::send_at_fixed_rate(&mut clients, routes, rate, stop_load).await
+    });
     for route in skiff.routes..skiff.routes + 100 {
         cluster.add_routes(route..route + 1).await?;
         let written = Instant::now();
-        skiff.await_routes(route..route + 1).await?;
+        skiff.wait_for_routes(route..route + 1).await?;
         delays.push(written.elapsed().as_secs_f64() * 1e3);
         if route % 10 == 0 {
             let next = Backend::start().await?;
-            cluster.set_endpoint(next.port).await?;
+            cluster.set_backend_port(next.port).await?;
             // The old backend's grace period.
             tokio::time::sleep(Duration::from_millis(250)).await;
             drop(std::mem::replace(&mut backend, next));

@@ -10,13 +10,13 @@ use crate::{ADDRESS, Args, Process};
 
 /// Ports for HTTP and HTTPS.
 type Ports = [u16; 2];
-const NGINX: Ports = [1080, 1443];
-const HAPROXY: Ports = [2080, 2443];
-const ENVOY: Ports = [3080, 3443];
-const TRAEFIK: Ports = [4080, 4443];
+const NGINX_PORTS: Ports = [1080, 1443];
+const HAPROXY_PORTS: Ports = [2080, 2443];
+const ENVOY_PORTS: Ports = [3080, 3443];
+const TRAEFIK_PORTS: Ports = [4080, 4443];
 
 #[derive(Clone, Copy)]
-pub(crate) struct Setup<'a> {
+pub(crate) struct ProxySettings<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) routes: usize,
     pub(crate) backend: u16,
@@ -24,24 +24,29 @@ pub(crate) struct Setup<'a> {
 }
 
 /// Starts the peers, nginx first.
-pub(crate) fn start(
+pub(crate) fn start_other_proxies(
     args: &Args,
-    setup: Setup<'_>,
+    setup: ProxySettings<'_>,
 ) -> anyhow::Result<Vec<(&'static str, Process, Ports)>> {
-    let mut peers = vec![("nginx", nginx(setup)?, NGINX), ("HAProxy", haproxy(setup)?, HAPROXY)];
+    let mut peers = vec![
+        ("nginx", start_nginx(setup)?, NGINX_PORTS),
+        ("HAProxy", start_haproxy(setup)?, HAPROXY_PORTS),
+    ];
     if let Some(program) = &args.envoy {
-        peers.push(("Envoy", envoy(program, setup)?, ENVOY));
+        peers.push(("Envoy", start_envoy(program, setup)?, ENVOY_PORTS));
     }
     if let Some(program) = &args.traefik {
-        peers.push(("Traefik", traefik(program, setup)?, TRAEFIK));
+        peers.push(("Traefik", start_traefik(program, setup)?, TRAEFIK_PORTS));
     }
     Ok(peers)
 }
 
 /// Bodies stream through buffers of 64 KiB. By default nginx would write them to files.
-fn nginx(Setup { dir, routes, backend, logs }: Setup<'_>) -> anyhow::Result<Process> {
+fn start_nginx(
+    ProxySettings { dir, routes, backend, logs }: ProxySettings<'_>,
+) -> anyhow::Result<Process> {
     let log = if logs { "nginx.log" } else { "off" };
-    let [http, https] = NGINX;
+    let [http, https] = NGINX_PORTS;
     let server = |route| {
         format!(
             "server {{ listen {http}; listen {https}; server_name r{route}.bench.test;
@@ -79,9 +84,11 @@ fn nginx(Setup { dir, routes, backend, logs }: Setup<'_>) -> anyhow::Result<Proc
     Process::start(Command::new("nginx").args(["-c", "nginx.conf", "-p"]).arg(dir))
 }
 
-fn haproxy(Setup { dir, routes, backend, logs }: Setup<'_>) -> anyhow::Result<Process> {
+fn start_haproxy(
+    ProxySettings { dir, routes, backend, logs }: ProxySettings<'_>,
+) -> anyhow::Result<Process> {
     let log = if logs { "log stdout format raw daemon\noption httplog" } else { "" };
-    let [http, https] = HAPROXY;
+    let [http, https] = HAPROXY_PORTS;
     let config = format!(
         "global
           nbthread 1
@@ -117,9 +124,9 @@ fn haproxy(Setup { dir, routes, backend, logs }: Setup<'_>) -> anyhow::Result<Pr
     )
 }
 
-fn envoy(
+fn start_envoy(
     program: &Path,
-    Setup { dir, routes, backend, logs }: Setup<'_>,
+    ProxySettings { dir, routes, backend, logs }: ProxySettings<'_>,
 ) -> anyhow::Result<Process> {
     let address = |port| json!({"socket_address": {"address": ADDRESS, "port_value": port}});
     let rules = json!([{"match": {"prefix": "/app"}, "route": {"cluster": "app"}}]);
@@ -154,7 +161,7 @@ fn envoy(
     let chains =
         [json!({"filters": [manager]}), json!({"filters": [manager], "transport_socket": tls})];
     let listeners =
-        [0, 1].map(|n| json!({"address": address(ENVOY[n]), "filter_chains": [chains[n]]}));
+        [0, 1].map(|n| json!({"address": address(ENVOY_PORTS[n]), "filter_chains": [chains[n]]}));
     let endpoints = json!([{"lb_endpoints": [{"endpoint": {"address": address(backend)}}]}]);
     let cluster =
         json!({"name": "app", "load_assignment": {"cluster_name": "app", "endpoints": endpoints}});
@@ -163,9 +170,9 @@ fn envoy(
 }
 
 /// Traefik adds the forwarding headers by itself, and has no request ID.
-fn traefik(
+fn start_traefik(
     program: &Path,
-    Setup { dir, routes, backend, logs }: Setup<'_>,
+    ProxySettings { dir, routes, backend, logs }: ProxySettings<'_>,
 ) -> anyhow::Result<Process> {
     let router = |route| {
         let rule = format!("Host(`r{route}.bench.test`) && PathPrefix(`/app`)");
@@ -180,7 +187,7 @@ fn traefik(
         "tls": {"certificates": [{"certFile": "tls.pem", "keyFile": "tls.pem"}]},
     });
     std::fs::write(dir.join("routes.yaml"), config.to_string())?;
-    let [http, https] = TRAEFIK;
+    let [http, https] = TRAEFIK_PORTS;
     let mut command = Command::new(program.canonicalize()?);
     command
         .args(["--providers.file.filename=routes.yaml", "--providers.file.watch=false"])

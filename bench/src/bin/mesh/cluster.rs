@@ -10,7 +10,7 @@ use skiff_tests::{Lab, Sandbox, docker, words};
 use crate::traffic::{self, HTTP_PORT, STREAM_PORT};
 
 /// Creates a pod with a ServiceAccount and a Service of its own. `mesh` is its label's value.
-pub(crate) fn create(lab: &Lab, name: &str, node: &str, mesh: &str) {
+pub(crate) fn create_pod_with_service(lab: &Lab, name: &str, node: &str, mesh: &str) {
     let metadata = json!({"name": name, "labels": {"run": name, "skiff.dev/mesh": mesh}});
     let container =
         json!({"name": "c", "image": IMAGE, "imagePullPolicy": "Never", "command": WAIT});
@@ -26,14 +26,18 @@ pub(crate) fn create(lab: &Lab, name: &str, node: &str, mesh: &str) {
 
 /// Starts a client on the first node and a server on the second. Returns them, and the
 /// address of the server's Service.
-pub(crate) fn pair(lab: &Lab, way: &str, mesh: &str) -> Result<([Sandbox; 2], IpAddr)> {
+pub(crate) fn start_client_and_server(
+    lab: &Lab,
+    name_suffix: &str,
+    mesh: &str,
+) -> Result<([Sandbox; 2], IpAddr)> {
     let pods = [("client", "node-1"), ("server", "node-2")].map(|(role, node)| {
-        let name = format!("{role}-{way}");
-        create(lab, &name, node, mesh);
+        let name = format!("{role}-{name_suffix}");
+        create_pod_with_service(lab, &name, node, mesh);
         Sandbox::of(lab, &name)
     });
-    traffic::serve(&pods[1])?;
-    let query = format!("get service server-{way} -o jsonpath={{.spec.clusterIP}}");
+    traffic::start_servers_in_pod(&pods[1])?;
+    let query = format!("get service server-{name_suffix} -o jsonpath={{.spec.clusterIP}}");
     Ok((pods, lab.kubectl_line(&query).ok().parse()?))
 }
 
@@ -48,7 +52,7 @@ pub(crate) fn require_mutual_tls(lab: &Lab) {
 }
 
 /// The id of a node's mesh process.
-pub(crate) fn mesh_process(lab: &Lab, node: &str) -> Result<u32> {
+pub(crate) fn mesh_proxy_pid(lab: &Lab, node: &str) -> Result<u32> {
     let query = format!(
         "-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh --field-selector \
          spec.nodeName={node} -o jsonpath={{.items[0].status.containerStatuses[0].containerID}}"

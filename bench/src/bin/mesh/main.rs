@@ -42,11 +42,11 @@ struct Args {
 }
 
 /// A way from a client to a server, and its measurements.
-struct Way<'a> {
+struct ProxyScenario<'a> {
     name: &'static str,
-    pod: &'a Sandbox,
+    client_pod: &'a Sandbox,
     server: IpAddr,
-    proxies: Vec<u32>,
+    proxy_pids: Vec<u32>,
     clients: Vec<Client>,
     cpu_micros: Vec<f64>,
     latency_micros: Vec<f64>,
@@ -58,39 +58,49 @@ fn main() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let lab = Lab::up(2);
     cluster::require_mutual_tls(&lab);
-    let (members, service) = cluster::pair(&lab, "skiff", "enabled")?;
-    let (others, plain_service) = cluster::pair(&lab, "plain", "disabled")?;
-    let (hosts, envoy_service) = cluster::pair(&lab, "envoy", "disabled")?;
-    let mesh = [cluster::mesh_process(&lab, "node-1")?, cluster::mesh_process(&lab, "node-2")?];
-    let envoys =
-        args.envoy.map(|it| sidecars::start(&it, dir.path(), &hosts, envoy_service)).transpose()?;
+    let (members, service) = cluster::start_client_and_server(&lab, "skiff", "enabled")?;
+    let (plain_pods, plain_service) = cluster::start_client_and_server(&lab, "plain", "disabled")?;
+    let (envoy_pods, envoy_service) = cluster::start_client_and_server(&lab, "envoy", "disabled")?;
+    let mesh_pids =
+        [cluster::mesh_proxy_pid(&lab, "node-1")?, cluster::mesh_proxy_pid(&lab, "node-2")?];
+    let envoys = args
+        .envoy
+        .map(|binary| {
+            sidecars::start_envoy_sidecars(&binary, dir.path(), &envoy_pods, envoy_service)
+        })
+        .transpose()?;
 
-    let mut ways = vec![
-        Way::open("no proxy", &others[0], plain_service, Vec::new()),
-        Way::open("Skiff", &members[0], service, mesh.into()),
+    let mut scenarios = vec![
+        ProxyScenario::connect("no proxy", &plain_pods[0], plain_service, Vec::new()),
+        ProxyScenario::connect("Skiff", &members[0], service, mesh_pids.into()),
     ];
-    ways.extend(envoys.as_ref().map(|pair| {
-        Way::open("Envoy", &hosts[0], envoy_service, pair.iter().map(|it| it.0.id()).collect())
+    scenarios.extend(envoys.as_ref().map(|pair| {
+        let pids = pair.iter().map(|envoy| envoy.0.id()).collect();
+        ProxyScenario::connect("Envoy", &envoy_pods[0], envoy_service, pids)
     }));
     for _ in 0..args.turns {
-        ways.iter_mut().try_for_each(|way| way.turn(args.rate))?;
+        scenarios.iter_mut().try_for_each(|scenario| scenario.measure_one_second(args.rate))?;
     }
     for _ in 0..STREAMS {
-        for way in &mut ways {
-            way.stream_rates.push(traffic::download(way.pod, way.server)?);
+        for scenario in &mut scenarios {
+            scenario
+                .stream_rates
+                .push(traffic::measure_download_rate(scenario.client_pod, scenario.server)?);
         }
     }
-    report(&mut ways);
+    print_comparison(&mut scenarios);
 
     let names = Vec::from_iter((1..args.pods).map(|number| format!("member-{number}")));
-    names.iter().for_each(|name| cluster::create(&lab, name, "node-1", "enabled"));
+    names.iter().for_each(|name| cluster::create_pod_with_service(&lab, name, "node-1", "enabled"));
     let connect = |name: &String| Client::connect(&Sandbox::of(&lab, name), service);
-    let _open = names.iter().map(connect).collect::<Result<Vec<_>>>()?;
-    let [private, resident] = ["Private_Dirty", "Rss"].map(|it| process::memory(mesh[0], it));
+    let _open_connections = names.iter().map(connect).collect::<Result<Vec<_>>>()?;
+    let [private, resident] =
+        ["Private_Dirty", "Rss"].map(|statistic| process::memory(mesh_pids[0], statistic));
     let memory = format!("{:.1} MB ({:.1} MB resident)", megabytes(private?), megabytes(resident?));
     row(&format!("private memory with {} pods", args.pods), &memory, "20 MB");
-    for (pid, pods) in [(mesh[1], 1), (mesh[0], args.pods)] {
-        let seconds = recovery(pid, || Client::connect(&members[0], service))?.as_secs_f64();
+    for (pid, pods) in [(mesh_pids[1], 1), (mesh_pids[0], args.pods)] {
+        let seconds =
+            time_recovery_after_kill(pid, || Client::connect(&members[0], service))?.as_secs_f64();
         row(
             &format!("`kill -9` to the next answer, members on the node: {pods}"),
             &format!("{seconds:.2} s"),
@@ -101,56 +111,75 @@ fn main() -> Result<()> {
 }
 
 /// Kills a process, and returns the time until a new connection has its answer.
-fn recovery(pid: u32, connect: impl Fn() -> Result<Client>) -> Result<Duration> {
+fn time_recovery_after_kill(pid: u32, connect: impl Fn() -> Result<Client>) -> Result<Duration> {
     kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)?;
     let killed = Instant::now();
-    eventually("an answer", Duration::from_secs(30), || connect().map_err(|it| it.to_string()));
+    eventually("an answer", Duration::from_secs(30), || {
+        connect().map_err(|error| error.to_string())
+    });
     Ok(killed.elapsed())
 }
 
-impl<'a> Way<'a> {
-    fn open(name: &'static str, pod: &'a Sandbox, server: IpAddr, proxies: Vec<u32>) -> Self {
-        let connect = |_| Client::connect(pod, server).map_err(|error| error.to_string());
+impl<'a> ProxyScenario<'a> {
+    fn connect(
+        name: &'static str,
+        client_pod: &'a Sandbox,
+        server: IpAddr,
+        proxy_pids: Vec<u32>,
+    ) -> Self {
+        let connect = |_| Client::connect(client_pod, server).map_err(|error| error.to_string());
         let clients =
             eventually(name, Duration::from_secs(30), || (0..CONNECTIONS).map(connect).collect());
         let [cpu_micros, latency_micros, stream_rates] = Default::default();
-        Self { name, pod, server, proxies, clients, cpu_micros, latency_micros, stream_rates }
+        Self {
+            name,
+            client_pod,
+            server,
+            proxy_pids,
+            clients,
+            cpu_micros,
+            latency_micros,
+            stream_rates,
+        }
     }
 
     /// Sends paced requests for one second, on each connection in turn.
-    fn turn(&mut self, rate: u32) -> Result<()> {
-        let cpu = || self.proxies.iter().copied().map(process::cpu_micros).sum::<Result<f64>>();
+    fn measure_one_second(&mut self, rate: u32) -> Result<()> {
+        let cpu = || self.proxy_pids.iter().copied().map(process::cpu_micros).sum::<Result<f64>>();
         let before = cpu()?;
         let began = Instant::now();
         for number in 0..rate {
             let due = Duration::from_secs(1) * number / rate;
             std::thread::sleep(due.saturating_sub(began.elapsed()));
-            self.latency_micros.push(self.clients[number as usize % CONNECTIONS].get()?);
+            self.latency_micros
+                .push(self.clients[number as usize % CONNECTIONS].time_page_request()?);
         }
         self.cpu_micros.push((cpu()? - before) / f64::from(rate));
         Ok(())
     }
 
     /// CPU time, median latency, p99 and the stream's rate.
-    fn figures(&mut self) -> [f64; 4] {
+    fn summarize_results(&mut self) -> [f64; 4] {
         let (_, median, _) = spread(&mut self.latency_micros);
         let p99 = self.latency_micros[self.latency_micros.len() * 99 / 100];
-        [spread(&mut self.cpu_micros).1, median, p99, spread(&mut self.stream_rates).1]
+        let (_, cpu, _) = spread(&mut self.cpu_micros);
+        let (_, stream_rate, _) = spread(&mut self.stream_rates);
+        [cpu, median, p99, stream_rate]
     }
 }
 
-fn report(ways: &mut [Way<'_>]) {
+fn print_comparison(scenarios: &mut [ProxyScenario<'_>]) {
     println!("| way | CPU of both proxies for a request | median | p99 | one stream |");
     println!("|---|---|---|---|---|");
-    let figures = Vec::from_iter(ways.iter_mut().map(Way::figures));
-    for (Way { name, .. }, [cpu, median, p99, stream]) in ways.iter().zip(&figures) {
+    let figures = Vec::from_iter(scenarios.iter_mut().map(ProxyScenario::summarize_results));
+    for (ProxyScenario { name, .. }, [cpu, median, p99, stream]) in scenarios.iter().zip(&figures) {
         println!("| {name} | {cpu:.0} µs | {median:.0} µs | {p99:.0} µs | {stream:.0} MB/s |");
     }
     println!();
     head();
     if let [direct, skiff, envoy] = figures[..] {
-        for (n, what) in ["CPU time", "added median", "added p99"].into_iter().enumerate() {
-            let ratio = (skiff[n] - direct[n]) / (envoy[n] - direct[n]);
+        for (column, what) in ["CPU time", "added median", "added p99"].into_iter().enumerate() {
+            let ratio = (skiff[column] - direct[column]) / (envoy[column] - direct[column]);
             row(&format!("{what} ÷ Envoy's"), &format!("{ratio:.2}"), "0.5");
         }
         row("one stream ÷ Envoy's", &format!("{:.2}", skiff[3] / envoy[3]), "at least 1");

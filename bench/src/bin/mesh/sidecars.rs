@@ -18,21 +18,25 @@ use crate::traffic::{HTTP_PORT, STREAM_PORT};
 /// The client's Envoy listens here, on the application's ports.
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The server's Envoy listens this far above the application's ports.
-const OFFSET: u16 = 10_000;
+const PORT_OFFSET: u16 = 10_000;
 
-pub(crate) fn start(
+pub(crate) fn start_envoy_sidecars(
     program: &Path,
     dir: &Path,
     pods: &[Sandbox; 2],
     service: IpAddr,
 ) -> Result<Vec<Process>> {
-    redirect(&pods[0], "output", &format!("ip daddr {service} redirect"))?;
+    add_redirect_rule(&pods[0], "output", &format!("ip daddr {service} redirect"))?;
     let ports =
-        [HTTP_PORT, STREAM_PORT].map(|port| format!("{port} : {}", port + OFFSET)).join(", ");
-    redirect(&pods[1], "prerouting", &format!("redirect to : tcp dport map {{ {ports} }}"))?;
-    let made = rcgen::generate_simple_self_signed(["bench.test".to_owned()])?;
-    let certificate = json!({"inline_string": made.cert.pem()});
-    let key = json!({"inline_string": made.signing_key.serialize_pem()});
+        [HTTP_PORT, STREAM_PORT].map(|port| format!("{port} : {}", port + PORT_OFFSET)).join(", ");
+    add_redirect_rule(
+        &pods[1],
+        "prerouting",
+        &format!("redirect to : tcp dport map {{ {ports} }}"),
+    )?;
+    let self_signed = rcgen::generate_simple_self_signed(["bench.test".to_owned()])?;
+    let certificate = json!({"inline_string": self_signed.cert.pem()});
+    let key = json!({"inline_string": self_signed.signing_key.serialize_pem()});
     let version = "TLSv1_3";
     let tls = json!({
         "tls_params": {"tls_minimum_protocol_version": version, "tls_maximum_protocol_version": version},
@@ -42,7 +46,7 @@ pub(crate) fn start(
     let start = |pod: &Sandbox, file, is_client| {
         let (listeners, clusters): (Vec<_>, Vec<_>) = [HTTP_PORT, STREAM_PORT]
             .into_iter()
-            .map(|port| hop(port, pods[1].addresses[0], &tls, is_client))
+            .map(|port| listener_and_cluster(port, pods[1].addresses[0], &tls, is_client))
             .unzip();
         let config = json!({"static_resources": {"listeners": listeners, "clusters": clusters}});
         pod.run(|| envoy::start(program, dir, file, &config))
@@ -50,7 +54,7 @@ pub(crate) fn start(
     Ok(vec![start(&pods[0], "client.json", true)?, start(&pods[1], "server.json", false)?])
 }
 
-fn redirect(pod: &Sandbox, hook: &str, rule: &str) -> Result<()> {
+fn add_redirect_rule(pod: &Sandbox, hook: &str, rule: &str) -> Result<()> {
     let chain = format!("type nat hook {hook} priority -100; meta l4proto tcp {rule};");
     let table = format!("table ip sidecar {{ chain capture {{ {chain} }}; }}");
     ensure!(pod.run(|| Command::new("nft").arg(&table).status())?.success(), "nft refuses {table}");
@@ -58,17 +62,18 @@ fn redirect(pod: &Sandbox, hook: &str, rule: &str) -> Result<()> {
 }
 
 /// The listener and the cluster for one of the application's ports.
-fn hop(port: u16, server: IpAddr, tls: &Value, is_client: bool) -> (Value, Value) {
+fn listener_and_cluster(port: u16, server: IpAddr, tls: &Value, is_client: bool) -> (Value, Value) {
     let address = |ip, port| json!({"socket_address": {"address": ip, "port_value": port}});
-    let (from, to) = match is_client {
-        true => (address(ADDRESS, port), address(server, port)),
-        false => (address(server, port + OFFSET), address(ADDRESS, port)),
+    let (from, to) = if is_client {
+        (address(ADDRESS, port), address(server, port))
+    } else {
+        (address(server, port + PORT_OFFSET), address(ADDRESS, port))
     };
     let name = port.to_string();
     let endpoints = json!([{"lb_endpoints": [{"endpoint": {"address": to}}]}]);
     let mut cluster =
         json!({"name": name, "load_assignment": {"cluster_name": name, "endpoints": endpoints}});
-    let mut chain = json!({"filters": [filter(port, &name)]});
+    let mut chain = json!({"filters": [envoy_network_filter(port, &name)]});
     if is_client {
         let config = json!({"common_tls_context": tls});
         cluster["transport_socket"] =
@@ -81,7 +86,7 @@ fn hop(port: u16, server: IpAddr, tls: &Value, is_client: bool) -> (Value, Value
     (json!({"address": from, "filter_chains": [chain]}), cluster)
 }
 
-fn filter(port: u16, cluster: &str) -> Value {
+fn envoy_network_filter(port: u16, cluster: &str) -> Value {
     if port == STREAM_PORT {
         let config = json!({"stat_prefix": "stream", "cluster": cluster});
         return extension("filters.network.tcp_proxy.v3.TcpProxy", config);

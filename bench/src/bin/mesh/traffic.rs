@@ -15,12 +15,14 @@ const CHUNK_BYTES: usize = 250_000;
 const STREAM_BYTES: usize = 1_000_000_000;
 
 /// Serves the page and the stream in a pod's network, until the program ends.
-pub(crate) fn serve(pod: &Sandbox) -> Result<()> {
-    for (port, answer) in [(HTTP_PORT, send_pages as fn(_) -> _), (STREAM_PORT, send_stream)] {
+pub(crate) fn start_servers_in_pod(pod: &Sandbox) -> Result<()> {
+    for (port, handle_connection) in
+        [(HTTP_PORT, send_pages as fn(_) -> _), (STREAM_PORT, send_stream)]
+    {
         let listener = pod.run(|| TcpListener::bind(("0.0.0.0", port)))?;
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                thread::spawn(move || answer(stream));
+                thread::spawn(move || handle_connection(stream));
             }
         });
     }
@@ -33,18 +35,18 @@ pub(crate) struct Client(BufReader<TcpStream>);
 impl Client {
     /// Connects, and fetches the page once.
     pub(crate) fn connect(pod: &Sandbox, server: IpAddr) -> Result<Self> {
-        let mut client = Self(BufReader::new(connect(pod, server, HTTP_PORT)?));
-        client.get().map(|_| client)
+        let mut client = Self(BufReader::new(connect_from_pod(pod, server, HTTP_PORT)?));
+        client.time_page_request().map(|_| client)
     }
 
     /// Fetches the page. Returns the microseconds that it took.
-    pub(crate) fn get(&mut self) -> Result<f64> {
+    pub(crate) fn time_page_request(&mut self) -> Result<f64> {
         let request =
             b"GET /page HTTP/1.1\r\nHost: server\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n";
         let mut page = [0; PAGE.len()];
         let sent = Instant::now();
         self.0.get_mut().write_all(request)?;
-        let head = read_head(&mut self.0)?;
+        let head = read_http_head(&mut self.0)?;
         ensure!(head.starts_with("HTTP/1.1 200"), "the answer is {head:?}");
         self.0.read_exact(&mut page)?;
         ensure!(page == PAGE, "the page is damaged");
@@ -53,15 +55,15 @@ impl Client {
 }
 
 /// Receives the stream. Returns megabytes a second.
-pub(crate) fn download(pod: &Sandbox, server: IpAddr) -> Result<f64> {
-    let mut stream = connect(pod, server, STREAM_PORT)?;
+pub(crate) fn measure_download_rate(pod: &Sandbox, server: IpAddr) -> Result<f64> {
+    let mut stream = connect_from_pod(pod, server, STREAM_PORT)?;
     let mut chunk = vec![0; CHUNK_BYTES];
     let began = Instant::now();
     (0..STREAM_BYTES / CHUNK_BYTES).try_for_each(|_| stream.read_exact(&mut chunk))?;
     Ok(STREAM_BYTES as f64 / 1e6 / began.elapsed().as_secs_f64())
 }
 
-fn connect(pod: &Sandbox, server: IpAddr, port: u16) -> io::Result<TcpStream> {
+fn connect_from_pod(pod: &Sandbox, server: IpAddr, port: u16) -> io::Result<TcpStream> {
     let stream = pod.run(|| TcpStream::connect((server, port)))?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
     Ok(stream)
@@ -72,7 +74,7 @@ fn send_pages(stream: TcpStream) -> io::Result<()> {
     let response = [head.as_bytes(), &PAGE].concat();
     let mut stream = BufReader::new(stream);
     loop {
-        read_head(&mut stream)?;
+        read_http_head(&mut stream)?;
         stream.get_mut().write_all(&response)?;
     }
 }
@@ -82,7 +84,7 @@ fn send_stream(mut stream: TcpStream) -> io::Result<()> {
     (0..STREAM_BYTES / CHUNK_BYTES).try_for_each(|_| stream.write_all(&chunk))
 }
 
-fn read_head(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
+fn read_http_head(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if stream.read_line(&mut head)? == 0 {

@@ -14,7 +14,7 @@ use skiff_scheduler::preempt::plan_preemption;
 /// Replicas of one owner.
 const REPLICAS: usize = 100;
 
-struct Load {
+struct Workload {
     name: &'static str,
     /// The spec of the pod with this number.
     spec: fn(usize) -> Value,
@@ -22,29 +22,29 @@ struct Load {
     owned: bool,
 }
 
-const LOADS: [Load; 4] = [
-    Load { name: "replicas", spec: |_| requests(json!("100m")), owned: true },
-    Load {
+const WORKLOADS: [Workload; 4] = [
+    Workload { name: "replicas", spec: |_| pod_spec_with_cpu_request(json!("100m")), owned: true },
+    Workload {
         name: "all different",
-        spec: |number| requests(json!(format!("{}m", 1 + number % 997))),
+        spec: |number| pod_spec_with_cpu_request(json!(format!("{}m", 1 + number % 997))),
         owned: false,
     },
-    Load { name: "spreading, anti-affinity", spec: spread, owned: true },
-    Load {
+    Workload { name: "spreading, anti-affinity", spec: pod_spec_with_spreading, owned: true },
+    Workload {
         name: "hopeless, all different",
-        spec: |number| requests(json!(100 + number)),
+        spec: |number| pod_spec_with_cpu_request(json!(100 + number)),
         owned: false,
     },
 ];
 
-fn requests(cpu: Value) -> Value {
+fn pod_spec_with_cpu_request(cpu: Value) -> Value {
     json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu, "memory": "64Mi"}}}]})
 }
 
 /// Hard spreading over zones, and one replica per node.
-fn spread(number: usize) -> Value {
-    let mut spec = requests(json!("100m"));
-    let selector = json!({"matchLabels": {"app": app(number)}});
+fn pod_spec_with_spreading(number: usize) -> Value {
+    let mut spec = pod_spec_with_cpu_request(json!("100m"));
+    let selector = json!({"matchLabels": {"app": app_name(number)}});
     spec["topologySpreadConstraints"] = json!([{"maxSkew": 1, "topologyKey": "topology.kubernetes.io/zone",
         "whenUnsatisfiable": "DoNotSchedule", "labelSelector": selector}]);
     spec["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
@@ -52,63 +52,64 @@ fn spread(number: usize) -> Value {
     spec
 }
 
-fn app(number: usize) -> String {
+fn app_name(number: usize) -> String {
     format!("app-{}", number / REPLICAS)
 }
 
-fn pod(name: &str, number: usize, load: &Load) -> anyhow::Result<Arc<PodInfo>> {
-    let app = app(number);
+fn build_pod_info(name: &str, number: usize, workload: &Workload) -> anyhow::Result<Arc<PodInfo>> {
+    let app = app_name(number);
     let owners = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": app, "uid": app, "controller": true}]);
     let pod: Pod = serde_json::from_value(json!({
         "metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"app": app},
-            "ownerReferences": if load.owned { owners } else { json!([]) }},
-        "spec": (load.spec)(number),
+            "ownerReferences": if workload.owned { owners } else { json!([]) }},
+        "spec": (workload.spec)(number),
     }))?;
     PodInfo::of(&pod).map(Arc::new).context("a pod without a spec")
 }
 
 /// Nodes with 32 cores in three zones.
-fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
+fn cluster_with_nodes(nodes: usize) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::default();
     for number in 0..nodes {
-        let node: Node = serde_json::from_value(node(number))?;
+        let node: Node = serde_json::from_value(node_manifest(number))?;
         cluster.upsert_node(&node);
     }
     Ok(cluster)
 }
 
 /// CPU time of this thread so far, from proc(5).
-fn busy() -> anyhow::Result<Duration> {
+fn thread_cpu_time() -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
     let nanos = stat.split(' ').next().context("no CPU time")?.parse()?;
     Ok(Duration::from_nanos(nanos))
 }
 
 /// Prints decisions per second for each load, and their costs as a chart.
-pub(crate) fn measure(sizes: &[usize], decisions: usize) -> anyhow::Result<()> {
-    let mut costs: Vec<Vec<f64>> = vec![Vec::new(); LOADS.len() + 1];
+pub(crate) fn measure_decisions(sizes: &[usize], decisions: usize) -> anyhow::Result<()> {
+    let mut costs: Vec<Vec<f64>> = vec![Vec::new(); WORKLOADS.len() + 1];
     println!("{:>26} {:>7} {:>12} {:>12}", "", "nodes", "decisions/s", "us each");
     let row = |name: &str, nodes: usize, micros: f64| {
         println!("{name:>26} {nodes:>7} {:>12.0} {micros:>12.1}", 1e6 / micros);
     };
     for &nodes in sizes {
-        for (load, costs) in LOADS.iter().zip(&mut costs) {
-            let mut cluster = cluster(nodes)?;
-            let pods = (0..decisions).map(|number| pod(&format!("pod-{number}"), number, load));
+        for (workload, costs) in WORKLOADS.iter().zip(&mut costs) {
+            let mut cluster = cluster_with_nodes(nodes)?;
+            let pods = (0..decisions)
+                .map(|number| build_pod_info(&format!("pod-{number}"), number, workload));
             let pods = pods.collect::<anyhow::Result<Vec<_>>>()?;
             let mut placer = Placer::default();
-            let began = busy()?;
+            let began = thread_cpu_time()?;
             for pod in &pods {
                 if let Ok(placement) = placer.place(pod, None, &cluster) {
                     let node = Some(placement.node);
                     cluster.upsert_pod(Arc::new(PodInfo { node, ..(**pod).clone() }));
                 }
             }
-            costs.push((busy()? - began).as_secs_f64() * 1e6 / decisions as f64);
-            row(load.name, nodes, costs[costs.len() - 1]);
+            costs.push((thread_cpu_time()? - began).as_secs_f64() * 1e6 / decisions as f64);
+            row(workload.name, nodes, costs[costs.len() - 1]);
         }
-        let micros = preemptions(nodes, (decisions / 50).max(1))?;
-        costs[LOADS.len()].push(micros);
+        let micros = measure_preemptions(nodes, (decisions / 50).max(1))?;
+        costs[WORKLOADS.len()].push(micros);
         row("preemptions", nodes, micros);
     }
     println!("\n```mermaid\nxychart-beta");
@@ -122,21 +123,22 @@ pub(crate) fn measure(sizes: &[usize], decisions: usize) -> anyhow::Result<()> {
 }
 
 /// Microseconds per preemption in a full cluster with ten pods on each node.
-fn preemptions(nodes: usize, number: usize) -> anyhow::Result<f64> {
-    let low = Load { name: "", spec: |_| requests(json!("3200m")), owned: true };
-    let mut cluster = cluster(nodes)?;
+fn measure_preemptions(nodes: usize, count: usize) -> anyhow::Result<f64> {
+    let workload =
+        Workload { name: "", spec: |_| pod_spec_with_cpu_request(json!("3200m")), owned: true };
+    let mut cluster = cluster_with_nodes(nodes)?;
     let names: Vec<String> = cluster.nodes().iter().map(|node| node.name().to_owned()).collect();
     for (node, name) in names.iter().enumerate() {
-        for place in 0..10 {
-            let pod = pod(&format!("low-{node}-{place}"), node, &low)?;
+        for slot in 0..10 {
+            let pod = build_pod_info(&format!("low-{node}-{slot}"), node, &workload)?;
             let node = Some(name.clone());
             cluster.upsert_pod(Arc::new(PodInfo { node, ..(*pod).clone() }));
         }
     }
     let mut placer = Placer::default();
-    let began = busy()?;
-    for preemptor in 0..number {
-        let pod = pod(&format!("high-{preemptor}"), preemptor, &low)?;
+    let began = thread_cpu_time()?;
+    for preemptor in 0..count {
+        let pod = build_pod_info(&format!("high-{preemptor}"), preemptor, &workload)?;
         let pod = Arc::new(PodInfo { priority: 1000, ..(*pod).clone() });
         anyhow::ensure!(placer.place(&pod, None, &cluster).is_err(), "the cluster is not full");
         let plan = plan_preemption(&pod, &mut placer, &cluster).map_err(anyhow::Error::msg)?;
@@ -145,11 +147,11 @@ fn preemptions(nodes: usize, number: usize) -> anyhow::Result<f64> {
         }
         cluster.upsert_pod(Arc::new(PodInfo { node: Some(plan.node), ..(*pod).clone() }));
     }
-    Ok((busy()? - began).as_secs_f64() * 1e6 / number as f64)
+    Ok((thread_cpu_time()? - began).as_secs_f64() * 1e6 / count as f64)
 }
 
 /// A node with 32 cores in one of three zones.
-fn node(number: usize) -> Value {
+fn node_manifest(number: usize) -> Value {
     let name = format!("node-{number:05}");
     json!({
         "apiVersion": "v1", "kind": "Node",

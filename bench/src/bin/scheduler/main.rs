@@ -26,11 +26,11 @@ struct Flags {
 fn main() -> anyhow::Result<()> {
     let flags = Flags::parse();
     if flags.nodes != [0] {
-        core::measure(&flags.nodes, flags.decisions)?;
+        core::measure_decisions(&flags.nodes, flags.decisions)?;
     }
     if flags.pods == 0 {
         return Ok(());
     }
     println!();
-    through_api::measure(flags.api_nodes, flags.pods)
+    through_api::measure_scheduling_rate(flags.api_nodes, flags.pods)
 }

@@ -15,15 +15,15 @@ use skiff_tests::{Lab, client_of};
 /// Clients that create pods.
 const CLIENTS: usize = 64;
 /// Time-out of each part.
-const PATIENCE: Duration = Duration::from_secs(300);
+const BURST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between preemptors, and between hopeless pods: five of each per second.
-const DISTURBANCE: Duration = Duration::from_millis(200);
+const DISTURBANCE_INTERVAL: Duration = Duration::from_millis(200);
 /// More than half of a hollow node's memory, so that one such pod fits on each.
-const SLOT: &str = "17Gi";
+const LARGE_MEMORY_REQUEST: &str = "17Gi";
 
 /// Prints the rate of pods from the first create to the last binding, alone and
 /// among preemptors and hopeless pods.
-pub(crate) fn measure(nodes: usize, pods: usize) -> anyhow::Result<()> {
+pub(crate) fn measure_scheduling_rate(nodes: usize, pods: usize) -> anyhow::Result<()> {
     let lab = Lab::planned();
     let began = Instant::now();
     lab.lab(&["up", "--masters", "1", "--nodes", "0", "--hollow", &nodes.to_string()]).ok();
@@ -35,51 +35,54 @@ pub(crate) fn measure(nodes: usize, pods: usize) -> anyhow::Result<()> {
     row("resident memory of master and nodes", &format!("{:.0} MB", megabytes(resident)), "300 MB");
     let url = lab.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]).ok();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async { bursts(&client_of(&lab.kubeconfig(), &url).await, nodes, pods).await })
+    runtime.block_on(async {
+        measure_pod_bursts(&client_of(&lab.kubeconfig(), &url).await, nodes, pods).await
+    })
 }
 
-async fn bursts(client: &Client, nodes: usize, pods: usize) -> anyhow::Result<()> {
+async fn measure_pod_bursts(client: &Client, nodes: usize, pods: usize) -> anyhow::Result<()> {
     let class = json!({"metadata": {"name": "urgent"}, "value": 1000});
-    post(client, "/apis/scheduling.k8s.io/v1/priorityclasses", &class).await?;
+    post_object(client, "/apis/scheduling.k8s.io/v1/priorityclasses", &class).await?;
     for name in ["plain", "slots", "disturbed", "urgent", "hopeless"] {
-        post(client, "/api/v1/namespaces", &json!({"metadata": {"name": name}})).await?;
+        post_object(client, "/api/v1/namespaces", &json!({"metadata": {"name": name}})).await?;
     }
     let plain = json!({"cpu": "100m", "memory": "64Mi"});
-    let rate = burst(client, "plain", pods, &plain).await?;
+    let rate = measure_binding_rate(client, "plain", pods, &plain).await?;
     row(&format!("{pods} pods, create to bound"), &format!("{rate:.0}/s"), "900/s");
 
-    burst(client, "slots", nodes, &json!({"memory": SLOT})).await?;
-    let disturbing = tokio::spawn(disturb(client.clone()));
-    let rate = burst(client, "disturbed", pods, &plain).await?;
+    measure_binding_rate(client, "slots", nodes, &json!({"memory": LARGE_MEMORY_REQUEST})).await?;
+    let disturbing = tokio::spawn(create_disturbing_pods(client.clone()));
+    let rate = measure_binding_rate(client, "disturbed", pods, &plain).await?;
     disturbing.abort();
     let what = format!("{pods} more, among 5 preemptors and 5 hopeless pods a second");
     row(&what, &format!("{rate:.0}/s"), "900/s");
-    ensure!(count(client, "urgent", "spec.nodeName!=").await? > 0, "no preemptor got a node");
+    ensure!(count_pods(client, "urgent", "spec.nodeName!=").await? > 0, "no preemptor got a node");
     Ok(())
 }
 
 /// Creates a preemptor and a hopeless pod at each interval.
-async fn disturb(client: Client) -> anyhow::Result<()> {
-    let mut timer = tokio::time::interval(DISTURBANCE);
+async fn create_disturbing_pods(client: Client) -> anyhow::Result<()> {
+    let mut timer = tokio::time::interval(DISTURBANCE_INTERVAL);
     for number in 0.. {
         timer.tick().await;
-        create(&client, "urgent", number, &json!({"memory": SLOT})).await?;
-        create(&client, "hopeless", number, &json!({"cpu": 1000 + number})).await?;
+        create_pod(&client, "urgent", number, &json!({"memory": LARGE_MEMORY_REQUEST})).await?;
+        create_pod(&client, "hopeless", number, &json!({"cpu": 1000 + number})).await?;
     }
     Ok(())
 }
 
 /// Creates pods and returns their number per second until all are bound. Then waits until
 /// they run, so that the next burst begins on a quiet cluster.
-async fn burst(
+async fn measure_binding_rate(
     client: &Client,
     namespace: &str,
     pods: usize,
     requests: &Value,
 ) -> anyhow::Result<f64> {
-    let bound =
+    let bound_pods_path =
         format!("/api/v1/namespaces/{namespace}/pods?watch=1&fieldSelector=spec.nodeName!=");
-    let events = client.request_stream(Request::get(bound).body(Vec::new())?).await?.lines();
+    let events =
+        client.request_stream(Request::get(bound_pods_path).body(Vec::new())?).await?.lines();
     let added =
         events.try_filter(|line| std::future::ready(line.starts_with(r#"{"type":"ADDED""#)));
     let began = Instant::now();
@@ -88,21 +91,22 @@ async fn burst(
         ensure!(seen == pods, "the watch has ended");
         Ok(began.elapsed())
     };
-    let creates =
-        futures::stream::iter(0..pods).map(|number| create(client, namespace, number, requests));
-    let all = async {
+    let creates = futures::stream::iter(0..pods)
+        .map(|number| create_pod(client, namespace, number, requests));
+    let whole_burst = async {
         let (took, ()) =
             tokio::try_join!(watch, creates.buffer_unordered(CLIENTS).try_collect::<()>())?;
-        while count(client, namespace, "status.phase=Pending&limit=1").await? > 0 {
+        while count_pods(client, namespace, "status.phase=Pending&limit=1").await? > 0 {
             tokio::time::sleep(Duration::from_secs(3)).await;
         }
         anyhow::Ok(took)
     };
-    let took = tokio::time::timeout(PATIENCE, all).await.context("pods wait too long")??;
+    let took =
+        tokio::time::timeout(BURST_TIMEOUT, whole_burst).await.context("pods wait too long")??;
     Ok(pods as f64 / took.as_secs_f64())
 }
 
-async fn create(
+async fn create_pod(
     client: &Client,
     namespace: &str,
     number: usize,
@@ -114,17 +118,17 @@ async fn create(
         "metadata": {"name": format!("pod-{number}"), "labels": {"app": "bench"}},
         "spec": {"priorityClassName": class, "containers": [container]},
     });
-    post(client, &format!("/api/v1/namespaces/{namespace}/pods"), &pod).await
+    post_object(client, &format!("/api/v1/namespaces/{namespace}/pods"), &pod).await
 }
 
-async fn post(client: &Client, path: &str, object: &Value) -> anyhow::Result<()> {
+async fn post_object(client: &Client, path: &str, object: &Value) -> anyhow::Result<()> {
     let request = Request::post(path).header("content-type", "application/json");
     client.request_text(request.body(object.to_string().into_bytes())?).await?;
     Ok(())
 }
 
 /// The number of a namespace's pods with these fields.
-async fn count(client: &Client, namespace: &str, fields: &str) -> anyhow::Result<usize> {
+async fn count_pods(client: &Client, namespace: &str, fields: &str) -> anyhow::Result<usize> {
     let path = format!("/api/v1/namespaces/{namespace}/pods?fieldSelector={fields}");
     let list: Value = client.request(Request::get(path).body(Vec::new())?).await?;
     Ok(list["items"].as_array().map_or(0, Vec::len))

@@ -68,12 +68,12 @@ struct WatchResponse {
     #[prost(bool, tag = "4")]
     canceled: bool,
     #[prost(message, repeated, tag = "11")]
-    events: Vec<Nothing>,
+    events: Vec<EmptyMessage>,
 }
 
 /// A message whose fields are ignored.
 #[derive(Clone, PartialEq, Message)]
-struct Nothing {}
+struct EmptyMessage {}
 
 #[derive(Clone, PartialEq, Message)]
 struct StatusResponse {
@@ -91,12 +91,12 @@ struct ResponseHeader {
 
 /// One connection; clones share it.
 #[derive(Clone)]
-struct Caller {
+struct EtcdClient {
     connection: SendRequest<Full<Bytes>>,
     authority: String,
 }
 
-impl Caller {
+impl EtcdClient {
     async fn connect(address: &str) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
@@ -111,7 +111,7 @@ impl Caller {
     }
 
     /// Sends one message to `path`.
-    async fn send(
+    async fn send_grpc_request(
         &mut self,
         path: &str,
         message: &impl Message,
@@ -130,19 +130,21 @@ impl Caller {
     }
 
     /// Sends one message and reads the response.
-    async fn call<A: Message + Default>(
+    async fn call_unary<A: Message + Default>(
         &mut self,
         path: &str,
         message: &impl Message,
     ) -> anyhow::Result<A> {
-        let response = self.send(path, message).await?;
+        let response = self.send_grpc_request(path, message).await?;
         // Errors without a body carry their status in the headers.
-        let early = response.headers().get("grpc-status").cloned();
+        let header_status = response.headers().get("grpc-status").cloned();
         let body = response.into_body().collect().await?;
-        let late = body.trailers().and_then(|trailers| trailers.get("grpc-status")).cloned();
-        match late.or(early) {
+        let trailer_status =
+            body.trailers().and_then(|trailers| trailers.get("grpc-status")).cloned();
+        match trailer_status.or(header_status) {
             Some(status) if status == "0" => {
-                take(&mut BytesMut::from(&*body.to_bytes()))?.context("an answer without a message")
+                take_grpc_message(&mut BytesMut::from(&*body.to_bytes()))?
+                    .context("an answer without a message")
             }
             status => bail!("etcd refused {path}: gRPC status {status:?}"),
         }
@@ -150,55 +152,59 @@ impl Caller {
 }
 
 /// Takes the first message off the received bytes, once it is complete.
-fn take<A: Message + Default>(received: &mut BytesMut) -> anyhow::Result<Option<A>> {
-    let Some(length) = received.get(1..5) else { return Ok(None) };
-    let length = 5 + length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
-    if received.len() < length {
+fn take_grpc_message<A: Message + Default>(received: &mut BytesMut) -> anyhow::Result<Option<A>> {
+    // The frame's header has five bytes: the compression flag, and a big-endian length.
+    let Some(length_bytes) = received.get(1..5) else { return Ok(None) };
+    let message_length =
+        length_bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
+    let frame_length = 5 + message_length;
+    if received.len() < frame_length {
         return Ok(None);
     }
-    let mut message = received.split_to(length);
+    let mut message = received.split_to(frame_length);
     message.advance(5);
     Ok(Some(A::decode(message)?))
 }
 
-impl Client for Caller {
-    type Watch = Following;
+impl Client for EtcdClient {
+    type Watch = EtcdWatch;
 
     async fn write(&mut self, key: String, value: Vec<u8>) -> anyhow::Result<()> {
         let put = PutRequest { key: key.into_bytes(), value };
-        self.call::<Nothing>("KV/Put", &put).await?;
+        self.call_unary::<EmptyMessage>("KV/Put", &put).await?;
         Ok(())
     }
 
     async fn read(&mut self, key: String) -> anyhow::Result<()> {
         let range = RangeRequest { key: key.clone().into_bytes() };
-        let found: RangeResponse = self.call("KV/Range", &range).await?;
-        ensure!(found.count == 1, "{key} is not there");
+        let response: RangeResponse = self.call_unary("KV/Range", &range).await?;
+        ensure!(response.count == 1, "{key} is not there");
         Ok(())
     }
 
-    async fn watch(&mut self) -> anyhow::Result<Following> {
+    async fn watch(&mut self) -> anyhow::Result<EtcdWatch> {
         // The first key after the range: its last character raised by one.
         let mut range_end = PREFIX.as_bytes().to_vec();
         *range_end.last_mut().context("an empty prefix")? += 1;
         let create = WatchCreateRequest { key: PREFIX.into(), range_end };
-        let response = self.send("Watch/Watch", &WatchRequest { create: Some(create) }).await?;
-        let mut watch = Following { body: response.into_body(), received: BytesMut::new() };
-        ensure!(watch.response().await?.created, "etcd refused a watch");
+        let response =
+            self.send_grpc_request("Watch/Watch", &WatchRequest { create: Some(create) }).await?;
+        let mut watch = EtcdWatch { body: response.into_body(), received: BytesMut::new() };
+        ensure!(watch.next_response().await?.created, "etcd refused a watch");
         Ok(watch)
     }
 }
 
 /// The responses to one watch request.
-struct Following {
+struct EtcdWatch {
     body: Incoming,
     received: BytesMut,
 }
 
-impl Following {
-    async fn response(&mut self) -> anyhow::Result<WatchResponse> {
+impl EtcdWatch {
+    async fn next_response(&mut self) -> anyhow::Result<WatchResponse> {
         loop {
-            if let Some(response) = take::<WatchResponse>(&mut self.received)? {
+            if let Some(response) = take_grpc_message::<WatchResponse>(&mut self.received)? {
                 ensure!(!response.canceled, "etcd ended a watch");
                 return Ok(response);
             }
@@ -208,47 +214,50 @@ impl Following {
     }
 }
 
-impl Watch for Following {
+impl Watch for EtcdWatch {
     async fn next(&mut self) -> anyhow::Result<u64> {
-        Ok(self.response().await?.events.len() as u64)
+        Ok(self.next_response().await?.events.len() as u64)
     }
 }
 
 /// Starts a group in `dir`, measures, and stops it.
-pub(crate) async fn measure(etcd: &Path, dir: &Path, row: Row) -> anyhow::Result<Measured> {
+pub(crate) async fn measure_etcd(etcd: &Path, dir: &Path, row: Row) -> anyhow::Result<Measured> {
     let address = || format!("127.0.0.1:{}", skiff_tests::free_port());
     let addresses: Vec<_> = (0..row.members).map(|_| (address(), address())).collect();
     let mut group = Vec::new();
     for number in 0..row.members {
-        group.push((start(etcd, dir, &addresses, number)?, addresses[number].0.as_str()));
+        group.push((
+            start_etcd_member(etcd, dir, &addresses, number)?,
+            addresses[number].0.as_str(),
+        ));
     }
-    let measured = drive(&mut group, row).await;
+    let measured = run_load_on_leader(&mut group, row).await;
     for (mut server, _) in group {
         server.kill().await.context("cannot stop etcd")?;
     }
     measured
 }
 
-async fn drive(group: &mut [(Child, &str)], row: Row) -> anyhow::Result<Measured> {
+async fn run_load_on_leader(group: &mut [(Child, &str)], row: Row) -> anyhow::Result<Measured> {
     let mut leader = None;
     for (number, (server, address)) in group.iter_mut().enumerate() {
-        if ready(server, address).await? {
+        if wait_for_member_and_check_leader(server, address).await? {
             leader = Some(number);
         }
     }
     group.swap(0, leader.context("etcd has no leader")?);
     let mut connections = Vec::new();
     for _ in 0..row.clients.max(row.watchers).div_ceil(CLIENTS_PER_CONNECTION) {
-        connections.push(Caller::connect(group[0].1).await?);
+        connections.push(EtcdClient::connect(group[0].1).await?);
     }
     let pids = group.iter().map(|(server, _)| server.id().context("etcd has ended"));
     let pids = pids.collect::<anyhow::Result<Vec<_>>>()?;
-    let callers = connections.iter().cycle().take(row.clients).cloned().collect();
-    load::measure(callers, row, &pids).await
+    let clients = connections.iter().cycle().take(row.clients).cloned().collect();
+    load::measure_workload(clients, row, &pids).await
 }
 
 /// Starts a member; `addresses` are for clients and for peers.
-fn start(
+fn start_etcd_member(
     etcd: &Path,
     dir: &Path,
     addresses: &[(String, String)],
@@ -275,21 +284,25 @@ fn start(
 }
 
 /// Waits until a write succeeds; returns whether this member leads.
-async fn ready(server: &mut Child, address: &str) -> anyhow::Result<bool> {
+async fn wait_for_member_and_check_leader(
+    server: &mut Child,
+    address: &str,
+) -> anyhow::Result<bool> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         if let Some(status) = server.try_wait()? {
             bail!("etcd ended at its start: {status}");
         }
         let attempt = async {
-            let mut caller = Caller::connect(address).await?;
-            caller.write("ready".into(), Vec::new()).await?;
-            let status: StatusResponse = caller.call("Maintenance/Status", &Nothing {}).await?;
+            let mut client = EtcdClient::connect(address).await?;
+            client.write("ready".into(), Vec::new()).await?;
+            let status: StatusResponse =
+                client.call_unary("Maintenance/Status", &EmptyMessage {}).await?;
             let header = status.header.context("a status without a header")?;
             anyhow::Ok(status.leader == header.member_id)
         };
         match attempt.await {
-            Ok(leads) => return Ok(leads),
+            Ok(is_leader) => return Ok(is_leader),
             Err(error) => {
                 ensure!(Instant::now() < deadline, "etcd does not become ready: {error:#}")
             }
@@ -305,17 +318,19 @@ mod tests {
     #[test]
     fn messages_are_taken_when_complete() {
         let range = RangeResponse { count: 300 }.encode_to_vec();
-        let mut wire = BytesMut::new();
+        let mut encoded = BytesMut::new();
         for _ in 0..2 {
-            wire.put_u8(0);
-            wire.put_u32(range.len() as u32);
-            wire.extend_from_slice(&range);
+            encoded.put_u8(0);
+            encoded.put_u32(range.len() as u32);
+            encoded.extend_from_slice(&range);
         }
         let mut received = BytesMut::new();
         let mut counts = Vec::new();
-        for byte in wire {
+        for byte in encoded {
             received.put_u8(byte);
-            counts.extend(take::<RangeResponse>(&mut received).unwrap().map(|range| range.count));
+            counts.extend(
+                take_grpc_message::<RangeResponse>(&mut received).unwrap().map(|range| range.count),
+            );
         }
         assert_eq!((counts, received.len()), (vec![300, 300], 0));
     }

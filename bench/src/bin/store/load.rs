@@ -17,10 +17,10 @@ const VALUE_BYTES: usize = 256;
 const KEYS: usize = 10_000;
 
 /// Clients that fill the store before the reads.
-const FILLERS: usize = 200;
+const PREFILL_CLIENTS: usize = 200;
 
 /// Time after the load until a watcher must have reported the last write.
-const WATCH_PATIENCE: Duration = Duration::from_secs(30);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prefix of every key.
 pub(crate) const PREFIX: &str = "/registry/bench/";
@@ -64,20 +64,20 @@ pub(crate) struct Measured {
 impl Measured {
     /// The median of each column.
     pub(crate) fn median(rounds: &[Self]) -> Self {
-        let middle = |mut values: Vec<f64>| {
+        let median_of = |mut values: Vec<f64>| {
             values.sort_by(f64::total_cmp);
             values.get(values.len() / 2).copied()
         };
-        let column = |value: fn(&Self) -> f64| {
-            middle(rounds.iter().map(value).collect()).unwrap_or(f64::NAN)
+        let median_of_field = |field: fn(&Self) -> f64| {
+            median_of(rounds.iter().map(field).collect()).unwrap_or(f64::NAN)
         };
         Self {
-            per_second: column(|m| m.per_second),
-            p50_micros: column(|m| m.p50_micros),
-            p99_micros: column(|m| m.p99_micros),
-            rss_mib: column(|m| m.rss_mib),
-            disk_bytes_per_write: middle(
-                rounds.iter().filter_map(|m| m.disk_bytes_per_write).collect(),
+            per_second: median_of_field(|round| round.per_second),
+            p50_micros: median_of_field(|round| round.p50_micros),
+            p99_micros: median_of_field(|round| round.p99_micros),
+            rss_mib: median_of_field(|round| round.rss_mib),
+            disk_bytes_per_write: median_of(
+                rounds.iter().filter_map(|round| round.disk_bytes_per_write).collect(),
             ),
         }
     }
@@ -109,67 +109,69 @@ pub(crate) trait Watch: Send + 'static {
 }
 
 /// Measures one row. `pids` are the processes of the group, the leader first.
-pub(crate) async fn measure<C: Client>(
+pub(crate) async fn measure_workload<C: Client>(
     clients: Vec<C>,
     row: Row,
     pids: &[u32],
 ) -> anyhow::Result<Measured> {
     if row.work != Work::Writes {
-        fill(&clients).await?;
+        write_all_keys(&clients).await?;
     }
     let mut watches = Vec::new();
     for client in clients.iter().cycle().take(row.watchers) {
         watches.push(client.clone().watch().await?);
     }
     let written = Arc::new(AtomicU64::new(0));
-    let (goal_tx, goal) = tokio::sync::watch::channel(u64::MAX);
+    let (expected_events_tx, expected_events_rx) = tokio::sync::watch::channel(u64::MAX);
     let mut watchers = JoinSet::new();
     for watch in watches {
-        watchers.spawn(follow(watch, goal.clone()));
+        watchers.spawn(verify_event_count(watch, expected_events_rx.clone()));
     }
-    let before = disk_bytes(pids)?;
-    let mut measured = run(clients, row, &written).await?;
+    let before = mean_bytes_written(pids)?;
+    let mut measured = run_clients(clients, row, &written).await?;
     let written = written.load(Ordering::Relaxed);
-    let only_follow = pids.get(1..).filter(|followers| !followers.is_empty()).unwrap_or(pids);
-    measured.rss_mib = mean(only_follow, |pid| process::resident(pid).map(mebibytes))?;
+    // Measure the memory of the followers. A group of one has no followers, so use its leader.
+    let memory_pids = if pids.len() > 1 { &pids[1..] } else { pids };
+    measured.rss_mib =
+        mean_over_processes(memory_pids, |pid| process::resident(pid).map(mebibytes))?;
     if written > 0 {
-        measured.disk_bytes_per_write = Some((disk_bytes(pids)? - before) / written as f64);
+        measured.disk_bytes_per_write = Some((mean_bytes_written(pids)? - before) / written as f64);
     }
-    goal_tx.send_replace(written);
-    let all = async {
+    expected_events_tx.send_replace(written);
+    let all_watchers = async {
         while let Some(watcher) = watchers.join_next().await {
             watcher??;
         }
         anyhow::Ok(())
     };
-    tokio::time::timeout(WATCH_PATIENCE, all).await.context("a watch misses events")??;
+    tokio::time::timeout(WATCH_TIMEOUT, all_watchers).await.context("a watch misses events")??;
     Ok(measured)
 }
 
-fn mean(pids: &[u32], value: fn(u32) -> anyhow::Result<f64>) -> anyhow::Result<f64> {
+fn mean_over_processes(pids: &[u32], value: fn(u32) -> anyhow::Result<f64>) -> anyhow::Result<f64> {
     let values = pids.iter().map(|pid| value(*pid)).collect::<anyhow::Result<Vec<_>>>()?;
     Ok(values.iter().sum::<f64>() / values.len() as f64)
 }
 
-fn disk_bytes(pids: &[u32]) -> anyhow::Result<f64> {
-    mean(pids, |pid| process::written(pid).map(|bytes| bytes as f64))
+fn mean_bytes_written(pids: &[u32]) -> anyhow::Result<f64> {
+    mean_over_processes(pids, |pid| process::written(pid).map(|bytes| bytes as f64))
 }
 
-fn key(number: usize) -> String {
+fn key_for_number(number: usize) -> String {
     format!("{PREFIX}{:08}", number % KEYS)
 }
 
-fn value() -> Vec<u8> {
+fn filler_value() -> Vec<u8> {
     vec![b'v'; VALUE_BYTES]
 }
 
 /// Writes every key once.
-async fn fill<C: Client>(clients: &[C]) -> anyhow::Result<()> {
+async fn write_all_keys<C: Client>(clients: &[C]) -> anyhow::Result<()> {
     let mut tasks = JoinSet::new();
-    for (number, mut client) in clients.iter().cycle().take(FILLERS).cloned().enumerate() {
+    for (number, mut client) in clients.iter().cycle().take(PREFILL_CLIENTS).cloned().enumerate() {
         tasks.spawn(async move {
-            for at in (number..KEYS).step_by(FILLERS) {
-                client.write(key(at), value()).await?;
+            for key_number in (number..KEYS).step_by(PREFILL_CLIENTS) {
+                client.write(key_for_number(key_number), filler_value()).await?;
             }
             anyhow::Ok(())
         });
@@ -181,51 +183,51 @@ async fn fill<C: Client>(clients: &[C]) -> anyhow::Result<()> {
 }
 
 /// Counts events until their number equals that of the writes.
-async fn follow(
+async fn verify_event_count(
     mut watch: impl Watch,
-    mut goal: tokio::sync::watch::Receiver<u64>,
+    mut expected_events_rx: tokio::sync::watch::Receiver<u64>,
 ) -> anyhow::Result<()> {
     let mut seen = 0;
-    while seen < *goal.borrow_and_update() {
+    while seen < *expected_events_rx.borrow_and_update() {
         tokio::select! {
             events = watch.next() => seen += events?,
-            changed = goal.changed() => changed?,
+            changed = expected_events_rx.changed() => changed?,
         }
     }
-    let goal = *goal.borrow();
-    anyhow::ensure!(seen == goal, "a watch told of {seen} events, there were {goal}");
+    let expected = *expected_events_rx.borrow();
+    anyhow::ensure!(seen == expected, "a watch told of {seen} events, there were {expected}");
     Ok(())
 }
 
 /// Runs all clients for the duration of the row, after a warm-up of a tenth of
 /// it, and records rate and latencies.
-async fn run<C: Client>(
+async fn run_clients<C: Client>(
     clients: Vec<C>,
     row: Row,
     written: &Arc<AtomicU64>,
 ) -> anyhow::Result<Measured> {
-    let span = Duration::from_secs(row.seconds);
-    let begin = Instant::now() + span / 10;
-    let end = begin + span;
+    let duration = Duration::from_secs(row.seconds);
+    let begin = Instant::now() + duration / 10;
+    let end = begin + duration;
     let count = clients.len();
     let mut tasks = JoinSet::new();
     for (number, mut client) in clients.into_iter().enumerate() {
         let written = written.clone();
         tasks.spawn(async move {
             let mut micros: Vec<u32> = Vec::new();
-            for n in 0.. {
+            for call_number in 0.. {
                 let sent = Instant::now();
                 if sent >= end {
                     break;
                 }
-                let key = key(n * count + number);
-                let writes = match row.work {
+                let key = key_for_number(call_number * count + number);
+                let is_write = match row.work {
                     Work::Writes => true,
                     Work::Reads => false,
-                    Work::Mixed => (n + number) % 4 == 0,
+                    Work::Mixed => (call_number + number) % 4 == 0,
                 };
-                if writes {
-                    client.write(key, value()).await?;
+                if is_write {
+                    client.write(key, filler_value()).await?;
                     written.fetch_add(1, Ordering::Relaxed);
                 } else {
                     client.read(key).await?;
@@ -242,12 +244,13 @@ async fn run<C: Client>(
         micros.extend(task??);
     }
     micros.sort_unstable();
-    let percentile = |part: f64| {
-        let place = (micros.len() as f64 * part) as usize;
-        micros.get(place.min(micros.len().saturating_sub(1))).copied().map_or(f64::NAN, f64::from)
+    let percentile = |fraction: f64| {
+        let index = (micros.len() as f64 * fraction) as usize;
+        let last_index = micros.len().saturating_sub(1);
+        micros.get(index.min(last_index)).copied().map_or(f64::NAN, f64::from)
     };
     Ok(Measured {
-        per_second: micros.len() as f64 / span.as_secs_f64(),
+        per_second: micros.len() as f64 / duration.as_secs_f64(),
         p50_micros: percentile(0.5),
         p99_micros: percentile(0.99),
         ..Measured::default()
@@ -259,9 +262,9 @@ mod tests {
     use super::*;
 
     /// A watch that yields these numbers of events, then hangs.
-    struct Scripted(Vec<u64>);
+    struct ScriptedWatch(Vec<u64>);
 
-    impl Watch for Scripted {
+    impl Watch for ScriptedWatch {
         async fn next(&mut self) -> anyhow::Result<u64> {
             match self.0.pop() {
                 Some(events) => Ok(events),
@@ -272,11 +275,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn watchers_count_each_write_once() {
-        for (told, expected) in [(vec![2, 3], true), (vec![2, 2], false), (vec![3, 3], false)] {
-            let (_goal_tx, goal) = tokio::sync::watch::channel(5);
-            let followed = follow(Scripted(told.clone()), goal);
-            let result = tokio::time::timeout(WATCH_PATIENCE, followed).await;
-            assert_eq!(result.is_ok_and(|counted| counted.is_ok()), expected, "{told:?}");
+        for (batch_sizes, expected) in
+            [(vec![2, 3], true), (vec![2, 2], false), (vec![3, 3], false)]
+        {
+            let (_expected_events_tx, expected_events_rx) = tokio::sync::watch::channel(5);
+            let verification =
+                verify_event_count(ScriptedWatch(batch_sizes.clone()), expected_events_rx);
+            let result = tokio::time::timeout(WATCH_TIMEOUT, verification).await;
+            assert_eq!(result.is_ok_and(|counted| counted.is_ok()), expected, "{batch_sizes:?}");
         }
     }
 

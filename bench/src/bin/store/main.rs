@@ -31,7 +31,7 @@ use crate::member::Joining;
 #[derive(Parser)]
 struct Flags {
     #[command(subcommand)]
-    command: Option<Side>,
+    command: Option<ChildCommand>,
     /// Seconds per measurement.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
@@ -61,11 +61,11 @@ struct Flags {
 
 /// Child processes for our own store.
 #[derive(Subcommand)]
-enum Side {
+enum ChildCommand {
     /// Measures the store and prints the result as JSON.
     #[command(hide = true)]
     Skiff {
-        #[arg(long, value_parser = json::<Row>)]
+        #[arg(long, value_parser = parse_json_argument::<Row>)]
         row: Row,
         #[arg(long)]
         dir: PathBuf,
@@ -73,7 +73,7 @@ enum Side {
     /// Runs another member of the group until killed.
     #[command(hide = true)]
     Member {
-        #[arg(long, value_parser = json::<Joining>)]
+        #[arg(long, value_parser = parse_json_argument::<Joining>)]
         joining: Joining,
         #[arg(long)]
         number: usize,
@@ -82,7 +82,7 @@ enum Side {
     },
 }
 
-fn json<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
+fn parse_json_argument<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
     serde_json::from_str(text)
 }
 
@@ -90,19 +90,21 @@ fn main() -> anyhow::Result<()> {
     let flags = Flags::parse();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     match flags.command {
-        Some(Side::Skiff { row, dir }) => {
-            let measured = runtime.block_on(skiff::measure(&dir, row))?;
+        Some(ChildCommand::Skiff { row, dir }) => {
+            let measured = runtime.block_on(skiff::measure_in_this_process(&dir, row))?;
             println!("{}", serde_json::to_string(&measured)?);
             Ok(())
         }
-        Some(Side::Member { joining, number, dir }) => runtime.block_on(joining.run(&dir, number)),
-        None => runtime.block_on(compare(&flags)),
+        Some(ChildCommand::Member { joining, number, dir }) => {
+            runtime.block_on(joining.run(&dir, number))
+        }
+        None => runtime.block_on(compare_with_etcd(&flags)),
     }
 }
 
 impl Flags {
     /// The rows of the table.
-    fn rows(&self) -> Vec<Row> {
+    fn settings_for_all_rows(&self) -> Vec<Row> {
         let mut rows = Vec::new();
         for &members in &self.members {
             for &work in &self.work {
@@ -125,49 +127,49 @@ impl Flags {
     }
 }
 
-async fn compare(flags: &Flags) -> anyhow::Result<()> {
+async fn compare_with_etcd(flags: &Flags) -> anyhow::Result<()> {
     println!(
         "| members | load | clients | | calls/s | p50 | p99 | resident | disk per write |\n|---|---|---|---|---|---|---|---|---|"
     );
     // Kept to the end, since deleting files would slow down the other store.
     let mut dirs = Vec::new();
-    for row in flags.rows() {
-        let mut ours = Vec::new();
-        let mut theirs = Vec::new();
+    for row in flags.settings_for_all_rows() {
+        let mut skiff_rounds = Vec::new();
+        let mut etcd_rounds = Vec::new();
         for _ in 0..flags.rounds {
             let dir = tempfile::tempdir_in(&flags.dir).context("cannot make a data directory")?;
-            settle().await;
-            ours.push(skiff::measure_apart(dir.path(), row).await?);
-            settle().await;
-            theirs.push(etcd::measure(&flags.etcd, dir.path(), row).await?);
+            wait_for_pending_disk_writes().await;
+            skiff_rounds.push(skiff::measure_in_child_process(dir.path(), row).await?);
+            wait_for_pending_disk_writes().await;
+            etcd_rounds.push(etcd::measure_etcd(&flags.etcd, dir.path(), row).await?);
             dirs.push(dir);
         }
-        let ours = Measured::median(&ours);
-        let theirs = Measured::median(&theirs);
-        show(row, "skiff", &ours);
-        show(row, "etcd", &theirs);
+        let skiff = Measured::median(&skiff_rounds);
+        let etcd = Measured::median(&etcd_rounds);
+        print_result_row(row, "skiff", &skiff);
+        print_result_row(row, "etcd", &etcd);
+        let disk_ratio = match (skiff.disk_bytes_per_write, etcd.disk_bytes_per_write) {
+            (Some(skiff_bytes), Some(etcd_bytes)) => format!("{:.2}", skiff_bytes / etcd_bytes),
+            _ => "–".to_owned(),
+        };
         println!(
-            "| | | | ratio | {:.2} | {:.2} | {:.2} | {:.2} | {} |",
-            ours.per_second / theirs.per_second,
-            ours.p50_micros / theirs.p50_micros,
-            ours.p99_micros / theirs.p99_micros,
-            ours.rss_mib / theirs.rss_mib,
-            match (ours.disk_bytes_per_write, theirs.disk_bytes_per_write) {
-                (Some(ours), Some(theirs)) => format!("{:.2}", ours / theirs),
-                _ => "–".to_owned(),
-            }
+            "| | | | ratio | {:.2} | {:.2} | {:.2} | {:.2} | {disk_ratio} |",
+            skiff.per_second / etcd.per_second,
+            skiff.p50_micros / etcd.p50_micros,
+            skiff.p99_micros / etcd.p99_micros,
+            skiff.rss_mib / etcd.rss_mib,
         );
     }
     Ok(())
 }
 
 /// Waits until the disk has written all pending data.
-async fn settle() {
+async fn wait_for_pending_disk_writes() {
     nix::unistd::sync();
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
 
-fn show(row: Row, name: &str, measured: &Measured) {
+fn print_result_row(row: Row, name: &str, measured: &Measured) {
     let load = match row.work {
         Work::Writes => "writes".to_owned(),
         Work::Reads => "reads".to_owned(),

@@ -17,15 +17,15 @@ use tokio_rustls::TlsAcceptor;
 const HOST: &str = "127.0.0.1";
 
 /// The CA certificate, the certificate of all members, and its key.
-const FILES: [&str; 3] = ["authority.der", "member.der", "member.key"];
+const CERTIFICATE_FILES: [&str; 3] = ["authority.der", "member.der", "member.key"];
 
 /// A CA with one certificate for all members.
-pub(crate) struct Authority {
+pub(crate) struct MemberTls {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
-impl Authority {
+impl MemberTls {
     /// Creates a CA for all members that share `dir`.
     pub(crate) fn create(dir: &Path) -> anyhow::Result<Self> {
         let key = KeyPair::generate()?;
@@ -37,15 +37,15 @@ impl Authority {
             .signed_by(&member_key, &Issuer::new(params, key))?;
         let content =
             [authority.der().as_ref(), member.der().as_ref(), member_key.serialized_der()];
-        for (name, bytes) in FILES.into_iter().zip(content) {
+        for (name, bytes) in CERTIFICATE_FILES.into_iter().zip(content) {
             std::fs::write(dir.join(name), bytes)?;
         }
-        Self::open(dir)
+        Self::from_directory(dir)
     }
 
     /// Reads a CA that another process has created.
-    pub(crate) fn open(dir: &Path) -> anyhow::Result<Self> {
-        let [authority, member, key] = FILES.map(|name| std::fs::read(dir.join(name)));
+    pub(crate) fn from_directory(dir: &Path) -> anyhow::Result<Self> {
+        let [authority, member, key] = CERTIFICATE_FILES.map(|name| std::fs::read(dir.join(name)));
         let chain = vec![CertificateDer::from(member?)];
         let key = key?;
         let key = || PrivateKeyDer::try_from(key.clone()).map_err(anyhow::Error::msg);
@@ -68,9 +68,9 @@ impl Authority {
 }
 
 /// Starts a group of one.
-pub(crate) async fn begin(dir: &Path, authority: &Authority) -> anyhow::Result<Store> {
+pub(crate) async fn bootstrap_group(dir: &Path, tls: &MemberTls) -> anyhow::Result<Store> {
     let listener = TcpListener::bind((HOST, 0)).await?;
-    open(&dir.join("store-1"), authority, listener, None).await
+    start_store_member(&dir.join("store-1"), tls, listener, None).await
 }
 
 /// A slot in the group for a new member.
@@ -82,7 +82,7 @@ pub(crate) struct Joining {
 
 impl Joining {
     /// Requests a slot from the group.
-    pub(crate) async fn ask(group: &Store) -> anyhow::Result<Self> {
+    pub(crate) async fn add_as_learner(group: &Store) -> anyhow::Result<Self> {
         let address = format!("{HOST}:{}", skiff_tests::free_port());
         let contact = Contact { address: address.clone(), name: String::new(), promote: true };
         let id = group.change_members(Change::AddLearner { id: 0, contact }).await?;
@@ -90,7 +90,7 @@ impl Joining {
     }
 
     /// Waits until the member is a voter.
-    pub(crate) async fn done(&self, group: &Store) -> anyhow::Result<()> {
+    pub(crate) async fn wait_until_voter(&self, group: &Store) -> anyhow::Result<()> {
         let mut changed = group.members_changed();
         loop {
             changed.borrow_and_update();
@@ -104,16 +104,16 @@ impl Joining {
     /// Runs the member until killed.
     pub(crate) async fn run(&self, dir: &Path, number: usize) -> anyhow::Result<()> {
         let listener = TcpListener::bind(&self.address).await.context("the port was taken")?;
-        let authority = Authority::open(dir)?;
+        let tls = MemberTls::from_directory(dir)?;
         let dir = dir.join(format!("store-{number}"));
-        let store = open(&dir, &authority, listener, Some(self.id)).await?;
+        let store = start_store_member(&dir, &tls, listener, Some(self.id)).await?;
         Err(store.failed().await.into())
     }
 }
 
-async fn open(
+async fn start_store_member(
     dir: &Path,
-    authority: &Authority,
+    tls: &MemberTls,
     listener: TcpListener,
     joined_as: Option<u64>,
 ) -> anyhow::Result<Store> {
@@ -122,10 +122,10 @@ async fn open(
         name: String::new(),
         promote: false,
     };
-    let peers = Some(PeerConfig { contact, tls: authority.client.clone(), moved: Vec::new() });
+    let peers = Some(PeerConfig { contact, tls: tls.client.clone(), moved: Vec::new() });
     let store =
         Store::open(StoreConfig { peers, joined_as, ..StoreConfig::new(dir, [1; 32]) }).await?;
-    let acceptor = TlsAcceptor::from(authority.server.clone());
+    let acceptor = TlsAcceptor::from(tls.server.clone());
     // Ends with the process.
     tokio::spawn({
         let store = store.clone();

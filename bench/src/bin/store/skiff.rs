@@ -8,12 +8,12 @@ use skiff_store::{Draft, Key, KeyRange, Store, Txn, Write};
 use tokio::process::{Child, Command};
 
 use crate::load::{self, Client, Measured, PREFIX, Row, Watch};
-use crate::member::{self, Authority};
+use crate::member::{self, MemberTls};
 
 #[derive(Clone)]
-struct Caller(Store);
+struct SkiffStoreClient(Store);
 
-impl Client for Caller {
+impl Client for SkiffStoreClient {
     type Watch = skiff_store::Watch;
 
     async fn write(&mut self, key: String, value: Vec<u8>) -> anyhow::Result<()> {
@@ -23,8 +23,8 @@ impl Client for Caller {
     }
 
     async fn read(&mut self, key: String) -> anyhow::Result<()> {
-        let found = self.0.snapshot_latest().await?.get(&key);
-        ensure!(found.is_some(), "{key} is not there");
+        let value = self.0.snapshot_latest().await?.get(&key);
+        ensure!(value.is_some(), "{key} is not there");
         Ok(())
     }
 
@@ -40,32 +40,32 @@ impl Watch for skiff_store::Watch {
 }
 
 /// Measures in this process.
-pub(crate) async fn measure(dir: &Path, row: Row) -> anyhow::Result<Measured> {
-    let authority = Authority::create(dir)?;
-    let store = member::begin(dir, &authority).await?;
+pub(crate) async fn measure_in_this_process(dir: &Path, row: Row) -> anyhow::Result<Measured> {
+    let tls = MemberTls::create(dir)?;
+    let store = member::bootstrap_group(dir, &tls).await?;
     let mut pids = vec![std::process::id()];
     // Killed on drop.
-    let mut others: Vec<Child> = Vec::new();
+    let mut followers: Vec<Child> = Vec::new();
     for number in 2..=row.members {
-        let joining = member::Joining::ask(&store).await?;
-        let other = Command::new(std::env::current_exe()?)
+        let joining = member::Joining::add_as_learner(&store).await?;
+        let follower = Command::new(std::env::current_exe()?)
             .args(["member", "--joining", &serde_json::to_string(&joining)?])
             .args(["--number", &number.to_string(), "--dir"])
             .arg(dir)
             .kill_on_drop(true)
             .spawn()?;
-        pids.push(other.id().context("a member ended at once")?);
-        others.push(other);
-        joining.done(&store).await?;
+        pids.push(follower.id().context("a member ended at once")?);
+        followers.push(follower);
+        joining.wait_until_voter(&store).await?;
     }
-    let callers = (0..row.clients).map(|_| Caller(store.clone())).collect();
-    let measured = load::measure(callers, row, &pids).await?;
+    let clients = (0..row.clients).map(|_| SkiffStoreClient(store.clone())).collect();
+    let measured = load::measure_workload(clients, row, &pids).await?;
     store.close().await?;
     Ok(measured)
 }
 
 /// Measures in a child process, so that the memory of this one does not count.
-pub(crate) async fn measure_apart(dir: &Path, row: Row) -> anyhow::Result<Measured> {
+pub(crate) async fn measure_in_child_process(dir: &Path, row: Row) -> anyhow::Result<Measured> {
     let output = Command::new(std::env::current_exe()?)
         .args(["skiff", "--row", &serde_json::to_string(&row)?, "--dir"])
         .arg(dir)
