@@ -1,5 +1,7 @@
-//! Baseline: the same Docker engine, called through its own API, with plain
-//! containers and with Swarm.
+//! Starts containers without Skiff, as a baseline for the time that Skiff needs to start pods.
+//!
+//! The baseline uses the same Docker engine as Skiff. It creates plain containers through Docker's
+//! API, or creates a service of Docker Swarm.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,29 +17,31 @@ use crate::{IMAGE, WAIT};
 
 const SOCKET: &str = "/var/run/docker.sock";
 
-/// The API version that the agent uses, too.
+/// The version of Docker's API that the requests use. Skiff's agent chooses the same version.
 static API_VERSION: LazyLock<Result<ApiVersion, engine::Unfit>> =
     LazyLock::new(|| engine::negotiate(SOCKET.as_ref()));
 
-/// Label of plain containers.
+/// The label that the benchmark puts on its plain Docker containers.
 const LABEL: &str = "skiff-bench";
 
-/// Name of the Swarm service.
+/// The name of the Swarm service that the benchmark creates.
 const SERVICE: &str = "skiff-bench";
 
-/// The network that Swarm creates on the host and does not remove.
+/// The Docker network that Swarm creates on the host. Swarm does not remove this network, so the
+/// benchmark removes it.
 const SWARM_NETWORK: &str = "docker_gwbridge";
 
-/// Polling interval for Swarm, which has no events for its tasks.
+/// The interval for polling Docker. Polling is necessary because Swarm sends no events for its
+/// tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Pairs of containers as in a pod: a sandbox without a network, and a container
-/// in its network namespace.
+/// Pairs of plain Docker containers that imitate pods. Each pair consists of a sandbox without a
+/// network, and a container that joins the sandbox's network namespace.
 pub struct Pairs {
     pairs: Vec<ContainerPair>,
 }
 
-/// The ids of two containers.
+/// The IDs of a sandbox container and of the container that joins the sandbox's network namespace.
 #[derive(Clone)]
 struct ContainerPair {
     sandbox: String,
@@ -45,7 +49,8 @@ struct ContainerPair {
 }
 
 impl Pairs {
-    /// Starts `count` pairs in parallel and returns the duration.
+    /// Starts `count` pairs of containers in parallel. Returns the pairs and the time that it took
+    /// to start them.
     pub fn start(count: usize) -> anyhow::Result<(Self, Duration)> {
         LazyLock::force(&API_VERSION);
         let begin = Instant::now();
@@ -53,8 +58,9 @@ impl Pairs {
         Ok((Self { pairs }, begin.elapsed()))
     }
 
-    /// Removes all pairs in parallel and returns the duration. As for a pod, the
-    /// joined container is stopped first, then both are removed.
+    /// Removes all pairs of containers in parallel, and returns the time that this took. As in a
+    /// pod, the container that joined the sandbox is stopped first. Then both containers are
+    /// removed.
     pub fn remove(self) -> anyhow::Result<Duration> {
         let begin = Instant::now();
         run_in_parallel(self.pairs, ContainerPair::remove)?;
@@ -86,6 +92,7 @@ impl ContainerPair {
     }
 }
 
+/// Calls `action` for each input on a separate thread, and collects the results.
 fn run_in_parallel<I: Send + 'static, O: Send + 'static>(
     inputs: Vec<I>,
     action: impl Fn(I) -> anyhow::Result<O> + Copy + Send + 'static,
@@ -96,12 +103,13 @@ fn run_in_parallel<I: Send + 'static, O: Send + 'static>(
     ended.map(|end| end.map_err(|_| anyhow::anyhow!("a thread panicked"))?).collect()
 }
 
-/// A Swarm with this engine as its only node, dissolved on drop.
+/// A Docker swarm whose only node is the local Docker engine. Dropping this value makes the engine
+/// leave the swarm.
 pub struct Swarm;
 
 impl Swarm {
-    /// Initializes the Swarm. Fails if the engine is part of one already, which
-    /// may be in use.
+    /// Initializes a new swarm. Fails if the Docker engine already belongs to a swarm, because
+    /// somebody may be using that swarm.
     pub fn init() -> anyhow::Result<Self> {
         let info = call_docker_api("GET", "/info", None)?;
         if info["Swarm"]["LocalNodeState"] != "inactive" {
@@ -111,9 +119,11 @@ impl Swarm {
         Ok(Self)
     }
 
-    /// Time from `docker service create` until all tasks run.
+    /// Creates a Swarm service with `count` tasks. Returns the time from `docker service create`
+    /// until all tasks are running.
     pub fn start(&self, count: usize) -> anyhow::Result<Duration> {
-        // With a name instead of an id, each task would first ask a registry.
+        // Use the image's ID. If the service referred to the image by name, each task would first
+        // contact a registry.
         let image = call_docker_api("GET", &format!("/images/{IMAGE}/json"), None)?;
         let image = image["Id"].as_str().context("the image has no id")?;
         let begin = Instant::now();
@@ -131,7 +141,8 @@ impl Swarm {
         }
     }
 
-    /// Time from `docker service rm` until all its containers are gone.
+    /// Removes the Swarm service. Returns the time from `docker service rm` until all containers of
+    /// the service have been removed.
     pub fn remove(&self) -> anyhow::Result<Duration> {
         let begin = Instant::now();
         run_docker_command(&["service", "rm", SERVICE])?;
@@ -153,7 +164,7 @@ impl Drop for Swarm {
 
 /// Waits until Docker has no container with this label.
 pub fn wait_until_none(label: &str) -> anyhow::Result<()> {
-    // JSON with percent-encoded braces, brackets and quotes.
+    // The filter is the JSON text `{"label":["..."]}`, percent-encoded for use in a URL.
     let filters = format!("%7B%22label%22%3A%5B%22{}%22%5D%7D", label.replace('=', "%3D"));
     let path = format!("/containers/json?all=true&filters={filters}");
     while call_docker_api("GET", &path, None)?
@@ -173,7 +184,8 @@ fn run_docker_command(arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends one request to the engine.
+/// Sends one HTTP request to the Docker engine. Returns the JSON body of the response, or `Null` if
+/// the body is not JSON.
 fn call_docker_api(method: &str, path: &str, body: Option<&Value>) -> anyhow::Result<Value> {
     let path = (*API_VERSION).clone()?.path(path);
     let mut stream = UnixStream::connect(SOCKET)?;

@@ -1,4 +1,5 @@
-//! Envoy as a peer of the gateway and the mesh.
+//! Configures and starts Envoy, the proxy with which the benchmarks compare Skiff's gateway and
+//! mesh.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::process::Process;
 
-/// Writes `config` to `file` in `dir`, and starts Envoy there with one worker.
+/// Writes `config` to `file` in `dir`, and starts the Envoy binary `program` in that directory with
+/// one worker thread.
 pub fn start(program: &Path, dir: &Path, file: &str, config: &Value) -> anyhow::Result<Process> {
     std::fs::write(dir.join(file), config.to_string())?;
     let flags = ["-c", file, "--concurrency", "1", "--disable-hot-restart", "-l", "error"];
@@ -15,7 +17,8 @@ pub fn start(program: &Path, dir: &Path, file: &str, config: &Value) -> anyhow::
     Process::start(Command::new(program.canonicalize()?).args(flags).args(flush).current_dir(dir))
 }
 
-/// The configuration of the extension with the type `name`.
+/// Returns the JSON that configures an Envoy extension. `name` is the extension's type, without the
+/// prefix `envoy.extensions.`.
 pub fn extension(name: &str, mut config: Value) -> Value {
     config["@type"] = format!("type.googleapis.com/envoy.extensions.{name}").into();
     json!({"name": name, "typed_config": config})

@@ -1,8 +1,7 @@
-//! Shared code of the benchmarks: process statistics, the plain Docker baseline,
-//! pods through `kubectl`, and result tables.
+//! Code that the benchmarks share. It reads process statistics, starts plain Docker containers as a
+//! baseline, creates pods with `kubectl`, and prints result tables.
 //!
-//! Each benchmark is a binary under `bin/`; results are recorded in
-//! `bench/README.md`.
+//! Each benchmark is a binary in `bin/`. The results are recorded in `bench/README.md`.
 
 pub mod docker;
 pub mod envoy;
@@ -10,8 +9,8 @@ pub mod pods;
 pub mod process;
 pub mod report;
 
-/// The image of pods, plain containers and Swarm tasks.
+/// The image that the benchmarks run in pods, in plain Docker containers and in Swarm tasks.
 pub const IMAGE: &str = "skiff-example/busybox:latest";
 
-/// Its command: sleeps, and exits at once on SIGTERM.
+/// The command of the benchmarks' containers. It sleeps, and exits immediately on SIGTERM.
 pub const WAIT: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; sleep 3600 & wait"];

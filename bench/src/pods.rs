@@ -1,5 +1,5 @@
-//! Creates and deletes pods with the installed `kubectl`, and measures with a
-//! watch when they run and when they are gone.
+//! Creates and deletes pods with the installed `kubectl`, and measures how long this takes. A watch
+//! reports when the pods are running and when they have been deleted.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Lines, Write};
@@ -12,32 +12,35 @@ use serde_json::{Value, json};
 
 use crate::{IMAGE, WAIT};
 
-/// Label selector of the pods.
+/// The label selector that matches all pods that the benchmark creates.
 const SELECTOR: &str = "bench=pods";
 
-/// The columns of the watch: event type, pod name, phase.
+/// The output format of `kubectl get --watch`. Each line has the event type, the pod's name and the
+/// pod's phase.
 const WATCH_OUTPUT_FORMAT: &str =
     "jsonpath={.type} {.object.metadata.name} {.object.status.phase}{\"\\n\"}";
 
-/// Time for `kubectl` to establish a watch.
+/// The time that the benchmark gives `kubectl` to establish a watch.
 const WATCH_START_DELAY: Duration = Duration::from_millis(500);
 
-/// The pods of one namespace of a cluster.
+/// A handle for creating and deleting pods in one namespace of a cluster.
 #[derive(Clone, Copy)]
 pub struct Pods<'a> {
     /// The kubeconfig of the cluster.
     pub kubeconfig: &'a Path,
-    /// The namespace.
+    /// The namespace in which the pods are created.
     pub namespace: &'a str,
 }
 
 impl Pods<'_> {
-    /// Pods of these names with one container each.
+    /// Returns a `List` manifest with one pod for each name. Each pod has one container that
+    /// sleeps.
     pub fn plain(names: &[String]) -> Value {
         list(names.iter().map(|name| pod(name, vec![container("c")])).collect())
     }
 
-    /// Time from `kubectl apply` of `pods`, a List, until all are Running.
+    /// Creates `pods`, which must be a `List` manifest. Returns the time from `kubectl apply` until
+    /// all pods are in the phase `Running`.
     pub fn start(&self, pods: &Value) -> anyhow::Result<Duration> {
         let count = pods["items"].as_array().context("no list")?.len();
         let mut watch = PodWatch::start(self)?;
@@ -47,7 +50,8 @@ impl Pods<'_> {
         Ok(begin.elapsed())
     }
 
-    /// Time from `kubectl delete` until all `count` pods are gone.
+    /// Deletes the benchmark's pods. Returns the time from `kubectl delete` until the watch has
+    /// reported the deletion of `count` pods.
     pub fn delete(&self, count: usize) -> anyhow::Result<Duration> {
         let mut watch = PodWatch::start(self)?;
         let begin = Instant::now();
@@ -63,7 +67,8 @@ impl Pods<'_> {
         command
     }
 
-    /// Runs `kubectl` and returns its output.
+    /// Runs `kubectl` in the namespace, with `input` on its standard input. Returns the standard
+    /// output.
     pub fn kubectl(&self, arguments: &[&str], input: Option<&str>) -> anyhow::Result<String> {
         let mut child =
             self.kubectl_command(arguments).stdin(Stdio::piped()).spawn().context("kubectl")?;
@@ -76,22 +81,23 @@ impl Pods<'_> {
     }
 }
 
-/// Wraps pods in a List.
+/// Returns a manifest of the kind `List` that contains the given pods.
 pub fn list(items: Vec<Value>) -> Value {
     json!({"apiVersion": "v1", "kind": "List", "items": items})
 }
 
-/// A pod with these containers.
+/// Returns the manifest of a pod with the given containers and the benchmark's label.
 pub fn pod(name: &str, containers: Vec<Value>) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"bench": "pods"}},
            "spec": {"terminationGracePeriodSeconds": 1, "containers": containers}})
 }
 
-/// A container that sleeps.
+/// Returns the specification of a container that only sleeps.
 pub fn container(name: &str) -> Value {
     json!({"name": name, "image": IMAGE, "imagePullPolicy": "IfNotPresent", "command": WAIT})
 }
 
+/// A running `kubectl get --watch` for the benchmark's pods. Dropping the watch kills `kubectl`.
 struct PodWatch {
     kubectl: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -109,7 +115,8 @@ impl PodWatch {
         Ok(Self { kubectl, lines })
     }
 
-    /// Reads events until `count` pods have reached a state.
+    /// Reads watch events until `count` different pods have reached the expected state.
+    /// `is_expected` gets the type of an event and the pod's phase.
     fn wait_for_pods(
         &mut self,
         count: usize,
@@ -131,7 +138,7 @@ impl PodWatch {
 
 impl Drop for PodWatch {
     fn drop(&mut self) {
-        // It may have exited already.
+        // Errors are ignored, because `kubectl` may have exited already.
         let _ = self.kubectl.kill();
         let _ = self.kubectl.wait();
     }

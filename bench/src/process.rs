@@ -1,15 +1,16 @@
-//! Measured processes: their CPU time, memory and disk writes, from proc(5).
+//! Measures the CPU time, memory and disk writes of a process. The values come from Linux's `/proc`
+//! file system, which proc(5) describes.
 
 use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::Context;
 
-/// A process that is killed when it is dropped.
+/// A child process that is killed when this value is dropped.
 pub struct Process(pub Child);
 
 impl Process {
-    /// Starts a command.
+    /// Starts `command` as a child process.
     pub fn start(command: &mut Command) -> anyhow::Result<Self> {
         command
             .spawn()
@@ -17,6 +18,7 @@ impl Process {
             .with_context(|| format!("cannot start {:?}", command.get_program()))
     }
 
+    /// Returns the CPU time that the running threads of this process have used, in microseconds.
     /// See [`cpu_micros`].
     pub fn cpu_micros(&self) -> anyhow::Result<f64> {
         cpu_micros(self.0.id())
@@ -30,7 +32,10 @@ impl Drop for Process {
     }
 }
 
-/// CPU time of the living threads by the scheduler's counters, for spans of a few clock ticks.
+/// Returns the CPU time of a process in microseconds. Threads that have exited are not counted.
+///
+/// The value comes from the counters of the kernel's scheduler, so it is precise enough for
+/// measurements that last only a few clock ticks.
 pub fn cpu_micros(pid: u32) -> anyhow::Result<f64> {
     let mut nanos = 0.0;
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
@@ -40,16 +45,19 @@ pub fn cpu_micros(pid: u32) -> anyhow::Result<f64> {
     Ok(nanos / 1e3)
 }
 
-/// CPU time that a process has used so far.
+/// Returns the CPU time that a process has used so far.
 pub fn cpu(pid: u32) -> anyhow::Result<Duration> {
     sum_cpu_time_fields(pid, 2)
 }
 
-/// CPU time of a process and of its children that have ended.
+/// Returns the CPU time that a process has used, including the time of its child processes that
+/// have exited.
 pub fn cpu_with_children(pid: u32) -> anyhow::Result<Duration> {
     sum_cpu_time_fields(pid, 4)
 }
 
+/// Adds up the first `count` CPU times in `/proc/PID/stat`. These fields are `utime`, `stime`,
+/// `cutime` and `cstime`, in this order.
 fn sum_cpu_time_fields(pid: u32, count: usize) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // Fields from the 14th on, counted behind the name in brackets.
@@ -60,7 +68,7 @@ fn sum_cpu_time_fields(pid: u32, count: usize) -> anyhow::Result<Duration> {
     Ok(Duration::from_secs_f64(ticks as f64 / per_second as f64))
 }
 
-/// Bytes that a process has written to disk.
+/// Returns the number of bytes that a process has written to disk.
 pub fn written(pid: u32) -> anyhow::Result<u64> {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
     let line =
@@ -68,12 +76,13 @@ pub fn written(pid: u32) -> anyhow::Result<u64> {
     Ok(line.trim().parse()?)
 }
 
-/// Resident memory in bytes.
+/// Returns the resident memory (RSS) of a process, in bytes.
 pub fn resident(pid: u32) -> anyhow::Result<u64> {
     memory(pid, "Rss")
 }
 
-/// One memory statistic of a process, such as `Private_Dirty`, in bytes.
+/// Returns one memory statistic of a process, in bytes. `entry` is a name in
+/// `/proc/PID/smaps_rollup`, such as `Private_Dirty`.
 pub fn memory(pid: u32, entry: &str) -> anyhow::Result<u64> {
     let rollup = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
     let line = rollup

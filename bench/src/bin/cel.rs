@@ -1,4 +1,5 @@
-//! Time and memory that hostile CEL expressions take until a limit ends them.
+//! Measures how much time and memory malicious CEL expressions use before a limit stops their
+//! evaluation.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -14,13 +15,13 @@ const EXPRESSIONS: &str = include_str!("../../../api/cel/src/tests/hostile.cel")
 static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
 static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// The system's allocator, with a count of the bytes in use.
+/// A wrapper around the system's allocator that counts the allocated bytes and records their peak.
 struct CountingAllocator;
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-// SAFETY: all calls go to the system's allocator unchanged.
+// SAFETY: Each method passes its arguments to the system's allocator unchanged.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let used = USED_BYTES.fetch_add(layout.size(), Relaxed) + layout.size();

@@ -1,8 +1,12 @@
-//! Cost of a class for the master: memory and CPU time without and with every student's dashboard
-//! open, idle and while all roll out, and the time of the teacher's trace.
+//! Measures the load that a class of students puts on the master.
 //!
-//! A tab is the requests of the page with the overview and the trace of a Deployment, sent with
-//! the student's own kubeconfig. No browser runs.
+//! The benchmark measures the master's memory and CPU time while the class is idle, and while all
+//! students roll out a Deployment. It also times the teacher's `skiffctl trace`. Everything is
+//! measured twice: first without dashboards, and then with every student's dashboard open.
+//!
+//! No browser runs. To simulate a tab, the benchmark sends the requests that the dashboard sends
+//! while it shows the overview and the trace of a Deployment. These requests use the student's
+//! kubeconfig.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,9 +25,10 @@ use tokio::task::JoinSet;
 const TIMEOUT: Duration = Duration::from_secs(300);
 const ROUNDS: usize = 5;
 const REPLICAS: u32 = 2;
-/// Period in which the page reads the object whose panel is open, if the overview reports a change.
+/// The interval at which the dashboard reloads the object whose panel is open. The dashboard
+/// reloads the object only if the overview has reported a change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for start-up work to finish before a measurement.
+/// The time to wait before a measurement, so that the cluster can finish its start-up work.
 const START_UP_DELAY: Duration = Duration::from_secs(8);
 
 #[derive(Parser)]
@@ -42,10 +47,11 @@ struct Args {
     seconds: u64,
 }
 
+/// A lab in which each student has an account and an application.
 struct Classroom {
     lab: Lab,
     students: Vec<String>,
-    /// The master's process.
+    /// The process ID of the master.
     master_pid: u32,
 }
 
@@ -89,7 +95,7 @@ fn main() -> anyhow::Result<()> {
             );
         }
     }
-    // A request that fails would make the class look cheap.
+    // Report failed requests, because a failed request would make the measured load too low.
     let mut check_requests = || match requests.try_join_next() {
         Some(joined) => joined?,
         None => Ok(()),
@@ -116,7 +122,8 @@ fn main() -> anyhow::Result<()> {
 }
 
 impl Classroom {
-    /// Starts a lab with the accounts and an application for each. Kubeconfigs go to `files`.
+    /// Starts a lab, and creates an account and an application for each student. The students'
+    /// kubeconfigs are written to the directory `files`.
     fn start(args: &Args, files: &Path) -> anyhow::Result<Self> {
         let lab = Lab::planned();
         lab.lab(&["up", "--nodes", "2", "--hollow", &args.hollow.to_string()]).ok();
@@ -136,7 +143,8 @@ impl Classroom {
         Ok(class)
     }
 
-    /// The rows of one column. Its `version` is the version that the students roll out.
+    /// Measures one column of the result table, and returns the label and the value of each row.
+    /// `version` is the version of the application that the students roll out.
     fn measure_column(
         &self,
         args: &Args,
@@ -167,6 +175,8 @@ impl Classroom {
         ])
     }
 
+    /// Runs `skiffctl trace` several times as the teacher, and formats the median and the range of
+    /// the durations.
     fn time_teacher_trace(&self) -> String {
         let line = ["trace", "deploy/web", "-n", &self.students[0]];
         let mut millis = [(); ROUNDS].map(|()| {
@@ -178,7 +188,8 @@ impl Classroom {
         format!("{median:.0} ms ({least:.0}–{most:.0})")
     }
 
-    /// Gives all students' Deployments a new template, and waits until only its pods are left.
+    /// Applies a new pod template to the Deployment of each student, and waits until only pods of
+    /// the new template are left.
     fn roll_out(&self, version: &str) {
         let objects =
             self.students.iter().flat_map(|student| application_manifests(student, version));
@@ -197,6 +208,7 @@ impl Classroom {
     }
 }
 
+/// Returns the Deployment and the Service of one student's application.
 fn application_manifests(namespace: &str, version: &str) -> [Value; 2] {
     let labels = json!({"app": "web"});
     let metadata = json!({"name": "web", "namespace": namespace, "labels": labels});
@@ -223,7 +235,9 @@ fn is_rolled_out(deployment: &Value) -> bool {
         && counts.iter().all(|count| status[*count] == REPLICAS)
 }
 
-/// Reads a stream, and opens it again when the master ends it. Counts each first line in `opened`.
+/// Reads a stream of JSON lines from `path`, and passes each line to `on_line`. If the master
+/// closes the stream, the stream is opened again. `opened` is incremented whenever a stream
+/// delivers its first line.
 async fn follow_json_stream(
     client: kube::Client,
     path: String,
@@ -242,6 +256,8 @@ async fn follow_json_stream(
     }
 }
 
+/// Reloads the object at `path` periodically if `has_changed` is set, as the dashboard does for an
+/// open panel.
 async fn reload_object_when_changed(
     client: kube::Client,
     path: String,

@@ -1,8 +1,8 @@
-//! Delay that a CSI volume adds to the start of a pod, on a lab of one node.
+//! Measures how much a CSI volume delays the start of a pod, in a lab with one node.
 //!
-//! Pods with and without a volume alternate. The claim is bound already; each start attaches,
-//! stages and publishes its volume. The figure includes the test driver's own time: two bind
-//! mounts, and the attacher's two writes.
+//! The benchmark alternates between pods with and without a volume. The claim is already bound, so
+//! each start only attaches, stages and publishes the volume. The result includes the time that the
+//! test driver itself needs for two bind mounts and for the attacher's two writes.
 
 use serde_json::json;
 use skiff_bench::pods::{self, Pods};

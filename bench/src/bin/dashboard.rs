@@ -1,5 +1,5 @@
-//! Size, delays and CPU use of the dashboard, in Chromium, on a lab of hollow nodes and
-//! one real node.
+//! Measures the dashboard's download size, response times and CPU use. The dashboard runs in
+//! Chromium, and shows a lab with one real node and several hollow (simulated) nodes.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use skiff_tests::{Browser, Lab, dashboard};
 
 const ROUNDS: u32 = 7;
 
-/// Defines `painted(test)`: the time after the first frame in which `test` holds.
+/// JavaScript that defines the function `painted(test)`. The function waits until `test` returns
+/// true, and yields the time at which the browser has painted the next frame.
 const PAINT_TIMER_SCRIPT: &str = "
     window.painted = (test) => new Promise((resolve) => new MutationObserver((_, observer) => {
         if (!test()) return;
@@ -22,6 +23,7 @@ const PAINT_TIMER_SCRIPT: &str = "
     }).observe(document, {childList: true, subtree: true}));
     window.firstPicture = painted(() => document.querySelector('.pod'));";
 
+/// JavaScript that adds up the sizes of the dashboard's files, in bytes.
 const PAGE_SIZE_SCRIPT: &str = "performance.getEntries()
     .filter((entry) => entry.name.includes('/ui/'))
     .reduce((sum, entry) => sum + entry.decodedBodySize, 0)";
@@ -41,7 +43,7 @@ struct Args {
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    // SAFETY: no other thread runs yet.
+    // SAFETY: No other thread is running yet, so nothing reads the environment concurrently.
     unsafe { std::env::set_var("TEST_BINARIES", args.binaries.canonicalize()?) };
     let lab = Lab::planned();
     lab.lab(&["up", "--nodes", "1", "--hollow", &(args.pods / 100 + 1).to_string()]).ok();
@@ -54,7 +56,7 @@ fn main() -> anyhow::Result<()> {
     let mut pids: Vec<u64> =
         lab.machines().iter().filter_map(|machine| machine["pid"].as_u64()).collect();
     pids.push(relay.pid().into());
-    // Waits for start-up work to finish.
+    // Wait until the cluster has finished its start-up work.
     std::thread::sleep(Duration::from_secs(15));
     let cpu_without_page = measure_cpu_percent(&pids, args.seconds)?;
 
@@ -87,6 +89,8 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Calls `measure` once for each round, and formats the median and the range of the milliseconds
+/// that it returns.
 fn measure_rounds_and_format(measure: impl FnMut(u32) -> Option<f64>) -> anyhow::Result<String> {
     let mut millis =
         (0..ROUNDS).map(measure).collect::<Option<Vec<_>>>().context("the page failed")?;
@@ -94,7 +98,8 @@ fn measure_rounds_and_format(measure: impl FnMut(u32) -> Option<f64>) -> anyhow:
     Ok(format!("{median:.0} ms ({least:.0}–{most:.0})"))
 }
 
-/// Scales through the page, and returns the milliseconds until the trace shows it.
+/// Scales the Deployment with the dashboard's form. Returns the milliseconds until the trace shows
+/// the new number of replicas, or `None` if the page reports no time.
 fn time_scaling_in_dashboard(browser: &mut Browser, replicas: u32) -> Option<f64> {
     browser.fill("[aria-label=Replicas]", &replicas.to_string());
     let millis = browser.eval(&format!(
@@ -107,7 +112,8 @@ fn time_scaling_in_dashboard(browser: &mut Browser, replicas: u32) -> Option<f64
     millis.as_f64()
 }
 
-/// CPU use of processes with their children, such as `nft`.
+/// Measures the total CPU use of the processes for `seconds`, as a percentage of one core. The
+/// result includes their child processes, such as `nft`.
 fn measure_cpu_percent(pids: &[u64], seconds: u64) -> anyhow::Result<f64> {
     let used = || {
         pids.iter()

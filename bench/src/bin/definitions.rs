@@ -1,5 +1,5 @@
-//! Custom kinds: time to apply many CustomResourceDefinitions, to serve a new kind, and
-//! the memory that they take.
+//! Measures the cost of CustomResourceDefinitions (CRDs): the time to apply many CRDs, the time
+//! until the API server serves a new kind, and the memory that the CRDs need.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -14,7 +14,7 @@ use skiff_bench::process;
 use skiff_bench::report::{head, mebibytes, row, spread};
 use skiff_tests::{kubectl_in, skiff};
 
-/// Time-out until the server answers.
+/// The longest time to wait until the API server is ready, or until it serves a new kind.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Parser)]
@@ -33,7 +33,8 @@ struct Args {
     many_size: usize,
 }
 
-/// A control plane without nodes, which ends with this value.
+/// A `skiff server` process, which is a control plane without nodes. Dropping this value kills the
+/// process.
 struct Server {
     process: Child,
     dir: tempfile::TempDir,
@@ -61,7 +62,7 @@ impl Server {
             ensure!(begun.elapsed() < TIMEOUT, "the server is not ready: {log}");
             std::thread::sleep(Duration::from_millis(100));
         }
-        // Controllers finish their first lists.
+        // Give the controllers time to finish their initial list requests.
         std::thread::sleep(Duration::from_secs(3));
         Ok(server)
     }
@@ -70,7 +71,7 @@ impl Server {
         kubectl_in(&self.dir.path().join("admin.kubeconfig"), arguments)
     }
 
-    /// Runs `kubectl` and returns its time.
+    /// Runs `kubectl`, and returns how long the command took.
     fn time_kubectl(&self, arguments: &[&str]) -> anyhow::Result<Duration> {
         let begun = Instant::now();
         let output = self.kubectl(arguments).output()?;
@@ -83,7 +84,7 @@ impl Server {
         Ok(mebibytes(process::resident(self.process.id())?))
     }
 
-    /// Writes definitions to a file and applies it.
+    /// Writes `count` CRDs to a file, and returns how long `kubectl apply` takes for that file.
     fn time_applying_crds(
         &self,
         group: &str,
@@ -131,7 +132,8 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures the time from the creation of a definition to the first answer of its kind.
+/// Measures and prints the time from the creation of a CRD until the first successful list request
+/// for the new kind.
 fn measure_time_until_kind_is_served(server: &Server) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let config = kube::config::Kubeconfig::read_from(server.dir.path().join("admin.kubeconfig"))?;
@@ -169,7 +171,8 @@ fn write_crd_file(path: &Path, group: &str, count: usize, kilobytes: usize) -> a
     Ok(file.flush()?)
 }
 
-/// A definition with about this size, as generated from commented types.
+/// Returns a CRD with a size of about `kilobytes`. Each field has a description, as in a CRD that
+/// is generated from documented types.
 fn crd_of_size(group: &str, nth: usize, kilobytes: usize) -> Value {
     let field = |index: usize| {
         let schema = json!({

@@ -1,12 +1,15 @@
-//! Failover benchmark: time from killing the leader of three control-plane nodes
-//! to the next acknowledged write, and to the next action of the controllers.
+//! Measures how quickly a cluster of three masters recovers after its leader is killed.
 //!
-//! Both are measured by a client. After the kill, it creates a ReplicaSet every
-//! few milliseconds, alternating between the two survivors, without waiting for
-//! earlier responses; the first success ends the first measurement. The second
-//! one ends when a watch, opened before the kill, reports the first pod that the
-//! ReplicaSet controller creates for them. The lab has no worker nodes, so these
-//! pods stay pending.
+//! A client measures two durations, which both start when the leader is killed:
+//!
+//! - The time until the next acknowledged write. The client creates a ReplicaSet every few
+//!   milliseconds, and alternates between the two surviving masters. It does not wait for earlier
+//!   responses. The first successful response ends the measurement.
+//! - The time until the controllers act again. The client opens a watch before the leader is
+//!   killed. The measurement ends when this watch reports the first pod that the ReplicaSet
+//!   controller creates for the new ReplicaSets.
+//!
+//! The lab has no worker nodes, so these pods stay `Pending`.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -24,9 +27,9 @@ use serde_json::json;
 use skiff_lab::{Plan, netns, process};
 use skiff_tests::{Lab, client_of, eventually};
 
-/// Interval between two writes.
+/// The interval between two attempts to write after the leader was killed.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// Time-out for a round.
+/// The timeout for one round of the benchmark.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The port of the API servers in a lab.
 const PORT: u16 = 6443;
@@ -38,18 +41,19 @@ struct Args {
     rounds: usize,
 }
 
-/// Results of one round.
+/// The times from killing the leader until a write succeeded, and until the controllers acted
+/// again.
 struct FailoverTimes {
     write: Duration,
     controllers: Duration,
 }
 
-/// One round, seen by a client.
+/// The data that the client needs to kill the leader once and to measure the recovery.
 struct FailoverRound {
     number: usize,
     kubeconfig: PathBuf,
     leader: Pid,
-    /// URLs of the other control-plane nodes.
+    /// The URLs of the masters that are not killed in this round.
     survivor_urls: Vec<String>,
 }
 
@@ -90,13 +94,13 @@ fn main() -> anyhow::Result<()> {
 
 fn print_percentile_row(what: &str, times: &mut [Duration], budget: &str) {
     times.sort_unstable();
-    // With fewer than a hundred rounds, percentile 99 is the slowest one.
+    // With fewer than 100 rounds, the 99th percentile is the time of the slowest round.
     let index_of = |percent: usize| (times.len() * percent / 100).min(times.len() - 1);
     let [median, p99] = [50, 99].map(|percent| times[index_of(percent)].as_secs_f64());
     println!("| {what} | {median:.2} s | {p99:.2} s | {budget} |");
 }
 
-/// Waits until all control-plane nodes serve and one leads; returns its name.
+/// Waits until all masters are ready and a leader is elected. Returns the name of the leader.
 fn wait_for_leader(lab: &Lab) -> String {
     eventually("three masters and a leader", ROUND_TIMEOUT, || {
         let machines = lab.machines();
@@ -118,7 +122,8 @@ impl FailoverRound {
         let mut clients = Vec::new();
         for server in &self.survivor_urls {
             let client = client_of(&self.kubeconfig, server).await;
-            // Opens the connection before the kill, as a real client would.
+            // Open the connection before the leader is killed, because a real client would already
+            // be connected.
             client.apiserver_version().await?;
             clients.push(client);
         }
@@ -150,7 +155,7 @@ impl FailoverRound {
         Ok(FailoverTimes { write, controllers })
     }
 
-    /// Writes to all in turn until one write is acknowledged.
+    /// Sends create requests to the surviving masters alternately, until one request succeeds.
     async fn write_until_acknowledged(
         &self,
         replica_set_apis: &[Api<ReplicaSet>],
@@ -164,7 +169,7 @@ impl FailoverRound {
                     let (api, attempt) = targets.next().context("no masters")?;
                     attempts.push(self.create_replica_set(api, attempt));
                 }
-                // Errors mean that no leader is elected yet.
+                // Failed attempts are ignored, because they mean that no new leader is elected yet.
                 Some(Ok(_)) = attempts.next() => return Ok(()),
             }
         }

@@ -1,5 +1,5 @@
-//! Cost of an idle cluster: CPU, memory and disk writes of every control-plane
-//! and worker node of a lab.
+//! Measures the CPU time, memory and disk writes of each master and each worker node while a lab is
+//! idle.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use skiff_bench::process;
 use skiff_bench::report::megabytes;
 use skiff_tests::Lab;
 
-/// Time-out until all parts of a lab are ready.
+/// The longest time to wait until all machines of the lab are ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
@@ -25,7 +25,7 @@ struct Args {
     seconds: u64,
 }
 
-/// A process of the lab with its usage at the start of the measurement.
+/// A process of the lab, with its CPU time and written bytes at the start of the measurement.
 struct MeasuredProcess {
     what: String,
     pid: u32,
@@ -37,7 +37,7 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let lab = Lab::up_with(args.masters, args.nodes);
     lab.wait_for_machines(READY_TIMEOUT);
-    // Waits for start-up work to finish, such as the renewal of new leases.
+    // Wait until the cluster has finished its start-up work, such as renewing new Leases.
     std::thread::sleep(Duration::from_secs(15));
     let mut processes = Vec::new();
     for machine in lab.machines() {

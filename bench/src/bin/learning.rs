@@ -1,4 +1,5 @@
-//! Times of a diagnosis, of a lab's save and reset, and of the start of a lesson.
+//! Measures how long the tools for learning take: tracing a broken Service, saving and resetting a
+//! lab, and starting a lesson.
 
 use std::time::Instant;
 
@@ -17,7 +18,8 @@ fn main() -> anyhow::Result<()> {
         run(command, None).ok()
     };
     for (lesson, pods, budget) in [("first-pod", "no", "3 s"), ("services", "ready", "")] {
-        // The first start builds the images. A reset removes the lab, and starts the lesson again.
+        // The first start is not timed, because it builds the images. The timed command
+        // `learn reset` removes the lab and starts the lesson again.
         learn(&format!("learn start {lesson}"));
         time_and_print_row(&format!("restart of `{lesson}`, with {pods} pods"), budget, || {
             learn("learn reset")
@@ -45,6 +47,8 @@ fn measure_lab_commands() {
     time_and_print_row("the same, just after a node's power cut", "1 s", trace);
 }
 
+/// Runs `action` several times, and prints a table row with the median and the range of the
+/// durations.
 fn time_and_print_row<T>(what: &str, budget: &str, action: impl Fn() -> T) {
     let mut seconds = [(); ROUNDS].map(|()| {
         let began = Instant::now();

@@ -1,10 +1,11 @@
-//! Compares pods with plain Docker and Docker Swarm on the same engine in the
-//! same run; also measures single pod starts and the cost of probes.
+//! Compares how quickly Skiff, plain Docker and Docker Swarm start and remove containers. All three
+//! use the same Docker engine in the same run. The benchmark also measures the start of single
+//! pods, and the cost of probes.
 //!
-//! A lab of one control-plane and one worker node runs the pods, so that the
-//! agent is a process of its own. Runs as root with Docker, the images of
-//! `make example-images` and the release binaries. Removes everything that it
-//! creates, and refuses an engine that belongs to a swarm.
+//! The pods run in a lab with one master and one worker node, so that the agent is a separate
+//! process. The benchmark needs root, Docker, the images of `make example-images` and the release
+//! binaries. It removes everything that it creates. It refuses to run if the Docker engine already
+//! belongs to a swarm.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -41,7 +42,8 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let lab = Lab::up(&args.binaries)?;
     let kubeconfig = lab.dir.path().join("admin.kubeconfig");
-    // A unique namespace, since containers are found by their namespace label.
+    // The namespace must be unique, because the benchmark finds its Docker containers by the label
+    // that contains their namespace.
     let namespace = format!("bench-{}", std::process::id());
     let pods = Pods { kubeconfig: &kubeconfig, namespace: &namespace };
     pods.kubectl(&["create", "namespace", &namespace], None)?;
@@ -65,7 +67,9 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Alternates between the three, so that noise on the machine affects all alike.
+/// Measures how long plain Docker, Skiff and Swarm take to start and remove `count` pods or their
+/// equivalents. Each round measures all three, so that other load on the machine affects them
+/// equally.
 fn compare_with_docker_and_swarm(
     pods: Pods<'_>,
     swarm: &Swarm,
@@ -83,7 +87,7 @@ fn compare_with_docker_and_swarm(
         let started = pods.start(&Pods::plain(&names))?;
         let deleted = pods.delete(count)?;
         let begin = Instant::now();
-        // The containers must be gone, too, not just the objects.
+        // The deletion is complete only when Docker has also removed the pods' containers.
         docker::wait_until_none(&format!("skiff.pod.namespace={}", pods.namespace))?;
         skiff_times.push(started, deleted + begin.elapsed());
 
@@ -113,7 +117,7 @@ fn compare_with_docker_and_swarm(
     Ok(())
 }
 
-/// Durations of starts and removals, in seconds.
+/// The time that each round took to start and to remove its containers, in seconds.
 #[derive(Default)]
 struct StartAndRemovalTimes {
     starts: Vec<f64>,
@@ -126,6 +130,7 @@ impl StartAndRemovalTimes {
         self.removals.push(removal.as_secs_f64());
     }
 
+    /// Returns the median start time and the median removal time.
     fn medians(mut self) -> (f64, f64) {
         (spread(&mut self.starts).1, spread(&mut self.removals).1)
     }
@@ -148,8 +153,8 @@ fn measure_single_pod_starts(pods: Pods<'_>, count: usize) -> anyhow::Result<()>
     Ok(())
 }
 
-/// 100 pods with 150 containers, each with a readiness probe over HTTP and a
-/// liveness probe over TCP, every 10 s.
+/// Measures the agent's CPU use and memory while it probes 150 containers in 100 pods. Each
+/// container has an HTTP readiness probe and a TCP liveness probe, which both run every 10 s.
 fn measure_probe_cost(lab: &Lab, pods: Pods<'_>, seconds: u64) -> anyhow::Result<()> {
     let container_with_probes = |name: &str, port: u16| -> Value {
         let mut container = pods::container(name);
@@ -186,7 +191,8 @@ fn measure_probe_cost(lab: &Lab, pods: Pods<'_>, seconds: u64) -> anyhow::Result
     Ok(())
 }
 
-/// One control-plane and one worker node, stopped on drop.
+/// A lab with one master and one worker node. Dropping this value stops the lab and removes its
+/// directory.
 struct Lab {
     dir: tempfile::TempDir,
     skiff: PathBuf,
@@ -214,7 +220,7 @@ impl Lab {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// The pid of the agent.
+    /// Returns the process ID of the worker node's agent.
     fn agent_pid(&self) -> anyhow::Result<u32> {
         let status: Value =
             serde_json::from_str(&self.run_lab_command(&["status", "-o", "json"])?)?;

@@ -1,8 +1,10 @@
-//! Cost of NetworkPolicies: the rate of new connections, the time until a change is in
-//! force, and time and memory for loading many.
+//! Measures the cost of NetworkPolicies. The benchmark reports how policies affect the rate of new
+//! connections, and how soon a changed policy takes effect. It also reports the time and memory
+//! that the agent needs to load many policies.
 //!
-//! A lab of one node runs a client and a server pod. All policies are in their namespace,
-//! and `--selecting` of them select the server; the one that allows the client comes last.
+//! A lab with one node runs a client pod and a server pod. All policies are in the namespace of
+//! these pods. The flag `--selecting` sets how many policies select the server. The policy that
+//! allows the client's traffic comes last.
 
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::Range;
@@ -40,7 +42,7 @@ struct Args {
 fn main() -> Result<()> {
     let args = Args::parse();
     let binaries = args.binaries.canonicalize().context("build the binaries first")?;
-    // SAFETY: there is no other thread yet.
+    // SAFETY: No other thread is running yet, so nothing reads the environment concurrently.
     unsafe { std::env::set_var("TEST_BINARIES", binaries) };
     let bench = PolicyBenchmark::start()?;
     let idle_memory = bench.agent_resident_bytes()?;
@@ -56,7 +58,8 @@ fn main() -> Result<()> {
     let measured = format!("{median:.1} ms, at most {most:.1} ms");
     row(&format!("write → in force on an open connection, {among}"), &measured, "10 ms");
 
-    // The rules stay, and no agent repairs them.
+    // Stop the agent, so that it cannot undo the benchmark's changes to the nftables table. The
+    // rules remain in the kernel.
     bench.lab.lab(&["stop", "node-1"]).ok();
     let ratios = (0..101).map(|_| {
         let without_policies = bench.median_connection_seconds(false)?;
@@ -83,12 +86,14 @@ fn main() -> Result<()> {
     Ok(())
 }
 
+/// A lab with a client pod and a server pod, and the sockets that the benchmark has opened in these
+/// pods.
 struct PolicyBenchmark {
     api: kube::Client,
     runtime: tokio::runtime::Runtime,
     client: Sandbox,
     listener: TcpListener,
-    /// The client's and the server's end of a UDP connection.
+    /// The two ends of a UDP connection: first the client's socket, then the server's socket.
     udp_sockets: (UdpSocket, UdpSocket),
     lab: Lab,
 }
@@ -116,6 +121,8 @@ impl PolicyBenchmark {
         Ok(Self { api, runtime, client, listener, udp_sockets, lab })
     }
 
+    /// Creates one NetworkPolicy for each number. The policies whose number is less than
+    /// `selecting` select the server pod.
     fn create_policies(&self, numbers: Range<usize>, selecting: usize) -> Result<()> {
         let writes = futures::stream::iter(numbers).map(|number| {
             let name = format!("app-{number}");
@@ -125,7 +132,8 @@ impl PolicyBenchmark {
         self.runtime.block_on(writes.buffer_unordered(32).try_collect())
     }
 
-    /// Allows the client these ports of a pod.
+    /// Applies a NetworkPolicy that allows the client pod to reach the given `ports` of the pod
+    /// named `pod`.
     async fn apply_policy(&self, name: String, pod: String, ports: Value) -> Result<()> {
         let from = json!([{"podSelector": {"matchLabels": {"run": "client"}}}]);
         let policy = json!({
@@ -142,20 +150,23 @@ impl PolicyBenchmark {
         Ok(())
     }
 
-    /// Allows or forbids the UDP connection.
+    /// Writes the NetworkPolicy that allows or blocks the client's UDP traffic to the server.
     fn set_udp_allowed(&self, allowed: bool) -> Result<()> {
         let ports =
             json!([{"port": PORT}, {"protocol": "UDP", "port": if allowed { PORT } else { 1 }}]);
         self.runtime.block_on(self.apply_policy("last".into(), "server".into(), ports))
     }
 
-    /// Milliseconds from the acknowledgement of a write to its effect.
+    /// Allows or blocks the UDP traffic. Returns the milliseconds from the moment when the API
+    /// server acknowledges the write until the change takes effect.
     fn time_policy_change(&self, allowed: bool) -> Result<f64> {
         std::thread::sleep(Duration::from_millis(100));
         self.set_udp_allowed(allowed)?;
         Ok(self.wait_for_policy_effect(allowed)?.as_secs_f64() * 1e3)
     }
 
+    /// Sends UDP packets until they arrive (if `allowed` is true) or are dropped (if it is false).
+    /// Returns how long this took.
     fn wait_for_policy_effect(&self, allowed: bool) -> Result<Duration> {
         let began = Instant::now();
         loop {
@@ -169,9 +180,12 @@ impl PolicyBenchmark {
         }
     }
 
-    /// Median seconds for opening and closing a connection. A dormant table has no hooks,
-    /// like the missing one of a node without policies. Two labs would differ by more than
-    /// the policies cost.
+    /// Returns the median time to open and close a TCP connection, in seconds.
+    ///
+    /// If `enforced` is false, the nftables table of the policies is made dormant. A dormant table
+    /// has no hooks, so the node behaves like a node without policies, which has no such table. A
+    /// second lab without policies would be a bad baseline, because two labs differ by more than
+    /// the cost of the policies.
     fn median_connection_seconds(&self, enforced: bool) -> Result<f64> {
         let flags = if enforced { "" } else { "{ flags dormant; }" };
         self.lab.exec("node-1", &["nft", &format!("add table inet skiff-policy {flags}")]).ok();
@@ -180,7 +194,8 @@ impl PolicyBenchmark {
             let began = Instant::now();
             let stream = TcpStream::connect(address)?;
             let _accepted = self.listener.accept()?;
-            // A reset leaves no socket behind.
+            // Close the connection with a TCP reset, so that no socket remains in the state
+            // `TIME_WAIT`.
             setsockopt(&stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
             drop(stream);
             Ok(began.elapsed().as_secs_f64())

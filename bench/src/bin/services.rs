@@ -1,9 +1,11 @@
-//! Service benchmark: a cluster IP against the pod's own address, and the cost of the
-//! first packet and of a change as the number of Services grows.
+//! Measures the cost of Services. The benchmark compares traffic to a cluster IP with traffic to
+//! the pod's own address. It also measures how the times for a connection's first packet and for a
+//! change of an endpoint grow with the number of Services.
 //!
-//! Clients and servers are sockets in the network namespaces of pods in a dual-stack lab.
-//! One thread drives both ends, so the times are the kernel's work without wake-ups.
-//! Both addresses are measured by turns, and the median ratio counts.
+//! The clients and servers are sockets in the network namespaces of pods in a dual-stack lab. One
+//! thread operates both ends of a connection, so the times contain the kernel's work but no thread
+//! wake-ups. The two addresses are measured alternately, and the result is the median of the
+//! ratios. The result table calls the cluster IP "VIP" (virtual IP).
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
@@ -21,9 +23,10 @@ use skiff_bench::{IMAGE, WAIT};
 use skiff_tests::{Lab, Sandbox, client_of, eventually};
 
 const PORT: u16 = 8080;
-/// Turns of each comparison.
+/// The number of rounds in each comparison of the cluster IP with the pod's address.
 const ROUNDS: usize = 101;
-/// Bytes per write; they fit the buffers of a socket.
+/// The number of bytes in each write of the throughput measurement. This amount fits into the
+/// buffers of a socket.
 const BLOCK_BYTES: usize = 60_000;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -37,7 +40,8 @@ struct Args {
     services: usize,
 }
 
-/// A server with both ways to it.
+/// A client pod and a server, which the client can reach both at the server pod's address and at a
+/// cluster IP.
 struct NetworkPath<'a> {
     client: &'a Sandbox,
     listener: TcpListener,
@@ -53,7 +57,7 @@ struct ApiClient {
 fn main() -> Result<()> {
     let args = Args::parse();
     let binaries = args.binaries.canonicalize().context("build the binaries first")?;
-    // SAFETY: there is no other thread yet.
+    // SAFETY: No other thread is running yet, so nothing reads the environment concurrently.
     unsafe { std::env::set_var("TEST_BINARIES", binaries) };
     let mut lab = Lab::planned();
     lab.set("SKIFF_CLUSTER_CIDR", "10.244.0.0/16,fd00:10:244::/56");
@@ -130,7 +134,9 @@ fn start_pod_on_node(lab: &Lab, name: &str, node: &str) -> Sandbox {
 }
 
 impl NetworkPath<'_> {
-    /// The median of VIP ÷ direct, and the median seconds through the VIP.
+    /// Calls `measure_seconds` alternately with the pod's address and with the cluster IP. Returns
+    /// the median ratio of the two times (cluster IP ÷ pod address), and the median time for the
+    /// cluster IP in seconds.
     fn compare_cluster_ip_with_pod_ip(
         &self,
         measure_seconds: impl Fn(IpAddr) -> Result<f64> + Sync,
@@ -146,14 +152,15 @@ impl NetworkPath<'_> {
         Ok((spread(&mut ratios).1, spread(&mut times).1))
     }
 
+    /// Opens a TCP connection to the server at `ip`. Returns the client's end and the server's end.
     fn open_connection(&self, ip: IpAddr) -> Result<[TcpStream; 2]> {
         let stream = TcpStream::connect((ip, PORT))?;
-        // A reset leaves no socket behind.
+        // Make closing send a TCP reset, so that no socket remains in the state `TIME_WAIT`.
         setsockopt(&stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
         Ok([stream, self.listener.accept()?.0])
     }
 
-    /// Seconds to send this many bytes there and back.
+    /// Returns the median time to send `bytes` bytes to the server and back, in seconds.
     fn round_trip_seconds(&self, ip: IpAddr, bytes: usize) -> Result<f64> {
         let ends = self.open_connection(ip)?;
         ends.iter().try_for_each(|end| end.set_nodelay(true))?;
@@ -168,6 +175,7 @@ impl NetworkPath<'_> {
     }
 }
 
+/// Runs `work` 100 times, and returns the median duration in seconds.
 fn median_seconds(mut work: impl FnMut() -> Result<()>) -> Result<f64> {
     let time_once = |_| {
         let began = Instant::now();
@@ -178,7 +186,8 @@ fn median_seconds(mut work: impl FnMut() -> Result<()>) -> Result<f64> {
     Ok(median)
 }
 
-/// Milliseconds from the acknowledged change of an endpoint to its first packet.
+/// Changes the port of a Service's endpoint many times. For each change, returns the milliseconds
+/// from the API server's acknowledgement until the first packet arrives at the new port.
 fn time_endpoint_changes(api: &ApiClient, client: &Sandbox, server: &Sandbox) -> Result<Vec<f64>> {
     let pod_ip = server.addresses[0];
     let cluster_ip = api.runtime.block_on(api.apply_service("changing".into(), "UDP", pod_ip))?;
@@ -190,14 +199,16 @@ fn time_endpoint_changes(api: &ApiClient, client: &Sandbox, server: &Sandbox) ->
         let began = Instant::now();
         while socket.recv(&mut [0]).is_err() {
             ensure!(began.elapsed() < TIMEOUT, "the change has no effect");
-            // Only a new flow passes the rules.
+            // Send from a new socket each time, because only the first packet of a new flow passes
+            // through the Service's nftables rules.
             UdpSocket::bind("0.0.0.0:0")?.send_to(b"x", (cluster_ip, PORT))?;
             std::thread::sleep(Duration::from_micros(200));
         }
         Ok(began.elapsed().as_secs_f64() * 1e3)
     };
     let mut times = client.run(|| (9000..9032).map(change).collect::<Result<Vec<_>>>())?;
-    // The first one waits for the Services that were created before it.
+    // Discard the first time, because the first change must wait for the Services that were created
+    // before it.
     times.remove(0);
     Ok(times)
 }
@@ -209,7 +220,7 @@ impl ApiClient {
         self.runtime.block_on(writes.buffer_unordered(32).map_ok(drop).try_collect())
     }
 
-    /// Applies a Service with one endpoint. Returns its cluster IP.
+    /// Applies a Service with one endpoint, and returns the Service's cluster IP.
     async fn apply_service(
         &self,
         name: String,
@@ -251,7 +262,8 @@ impl ApiClient {
         let request = http::Request::patch(format!("{path}?fieldManager=bench"))
             .header("content-type", "application/apply-patch+yaml")
             .body(object.to_string().into_bytes())?;
-        // On the runtime's threads, because the caller may be in a pod's network.
+        // Send the request from the Tokio runtime's threads, because the calling thread may be in a
+        // pod's network namespace.
         let client = self.client.clone();
         Ok(self.runtime.spawn(async move { client.request(request).await }).await??)
     }

@@ -1,9 +1,9 @@
-//! Measures a single-node cluster: start-up time, binary size, idle cost, and
-//! pods compared with plain Docker.
+//! Measures a single-node cluster: its start-up time, the size of the binary, and its resource use
+//! while idle. The benchmark also compares the start of pods with the start of plain Docker
+//! containers.
 //!
-//! Prints a table of results and budgets. Runs as root with Docker, the images of
-//! `make example-images` and the release binaries. Removes everything that it
-//! creates.
+//! It prints a table of the results and their targets (budgets). It needs root, Docker, the images
+//! of `make example-images` and the release binaries. It removes everything that it creates.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ fn main() -> anyhow::Result<()> {
         &format!("{:.2} s", cluster.started_in.as_secs_f64()),
         "0.5 s",
     );
-    // Waits for start-up work to finish, such as the renewal of new leases.
+    // Wait until the cluster has finished its start-up work, such as renewing new Leases.
     std::thread::sleep(Duration::from_secs(10));
     let pid = cluster.process.id();
     let cpu_before = process::cpu(pid)?;
@@ -114,7 +114,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A `skiff up` in a directory of its own.
+/// A single-node cluster that `skiff up` runs in a temporary directory.
 struct Cluster {
     dir: tempfile::TempDir,
     skiff: PathBuf,
@@ -142,7 +142,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Time from `apply` until all pods are Running. Deletes them afterwards.
+    /// Starts `count` pods, and then deletes them. Returns the time from `kubectl apply` until all
+    /// pods were in the phase `Running`.
     fn time_pod_starts(&self, count: usize) -> anyhow::Result<Duration> {
         let kubeconfig = self.dir.path().join("data/admin.kubeconfig");
         let pods = Pods { kubeconfig: &kubeconfig, namespace: "default" };
@@ -153,6 +154,7 @@ impl Cluster {
     }
 }
 
+/// Runs `skiff up`. Returns the process, and the time until the process reported that it is ready.
 fn start_skiff_up(skiff: &Path, dir: &Path, port: u16) -> anyhow::Result<(Child, Duration)> {
     let log = std::fs::File::create(dir.join("log"))?;
     let begin = Instant::now();
@@ -179,7 +181,8 @@ impl Drop for Cluster {
         if !down.is_ok_and(|status| status.success()) {
             eprintln!("clean-up failed");
         }
-        // The process has ended already and is only reaped here.
+        // `skiff down` has already stopped the process. Waiting only collects the exit status, so
+        // that no zombie process remains.
         let _ = self.process.wait();
         if let Err(error) = skiff_files::remove_tree(self.dir.path()) {
             eprintln!("clean-up: {error}");

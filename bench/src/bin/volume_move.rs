@@ -1,7 +1,10 @@
-//! Volume benchmark: `skiffctl volume move` beside `tar | nc` between the same two nodes of a lab.
+//! Compares the speed of `skiffctl volume move` with a copy by `tar | nc` between the same two
+//! nodes of a lab.
 //!
-//! Both read from the page cache and end when the copy is durable: `tar | nc` after a `sync`, the
-//! move when it reports the switch. Deleting the old data counts for neither.
+//! Both methods read the data from the page cache, and both are timed until the copy is safely on
+//! disk. For `tar | nc`, the time ends after a `sync`. For the move, the time ends when `skiffctl`
+//! reports that the volume has switched to the new node. Neither time includes the deletion of the
+//! old data.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -69,6 +72,8 @@ fn run_script_on_node(lab: &Lab, node: &str, dir: &Path, script: &str) -> String
     lab.exec(node, &["sh", "-ec", &format!("cd \"$0\"; {script}"), &dir.to_string_lossy()]).ok()
 }
 
+/// Moves the volume of `claim` to the node `to`. Returns the seconds until `skiffctl` prints its
+/// first line.
 fn time_volume_move(lab: &Lab, claim: &str, to: &str) -> anyhow::Result<f64> {
     let mut command = skiffctl(&lab.kubeconfig(), &["volume", "move", claim, "--to", to]);
     let start = Instant::now();
@@ -79,7 +84,9 @@ fn time_volume_move(lab: &Lab, claim: &str, to: &str) -> anyhow::Result<f64> {
     Ok(seconds)
 }
 
-/// The shells read the clock, so that their own start does not count.
+/// Copies the directory `source` between two nodes with `tar | nc`, and returns the duration in
+/// seconds. The shell scripts read the clock themselves, so that the time to start the shells is
+/// not included.
 fn time_copy_with_tar_and_nc(
     lab: &Lab,
     from: &str,

@@ -1,9 +1,9 @@
-//! Latency that a validating webhook adds to a write, on one machine.
+//! Measures the latency that a validating webhook adds to a write. Everything runs on one machine.
 //!
-//! The webhook is the Python server of `examples/extension/` in a pod, called through
-//! its Service, so the figure includes that server's own time. Writes are dry runs, which
-//! leave the disk out. They alternate between a namespace that the webhook reviews and
-//! one that it does not.
+//! The webhook is the Python server from `examples/extension/`. It runs in a pod and is called
+//! through its Service, so the result includes the time that this server needs. The writes are dry
+//! runs, so the disk does not affect the result. The writes alternate between a namespace that the
+//! webhook reviews and a namespace that the webhook ignores.
 
 use std::time::Instant;
 

@@ -1,5 +1,7 @@
-//! Minimal HTTP client over one keep-alive TLS connection. It shares the machine
-//! with the server, so its own CPU time would distort the results.
+//! A minimal HTTP client that uses one keep-alive TLS connection.
+//!
+//! The client runs on the same machine as the server. It must use little CPU time, because it would
+//! otherwise distort the results.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -25,7 +27,8 @@ pub(crate) struct TargetServer {
 }
 
 impl TargetServer {
-    /// The administrator of `kubeconfig`, on connections to `address`.
+    /// Creates a target for the server at `address`, with the administrator's credentials from the
+    /// kubeconfig at `path`.
     pub(crate) fn from_kubeconfig(path: &Path, address: SocketAddr) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path).context("cannot read the kubeconfig")?;
         let file: serde_json::Value = serde_yaml::from_str(&text)?;
@@ -48,7 +51,8 @@ impl TargetServer {
         Ok(Self { address, config: Arc::new(config) })
     }
 
-    /// The same client of another server that has the same certificate.
+    /// Returns a target with the same credentials for the server at another `address`. That server
+    /// must have the same certificate.
     pub(crate) fn with_address(&self, address: SocketAddr) -> Self {
         Self { address, config: Arc::clone(&self.config) }
     }
@@ -61,7 +65,7 @@ impl TargetServer {
     }
 }
 
-/// A connection with one request at a time.
+/// An HTTP/1.1 connection over TLS that sends one request at a time.
 pub(crate) struct Connection {
     stream: TlsStream<TcpStream>,
     received: BytesMut,
@@ -72,7 +76,7 @@ impl Connection {
         Ok(Self { stream: target.connect().await?, received: BytesMut::with_capacity(64 << 10) })
     }
 
-    /// Sends an encoded request; returns status code and body.
+    /// Sends an encoded HTTP request, and returns the status code and the body of the response.
     pub(crate) async fn send(&mut self, request: &[u8]) -> anyhow::Result<(u16, Bytes)> {
         self.stream.write_all(request).await?;
         self.stream.flush().await?;
@@ -97,7 +101,7 @@ impl Connection {
     }
 }
 
-/// Parses the status code out of `HTTP/1.1 200 OK`.
+/// Parses the status code from the first line of a response, such as `HTTP/1.1 200 OK`.
 fn parse_status_code(head: &[u8]) -> anyhow::Result<u16> {
     let text = head.get(9..12).and_then(|digits| std::str::from_utf8(digits).ok());
     Ok(text.context("not an HTTP response")?.parse()?)
@@ -113,7 +117,7 @@ fn parse_content_length(head: &[u8]) -> anyhow::Result<usize> {
     bail!("a response without a length: {}", String::from_utf8_lossy(head))
 }
 
-/// A request with a body.
+/// Encodes an HTTP/1.1 request with a JSON body.
 pub(crate) fn encode_json_request(method: &str, path: &str, body: &str) -> Vec<u8> {
     format!(
         "{method} {path} HTTP/1.1\r\nhost: bench\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
@@ -122,7 +126,7 @@ pub(crate) fn encode_json_request(method: &str, path: &str, body: &str) -> Vec<u
     .into_bytes()
 }
 
-/// A request without one.
+/// Encodes an HTTP/1.1 GET request, which has no body.
 pub(crate) fn encode_get_request(path: &str) -> Vec<u8> {
     format!("GET {path} HTTP/1.1\r\nhost: bench\r\n\r\n").into_bytes()
 }

@@ -1,4 +1,5 @@
-//! A custom kind with ten CEL rules, and objects that pass them.
+//! Builds the CRD `Widget`, which has ten CEL validation rules, and Widget objects that satisfy
+//! these rules.
 
 use serde_json::json;
 

@@ -1,5 +1,5 @@
-//! Watch fan-out: measures the delay until a change reaches all watches of one
-//! object.
+//! Measures the fan-out of watches, which is the delay until a change of one object reaches all
+//! watches of that object.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,11 +19,11 @@ use crate::serve::ServerProcess;
 const WATCHED_CONFIG_MAP_PATH: &str = "/api/v1/namespaces/default/configmaps/watched";
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 
-/// Pause between two changes, so that they do not affect each other.
+/// The pause between two changes of the ConfigMap, so that one change does not delay the next.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Opens `watches` watches on one ConfigMap, each on its own connection,
-/// changes it `changes` times and prints the delays.
+/// Opens `watches` watches of one ConfigMap, each on a separate connection. Then changes the
+/// ConfigMap `changes` times, and prints how long the changes took to reach the watches.
 pub(crate) async fn measure_watch_delays(
     target: &TargetServer,
     server: &ServerProcess,
@@ -35,7 +35,7 @@ pub(crate) async fn measure_watch_delays(
     let first = json!({"metadata": {"name": "watched"}, "data": {"at": "0"}}).to_string();
     let (code, _) = writer.send(&encode_json_request("POST", CONFIG_MAPS_PATH, &first)).await?;
     ensure!(code == 201, "cannot make what is to be watched: {code}");
-    // Every watch adds a permit once it is established.
+    // Each watch adds one permit to this semaphore as soon as the watch is established.
     let established = Arc::new(Semaphore::new(0));
     let mut tasks = JoinSet::new();
     for _ in 0..watches {
@@ -75,7 +75,7 @@ pub(crate) async fn measure_watch_delays(
     Ok(())
 }
 
-/// Watches the object; returns the delay of every change, in microseconds.
+/// Watches the ConfigMap, and returns the delay with which each change arrived, in microseconds.
 async fn record_watch_delays(
     target: &TargetServer,
     changes: usize,

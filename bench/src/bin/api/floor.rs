@@ -1,4 +1,5 @@
-//! Baseline: synced writes to the disk without a server.
+//! Measures how quickly the disk completes synced writes without a server. The result is the
+//! baseline for the API server's writes.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -8,7 +9,8 @@ use crate::load::Measurement;
 
 const BLOCK_BYTES: usize = 4096;
 
-/// Appends blocks to a file and syncs each one.
+/// Appends blocks to a file for `duration`, and calls `fdatasync` after each block. Returns the
+/// rate and the latencies of these writes.
 pub(crate) fn measure_synced_writes(dir: &Path, duration: Duration) -> anyhow::Result<Measurement> {
     let mut file = std::fs::File::create(dir.join("syncs"))?;
     let mut micros = Vec::new();

@@ -1,5 +1,5 @@
-//! Load generator: each connection sends its next request as soon as it has a
-//! response.
+//! Generates load for the API server. Each connection sends its next request as soon as the
+//! previous response arrives.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -15,21 +15,23 @@ use crate::serve::ServerProcess;
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 
-/// Number of objects for `Get` requests.
+/// The number of different ConfigMaps that the workload `Get` reads.
 const CONFIG_MAPS_TO_READ: usize = 100;
 
-/// Counter for unique object names.
+/// A counter that gives each new object a unique name.
 static NAME_COUNTER: AtomicUsize = AtomicUsize::new(0);
 
+/// The type of request that a measurement sends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Workload {
     /// Creates small ConfigMaps.
     Create,
-    /// Reads one of a hundred ConfigMaps.
+    /// Reads one of 100 existing ConfigMaps in each request.
     Get,
-    /// Updates the connection's own ConfigMap, with its last resource version.
+    /// Updates a ConfigMap that only this connection uses. Each update specifies the
+    /// `resourceVersion` from the previous response.
     Update,
-    /// Creates custom objects with ten CEL rules.
+    /// Creates custom resources whose CRD has ten CEL validation rules.
     CreateCustom,
 }
 
@@ -44,18 +46,19 @@ impl Workload {
     }
 }
 
-/// Result of one measurement.
+/// The request rate, the latencies and the server's CPU time in one measurement.
 #[derive(Debug, Default)]
 pub(crate) struct Measurement {
     pub(crate) per_second: f64,
     pub(crate) p50_micros: f64,
     pub(crate) p99_micros: f64,
-    /// CPU time of the server per request.
+    /// The CPU time that the server used for each request, in microseconds.
     pub(crate) server_micros: f64,
 }
 
 impl Measurement {
-    /// Summarizes the latencies of all requests, in microseconds.
+    /// Calculates the request rate and the latency percentiles. `micros` contains the latency of
+    /// each request that was sent during `duration`, in microseconds.
     pub(crate) fn from_latencies(mut micros: Vec<u32>, duration: Duration) -> Self {
         micros.sort_unstable();
         Self {
@@ -67,13 +70,16 @@ impl Measurement {
     }
 }
 
+/// Returns a percentile of the sorted values, or NaN if there are no values. `fraction` is 0.99 for
+/// the 99th percentile.
 pub(crate) fn percentile(sorted: &[u32], fraction: f64) -> f64 {
     let index = (sorted.len() as f64 * fraction) as usize;
     let last_index = sorted.len().saturating_sub(1);
     sorted.get(index.min(last_index)).copied().map_or(f64::NAN, f64::from)
 }
 
-/// Runs all connections for `duration`, after a warm-up of a fifth of it.
+/// Sends requests on all connections, and measures them for `duration`. A warm-up comes first,
+/// which lasts a fifth of `duration` and is not measured.
 pub(crate) async fn measure_workload(
     target: &TargetServer,
     server: &ServerProcess,
@@ -125,6 +131,7 @@ pub(crate) async fn measure_workload(
     Ok(Measurement { server_micros, ..Measurement::from_latencies(micros, duration) })
 }
 
+/// One connection of the load generator, with the state that it needs to build its next request.
 struct LoadWorker {
     connection: Connection,
     work: Workload,
@@ -182,14 +189,16 @@ impl LoadWorker {
     }
 }
 
-/// A small ConfigMap. Its content differs between versions.
+/// Returns a small ConfigMap as JSON. The data contains `version`, so that each update really
+/// changes the ConfigMap.
 fn config_map_json(name: &str, version: &str) -> String {
     format!(
         r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}","resourceVersion":"{version}"}},"data":{{"key":"value","after":"{version}"}}}}"#
     )
 }
 
-/// Finds the resource version without a JSON parser.
+/// Finds the `resourceVersion` in a response body without parsing the JSON. Returns an empty string
+/// if the body has no such field.
 fn find_resource_version(body: &Bytes) -> String {
     const FIELD: &[u8] = b"\"resourceVersion\":\"";
     let after_field_name =
@@ -199,7 +208,7 @@ fn find_resource_version(body: &Bytes) -> String {
     digits.map(|byte| char::from(*byte)).collect()
 }
 
-/// Parses a JSON response, for requests that are not measured.
+/// Parses the JSON body of a response. Only requests that are not timed use this function.
 pub(crate) fn parse_json_body(body: &[u8]) -> anyhow::Result<Value> {
     serde_json::from_slice(body).context("an answer that is not JSON")
 }

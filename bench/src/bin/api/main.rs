@@ -1,10 +1,12 @@
-//! Benchmark of the API server over TLS, with baselines.
+//! Measures the API server over TLS, and compares the results with two baselines.
 //!
-//! The server runs in a process of its own with a store on disk, and syncs every
-//! write before it responds. The clients share the machine with it, so the table
-//! compares each rate with the same load on a server that returns a constant
-//! (`hello`: hyper and rustls), and writes with a loop of `fdatasync`. The cost
-//! of a request is the server's CPU time, which excludes the clients.
+//! The API server runs in a separate process with a store on disk, and syncs each write before it
+//! responds. The clients run on the same machine and compete with it for the CPU. So the table
+//! compares each rate with the rate of the `hello` server, which uses only hyper and rustls and
+//! returns a constant response. The baseline for writes is a loop that calls `fdatasync`.
+//!
+//! The cost of a request is the CPU time of the server's process, which does not include the
+//! clients' work.
 
 mod client;
 mod custom;
@@ -50,8 +52,8 @@ struct Flags {
     dir: PathBuf,
 }
 
-/// A server in a process of its own. It prints its address and ends when its
-/// standard input closes.
+/// The hidden subcommands with which the benchmark starts a server in a child process. The server
+/// prints its address, and exits when its standard input is closed.
 #[derive(Subcommand)]
 enum ServerCommand {
     /// The API server.

@@ -1,4 +1,5 @@
-//! Measures memory use and list latency with ten thousand pods.
+//! Measures the API server's memory use and the latency of list requests while it stores many pods
+//! (10,000 by default).
 
 use std::time::Instant;
 
@@ -13,16 +14,17 @@ use crate::serve::ServerProcess;
 
 const PODS_PATH: &str = "/api/v1/namespaces/default/pods";
 
-/// Connections that create the pods.
+/// The number of connections that create pods concurrently.
 const CONNECTIONS: usize = 32;
 
-/// Lists of each kind; the median counts.
+/// The number of times that each list request is timed. The result is the median.
 const LIST_REPETITIONS: usize = 9;
 
-/// Size of a stored pod, in bytes.
+/// The size that each pod should have in the store, in bytes.
 const POD_BYTES: usize = 2048;
 
-/// Creates `count` pods of 2 KB and prints memory and lists.
+/// Creates `count` pods of 2 KB each, and prints the server's memory use and the latency of list
+/// requests.
 pub(crate) async fn measure_memory_and_lists(
     target: &TargetServer,
     server: &ServerProcess,
@@ -33,7 +35,8 @@ pub(crate) async fn measure_memory_and_lists(
     let account = json!({"metadata": {"name": "default"}}).to_string();
     let path = "/api/v1/namespaces/default/serviceaccounts";
     connection.send(&encode_json_request("POST", path, &account)).await?;
-    // One pod shows how many bytes the server adds.
+    // Create one pod without padding first. Its size, with the fields that the server adds, shows
+    // how much padding the other pods need.
     let (_, body) = connection
         .send(&encode_json_request("POST", PODS_PATH, &padded_pod_json("probe", 0)))
         .await?;
@@ -87,6 +90,8 @@ pub(crate) async fn measure_memory_and_lists(
     Ok(())
 }
 
+/// Lists the pods. Returns the body of the response and the median duration of the request in
+/// milliseconds.
 async fn time_pod_list(
     connection: &mut Connection,
     query: &str,
@@ -97,7 +102,7 @@ async fn time_pod_list(
     Ok((body, median_get_millis(connection, &path).await?))
 }
 
-/// The median time of a GET, in milliseconds.
+/// Repeats a GET request for `path`, and returns the median duration in milliseconds.
 async fn median_get_millis(connection: &mut Connection, path: &str) -> anyhow::Result<f64> {
     let mut millis = Vec::new();
     for _ in 0..LIST_REPETITIONS {

@@ -1,4 +1,5 @@
-//! The servers under load, each in a process of its own.
+//! Runs the two servers that the benchmark measures: the API server, and the baseline server
+//! `hello`. Each server runs in a separate process.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -24,10 +25,10 @@ use tokio_rustls::TlsAcceptor;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Response body of `hello`, about as long as a small ConfigMap.
+/// The constant response body of the baseline server. It is about as long as a small ConfigMap.
 const HELLO_BODY: &[u8] = &[b'h'; 400];
 
-/// Runs the API server until standard input ends.
+/// Runs the API server until the standard input is closed.
 pub(crate) async fn run_api_server(dir: &Path) -> anyhow::Result<()> {
     let encryption_key = pki::encryption_key(dir)?;
     let store = Store::open(StoreConfig::new(dir.join("store"), encryption_key)).await?;
@@ -40,8 +41,8 @@ pub(crate) async fn run_api_server(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs a server with a constant response, and N bytes for `/bytes/N`, until
-/// standard input ends.
+/// Runs the baseline server until the standard input is closed. The server responds to `/bytes/N`
+/// with N bytes, and to all other requests with a constant body.
 pub(crate) async fn run_hello_server(dir: &Path) -> anyhow::Result<()> {
     let read = |name: &str| std::fs::read(dir.join("pki").join(name));
     let chain = CertificateDer::pem_slice_iter(&read("apiserver.crt")?)
@@ -76,7 +77,8 @@ async fn serve_hello_connection(tls: TlsAcceptor, socket: TcpStream) -> anyhow::
     let service = hyper::service::service_fn(|request: http::Request<Incoming>| async move {
         let length =
             request.uri().path().strip_prefix("/bytes/").and_then(|digits| digits.parse().ok());
-        // An incomplete body ends the connection anyway.
+        // An error while reading the request body can be ignored, because an incomplete body closes
+        // the connection anyway.
         drop(request.into_body().collect().await);
         let body = match length {
             Some(length) => Bytes::from(vec![b'h'; length]),
@@ -94,7 +96,8 @@ async fn wait_until_stdin_closes() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A child process of this program that runs a server.
+/// A child process that runs one of the servers. The process is another instance of the benchmark's
+/// binary.
 pub(crate) struct ServerProcess {
     child: Child,
     pub(crate) address: SocketAddr,
@@ -123,12 +126,12 @@ impl ServerProcess {
         Ok(Self { child, address, pid })
     }
 
-    /// CPU time used so far.
+    /// Returns the CPU time that the server has used so far.
     pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
         process::cpu(self.pid)
     }
 
-    /// Resident memory in bytes.
+    /// Returns the server's resident memory (RSS), in bytes.
     pub(crate) fn resident_bytes(&self) -> anyhow::Result<u64> {
         process::resident(self.pid)
     }

@@ -1,4 +1,5 @@
-//! The backend of all proxies: a small page, and large bodies in both directions.
+//! The HTTP server to which all measured proxies forward their requests. It serves a small page and
+//! a large download, and accepts a large upload.
 
 use std::convert::Infallible;
 
@@ -20,7 +21,7 @@ pub(crate) static PAGE: [u8; 1024] = [b'x'; 1024];
 pub(crate) const LARGE_PATH: &str = "/app/large";
 pub(crate) const LARGE_BYTES: usize = 1_000_000_000;
 
-/// Dropping a backend closes its connections.
+/// A running backend server. Dropping this value stops the server and closes its connections.
 pub(crate) struct Backend {
     pub(crate) port: u16,
     _task: AbortOnDropHandle<()>,

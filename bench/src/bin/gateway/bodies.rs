@@ -1,4 +1,5 @@
-//! CPU time for large bodies, beside nginx. The client is curl.
+//! Compares the CPU time that Skiff's gateway and nginx need to forward large request and response
+//! bodies. The client is curl.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,7 +12,8 @@ use crate::compare::median;
 use crate::load::Protocol;
 use crate::{ADDRESS, Proxy};
 
-/// Prints a row for each protocol and direction.
+/// Measures downloads and uploads through both proxies, and prints a table row for each protocol
+/// and direction. `proxies` contains Skiff's gateway and then nginx.
 pub(crate) async fn compare_large_transfers(
     dir: &Path,
     rounds: usize,
@@ -24,6 +26,7 @@ pub(crate) async fn compare_large_transfers(
         for (direction, upload) in [("down", None), ("up", Some(&*file))] {
             let mut seconds = [Vec::new(), Vec::new()];
             for round in 0..rounds {
+                // The proxy that is measured first changes in each round.
                 for index in [round % 2, 1 - round % 2] {
                     seconds[index]
                         .push(cpu_seconds_for_transfer(proxies[index], protocol, upload).await?);
@@ -37,7 +40,8 @@ pub(crate) async fn compare_large_transfers(
     Ok(())
 }
 
-/// Returns the proxy's CPU time in seconds.
+/// Uploads the file `upload` through the proxy, or downloads a large body if `upload` is `None`.
+/// Returns the CPU time that the proxy used, in seconds.
 async fn cpu_seconds_for_transfer(
     proxy: &Proxy<'_>,
     protocol: Protocol,

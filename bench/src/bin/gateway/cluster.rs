@@ -1,4 +1,5 @@
-//! An API server without nodes, and a gateway that follows it.
+//! Starts a Skiff API server without nodes, and a gateway that gets its routes from this API
+//! server.
 
 use std::io::{BufRead, BufReader};
 use std::ops::Range;
@@ -53,6 +54,7 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Points the Service `app` at the backend that listens on `port`.
     pub(crate) async fn set_backend_port(&self, port: u16) -> anyhow::Result<()> {
         let slice = json!({
             "kind": "EndpointSlice",
@@ -64,7 +66,8 @@ impl Cluster {
         self.server_side_apply("discovery.k8s.io/v1", "endpointslices", "app", slice).await
     }
 
-    /// Creates an Ingress for each route. The first brings the wildcard certificate.
+    /// Creates an Ingress for each route number. The Ingress of route 0 also specifies the wildcard
+    /// certificate for all routes.
     pub(crate) async fn add_routes(&self, routes: Range<usize>) -> anyhow::Result<()> {
         let add = |route| async move {
             let backend = json!({"service": {"name": "app", "port": {"number": 80}}});

@@ -1,8 +1,9 @@
-//! CPU time and latency of all proxies under the same load.
+//! Compares the CPU time and the latency of all proxies under the same load.
 //!
-//! The machine's speed drifts more than the proxies differ. So they take short turns, in
-//! a rotating order, and a ratio compares only turns of the same round. Each round covers all
-//! protocols, so that a noisy minute does not spoil one row.
+//! The speed of the machine varies over time by more than the proxies differ. So each proxy is
+//! measured only for a short period in each round, and the order of the proxies rotates. A ratio
+//! compares only samples from the same round. Each round covers all protocols, so that a minute of
+//! other load on the machine does not distort just one row of the table.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::load::{self, Client, Protocol, ProxyTarget};
 use crate::{Args, Process, Proxy};
 
-/// One proxy's connections, and its results by round.
+/// The connections to one proxy, and the proxy's results for each round.
 struct ProxySamples<'a> {
     process: &'a Process,
     target: &'a ProxyTarget,
@@ -22,7 +23,8 @@ struct ProxySamples<'a> {
     p99_millis: Vec<f64>,
 }
 
-/// Prints the rows for one number of routes. Skiff is the first proxy.
+/// Measures all proxies with their current number of routes, and prints the result table. The first
+/// of the `proxies` must be Skiff's gateway.
 pub(crate) async fn compare_proxies(args: &Args, proxies: &[Proxy<'_>]) -> anyhow::Result<()> {
     let routes = proxies[0].target.routes;
     let names = Vec::from_iter(proxies.iter().map(|proxy| proxy.name));
@@ -68,6 +70,8 @@ pub(crate) async fn compare_proxies(args: &Args, proxies: &[Proxy<'_>]) -> anyho
 }
 
 impl ProxySamples<'_> {
+    /// Sends requests to the proxy for a short period, and records the proxy's CPU time per request
+    /// and the 99th percentile of the latency.
     async fn measure_round(&mut self, args: &Args) -> anyhow::Result<()> {
         let before = self.process.cpu_micros()?;
         let stop = CancellationToken::new();
@@ -84,7 +88,8 @@ impl ProxySamples<'_> {
             }
         );
         if !args.no_access_log {
-            // Skiff and Envoy write their logs in batches, after 100 ms.
+            // Skiff and Envoy write their access logs in batches, after 100 ms. Wait for that
+            // write, so that its CPU time is included.
             tokio::time::sleep(Duration::from_millis(120)).await;
         }
         let failed = outcome.failed;
@@ -96,7 +101,8 @@ impl ProxySamples<'_> {
     }
 }
 
-/// Formats the median of the ratios by round, and its interval.
+/// Divides Skiff's result by the other proxy's result for each round. Formats the median of these
+/// ratios with its 95% confidence interval.
 fn format_median_ratio(skiff: &[f64], peer: &[f64]) -> String {
     let mut ratios = Vec::from_iter(skiff.iter().zip(peer).map(|(skiff, peer)| skiff / peer));
     ratios.sort_by(f64::total_cmp);
@@ -104,8 +110,11 @@ fn format_median_ratio(skiff: &[f64], peer: &[f64]) -> String {
     format!("{:.2} ({low:.2}–{high:.2})", median(&ratios))
 }
 
-/// Returns the 95% interval of the median, whatever the distribution: the number of samples
-/// below the median is binomial, with a standard deviation of √n ÷ 2. Needs 6 samples.
+/// Returns the lower and upper bound of the 95% confidence interval for the median. At least 6
+/// samples are needed.
+///
+/// The method works for any distribution of the samples, because the number of samples below the
+/// true median is always binomial, with a standard deviation of √n ÷ 2.
 fn confidence_interval(sorted: &[f64]) -> (f64, f64) {
     let count = sorted.len() as f64;
     let skipped_at_each_end = ((count - 1.96 * count.sqrt()) / 2.0 - 1.0).round().max(0.0) as usize;

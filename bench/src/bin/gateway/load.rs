@@ -1,4 +1,4 @@
-//! Paced clients.
+//! HTTP clients that send requests to a proxy at a fixed rate.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use crate::ADDRESS;
 use crate::backend::PAGE;
 
 const CONNECTIONS: u32 = 16;
+/// A counter that makes each measurement start at a different route.
 static NEXT_FIRST_SERIAL: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -31,8 +32,10 @@ pub(crate) enum Protocol {
     Http2,
 }
 
+/// The information that a client needs to send requests to one proxy.
 #[derive(Clone)]
 pub(crate) struct ProxyTarget {
+    /// The proxy's HTTP port and HTTPS port.
     pub(crate) ports: [u16; 2],
     pub(crate) root_certificate: CertificateDer<'static>,
     pub(crate) routes: usize,
@@ -44,12 +47,14 @@ pub(crate) enum Client {
 }
 
 pub(crate) struct RequestResults {
-    /// The sorted latencies of successful requests, each from the moment it was sent.
+    /// The latencies of the successful requests in milliseconds, in ascending order. Each latency
+    /// is measured from the moment when the request was sent.
     pub(crate) millis: Vec<f64>,
     pub(crate) failed: usize,
 }
 
-/// Spreads requests evenly over time and routes.
+/// Sends `rate` requests per second until `stop` is cancelled. The requests are spread evenly over
+/// time and over the routes.
 pub(crate) async fn send_at_fixed_rate(
     clients: &mut [Client],
     routes: usize,
@@ -59,7 +64,8 @@ pub(crate) async fn send_at_fixed_rate(
     let start = Instant::now();
     let gap = Duration::from_secs(1) / rate;
     let stop = &stop;
-    // A short run must not always ask for the same few routes.
+    // Start at a different route each time, so that short measurements do not always request the
+    // same few routes.
     let first = NEXT_FIRST_SERIAL.fetch_add(211, Ordering::Relaxed);
     let send_requests = async |number: u32, client: &mut Client| {
         let mut ticks = tokio::time::interval_at(start + gap * number, gap * CONNECTIONS);
@@ -94,11 +100,12 @@ impl ProxyTarget {
         self.ports[usize::from(protocol != Protocol::Plain)]
     }
 
-    /// Opens connections and uses each once.
+    /// Opens the connections to the proxy, and sends one request on each connection.
     pub(crate) async fn connect_clients(&self, protocol: Protocol) -> anyhow::Result<Vec<Client>> {
         try_join_all((0..CONNECTIONS).map(|_| self.connect(protocol))).await
     }
 
+    /// Waits until the proxy serves each of the given routes.
     pub(crate) async fn wait_for_routes(&self, routes: Range<usize>) -> anyhow::Result<()> {
         let deadline = Instant::now() + Duration::from_secs(120);
         let mut client = loop {

@@ -1,7 +1,8 @@
-//! The gateway beside other proxies: the same routes, backend and paced load, by turns.
+//! Compares Skiff's gateway with other proxies. All proxies have the same routes and the same
+//! backend, and get the same rate of requests. They are measured alternately.
 //!
-//! Needs root, and Debian's `nginx` and `haproxy`. Everything runs in a network
-//! namespace of its own. All proxies log each request to a file, and add the same headers.
+//! The benchmark needs root, and Debian's packages `nginx` and `haproxy`. Everything runs in a
+//! separate network namespace. All proxies log each request to a file, and add the same headers.
 
 mod backend;
 mod bodies;
@@ -24,7 +25,8 @@ use skiff_bench::process::{self, Process};
 use skiff_bench::report;
 use tokio_util::sync::CancellationToken;
 
-/// An address on the namespace's loopback interface. Endpoints must not be in 127.0.0.0/8.
+/// The address of the proxies and the backend, on the loopback interface of the benchmark's network
+/// namespace. 127.0.0.1 cannot be used, because a Service's endpoints must not be in 127.0.0.0/8.
 const ADDRESS: &str = "10.99.0.1";
 
 #[derive(Parser)]
@@ -61,7 +63,7 @@ struct Args {
     turns: usize,
 }
 
-/// A proxy under test.
+/// A running proxy that the benchmark measures.
 struct Proxy<'a> {
     name: &'static str,
     process: &'a Process,
@@ -124,7 +126,8 @@ async fn run_all_measurements(args: Args) -> anyhow::Result<()> {
     measure_changes_under_load(&args, &cluster, &skiff, backend).await
 }
 
-/// Adds routes and replaces the backend under load.
+/// Adds routes and replaces the backend while clients are sending requests. Prints how soon the
+/// gateway serves a new route, how many requests failed, and the gateway's memory use.
 async fn measure_changes_under_load(
     args: &Args,
     cluster: &Cluster,
@@ -148,7 +151,8 @@ async fn measure_changes_under_load(
         if route % 10 == 0 {
             let next = Backend::start().await?;
             cluster.set_backend_port(next.port).await?;
-            // The old backend's grace period.
+            // Keep the old backend running for a grace period, so that the gateway has time to
+            // switch to the new backend.
             tokio::time::sleep(Duration::from_millis(250)).await;
             drop(std::mem::replace(&mut backend, next));
         }

@@ -1,4 +1,5 @@
-//! The other proxies, each with one worker and pooled backend connections.
+//! Starts the proxies with which the gateway is compared: nginx, HAProxy, Envoy and Traefik. Each
+//! proxy has one worker, and reuses its connections to the backend.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,7 @@ use skiff_bench::envoy::extension;
 
 use crate::{ADDRESS, Args, Process};
 
-/// Ports for HTTP and HTTPS.
+/// A proxy's HTTP port and HTTPS port, in this order.
 type Ports = [u16; 2];
 const NGINX_PORTS: Ports = [1080, 1443];
 const HAPROXY_PORTS: Ports = [2080, 2443];
@@ -19,11 +20,14 @@ const TRAEFIK_PORTS: Ports = [4080, 4443];
 pub(crate) struct ProxySettings<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) routes: usize,
+    /// The port on which the backend listens.
     pub(crate) backend: u16,
+    /// Whether the proxies write access logs.
     pub(crate) logs: bool,
 }
 
-/// Starts the peers, nginx first.
+/// Starts the proxies with which the gateway is compared. Returns the name, the process and the
+/// ports of each proxy. The first entry is nginx.
 pub(crate) fn start_other_proxies(
     args: &Args,
     setup: ProxySettings<'_>,
@@ -41,7 +45,8 @@ pub(crate) fn start_other_proxies(
     Ok(peers)
 }
 
-/// Bodies stream through buffers of 64 KiB. By default nginx would write them to files.
+/// Configures and starts nginx. By default, nginx would write large bodies to temporary files. This
+/// configuration streams the bodies through buffers of 64 KiB instead.
 fn start_nginx(
     ProxySettings { dir, routes, backend, logs }: ProxySettings<'_>,
 ) -> anyhow::Result<Process> {
@@ -169,7 +174,8 @@ fn start_envoy(
     skiff_bench::envoy::start(program, dir, "envoy.json", &config)
 }
 
-/// Traefik adds the forwarding headers by itself, and has no request ID.
+/// Configures and starts Traefik. The configuration sets no headers, because Traefik adds the
+/// forwarding headers automatically and does not support request IDs.
 fn start_traefik(
     program: &Path,
     ProxySettings { dir, routes, backend, logs }: ProxySettings<'_>,

@@ -1,4 +1,5 @@
-//! The lab's pods and Services, and the processes of its mesh.
+//! Creates the pods and Services for the mesh benchmark in a lab, and finds the processes of the
+//! mesh proxies.
 
 use std::net::IpAddr;
 
@@ -9,7 +10,8 @@ use skiff_tests::{Lab, Sandbox, docker, words};
 
 use crate::traffic::{self, HTTP_PORT, STREAM_PORT};
 
-/// Creates a pod with a ServiceAccount and a Service of its own. `mesh` is its label's value.
+/// Creates a pod, with a ServiceAccount and a Service of the same name. `mesh` is the value of the
+/// label `skiff.dev/mesh`.
 pub(crate) fn create_pod_with_service(lab: &Lab, name: &str, node: &str, mesh: &str) {
     let metadata = json!({"name": name, "labels": {"run": name, "skiff.dev/mesh": mesh}});
     let container =
@@ -24,8 +26,8 @@ pub(crate) fn create_pod_with_service(lab: &Lab, name: &str, node: &str, mesh: &
     ]);
 }
 
-/// Starts a client on the first node and a server on the second. Returns them, and the
-/// address of the server's Service.
+/// Starts a client pod on the first node and a server pod on the second node. Returns the two pods
+/// in this order, and the cluster IP of the server's Service.
 pub(crate) fn start_client_and_server(
     lab: &Lab,
     name_suffix: &str,
@@ -41,7 +43,7 @@ pub(crate) fn start_client_and_server(
     Ok((pods, lab.kubectl_line(&query).ok().parse()?))
 }
 
-/// Makes members refuse plain connections, so that only mutual TLS is measured.
+/// Makes the mesh members refuse unencrypted connections, so that only mutual TLS is measured.
 pub(crate) fn require_mutual_tls(lab: &Lab) {
     let target = json!({"group": "", "kind": "Namespace", "name": "default"});
     lab.apply(&[json!({
@@ -51,7 +53,7 @@ pub(crate) fn require_mutual_tls(lab: &Lab) {
     })]);
 }
 
-/// The id of a node's mesh process.
+/// Returns the process ID of the mesh proxy on `node`.
 pub(crate) fn mesh_proxy_pid(lab: &Lab, node: &str) -> Result<u32> {
     let query = format!(
         "-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh --field-selector \

@@ -1,9 +1,12 @@
-//! The mesh beside a pair of Envoys and beside no proxy: CPU time, added latency, the speed of
-//! one stream, memory, and the time to recover.
+//! Compares Skiff's mesh with a pair of Envoy sidecars, and with a direct connection without
+//! proxies. The benchmark measures CPU time, added latency and the throughput of one TCP stream. It
+//! also measures the mesh proxy's memory, and its time to recover from a crash.
 //!
-//! A lab of two nodes has a client and a server for each way.
-//! The ways take short turns, so that a noisy moment hits all of them. `TEST_BINARIES` names
-//! the directory of the programs, if it is not `target/release`.
+//! A lab with two nodes runs a client pod and a server pod for each of the three scenarios. The
+//! scenarios are measured alternately for short periods, so that other load on the machine affects
+//! all of them.
+//!
+//! If Skiff's binaries are not in `target/release`, set `TEST_BINARIES` to their directory.
 
 mod cluster;
 mod sidecars;
@@ -41,7 +44,8 @@ struct Args {
     pods: usize,
 }
 
-/// A way from a client to a server, and its measurements.
+/// One scenario in which a client reaches a server (directly, through Skiff's mesh or through
+/// Envoy), with the results that were measured for it.
 struct ProxyScenario<'a> {
     name: &'static str,
     client_pod: &'a Sandbox,
@@ -110,7 +114,8 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Kills a process, and returns the time until a new connection has its answer.
+/// Kills the process `pid`, and returns the time until a request on a new connection succeeds
+/// again.
 fn time_recovery_after_kill(pid: u32, connect: impl Fn() -> Result<Client>) -> Result<Duration> {
     kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)?;
     let killed = Instant::now();
@@ -143,7 +148,8 @@ impl<'a> ProxyScenario<'a> {
         }
     }
 
-    /// Sends paced requests for one second, on each connection in turn.
+    /// Sends `rate` evenly spaced requests within one second, and uses the connections in
+    /// round-robin order. Records the latencies and the proxies' CPU time per request.
     fn measure_one_second(&mut self, rate: u32) -> Result<()> {
         let cpu = || self.proxy_pids.iter().copied().map(process::cpu_micros).sum::<Result<f64>>();
         let before = cpu()?;
@@ -158,7 +164,8 @@ impl<'a> ProxyScenario<'a> {
         Ok(())
     }
 
-    /// CPU time, median latency, p99 and the stream's rate.
+    /// Returns the median CPU time per request, the median latency, the 99th percentile of the
+    /// latency (all in microseconds), and the median throughput of the stream in MB/s.
     fn summarize_results(&mut self) -> [f64; 4] {
         let (_, median, _) = spread(&mut self.latency_micros);
         let p99 = self.latency_micros[self.latency_micros.len() * 99 / 100];

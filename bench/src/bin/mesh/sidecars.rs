@@ -1,7 +1,9 @@
-//! A pair of Envoys with mutual TLS, in the networks of two pods.
+//! Starts two Envoy sidecars that connect to each other with mutual TLS. One Envoy runs in the
+//! client pod's network namespace, and the other Envoy runs in the server pod's network namespace.
 //!
-//! One rule in each pod redirects to its Envoy, as a sidecar's do. The pair pays for no protocol
-//! detection, and its metrics are Envoy's own counters and histograms, without labels for peers.
+//! In each pod, one nftables rule redirects the traffic to the pod's Envoy, as the rules for a real
+//! sidecar do. These Envoys spend no time on protocol detection. Their only metrics are Envoy's
+//! built-in counters and histograms, which have no labels for the peers of a connection.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -15,9 +17,10 @@ use skiff_tests::Sandbox;
 
 use crate::traffic::{HTTP_PORT, STREAM_PORT};
 
-/// The client's Envoy listens here, on the application's ports.
+/// The address on which the client's Envoy listens. That Envoy uses the same port numbers as the
+/// application.
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// The server's Envoy listens this far above the application's ports.
+/// The server's Envoy listens on the application's port numbers plus this offset.
 const PORT_OFFSET: u16 = 10_000;
 
 pub(crate) fn start_envoy_sidecars(
@@ -61,7 +64,8 @@ fn add_redirect_rule(pod: &Sandbox, hook: &str, rule: &str) -> Result<()> {
     Ok(())
 }
 
-/// The listener and the cluster for one of the application's ports.
+/// Returns the configuration of Envoy's listener and of Envoy's upstream cluster for one port of
+/// the application. `is_client` selects the client's Envoy instead of the server's Envoy.
 fn listener_and_cluster(port: u16, server: IpAddr, tls: &Value, is_client: bool) -> (Value, Value) {
     let address = |ip, port| json!({"socket_address": {"address": ip, "port_value": port}});
     let (from, to) = if is_client {
@@ -86,6 +90,8 @@ fn listener_and_cluster(port: u16, server: IpAddr, tls: &Value, is_client: bool)
     (json!({"address": from, "filter_chains": [chain]}), cluster)
 }
 
+/// Returns Envoy's network filter for a port: a TCP proxy for the stream's port, and an HTTP proxy
+/// otherwise.
 fn envoy_network_filter(port: u16, cluster: &str) -> Value {
     if port == STREAM_PORT {
         let config = json!({"stat_prefix": "stream", "cluster": cluster});

@@ -1,4 +1,5 @@
-//! A server and a client on blocking sockets, which add little to the measured times.
+//! The server and the client that generate the traffic for the mesh benchmark. They use blocking
+//! sockets, which add little overhead to the measured times.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -14,7 +15,8 @@ const PAGE: [u8; 1024] = [b'x'; 1024];
 const CHUNK_BYTES: usize = 250_000;
 const STREAM_BYTES: usize = 1_000_000_000;
 
-/// Serves the page and the stream in a pod's network, until the program ends.
+/// Starts threads that serve an HTTP page and a large TCP stream in the pod's network namespace.
+/// The threads run until the benchmark exits.
 pub(crate) fn start_servers_in_pod(pod: &Sandbox) -> Result<()> {
     for (port, handle_connection) in
         [(HTTP_PORT, send_pages as fn(_) -> _), (STREAM_PORT, send_stream)]
@@ -29,17 +31,17 @@ pub(crate) fn start_servers_in_pod(pod: &Sandbox) -> Result<()> {
     Ok(())
 }
 
-/// A connection that is kept alive.
+/// An HTTP client that keeps one connection open for all its requests.
 pub(crate) struct Client(BufReader<TcpStream>);
 
 impl Client {
-    /// Connects, and fetches the page once.
+    /// Connects from `pod` to the HTTP server, and fetches the test page once.
     pub(crate) fn connect(pod: &Sandbox, server: IpAddr) -> Result<Self> {
         let mut client = Self(BufReader::new(connect_from_pod(pod, server, HTTP_PORT)?));
         client.time_page_request().map(|_| client)
     }
 
-    /// Fetches the page. Returns the microseconds that it took.
+    /// Fetches the test page, and returns the duration of the request in microseconds.
     pub(crate) fn time_page_request(&mut self) -> Result<f64> {
         let request =
             b"GET /page HTTP/1.1\r\nHost: server\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n";
@@ -54,7 +56,7 @@ impl Client {
     }
 }
 
-/// Receives the stream. Returns megabytes a second.
+/// Downloads the server's TCP stream of 1 GB, and returns the throughput in megabytes per second.
 pub(crate) fn measure_download_rate(pod: &Sandbox, server: IpAddr) -> Result<f64> {
     let mut stream = connect_from_pod(pod, server, STREAM_PORT)?;
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -84,6 +86,8 @@ fn send_stream(mut stream: TcpStream) -> io::Result<()> {
     (0..STREAM_BYTES / CHUNK_BYTES).try_for_each(|_| stream.write_all(&chunk))
 }
 
+/// Reads the first line and the headers of an HTTP message, including the empty line that ends
+/// them.
 fn read_http_head(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {

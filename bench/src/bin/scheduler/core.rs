@@ -1,5 +1,7 @@
-//! Decisions alone, without API, queue and writes. They run on one thread, and its
-//! CPU time counts, so other programs disturb the figures little.
+//! Measures only the scheduler's decisions, without the API server, the queue or any writes.
+//!
+//! The decisions run on one thread, and the benchmark measures the CPU time of that thread. So
+//! other processes have little effect on the results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +13,16 @@ use skiff_scheduler::cluster::{Cluster, PodInfo};
 use skiff_scheduler::place::Placer;
 use skiff_scheduler::preempt::plan_preemption;
 
-/// Replicas of one owner.
+/// The number of consecutive pods that belong to the same ReplicaSet.
 const REPLICAS: usize = 100;
 
+/// A type of pod for which the scheduler's decisions are measured.
 struct Workload {
     name: &'static str,
-    /// The spec of the pod with this number.
+    /// A function that returns the spec of a pod, given the pod's sequence number.
     spec: fn(usize) -> Value,
-    /// Whether the pods have owners, whose replicas are alike.
+    /// Whether the pods have a ReplicaSet as their owner. Pods with the same owner have the same
+    /// spec.
     owned: bool,
 }
 
@@ -41,7 +45,8 @@ fn pod_spec_with_cpu_request(cpu: Value) -> Value {
     json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu, "memory": "64Mi"}}}]})
 }
 
-/// Hard spreading over zones, and one replica per node.
+/// Returns a pod spec with two required constraints: the replicas must be spread evenly over the
+/// zones, and each node may run only one replica.
 fn pod_spec_with_spreading(number: usize) -> Value {
     let mut spec = pod_spec_with_cpu_request(json!("100m"));
     let selector = json!({"matchLabels": {"app": app_name(number)}});
@@ -67,7 +72,7 @@ fn build_pod_info(name: &str, number: usize, workload: &Workload) -> anyhow::Res
     PodInfo::of(&pod).map(Arc::new).context("a pod without a spec")
 }
 
-/// Nodes with 32 cores in three zones.
+/// Returns a cluster of `nodes` nodes in three zones. Each node has 32 cores.
 fn cluster_with_nodes(nodes: usize) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::default();
     for number in 0..nodes {
@@ -77,14 +82,15 @@ fn cluster_with_nodes(nodes: usize) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// CPU time of this thread so far, from proc(5).
+/// Returns the CPU time that the current thread has used so far, as `/proc` reports it.
 fn thread_cpu_time() -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
     let nanos = stat.split(' ').next().context("no CPU time")?.parse()?;
     Ok(Duration::from_nanos(nanos))
 }
 
-/// Prints decisions per second for each load, and their costs as a chart.
+/// Prints the scheduler's decisions per second for each workload and each cluster size in `sizes`.
+/// Also prints the CPU time per decision as a Mermaid chart.
 pub(crate) fn measure_decisions(sizes: &[usize], decisions: usize) -> anyhow::Result<()> {
     let mut costs: Vec<Vec<f64>> = vec![Vec::new(); WORKLOADS.len() + 1];
     println!("{:>26} {:>7} {:>12} {:>12}", "", "nodes", "decisions/s", "us each");
@@ -122,7 +128,8 @@ pub(crate) fn measure_decisions(sizes: &[usize], decisions: usize) -> anyhow::Re
     Ok(())
 }
 
-/// Microseconds per preemption in a full cluster with ten pods on each node.
+/// Runs `count` preemptions in a full cluster that has ten pods on each node. Returns the CPU time
+/// per preemption, in microseconds.
 fn measure_preemptions(nodes: usize, count: usize) -> anyhow::Result<f64> {
     let workload =
         Workload { name: "", spec: |_| pod_spec_with_cpu_request(json!("3200m")), owned: true };
@@ -150,7 +157,7 @@ fn measure_preemptions(nodes: usize, count: usize) -> anyhow::Result<f64> {
     Ok((thread_cpu_time()? - began).as_secs_f64() * 1e6 / count as f64)
 }
 
-/// A node with 32 cores in one of three zones.
+/// Returns the manifest of a Node that has 32 cores and is in one of three zones.
 fn node_manifest(number: usize) -> Value {
     let name = format!("node-{number:05}");
     json!({

@@ -1,5 +1,6 @@
-//! Benchmark of the scheduler: decisions alone, and pods from create to bound
-//! on a lab of hollow nodes.
+//! Measures the scheduler in two ways. The first part times only the scheduler's decisions. The
+//! second part times pods from their creation until they are bound, in a lab of hollow (simulated)
+//! nodes.
 
 mod core;
 mod through_api;

@@ -1,5 +1,7 @@
-//! Pods from create to bound, over TLS on a lab of one master and hollow nodes. The
-//! controllers run, and the nodes report their pods as running meanwhile.
+//! Measures how many pods per second can be created through the API server and bound to nodes.
+//!
+//! The clients connect over TLS to a lab with one master and many hollow (simulated) nodes. During
+//! the measurement, the controllers are active, and the nodes report their pods as running.
 
 use std::time::{Duration, Instant};
 
@@ -12,17 +14,20 @@ use skiff_bench::process;
 use skiff_bench::report::{head, megabytes, row};
 use skiff_tests::{Lab, client_of};
 
-/// Clients that create pods.
+/// The number of requests that create pods concurrently.
 const CLIENTS: usize = 64;
-/// Time-out of each part.
+/// The longest time to wait until all pods of one burst are created, bound and running.
 const BURST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Interval between preemptors, and between hopeless pods: five of each per second.
+/// The interval at which the benchmark creates one pod that preempts another pod, and one pod that
+/// fits on no node. This makes five pods of each type per second.
 const DISTURBANCE_INTERVAL: Duration = Duration::from_millis(200);
-/// More than half of a hollow node's memory, so that one such pod fits on each.
+/// A memory request of more than half of a hollow node's memory, so that exactly one such pod fits
+/// on each node.
 const LARGE_MEMORY_REQUEST: &str = "17Gi";
 
-/// Prints the rate of pods from the first create to the last binding, alone and
-/// among preemptors and hopeless pods.
+/// Prints how many pods per second are scheduled, from the first create request to the last
+/// binding. The rate is measured twice. The second time, the scheduler must also handle pods that
+/// preempt other pods, and pods that fit on no node.
 pub(crate) fn measure_scheduling_rate(nodes: usize, pods: usize) -> anyhow::Result<()> {
     let lab = Lab::planned();
     let began = Instant::now();
@@ -50,6 +55,7 @@ async fn measure_pod_bursts(client: &Client, nodes: usize, pods: usize) -> anyho
     let rate = measure_binding_rate(client, "plain", pods, &plain).await?;
     row(&format!("{pods} pods, create to bound"), &format!("{rate:.0}/s"), "900/s");
 
+    // Put one large pod on each node, so that each urgent pod must preempt a pod.
     measure_binding_rate(client, "slots", nodes, &json!({"memory": LARGE_MEMORY_REQUEST})).await?;
     let disturbing = tokio::spawn(create_disturbing_pods(client.clone()));
     let rate = measure_binding_rate(client, "disturbed", pods, &plain).await?;
@@ -60,7 +66,8 @@ async fn measure_pod_bursts(client: &Client, nodes: usize, pods: usize) -> anyho
     Ok(())
 }
 
-/// Creates a preemptor and a hopeless pod at each interval.
+/// Regularly creates a high-priority pod that must preempt another pod, and a pod that fits on no
+/// node.
 async fn create_disturbing_pods(client: Client) -> anyhow::Result<()> {
     let mut timer = tokio::time::interval(DISTURBANCE_INTERVAL);
     for number in 0.. {
@@ -71,8 +78,9 @@ async fn create_disturbing_pods(client: Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates pods and returns their number per second until all are bound. Then waits until
-/// they run, so that the next burst begins on a quiet cluster.
+/// Creates `pods` pods, and returns how many pods per second were bound to a node. Before it
+/// returns, the function waits until no pod is pending, so that the next burst begins on an idle
+/// cluster.
 async fn measure_binding_rate(
     client: &Client,
     namespace: &str,
@@ -127,7 +135,7 @@ async fn post_object(client: &Client, path: &str, object: &Value) -> anyhow::Res
     Ok(())
 }
 
-/// The number of a namespace's pods with these fields.
+/// Returns the number of pods in `namespace` that match the field selector `fields`.
 async fn count_pods(client: &Client, namespace: &str, fields: &str) -> anyhow::Result<usize> {
     let path = format!("/api/v1/namespaces/{namespace}/pods?fieldSelector={fields}");
     let list: Value = client.request(Request::get(path).body(Vec::new())?).await?;

@@ -1,9 +1,10 @@
-//! Minimal gRPC client and process control for Debian's etcd.
+//! Starts Debian's etcd, and calls it with a minimal gRPC client.
 //!
-//! A unary gRPC call is one HTTP/2 request whose body is a length and a message,
-//! so `hyper` and a few `prost` messages suffice; generated clients would need
-//! the Protobuf compiler on every build machine.
-//! Clients share connections as etcd's own benchmark does: ten to one.
+//! A unary gRPC call is one HTTP/2 request whose body is a length followed by a message. So `hyper`
+//! and a few `prost` messages are enough. A generated client would need the Protobuf compiler on
+//! every build machine.
+//!
+//! Ten clients share each connection, as they do in etcd's own benchmark.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -24,8 +25,8 @@ use crate::load::{self, Client, Measured, PREFIX, Row, Watch};
 const CLIENTS_PER_CONNECTION: usize = 10;
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// `etcdserverpb.PutRequest` with the fields in use. The other messages are
-/// reduced in the same way.
+/// The message `etcdserverpb.PutRequest`, with only the fields that the benchmark uses. The other
+/// messages in this file also omit their unused fields.
 #[derive(Clone, PartialEq, Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -34,7 +35,8 @@ struct PutRequest {
     value: Vec<u8>,
 }
 
-/// Linearizable by default.
+/// A request to read one key from etcd. By default the read is linearizable, which means that it
+/// sees all completed writes.
 #[derive(Clone, PartialEq, Message)]
 struct RangeRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -71,7 +73,7 @@ struct WatchResponse {
     events: Vec<EmptyMessage>,
 }
 
-/// A message whose fields are ignored.
+/// A Protobuf message without fields. Decoding a message as this type ignores all of its fields.
 #[derive(Clone, PartialEq, Message)]
 struct EmptyMessage {}
 
@@ -89,7 +91,8 @@ struct ResponseHeader {
     member_id: u64,
 }
 
-/// One connection; clones share it.
+/// A gRPC client with one HTTP/2 connection to etcd. All clones of the client share this
+/// connection.
 #[derive(Clone)]
 struct EtcdClient {
     connection: SendRequest<Full<Bytes>>,
@@ -105,18 +108,21 @@ impl EtcdClient {
             .initial_connection_window_size(8 << 20)
             .handshake(TokioIo::new(stream))
             .await?;
-        // Ends with the connection; errors show in the requests.
+        // This task drives the connection, and exits when the connection closes. Its errors can be
+        // ignored, because the requests then fail too.
         tokio::spawn(driver);
         Ok(Self { connection, authority: address.to_owned() })
     }
 
-    /// Sends one message to `path`.
+    /// Sends one message to the gRPC method `path`, such as `KV/Put`. Returns the HTTP response
+    /// without reading its body.
     async fn send_grpc_request(
         &mut self,
         path: &str,
         message: &impl Message,
     ) -> anyhow::Result<http::Response<Incoming>> {
-        // Uncompressed flag, length, message.
+        // A gRPC frame has one byte for the compression flag (0 means uncompressed), four bytes for
+        // the length, and then the message.
         let mut body = BytesMut::with_capacity(5 + message.encoded_len());
         body.put_u8(0);
         body.put_u32(message.encoded_len() as u32);
@@ -129,14 +135,16 @@ impl EtcdClient {
         Ok(self.connection.send_request(request).await?)
     }
 
-    /// Sends one message and reads the response.
+    /// Makes a unary gRPC call, which sends one message and returns the one message of the
+    /// response.
     async fn call_unary<A: Message + Default>(
         &mut self,
         path: &str,
         message: &impl Message,
     ) -> anyhow::Result<A> {
         let response = self.send_grpc_request(path, message).await?;
-        // Errors without a body carry their status in the headers.
+        // The gRPC status is normally in the trailers. An error response without a body has the
+        // status in its headers instead.
         let header_status = response.headers().get("grpc-status").cloned();
         let body = response.into_body().collect().await?;
         let trailer_status =
@@ -151,7 +159,8 @@ impl EtcdClient {
     }
 }
 
-/// Takes the first message off the received bytes, once it is complete.
+/// Removes the first gRPC message from `received`, and decodes it. Returns `None` if the message
+/// has not arrived completely yet.
 fn take_grpc_message<A: Message + Default>(received: &mut BytesMut) -> anyhow::Result<Option<A>> {
     // The frame's header has five bytes: the compression flag, and a big-endian length.
     let Some(length_bytes) = received.get(1..5) else { return Ok(None) };
@@ -183,7 +192,8 @@ impl Client for EtcdClient {
     }
 
     async fn watch(&mut self) -> anyhow::Result<EtcdWatch> {
-        // The first key after the range: its last character raised by one.
+        // etcd needs the first key after the watched range. That key is the prefix with its last
+        // byte incremented by one.
         let mut range_end = PREFIX.as_bytes().to_vec();
         *range_end.last_mut().context("an empty prefix")? += 1;
         let create = WatchCreateRequest { key: PREFIX.into(), range_end };
@@ -195,7 +205,7 @@ impl Client for EtcdClient {
     }
 }
 
-/// The responses to one watch request.
+/// The stream of responses that etcd sends for one watch request.
 struct EtcdWatch {
     body: Incoming,
     received: BytesMut,
@@ -220,7 +230,8 @@ impl Watch for EtcdWatch {
     }
 }
 
-/// Starts a group in `dir`, measures, and stops it.
+/// Starts an etcd cluster with its data in `dir`, measures the workload that `row` describes, and
+/// stops the cluster.
 pub(crate) async fn measure_etcd(etcd: &Path, dir: &Path, row: Row) -> anyhow::Result<Measured> {
     let address = || format!("127.0.0.1:{}", skiff_tests::free_port());
     let addresses: Vec<_> = (0..row.members).map(|_| (address(), address())).collect();
@@ -238,6 +249,8 @@ pub(crate) async fn measure_etcd(etcd: &Path, dir: &Path, row: Row) -> anyhow::R
     measured
 }
 
+/// Waits until all etcd members are ready, and measures the workload with clients of the leader.
+/// `group` contains the process and the client address of each member.
 async fn run_load_on_leader(group: &mut [(Child, &str)], row: Row) -> anyhow::Result<Measured> {
     let mut leader = None;
     for (number, (server, address)) in group.iter_mut().enumerate() {
@@ -245,6 +258,7 @@ async fn run_load_on_leader(group: &mut [(Child, &str)], row: Row) -> anyhow::Re
             leader = Some(number);
         }
     }
+    // The load generator expects the leader's process first.
     group.swap(0, leader.context("etcd has no leader")?);
     let mut connections = Vec::new();
     for _ in 0..row.clients.max(row.watchers).div_ceil(CLIENTS_PER_CONNECTION) {
@@ -256,7 +270,8 @@ async fn run_load_on_leader(group: &mut [(Child, &str)], row: Row) -> anyhow::Re
     load::measure_workload(clients, row, &pids).await
 }
 
-/// Starts a member; `addresses` are for clients and for peers.
+/// Starts the etcd member with the index `number`. `addresses` contains two addresses for each
+/// member: the first for clients, and the second for the other members.
 fn start_etcd_member(
     etcd: &Path,
     dir: &Path,
@@ -283,7 +298,7 @@ fn start_etcd_member(
         .with_context(|| format!("cannot start {} (Debian package etcd-server)", etcd.display()))
 }
 
-/// Waits until a write succeeds; returns whether this member leads.
+/// Waits until the etcd member accepts a write. Returns true if this member is the leader.
 async fn wait_for_member_and_check_leader(
     server: &mut Child,
     address: &str,

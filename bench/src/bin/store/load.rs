@@ -1,5 +1,5 @@
-//! Load generator for both stores: clients that send their next call as soon as
-//! they have a response, and watchers of their writes.
+//! Generates the same load for Skiff's store and for etcd. Each client sends its next call as soon
+//! as the previous response arrives. Watchers count the events that the clients' writes cause.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,22 +10,22 @@ use skiff_bench::process;
 use skiff_bench::report::mebibytes;
 use tokio::task::JoinSet;
 
-/// Length of every value.
+/// The length of each value that the clients write, in bytes.
 const VALUE_BYTES: usize = 256;
 
-/// Number of keys.
+/// The number of different keys that the clients write and read.
 const KEYS: usize = 10_000;
 
-/// Clients that fill the store before the reads.
+/// The number of concurrent clients that write all keys once, before reads are measured.
 const PREFILL_CLIENTS: usize = 200;
 
-/// Time after the load until a watcher must have reported the last write.
+/// The time within which each watcher must report the last write after the clients have stopped.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Prefix of every key.
+/// The prefix of all keys that the benchmark uses.
 pub(crate) const PREFIX: &str = "/registry/bench/";
 
-/// Workload of the clients.
+/// The type of calls that the clients send to the store.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, clap::ValueEnum,
 )]
@@ -38,31 +38,33 @@ pub(crate) enum Work {
     Mixed,
 }
 
-/// One row of the table.
+/// The settings of one measurement, which produces one row of the result table.
 #[derive(Debug, Clone, Copy, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Row {
     pub(crate) work: Work,
-    /// Members of the group. Clients call the leader.
+    /// The number of members in the Raft group. The clients send all calls to the leader.
     pub(crate) members: usize,
     pub(crate) clients: usize,
     pub(crate) watchers: usize,
     pub(crate) seconds: u64,
 }
 
-/// Result of one measurement.
+/// The call rate, the latencies, the memory use and the disk writes of a store in one measurement.
 #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Measured {
     pub(crate) per_second: f64,
     pub(crate) p50_micros: f64,
     pub(crate) p99_micros: f64,
-    /// Mean of the followers, or of a single member.
+    /// The mean resident memory of the followers, in MiB. If the Raft group has only one member,
+    /// this is the memory of that member.
     pub(crate) rss_mib: f64,
-    /// Mean of all members; `None` without writes.
+    /// The bytes that a member wrote to disk for each client write, as the mean of all members. The
+    /// value is `None` if the clients wrote nothing.
     pub(crate) disk_bytes_per_write: Option<f64>,
 }
 
 impl Measured {
-    /// The median of each column.
+    /// Combines the results of several rounds by taking the median of each field.
     pub(crate) fn median(rounds: &[Self]) -> Self {
         let median_of = |mut values: Vec<f64>| {
             values.sort_by(f64::total_cmp);
@@ -83,32 +85,34 @@ impl Measured {
     }
 }
 
-/// A client with its own connection.
+/// A client of the measured store, which is either Skiff's store or etcd.
 pub(crate) trait Client: Clone + Send + 'static {
-    /// The watch of this client.
+    /// The type of the watches that this client opens.
     type Watch: Watch;
 
-    /// Writes `value` under `key` and returns when it is durable.
+    /// Writes `value` under `key`, and returns when the store has saved the write on disk.
     fn write(
         &mut self,
         key: String,
         value: Vec<u8>,
     ) -> impl Future<Output = anyhow::Result<()>> + Send;
 
-    /// Reads `key`, which exists, linearizably.
+    /// Reads `key`, which must exist. The read is linearizable, which means that it sees all
+    /// completed writes.
     fn read(&mut self, key: String) -> impl Future<Output = anyhow::Result<()>> + Send;
 
-    /// Watches all keys from now on.
+    /// Opens a watch that reports all future changes of the benchmark's keys.
     fn watch(&mut self) -> impl Future<Output = anyhow::Result<Self::Watch>> + Send;
 }
 
-/// A watch of all keys.
+/// An open watch that reports the changes of all keys that the benchmark uses.
 pub(crate) trait Watch: Send + 'static {
-    /// Waits for events and returns their number.
+    /// Waits for the next batch of events, and returns the number of events in the batch.
     fn next(&mut self) -> impl Future<Output = anyhow::Result<u64>> + Send;
 }
 
-/// Measures one row. `pids` are the processes of the group, the leader first.
+/// Measures the workload that `row` describes. `pids` contains the process IDs of the Raft group's
+/// members, and the leader must be first.
 pub(crate) async fn measure_workload<C: Client>(
     clients: Vec<C>,
     row: Row,
@@ -122,6 +126,7 @@ pub(crate) async fn measure_workload<C: Client>(
         watches.push(client.clone().watch().await?);
     }
     let written = Arc::new(AtomicU64::new(0));
+    // The watchers learn how many events to expect only after the clients have stopped.
     let (expected_events_tx, expected_events_rx) = tokio::sync::watch::channel(u64::MAX);
     let mut watchers = JoinSet::new();
     for watch in watches {
@@ -165,7 +170,7 @@ fn filler_value() -> Vec<u8> {
     vec![b'v'; VALUE_BYTES]
 }
 
-/// Writes every key once.
+/// Writes every key once, so that the clients can read the keys afterwards.
 async fn write_all_keys<C: Client>(clients: &[C]) -> anyhow::Result<()> {
     let mut tasks = JoinSet::new();
     for (number, mut client) in clients.iter().cycle().take(PREFILL_CLIENTS).cloned().enumerate() {
@@ -182,7 +187,8 @@ async fn write_all_keys<C: Client>(clients: &[C]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Counts events until their number equals that of the writes.
+/// Counts the events of a watch until their number reaches the number of writes, which
+/// `expected_events_rx` delivers. Fails if the watch reports too many events.
 async fn verify_event_count(
     mut watch: impl Watch,
     mut expected_events_rx: tokio::sync::watch::Receiver<u64>,
@@ -199,8 +205,8 @@ async fn verify_event_count(
     Ok(())
 }
 
-/// Runs all clients for the duration of the row, after a warm-up of a tenth of
-/// it, and records rate and latencies.
+/// Lets all clients send calls for `row.seconds`, and returns the call rate and the latencies. A
+/// warm-up comes first, which lasts a tenth of that time and is not measured.
 async fn run_clients<C: Client>(
     clients: Vec<C>,
     row: Row,
@@ -261,7 +267,7 @@ async fn run_clients<C: Client>(
 mod tests {
     use super::*;
 
-    /// A watch that yields these numbers of events, then hangs.
+    /// A fake watch that reports batches with the given numbers of events, and then waits forever.
     struct ScriptedWatch(Vec<u64>);
 
     impl Watch for ScriptedWatch {

@@ -1,17 +1,19 @@
-//! Compares the store with etcd: synced writes of 256 bytes, linearizable reads,
-//! and both with watches, on one and three members, on the same machine in the
-//! same run.
+//! Compares Skiff's store with etcd, on the same machine and in the same run. The workloads are
+//! synced writes of 256 bytes, linearizable reads, and a mix of both with watches. Each workload
+//! runs with one member and with three members.
 //!
-//! Both stores sync every write on a majority of disks before they respond, and
-//! clients call the leader. Rounds alternate between the stores, so that noise on
-//! the machine affects both alike; the table shows medians and their ratio. A
-//! measurement fails unless every watcher reports every write exactly once.
+//! Both stores sync each write to the disks of a majority of members before they respond. The
+//! clients call the leader. The rounds alternate between the stores, so that other load on the
+//! machine affects both equally. The table shows the medians and their ratio. A measurement fails
+//! unless every watcher reports every write exactly once.
 //!
-//! Limits of the comparison: etcd is called over loopback gRPC, as an API server
-//! would do; our store is called in-process, as our API server does. The resident
-//! memory of our single member therefore includes the load generator, etcd's does
-//! not; with three members it is that of the followers on both sides. Our members
-//! use TLS between each other, etcd's do not.
+//! The comparison has these limits:
+//!
+//! - The clients call etcd with gRPC over the loopback interface, as Kubernetes' API server would.
+//!   They call Skiff's store within the same process, as Skiff's API server does.
+//! - With one member, Skiff's resident memory therefore includes the load generator, but etcd's
+//!   does not. With three members, the table shows the followers' memory for both stores.
+//! - Skiff's members use TLS between each other, but etcd's members do not.
 
 mod etcd;
 mod load;
@@ -27,7 +29,7 @@ use clap::{Parser, Subcommand};
 use crate::load::{Measured, Row, Work};
 use crate::member::Joining;
 
-/// Compares the store with Debian's etcd-server.
+/// Compares the performance of Skiff's store with etcd from the Debian package etcd-server
 #[derive(Parser)]
 struct Flags {
     #[command(subcommand)]
@@ -59,7 +61,7 @@ struct Flags {
     etcd: PathBuf,
 }
 
-/// Child processes for our own store.
+/// The hidden subcommands with which the benchmark runs Skiff's store in child processes.
 #[derive(Subcommand)]
 enum ChildCommand {
     /// Measures the store and prints the result as JSON.
@@ -103,7 +105,7 @@ fn main() -> anyhow::Result<()> {
 }
 
 impl Flags {
-    /// The rows of the table.
+    /// Returns the settings for each row of the result table, from all combinations of the flags.
     fn settings_for_all_rows(&self) -> Vec<Row> {
         let mut rows = Vec::new();
         for &members in &self.members {
@@ -131,7 +133,8 @@ async fn compare_with_etcd(flags: &Flags) -> anyhow::Result<()> {
     println!(
         "| members | load | clients | | calls/s | p50 | p99 | resident | disk per write |\n|---|---|---|---|---|---|---|---|---|"
     );
-    // Kept to the end, since deleting files would slow down the other store.
+    // Keep all data directories until the end, because deleting files would slow down the store
+    // that is measured next.
     let mut dirs = Vec::new();
     for row in flags.settings_for_all_rows() {
         let mut skiff_rounds = Vec::new();

@@ -1,5 +1,6 @@
-//! Members of our store: each is a process with a data directory, a loopback port
-//! and a certificate, as on a control-plane node.
+//! Starts the members of Skiff's store for the benchmark. As on a real master, each member is a
+//! process with a data directory, a port and a certificate. The ports are on the loopback
+//! interface.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,17 +17,20 @@ use tokio_rustls::TlsAcceptor;
 
 const HOST: &str = "127.0.0.1";
 
-/// The CA certificate, the certificate of all members, and its key.
+/// The names of the files that contain the CA certificate, the certificate that all members share,
+/// and the private key of that shared certificate.
 const CERTIFICATE_FILES: [&str; 3] = ["authority.der", "member.der", "member.key"];
 
-/// A CA with one certificate for all members.
+/// The TLS configuration of the members. All members use the same certificate, which a certificate
+/// authority (CA) of the benchmark has signed.
 pub(crate) struct MemberTls {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
 impl MemberTls {
-    /// Creates a CA for all members that share `dir`.
+    /// Creates a CA and the members' certificate, and saves them in `dir`, where the other members
+    /// can read them.
     pub(crate) fn create(dir: &Path) -> anyhow::Result<Self> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(vec![])?;
@@ -43,7 +47,8 @@ impl MemberTls {
         Self::from_directory(dir)
     }
 
-    /// Reads a CA that another process has created.
+    /// Builds the TLS configuration from the certificates that `create` has saved in `dir`,
+    /// possibly in another process.
     pub(crate) fn from_directory(dir: &Path) -> anyhow::Result<Self> {
         let [authority, member, key] = CERTIFICATE_FILES.map(|name| std::fs::read(dir.join(name)));
         let chain = vec![CertificateDer::from(member?)];
@@ -67,13 +72,13 @@ impl MemberTls {
     }
 }
 
-/// Starts a group of one.
+/// Bootstraps a new Raft group whose only member runs in this process.
 pub(crate) async fn bootstrap_group(dir: &Path, tls: &MemberTls) -> anyhow::Result<Store> {
     let listener = TcpListener::bind((HOST, 0)).await?;
     start_store_member(&dir.join("store-1"), tls, listener, None).await
 }
 
-/// A slot in the group for a new member.
+/// The ID and the address under which a new member joins the Raft group.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Joining {
     id: u64,
@@ -81,7 +86,8 @@ pub(crate) struct Joining {
 }
 
 impl Joining {
-    /// Requests a slot from the group.
+    /// Adds a new member to the Raft group as a learner, and returns the member's ID and address.
+    /// The member's process is not started yet.
     pub(crate) async fn add_as_learner(group: &Store) -> anyhow::Result<Self> {
         let address = format!("{HOST}:{}", skiff_tests::free_port());
         let contact = Contact { address: address.clone(), name: String::new(), promote: true };
@@ -89,7 +95,7 @@ impl Joining {
         Ok(Self { id, address })
     }
 
-    /// Waits until the member is a voter.
+    /// Waits until the Raft group has promoted the new member to a voter.
     pub(crate) async fn wait_until_voter(&self, group: &Store) -> anyhow::Result<()> {
         let mut changed = group.members_changed();
         loop {
@@ -101,7 +107,7 @@ impl Joining {
         }
     }
 
-    /// Runs the member until killed.
+    /// Runs the member until its process is killed. Returns only if the member fails.
     pub(crate) async fn run(&self, dir: &Path, number: usize) -> anyhow::Result<()> {
         let listener = TcpListener::bind(&self.address).await.context("the port was taken")?;
         let tls = MemberTls::from_directory(dir)?;
@@ -111,6 +117,8 @@ impl Joining {
     }
 }
 
+/// Opens a member's store, and accepts connections from the other members on `listener`.
+/// `joined_as` is the ID of a member that joins an existing Raft group.
 async fn start_store_member(
     dir: &Path,
     tls: &MemberTls,
@@ -126,7 +134,7 @@ async fn start_store_member(
     let store =
         Store::open(StoreConfig { peers, joined_as, ..StoreConfig::new(dir, [1; 32]) }).await?;
     let acceptor = TlsAcceptor::from(tls.server.clone());
-    // Ends with the process.
+    // The task that accepts connections from the other members runs until the process exits.
     tokio::spawn({
         let store = store.clone();
         async move {
@@ -137,7 +145,8 @@ async fn start_store_member(
                     if tcp.set_nodelay(true).is_ok()
                         && let Ok(stream) = acceptor.accept(tcp).await
                     {
-                        // The peer reopens a broken stream.
+                        // An error can be ignored, because the other member reconnects if its
+                        // connection breaks.
                         let _ = store.accept_peer(stream).await;
                     }
                 });

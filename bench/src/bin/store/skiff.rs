@@ -1,4 +1,5 @@
-//! Measures our store in-process, with its other members in child processes.
+//! Measures Skiff's store. The leader runs in the same process as the clients, and the other
+//! members run in child processes.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -39,12 +40,13 @@ impl Watch for skiff_store::Watch {
     }
 }
 
-/// Measures in this process.
+/// Starts a Raft group whose leader runs in the current process, and measures the workload that
+/// `row` describes.
 pub(crate) async fn measure_in_this_process(dir: &Path, row: Row) -> anyhow::Result<Measured> {
     let tls = MemberTls::create(dir)?;
     let store = member::bootstrap_group(dir, &tls).await?;
     let mut pids = vec![std::process::id()];
-    // Killed on drop.
+    // The processes of the other members are killed when this vector is dropped.
     let mut followers: Vec<Child> = Vec::new();
     for number in 2..=row.members {
         let joining = member::Joining::add_as_learner(&store).await?;
@@ -64,7 +66,8 @@ pub(crate) async fn measure_in_this_process(dir: &Path, row: Row) -> anyhow::Res
     Ok(measured)
 }
 
-/// Measures in a child process, so that the memory of this one does not count.
+/// Measures Skiff's store in a child process, so that the result does not include the memory of the
+/// benchmark's main process.
 pub(crate) async fn measure_in_child_process(dir: &Path, row: Row) -> anyhow::Result<Measured> {
     let output = Command::new(std::env::current_exe()?)
         .args(["skiff", "--row", &serde_json::to_string(&row)?, "--dir"])
