@@ -74,7 +74,10 @@ impl ContainerPair {
             let config = json!({"Image": IMAGE, "Cmd": WAIT, "Labels": {LABEL: "1"},
                 "NetworkDisabled": network == "none", "HostConfig": {"NetworkMode": network}});
             let created = call_docker_api("POST", "/containers/create", Some(&config))?;
-            let id = created["Id"].as_str().context("no id")?.to_owned();
+            let id = created["Id"]
+                .as_str()
+                .context("Docker returned no ID for the new container")?
+                .to_owned();
             call_docker_api("POST", &format!("/containers/{id}/start"), None)?;
             Ok(id)
         };
@@ -99,8 +102,12 @@ fn run_in_parallel<I: Send + 'static, O: Send + 'static>(
 ) -> anyhow::Result<Vec<O>> {
     let threads: Vec<_> =
         inputs.into_iter().map(|input| std::thread::spawn(move || action(input))).collect();
-    let ended = threads.into_iter().map(std::thread::JoinHandle::join);
-    ended.map(|end| end.map_err(|_| anyhow::anyhow!("a thread panicked"))?).collect()
+    let outcomes = threads.into_iter().map(std::thread::JoinHandle::join);
+    outcomes
+        .map(|outcome| {
+            outcome.map_err(|_| anyhow::anyhow!("a worker thread of the benchmark panicked"))?
+        })
+        .collect()
 }
 
 /// A Docker swarm whose only node is the local Docker engine. Dropping this value makes the engine
@@ -113,7 +120,10 @@ impl Swarm {
     pub fn init() -> anyhow::Result<Self> {
         let info = call_docker_api("GET", "/info", None)?;
         if info["Swarm"]["LocalNodeState"] != "inactive" {
-            bail!("this Docker belongs to a swarm, which is not to be touched");
+            bail!(
+                "cannot run the benchmark, because this Docker engine already belongs to a \
+                 swarm that may be in use"
+            );
         }
         run_docker_command(&["swarm", "init", "--advertise-addr", "127.0.0.1"])?;
         Ok(Self)
@@ -125,7 +135,8 @@ impl Swarm {
         // Use the image's ID. If the service referred to the image by name, each task would first
         // contact a registry.
         let image = call_docker_api("GET", &format!("/images/{IMAGE}/json"), None)?;
-        let image = image["Id"].as_str().context("the image has no id")?;
+        let image =
+            image["Id"].as_str().context("Docker returned no ID for the benchmark's image")?;
         let begin = Instant::now();
         let replicas = count.to_string();
         let mut create = vec!["service", "create", "--detach", "--no-resolve-image"];
@@ -156,7 +167,7 @@ impl Drop for Swarm {
     fn drop(&mut self) {
         for command in [&["swarm", "leave", "--force"][..], &["network", "rm", SWARM_NETWORK]] {
             if let Err(error) = run_docker_command(command) {
-                eprintln!("clean-up: {error:#}");
+                eprintln!("cannot clean up the swarm: {error:#}");
             }
         }
     }
@@ -177,9 +188,9 @@ pub fn wait_until_none(label: &str) -> anyhow::Result<()> {
 }
 
 fn run_docker_command(arguments: &[&str]) -> anyhow::Result<()> {
-    let output = Command::new("docker").args(arguments).output().context("docker")?;
+    let output = Command::new("docker").args(arguments).output().context("cannot run `docker`")?;
     if !output.status.success() {
-        bail!("docker {arguments:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!("docker {arguments:?} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }
@@ -197,10 +208,11 @@ fn call_docker_api(method: &str, path: &str, body: Option<&Value>) -> anyhow::Re
     )?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
-    let (head, body) = response.split_once("\r\n\r\n").context("no answer")?;
+    let (head, body) =
+        response.split_once("\r\n\r\n").context("Docker did not send a complete HTTP response")?;
     let status = head.split(' ').nth(1).unwrap_or_default();
     if !status.starts_with('2') {
-        bail!("docker {method} {path}: {head}\n{body}");
+        bail!("the Docker request {method} {path} failed: {head}\n{body}");
     }
     Ok(serde_json::from_str(body).unwrap_or(Value::Null))
 }

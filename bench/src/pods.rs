@@ -42,7 +42,10 @@ impl Pods<'_> {
     /// Creates `pods`, which must be a `List` manifest. Returns the time from `kubectl apply` until
     /// all pods are in the phase `Running`.
     pub fn start(&self, pods: &Value) -> anyhow::Result<Duration> {
-        let count = pods["items"].as_array().context("no list")?.len();
+        let count = pods["items"]
+            .as_array()
+            .context("the manifest of the pods is not a List with `items`")?
+            .len();
         let mut watch = PodWatch::start(self)?;
         let begin = Instant::now();
         self.kubectl(&["apply", "-f", "-"], Some(&pods.to_string()))?;
@@ -70,9 +73,16 @@ impl Pods<'_> {
     /// Runs `kubectl` in the namespace, with `input` on its standard input. Returns the standard
     /// output.
     pub fn kubectl(&self, arguments: &[&str], input: Option<&str>) -> anyhow::Result<String> {
-        let mut child =
-            self.kubectl_command(arguments).stdin(Stdio::piped()).spawn().context("kubectl")?;
-        child.stdin.take().context("no stdin")?.write_all(input.unwrap_or_default().as_bytes())?;
+        let mut child = self
+            .kubectl_command(arguments)
+            .stdin(Stdio::piped())
+            .spawn()
+            .context("cannot run `kubectl`")?;
+        child
+            .stdin
+            .take()
+            .context("cannot open the standard input of `kubectl`")?
+            .write_all(input.unwrap_or_default().as_bytes())?;
         let output = child.wait_with_output()?;
         if !output.status.success() {
             bail!("kubectl {arguments:?} failed");
@@ -110,7 +120,10 @@ impl PodWatch {
             .args(["-o", WATCH_OUTPUT_FORMAT])
             .stderr(Stdio::null())
             .spawn()?;
-        let lines = BufReader::new(kubectl.stdout.take().context("no stdout")?).lines();
+        let lines = BufReader::new(
+            kubectl.stdout.take().context("cannot read the standard output of `kubectl`")?,
+        )
+        .lines();
         std::thread::sleep(WATCH_START_DELAY);
         Ok(Self { kubectl, lines })
     }
@@ -124,7 +137,10 @@ impl PodWatch {
     ) -> anyhow::Result<()> {
         let mut matching_pods = BTreeSet::new();
         while matching_pods.len() < count {
-            let line = self.lines.next().context("the watch ended")??;
+            let line = self
+                .lines
+                .next()
+                .context("the watch ended before all pods had reached the expected state")??;
             let words: Vec<&str> = line.split(' ').collect();
             if let [event, name, phase] = words[..]
                 && is_expected(event, phase)

@@ -60,19 +60,24 @@ pub fn cpu_with_children(pid: u32) -> anyhow::Result<Duration> {
 /// `cutime` and `cstime`, in this order.
 fn sum_cpu_time_fields(pid: u32, count: usize) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // Fields from the 14th on, counted behind the name in brackets.
-    let fields: Vec<&str> = stat[stat.rfind(')').context("no name")? + 2..].split(' ').collect();
-    let ticks =
-        fields[11..][..count].iter().map(|field| field.parse::<u64>()).sum::<Result<u64, _>>()?;
-    let per_second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no tick")?;
+    // The second field is the process name in parentheses, which may contain spaces. So only the
+    // text after the name is split. The CPU times start at the 14th field, which gets index 11.
+    let name_end = stat.rfind(')').context("/proc/PID/stat contains no process name")?;
+    let fields: Vec<&str> = stat[name_end + 2..].split(' ').collect();
+    let cpu_times = &fields[11..][..count];
+    let ticks = cpu_times.iter().map(|field| field.parse::<u64>()).sum::<Result<u64, _>>()?;
+    let per_second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?
+        .context("the system does not report its number of clock ticks per second")?;
     Ok(Duration::from_secs_f64(ticks as f64 / per_second as f64))
 }
 
 /// Returns the number of bytes that a process has written to disk.
 pub fn written(pid: u32) -> anyhow::Result<u64> {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
-    let line =
-        io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).context("no write_bytes")?;
+    let line = io
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: "))
+        .context("/proc/PID/io has no line `write_bytes`")?;
     Ok(line.trim().parse()?)
 }
 
@@ -88,7 +93,11 @@ pub fn memory(pid: u32, entry: &str) -> anyhow::Result<u64> {
     let line = rollup
         .lines()
         .find(|line| line.starts_with(&format!("{entry}:")))
-        .context("no such entry")?;
-    let kibibytes: u64 = line.split_whitespace().nth(1).context("no number")?.parse()?;
+        .context("/proc/PID/smaps_rollup does not contain the requested memory statistic")?;
+    let kibibytes: u64 = line
+        .split_whitespace()
+        .nth(1)
+        .context("the memory statistic in /proc/PID/smaps_rollup has no value")?
+        .parse()?;
     Ok(kibibytes * 1024)
 }

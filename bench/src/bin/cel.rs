@@ -59,7 +59,7 @@ fn main() -> anyhow::Result<()> {
         let program = env.compile(source)?;
         let result =
             program.evaluate(&[Value::json(&object, &ANY)], &mut Budget::new(OBJECT_LIMIT));
-        ensure!(result.is_err(), "no limit ends {source}");
+        ensure!(result.is_err(), "no limit stopped the evaluation of the expression {source}");
         millis.push(began.elapsed().as_secs_f64() * 1e3);
         megabytes.push((PEAK_BYTES.load(Relaxed) - before) as f64 / 1e6);
     }

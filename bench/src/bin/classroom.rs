@@ -36,13 +36,15 @@ struct Args {
     /// Number of students
     #[arg(long, default_value_t = 40)]
     students: usize,
-    /// Visible tabs of each student
+    /// Number of visible dashboard tabs that each student has open
     #[arg(long, default_value_t = 2)]
     tabs: usize,
-    /// Number of hollow nodes for the pods; with 0 they run on the two real nodes
+    /// Number of hollow (simulated) nodes that run the students' pods
+    ///
+    /// If you set 0, the pods run on the two real nodes.
     #[arg(long, default_value_t = 4)]
     hollow: u32,
-    /// Length of each measurement of an idle class in seconds
+    /// Duration of each measurement of an idle class, in seconds
     #[arg(long, default_value_t = 20)]
     seconds: u64,
 }
@@ -101,11 +103,14 @@ fn main() -> anyhow::Result<()> {
         None => Ok(()),
     };
     let streams = 2 * args.tabs * args.students;
-    eventually("all streams", TIMEOUT, || {
-        match (check_requests(), opened.load(Ordering::Relaxed)) {
-            (Ok(()), open) if open < streams => Err(format!("{open} of {streams} are open")),
-            (checked, _) => Ok(checked),
+    eventually("all dashboard streams are open", TIMEOUT, || {
+        let checked = check_requests();
+        let open = opened.load(Ordering::Relaxed);
+        if checked.is_ok() && open < streams {
+            return Err(format!("only {open} of {streams} streams are open"));
         }
+        // A failed request stops the waiting, and the `?` below returns its error.
+        Ok(checked)
     })?;
     let open = class.measure_column(&args, "open")?;
     check_requests()?;
@@ -136,8 +141,10 @@ impl Classroom {
         add.arg(lab.path()).arg("--output").arg(files).args(&students);
         run(add, None).ok();
         let master = lab.machines().into_iter().find(|machine| machine["role"] == "master");
-        let master_pid =
-            master.and_then(|it| it["pid"].as_u64()).context("no master")?.try_into()?;
+        let master_pid = master
+            .and_then(|machine| machine["pid"].as_u64())
+            .context("the lab has no running master")?
+            .try_into()?;
         let class = Self { lab, students, master_pid };
         class.roll_out("first");
         Ok(class)
@@ -195,14 +202,16 @@ impl Classroom {
             self.students.iter().flat_map(|student| application_manifests(student, version));
         self.lab.apply(&Vec::from_iter(objects));
         let list = ["get", "deployments", "-A", "-l", "app=web", "-o", "json"];
-        eventually("the rollouts", TIMEOUT, || {
+        eventually("all rollouts are complete", TIMEOUT, || {
             std::thread::sleep(Duration::from_millis(500));
-            let all: Value =
+            let listed: Value =
                 serde_json::from_str(&self.lab.kubectl(&list).ok()).unwrap_or_default();
-            let done = all["items"].as_array().into_iter().flatten().filter(|it| is_rolled_out(it));
-            match done.count() {
-                done if done == self.students.len() => Ok(()),
-                done => Err(format!("{done} are done")),
+            let deployments = listed["items"].as_array().into_iter().flatten();
+            let complete = deployments.filter(|deployment| is_rolled_out(deployment)).count();
+            if complete == self.students.len() {
+                Ok(())
+            } else {
+                Err(format!("only {complete} rollouts are complete"))
             }
         });
     }
@@ -247,7 +256,10 @@ async fn follow_json_stream(
     loop {
         let stream = client.request_stream(http::Request::get(&path).body(Vec::new())?).await;
         let mut lines = std::pin::pin!(stream.with_context(|| path.clone())?.lines());
-        let first = lines.try_next().await?.with_context(|| format!("{path} sends nothing"))?;
+        let first = lines
+            .try_next()
+            .await?
+            .with_context(|| format!("the stream {path} ended before its first line"))?;
         on_line(serde_json::from_str(&first)?);
         opened.fetch_add(1, Ordering::Relaxed);
         while let Some(line) = lines.try_next().await? {

@@ -30,13 +30,13 @@ const PAGE_SIZE_SCRIPT: &str = "performance.getEntries()
 
 #[derive(Parser)]
 struct Args {
-    /// Number of pods
+    /// Number of pods that the dashboard shows
     #[arg(long, default_value_t = 1000)]
     pods: u32,
-    /// Length of each measurement of CPU use in seconds
+    /// Duration of each measurement of CPU use, in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Directory of `skiff` and `skiffctl`
+    /// Directory that contains the binaries `skiff` and `skiffctl`
     #[arg(long, default_value = "target/release")]
     binaries: PathBuf,
 }
@@ -74,7 +74,10 @@ fn main() -> anyhow::Result<()> {
     let scale_step_time = measure_rounds_and_format(|round| {
         time_scaling_in_dashboard(&mut browser, args.pods + round + 1)
     })?;
-    let bytes = browser.eval(PAGE_SIZE_SCRIPT).as_f64().context("no size")?;
+    let bytes = browser
+        .eval(PAGE_SIZE_SCRIPT)
+        .as_f64()
+        .context("the browser did not report the size of the dashboard's files")?;
 
     head();
     row("files of the page", &format!("{:.0} kB", bytes / 1e3), "≤ 165 kB");
@@ -92,8 +95,10 @@ fn main() -> anyhow::Result<()> {
 /// Calls `measure` once for each round, and formats the median and the range of the milliseconds
 /// that it returns.
 fn measure_rounds_and_format(measure: impl FnMut(u32) -> Option<f64>) -> anyhow::Result<String> {
-    let mut millis =
-        (0..ROUNDS).map(measure).collect::<Option<Vec<_>>>().context("the page failed")?;
+    let mut millis = (0..ROUNDS)
+        .map(measure)
+        .collect::<Option<Vec<_>>>()
+        .context("the dashboard page did not return a measured time")?;
     let (least, median, most) = spread(&mut millis);
     Ok(format!("{median:.0} ms ({least:.0}–{most:.0})"))
 }

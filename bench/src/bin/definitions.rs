@@ -19,16 +19,16 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Parser)]
 struct Args {
-    /// Definitions that are applied at once
+    /// Number of CRDs that the first measurement applies at once
     #[arg(long, default_value_t = 100)]
     applied: usize,
-    /// Size of each of them in kB
+    /// Size of each CRD in the first measurement, in kB
     #[arg(long, default_value_t = 50)]
     size: usize,
-    /// Definitions in a large cluster
+    /// Number of CRDs in the measurement of a large cluster
     #[arg(long, default_value_t = 2000)]
     many: usize,
-    /// Size of each of them in kB
+    /// Size of each CRD in the measurement of a large cluster, in kB
     #[arg(long, default_value_t = 10)]
     many_size: usize,
 }
@@ -51,7 +51,10 @@ impl Server {
     fn start() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
         let port = skiff_tests::free_port().to_string();
-        let data_dir = dir.path().to_str().context("the path is not text")?;
+        let data_dir = dir
+            .path()
+            .to_str()
+            .context("the path of the temporary directory is not valid UTF-8")?;
         let mut command = skiff(&["server", "--data-dir", data_dir, "--api-port", &port]);
         let log = File::create(dir.path().join("log"))?;
         let process = command.stdout(Stdio::null()).stderr(log).spawn()?;
@@ -59,7 +62,10 @@ impl Server {
         let begun = Instant::now();
         while !server.kubectl(&["get", "--raw", "/readyz"]).output()?.status.success() {
             let log = std::fs::read_to_string(server.dir.path().join("log"))?;
-            ensure!(begun.elapsed() < TIMEOUT, "the server is not ready: {log}");
+            ensure!(
+                begun.elapsed() < TIMEOUT,
+                "the API server did not become ready in time; its log is: {log}"
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
         // Give the controllers time to finish their initial list requests.
@@ -76,7 +82,7 @@ impl Server {
         let begun = Instant::now();
         let output = self.kubectl(arguments).output()?;
         let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "kubectl {arguments:?}: {errors}");
+        ensure!(output.status.success(), "kubectl {arguments:?} failed: {errors}");
         Ok(begun.elapsed())
     }
 
@@ -93,7 +99,8 @@ impl Server {
     ) -> anyhow::Result<Duration> {
         let path = self.dir.path().join(group);
         write_crd_file(&path, group, count, kilobytes)?;
-        let file = path.to_str().context("the path is not text")?;
+        let file =
+            path.to_str().context("the path of the file with the CRDs is not valid UTF-8")?;
         self.time_kubectl(&["apply", "--server-side", "-f", file])
     }
 }
@@ -121,7 +128,8 @@ fn main() -> anyhow::Result<()> {
     let mut times = Vec::new();
     for nth in 0..3 {
         let cache = server.dir.path().join(format!("cache-{nth}"));
-        let cache = cache.to_str().context("the path is not text")?;
+        let cache =
+            cache.to_str().context("the path of kubectl's cache directory is not valid UTF-8")?;
         let took = server.time_kubectl(&["get", "kind7s.many.example", "--cache-dir", cache])?;
         times.push(took.as_secs_f64());
     }
@@ -152,7 +160,10 @@ fn measure_time_until_kind_is_served(server: &Server) -> anyhow::Result<()> {
             let begun = Instant::now();
             let path = format!("/apis/served.example/v1/kind{nth}s");
             while client.request_text(http::Request::get(&path).body(Vec::new())?).await.is_err() {
-                ensure!(begun.elapsed() < TIMEOUT, "{path} is not served");
+                ensure!(
+                    begun.elapsed() < TIMEOUT,
+                    "the API server did not start to serve {path} in time"
+                );
             }
             times.push(begun.elapsed().as_secs_f64() * 1000.0);
         }

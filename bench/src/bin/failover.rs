@@ -70,7 +70,9 @@ fn main() -> anyhow::Result<()> {
         let round = FailoverRound {
             number,
             kubeconfig: lab.kubeconfig(),
-            leader: Pid::from_raw(pid.context("the leader is gone")?.cast_signed()),
+            leader: Pid::from_raw(
+                pid.context("the process of the leader is not running")?.cast_signed(),
+            ),
             survivor_urls: survivors
                 .map(|master| format!("https://{}:{PORT}", master.address))
                 .collect(),
@@ -80,7 +82,8 @@ fn main() -> anyhow::Result<()> {
         writes.push(failover.write);
         controllers.push(failover.controllers);
         eprintln!(
-            "round {number}: {leader} killed, write {:.0?}, controllers {:.0?}",
+            "round {number}: killed the leader {leader}; a write succeeded after {:.0?}, and \
+             the controllers acted after {:.0?}",
             failover.write, failover.controllers
         );
         lab.lab(&["start", &leader]).ok();
@@ -102,7 +105,7 @@ fn print_percentile_row(what: &str, times: &mut [Duration], budget: &str) {
 
 /// Waits until all masters are ready and a leader is elected. Returns the name of the leader.
 fn wait_for_leader(lab: &Lab) -> String {
-    eventually("three masters and a leader", ROUND_TIMEOUT, || {
+    eventually("three masters are ready and have a leader", ROUND_TIMEOUT, || {
         let machines = lab.machines();
         let ready = machines.iter().all(|machine| machine["ready"] == true);
         let leader = machines.iter().find(|machine| machine["leader"] == true);
@@ -115,7 +118,7 @@ impl FailoverRound {
     async fn measure_with_timeout(&self) -> anyhow::Result<FailoverTimes> {
         tokio::time::timeout(ROUND_TIMEOUT, self.kill_leader_and_measure())
             .await
-            .context("nobody takes over")?
+            .context("the surviving masters did not take over from the killed leader in time")?
     }
 
     async fn kill_leader_and_measure(&self) -> anyhow::Result<FailoverTimes> {
@@ -145,9 +148,15 @@ impl FailoverRound {
         };
         let controllers = async {
             let mut events = std::pin::pin!(events);
-            match events.try_next().await?.context("the watch ended")? {
+            match events
+                .try_next()
+                .await?
+                .context("the watch of pods ended before the controllers created a pod")?
+            {
                 WatchEvent::Added(_) => Ok(killed.elapsed()),
-                other => bail!("the first event of a pod is {other:?}"),
+                other => {
+                    bail!("the first event of the watch should add a pod, but it is {other:?}")
+                }
             }
         };
         let (write, controllers) = tokio::try_join!(write, controllers)?;
@@ -166,7 +175,7 @@ impl FailoverRound {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let (api, attempt) = targets.next().context("no masters")?;
+                    let (api, attempt) = targets.next().context("there is no surviving master to write to")?;
                     attempts.push(self.create_replica_set(api, attempt));
                 }
                 // Failed attempts are ignored, because they mean that no new leader is elected yet.

@@ -20,7 +20,7 @@ struct Args {
     /// Number of worker nodes
     #[arg(long, default_value_t = 1)]
     nodes: u32,
-    /// Length of the measurement in seconds
+    /// Duration of the measurement, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
 }
@@ -41,9 +41,14 @@ fn main() -> anyhow::Result<()> {
     std::thread::sleep(Duration::from_secs(15));
     let mut processes = Vec::new();
     for machine in lab.machines() {
-        let role = machine["role"].as_str().context("no role")?;
+        let role = machine["role"]
+            .as_str()
+            .context("the lab's status does not contain the role of a machine")?;
         let what = if machine["leader"] == true { "leading master" } else { role };
-        let pid = machine["pid"].as_u64().context("no process")?.try_into()?;
+        let pid = machine["pid"]
+            .as_u64()
+            .context("a machine of the lab has no running process")?
+            .try_into()?;
         let cpu = process::cpu(pid)?;
         let written = process::written(pid)?;
         processes.push(MeasuredProcess { what: what.to_owned(), pid, cpu, written });

@@ -21,19 +21,21 @@ use skiff_bench::report::{head, megabytes, row, spread};
 
 #[derive(Parser)]
 struct Args {
-    /// Directory of the binaries
+    /// Directory that contains Skiff's binaries
     #[arg(long, default_value = "target/release")]
     binaries: PathBuf,
-    /// Number of pods that are started and deleted at once
+    /// Numbers of pods to start and delete at once, separated by commas
     #[arg(long, value_delimiter = ',', default_value = "20,100")]
     pods: Vec<usize>,
-    /// Number of rounds; the median counts
+    /// Number of times to repeat each comparison; the table shows the median
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Number of pods that are started one after the other; 0 leaves this out
+    /// Number of pods to start one after another; 0 skips this measurement
     #[arg(long, default_value_t = 100)]
     singles: usize,
-    /// Length of the measurement with 100 pods and 300 probes, in seconds; 0 leaves it out
+    /// Duration of the measurement with 100 pods and 300 probes, in seconds
+    ///
+    /// If you set 0, this measurement is skipped.
     #[arg(long, default_value_t = 60)]
     probing: u64,
 }
@@ -200,8 +202,10 @@ struct Lab {
 
 impl Lab {
     fn up(binaries: &Path) -> anyhow::Result<Self> {
-        let skiff =
-            binaries.join("skiff").canonicalize().context("build the release binaries first")?;
+        let skiff = binaries
+            .join("skiff")
+            .canonicalize()
+            .context("cannot find the binary `skiff`; build the release binaries first")?;
         let lab = Self {
             dir: tempfile::Builder::new().prefix("skiff-bench-").disable_cleanup(true).tempdir()?,
             skiff,
@@ -215,7 +219,10 @@ impl Lab {
         command.arg("lab").args(arguments).arg("--dir").arg(self.dir.path());
         let output = command.output()?;
         if !output.status.success() {
-            bail!("lab {arguments:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+            bail!(
+                "skiff lab {arguments:?} failed: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
+            );
         }
         Ok(String::from_utf8(output.stdout)?)
     }
@@ -224,19 +231,27 @@ impl Lab {
     fn agent_pid(&self) -> anyhow::Result<u32> {
         let status: Value =
             serde_json::from_str(&self.run_lab_command(&["status", "-o", "json"])?)?;
-        let machines = status["machines"].as_array().context("no machines")?;
-        let node = machines.iter().find(|machine| machine["role"] == "node").context("no node")?;
-        Ok(node["pid"].as_u64().context("no process")?.try_into()?)
+        let machines = status["machines"]
+            .as_array()
+            .context("the output of `skiff lab status` has no list of machines")?;
+        let node = machines
+            .iter()
+            .find(|machine| machine["role"] == "node")
+            .context("the lab has no worker node")?;
+        Ok(node["pid"]
+            .as_u64()
+            .context("the lab's worker node has no running process")?
+            .try_into()?)
     }
 }
 
 impl Drop for Lab {
     fn drop(&mut self) {
         if let Err(error) = self.run_lab_command(&["down"]) {
-            eprintln!("clean-up: {error:#}");
+            eprintln!("cannot stop the lab: {error:#}");
         }
         if let Err(error) = skiff_files::remove_tree(self.dir.path()) {
-            eprintln!("clean-up: {error}");
+            eprintln!("cannot remove the lab's directory: {error}");
         }
     }
 }

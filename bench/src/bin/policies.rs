@@ -25,23 +25,26 @@ const PORT: u16 = 9000;
 
 #[derive(Parser)]
 struct Args {
-    /// Directory of the binaries
+    /// Directory that contains Skiff's binaries
     #[arg(long, default_value = "target/release")]
     binaries: PathBuf,
-    /// Number of policies for the rate and the changes
+    /// Number of NetworkPolicies while connections and policy changes are timed
     #[arg(long, default_value_t = 1000)]
     policies: usize,
-    /// Number of policies for loading
+    /// Number of NetworkPolicies that the agent must load when it restarts
     #[arg(long, default_value_t = 10_000)]
     loaded: usize,
-    /// Number of policies that select the server
+    /// Number of NetworkPolicies that select the server pod
     #[arg(long, default_value_t = 10)]
     selecting: usize,
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let binaries = args.binaries.canonicalize().context("build the binaries first")?;
+    let binaries = args
+        .binaries
+        .canonicalize()
+        .context("cannot find the directory of the binaries; build the binaries first")?;
     // SAFETY: No other thread is running yet, so nothing reads the environment concurrently.
     unsafe { std::env::set_var("TEST_BINARIES", binaries) };
     let bench = PolicyBenchmark::start()?;
@@ -176,7 +179,10 @@ impl PolicyBenchmark {
             if has_arrived == allowed {
                 return Ok(began.elapsed());
             }
-            ensure!(began.elapsed() < Duration::from_secs(120), "the policy has no effect");
+            ensure!(
+                began.elapsed() < Duration::from_secs(120),
+                "the NetworkPolicy did not take effect within 120 seconds"
+            );
         }
     }
 
@@ -208,8 +214,9 @@ impl PolicyBenchmark {
 
     fn agent_resident_bytes(&self) -> Result<u64> {
         let node = self.lab.machines().into_iter().find(|machine| machine["role"] == "node");
-        process::resident(
-            node.and_then(|node| node["pid"].as_u64()).context("no node")?.try_into()?,
-        )
+        let pid = node
+            .and_then(|node| node["pid"].as_u64())
+            .context("the lab has no running worker node")?;
+        process::resident(pid.try_into()?)
     }
 }

@@ -32,10 +32,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Parser)]
 struct Args {
-    /// Directory of the binaries
+    /// Directory that contains Skiff's binaries
     #[arg(long, default_value = "target/release")]
     binaries: PathBuf,
-    /// Largest number of Services
+    /// Number of Services in the largest measurement
     #[arg(long, default_value_t = 10_000)]
     services: usize,
 }
@@ -56,7 +56,10 @@ struct ApiClient {
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    let binaries = args.binaries.canonicalize().context("build the binaries first")?;
+    let binaries = args
+        .binaries
+        .canonicalize()
+        .context("cannot find the directory of the binaries; build the binaries first")?;
     // SAFETY: No other thread is running yet, so nothing reads the environment concurrently.
     unsafe { std::env::set_var("TEST_BINARIES", binaries) };
     let mut lab = Lab::planned();
@@ -79,7 +82,7 @@ fn main() -> Result<()> {
             ))?;
             let listener = server.run(|| TcpListener::bind((pod_ip, PORT)))?;
             let path = NetworkPath { client: &client, listener, pod_ip, cluster_ip };
-            eventually("the Service", TIMEOUT, || {
+            eventually("the Service accepts connections", TIMEOUT, || {
                 client.run(|| path.open_connection(cluster_ip)).map_err(|error| error.to_string())
             });
             let what = format!("VIP ÷ direct, {place}, {}", ip_family_name(pod_ip));
@@ -198,7 +201,10 @@ fn time_endpoint_changes(api: &ApiClient, client: &Sandbox, server: &Sandbox) ->
         api.runtime.block_on(api.apply_endpoint_slice("changing", "UDP", pod_ip, port))?;
         let began = Instant::now();
         while socket.recv(&mut [0]).is_err() {
-            ensure!(began.elapsed() < TIMEOUT, "the change has no effect");
+            ensure!(
+                began.elapsed() < TIMEOUT,
+                "the changed endpoint received no packet before the timeout"
+            );
             // Send from a new socket each time, because only the first packet of a new flow passes
             // through the Service's nftables rules.
             UdpSocket::bind("0.0.0.0:0")?.send_to(b"x", (cluster_ip, PORT))?;
@@ -235,7 +241,10 @@ impl ApiClient {
             .server_side_apply(format!("/api/v1/namespaces/default/services/{name}"), service)
             .await?;
         self.apply_endpoint_slice(&name, protocol, endpoint, PORT).await?;
-        Ok(service["spec"]["clusterIP"].as_str().context("no cluster IP")?.parse()?)
+        Ok(service["spec"]["clusterIP"]
+            .as_str()
+            .context("the API server assigned no cluster IP to the Service")?
+            .parse()?)
     }
 
     async fn apply_endpoint_slice(

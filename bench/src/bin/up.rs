@@ -19,27 +19,30 @@ use skiff_bench::report::{head, megabytes, row, spread};
 
 #[derive(Parser)]
 struct Args {
-    /// Directory of the binaries
+    /// Directory that contains Skiff's binaries
     #[arg(long, default_value = "target/release")]
     binaries: PathBuf,
-    /// Number of timed starts
+    /// Number of times that the start of the cluster is timed
     #[arg(long, default_value_t = 5)]
     starts: usize,
-    /// Length of the idle measurement in seconds
+    /// Duration of the measurement of the idle cluster, in seconds
     #[arg(long, default_value_t = 60)]
     idle: u64,
     /// Number of pods that are started at once
     #[arg(long, default_value_t = 20)]
     pods: usize,
-    /// Number of rounds of pods; the median counts
+    /// Number of times to start the pods; the table shows the median
     #[arg(long, default_value_t = 3)]
     rounds: usize,
 }
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let skiff =
-        args.binaries.join("skiff").canonicalize().context("build the release binaries first")?;
+    let skiff = args
+        .binaries
+        .join("skiff")
+        .canonicalize()
+        .context("cannot find the binary `skiff`; build the release binaries first")?;
     head();
     let size = std::fs::metadata(&skiff)?.len();
     row("stripped binary", &format!("{:.1} MB", megabytes(size)), "50 MB");
@@ -165,9 +168,13 @@ fn start_skiff_up(skiff: &Path, dir: &Path, port: u16) -> anyhow::Result<(Child,
         .stderr(log)
         .spawn()?;
     let mut line = String::new();
-    BufReader::new(process.stdout.take().context("no stdout")?).read_line(&mut line)?;
+    BufReader::new(process.stdout.take().context("cannot read the standard output of `skiff up`")?)
+        .read_line(&mut line)?;
     if !line.starts_with("skiff: ready") {
-        bail!("skiff up is not ready: {line:?}\n{}", std::fs::read_to_string(dir.join("log"))?);
+        bail!(
+            "`skiff up` did not report that it is ready; it printed {line:?}, and its log is:\n{}",
+            std::fs::read_to_string(dir.join("log"))?
+        );
     }
     Ok((process, begin.elapsed()))
 }
@@ -179,13 +186,13 @@ impl Drop for Cluster {
             .arg(self.dir.path().join("data"))
             .status();
         if !down.is_ok_and(|status| status.success()) {
-            eprintln!("clean-up failed");
+            eprintln!("cannot clean up the cluster: `skiff down --purge` failed");
         }
         // `skiff down` has already stopped the process. Waiting only collects the exit status, so
         // that no zombie process remains.
         let _ = self.process.wait();
         if let Err(error) = skiff_files::remove_tree(self.dir.path()) {
-            eprintln!("clean-up: {error}");
+            eprintln!("cannot remove the cluster's directory: {error}");
         }
     }
 }

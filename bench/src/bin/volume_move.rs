@@ -21,10 +21,12 @@ const PORT: u16 = 7070;
 
 #[derive(Parser)]
 struct Args {
-    /// Number of moves of each volume
+    /// Number of times that each volume is moved
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Size of the large file in MiB; the small files together have a fifth of it
+    /// Size of the large test file, in MiB
+    ///
+    /// The small test files together have a fifth of this size.
     #[arg(long, default_value_t = 1000)]
     size: u64,
 }
@@ -80,7 +82,10 @@ fn time_volume_move(lab: &Lab, claim: &str, to: &str) -> anyhow::Result<f64> {
     let mut moving = command.stdout(Stdio::piped()).spawn()?;
     let line = moving.stdout.as_mut().and_then(|out| BufReader::new(out).lines().next());
     let seconds = start.elapsed().as_secs_f64();
-    ensure!(moving.wait()?.success(), "the move failed: {line:?}");
+    ensure!(
+        moving.wait()?.success(),
+        "`skiffctl volume move` failed; its first line of output was {line:?}"
+    );
     Ok(seconds)
 }
 
@@ -100,7 +105,7 @@ fn time_copy_with_tar_and_nc(
     let (start, end) = std::thread::scope(|scope| {
         let end = scope.spawn(|| run_script_on_node(lab, to, copy.path(), &receive));
         let listens = format!("ss -ltn | grep :{PORT}");
-        eventually("nc", Duration::from_secs(10), || {
+        eventually("`nc` listens on the receiving node", Duration::from_secs(10), || {
             lab.exec(to, &["sh", "-c", &listens]).result()
         });
         let send = format!("date +%s.%N; tar -c . | nc -N {address} {PORT}");

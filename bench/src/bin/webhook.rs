@@ -30,7 +30,11 @@ async fn main() -> anyhow::Result<()> {
         client.request_text(request).await?;
         anyhow::Ok(begun.elapsed().as_secs_f64() * 1000.0)
     };
-    anyhow::ensure!(write("default", "secret").await.is_err(), "the webhook is not called");
+    anyhow::ensure!(
+        write("default", "secret").await.is_err(),
+        "the API server does not call the webhook: it accepted a ConfigMap that the webhook \
+         should reject"
+    );
     write("kube-system", "secret").await?;
 
     let mut reviewed = Vec::new();

@@ -34,7 +34,8 @@ impl TargetServer {
         let file: serde_json::Value = serde_yaml::from_str(&text)?;
         let decode_pem = |pointer: &str| -> anyhow::Result<Vec<u8>> {
             let text = file.pointer(pointer).and_then(serde_json::Value::as_str);
-            Ok(STANDARD.decode(text.with_context(|| format!("no {pointer}"))?)?)
+            Ok(STANDARD
+                .decode(text.with_context(|| format!("the kubeconfig has no field {pointer}"))?)?)
         };
         let mut roots = RootCertStore::empty();
         let authority = decode_pem("/clusters/0/cluster/certificate-authority-data")?;
@@ -96,7 +97,10 @@ impl Connection {
 
     async fn receive_more_bytes(&mut self) -> anyhow::Result<()> {
         self.received.reserve(64 << 10);
-        ensure!(self.stream.read_buf(&mut self.received).await? > 0, "the server hung up");
+        ensure!(
+            self.stream.read_buf(&mut self.received).await? > 0,
+            "the server closed the connection before the response was complete"
+        );
         Ok(())
     }
 }
@@ -104,7 +108,7 @@ impl Connection {
 /// Parses the status code from the first line of a response, such as `HTTP/1.1 200 OK`.
 fn parse_status_code(head: &[u8]) -> anyhow::Result<u16> {
     let text = head.get(9..12).and_then(|digits| std::str::from_utf8(digits).ok());
-    Ok(text.context("not an HTTP response")?.parse()?)
+    Ok(text.context("the server's response does not start with an HTTP status line")?.parse()?)
 }
 
 fn parse_content_length(head: &[u8]) -> anyhow::Result<usize> {
@@ -114,7 +118,7 @@ fn parse_content_length(head: &[u8]) -> anyhow::Result<usize> {
             return Ok(std::str::from_utf8(&line[colon + 1..])?.trim().parse()?);
         }
     }
-    bail!("a response without a length: {}", String::from_utf8_lossy(head))
+    bail!("the response has no Content-Length header: {}", String::from_utf8_lossy(head))
 }
 
 /// Encodes an HTTP/1.1 request with a JSON body.

@@ -34,7 +34,10 @@ pub(crate) async fn measure_watch_delays(
     let mut writer = Connection::open(target).await?;
     let first = json!({"metadata": {"name": "watched"}, "data": {"at": "0"}}).to_string();
     let (code, _) = writer.send(&encode_json_request("POST", CONFIG_MAPS_PATH, &first)).await?;
-    ensure!(code == 201, "cannot make what is to be watched: {code}");
+    ensure!(
+        code == 201,
+        "cannot create the ConfigMap to watch: the API server returned status {code}"
+    );
     // Each watch adds one permit to this semaphore as soon as the watch is established.
     let established = Arc::new(Semaphore::new(0));
     let mut tasks = JoinSet::new();
@@ -44,10 +47,10 @@ pub(crate) async fn measure_watch_delays(
         tasks
             .spawn(async move { record_watch_delays(&target, changes, epoch, &established).await });
     }
-    let watch_count = u32::try_from(watches).context("too many watches")?;
+    let watch_count = u32::try_from(watches).context("the value of --watches is too large")?;
     let all_established =
         tokio::time::timeout(Duration::from_secs(60), established.acquire_many(watch_count)).await;
-    drop(all_established.context("not all watches began")??);
+    drop(all_established.context("not all watches were established within 60 seconds")??);
 
     let before = server.cpu_time()?;
     for _ in 0..changes {
@@ -57,7 +60,10 @@ pub(crate) async fn measure_watch_delays(
             json!({"metadata": {"name": "watched"}, "data": {"at": sent_micros}}).to_string();
         let (code, _) =
             writer.send(&encode_json_request("PUT", WATCHED_CONFIG_MAP_PATH, &change)).await?;
-        ensure!(code == 200, "a change was refused: {code}");
+        ensure!(
+            code == 200,
+            "cannot update the watched ConfigMap: the API server returned status {code}"
+        );
     }
     let mut micros = Vec::new();
     while let Some(task) = tasks.join_next().await {
@@ -95,14 +101,16 @@ async fn record_watch_delays(
     let mut text = Vec::new();
     let mut is_established = false;
     while delays.len() < changes {
-        let frame = body.frame().await.context("the watch ended")??;
+        let frame =
+            body.frame().await.context("the watch ended before it had delivered all changes")??;
         text.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
         while let Some(end) = memchr::memchr(b'\n', &text) {
             let now = epoch.elapsed().as_micros();
             let event: serde_json::Value = serde_json::from_slice(&text[..end])?;
             text.drain(..=end);
-            let sent_micros =
-                event["object"]["data"]["at"].as_str().context("an event of another kind")?;
+            let sent_micros = event["object"]["data"]["at"]
+                .as_str()
+                .context("a watch event does not contain the ConfigMap's timestamp `data.at`")?;
             if is_established {
                 let delay = now.saturating_sub(sent_micros.parse()?);
                 delays.push(u32::try_from(delay).unwrap_or(u32::MAX));

@@ -181,7 +181,11 @@ impl LoadWorker {
             ),
         };
         let (code, body) = self.connection.send(&request).await?;
-        ensure!(code < 300, "{code}: {}", String::from_utf8_lossy(&body));
+        ensure!(
+            code < 300,
+            "a request failed with status {code}: {}",
+            String::from_utf8_lossy(&body)
+        );
         if self.work == Workload::Update {
             self.resource_version = find_resource_version(&body);
         }
@@ -210,7 +214,7 @@ fn find_resource_version(body: &Bytes) -> String {
 
 /// Parses the JSON body of a response. Only requests that are not timed use this function.
 pub(crate) fn parse_json_body(body: &[u8]) -> anyhow::Result<Value> {
-    serde_json::from_slice(body).context("an answer that is not JSON")
+    serde_json::from_slice(body).context("the API server's response is not valid JSON")
 }
 
 #[cfg(test)]

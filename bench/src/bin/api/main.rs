@@ -31,23 +31,24 @@ use crate::serve::ServerProcess;
 struct Flags {
     #[command(subcommand)]
     side: Option<ServerCommand>,
-    /// Seconds per measurement.
+    /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Numbers of connections.
+    /// Numbers of concurrent connections to measure, separated by commas
     #[arg(long, value_delimiter = ',', default_value = "1,64")]
     connections: Vec<usize>,
     /// Number of pods to store and list.
     #[arg(long, default_value_t = 10_000)]
     pods: usize,
-    /// Watches on one object.
+    /// Number of watches that are opened on one ConfigMap
     #[arg(long, default_value_t = 1_000)]
     watches: usize,
-    /// Changes that the watches see.
+    /// Number of times that the watched ConfigMap is changed
     #[arg(long, default_value_t = 100)]
     changes: usize,
-    /// Parent of the data directory. It should be on the disk that the cluster
-    /// will use.
+    /// Directory in which the temporary data directory is created
+    ///
+    /// Choose a directory on the disk that the cluster will use.
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
 }
@@ -56,13 +57,13 @@ struct Flags {
 /// prints its address, and exits when its standard input is closed.
 #[derive(Subcommand)]
 enum ServerCommand {
-    /// The API server.
+    /// Run the API server that the benchmark measures
     #[command(hide = true)]
     Serve {
         #[arg(long)]
         dir: PathBuf,
     },
-    /// A server with a constant response.
+    /// Run the baseline server, which returns a constant response
     #[command(hide = true)]
     Hello {
         #[arg(long)]
@@ -81,7 +82,9 @@ fn main() -> anyhow::Result<()> {
 }
 
 async fn run_all_measurements(flags: &Flags) -> anyhow::Result<()> {
-    let dir = tempfile::tempdir_in(&flags.dir).context("cannot make a data directory")?;
+    let dir = tempfile::tempdir_in(&flags.dir).context(
+        "cannot create a temporary data directory in the directory that --dir specifies",
+    )?;
     let api = ServerProcess::start("serve", dir.path()).await?;
     let hello = ServerProcess::start("hello", dir.path()).await?;
     let target = TargetServer::from_kubeconfig(&dir.path().join("admin.kubeconfig"), api.address)?;

@@ -55,7 +55,11 @@ pub(crate) async fn measure_memory_and_lists(
                     &padded_pod_json(&format!("pod-{n:06}"), padding),
                 );
                 let (code, body) = connection.send(&request).await?;
-                ensure!(code == 201, "{code}: {}", String::from_utf8_lossy(&body));
+                ensure!(
+                    code == 201,
+                    "cannot create a pod: the API server returned status {code}: {}",
+                    String::from_utf8_lossy(&body)
+                );
             }
             anyhow::Ok(())
         });
@@ -70,11 +74,9 @@ pub(crate) async fn measure_memory_and_lists(
         mebibytes(after),
         mebibytes(before),
     );
-    let (whole, _) = time_pod_list(&mut connection, "").await?;
-    ensure!(
-        parse_json_body(&whole)?["items"].as_array().map_or(0, Vec::len) >= count,
-        "pods are missing"
-    );
+    let (full_list, _) = time_pod_list(&mut connection, "").await?;
+    let listed = parse_json_body(&full_list)?["items"].as_array().map_or(0, Vec::len);
+    ensure!(listed >= count, "the list of pods does not contain all pods that were created");
     for (name, query) in [("500", "?limit=500"), ("all", "")] {
         let (body, millis) = time_pod_list(&mut connection, query).await?;
         let mut baseline_connection = Connection::open(baseline_target).await?;
@@ -98,7 +100,11 @@ async fn time_pod_list(
 ) -> anyhow::Result<(bytes::Bytes, f64)> {
     let path = format!("{PODS_PATH}{query}");
     let (code, body) = connection.send(&encode_get_request(&path)).await?;
-    ensure!(code == 200, "{code}: {}", String::from_utf8_lossy(&body));
+    ensure!(
+        code == 200,
+        "cannot list the pods: the API server returned status {code}: {}",
+        String::from_utf8_lossy(&body)
+    );
     Ok((body, median_get_millis(connection, &path).await?))
 }
 

@@ -47,7 +47,7 @@ pub(crate) async fn run_hello_server(dir: &Path) -> anyhow::Result<()> {
     let read = |name: &str| std::fs::read(dir.join("pki").join(name));
     let chain = CertificateDer::pem_slice_iter(&read("apiserver.crt")?)
         .collect::<Result<Vec<_>, _>>()
-        .context("the API server's certificate")?;
+        .context("cannot parse the API server's certificate")?;
     let key = PrivateKeyDer::from_pem_slice(&read("apiserver.key")?)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
@@ -114,15 +114,18 @@ impl ServerProcess {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let pid = child.id().context("the server has ended")?;
-        let stdout = child.stdout.take().context("no output")?;
+        let pid = child.id().context("the server process exited immediately after its start")?;
+        let stdout =
+            child.stdout.take().context("cannot read the standard output of the server process")?;
         let mut line = String::new();
         let mut stdout = BufReader::new(stdout);
         let first_line = stdout.read_line(&mut line);
         tokio::time::timeout(Duration::from_secs(60), first_line)
             .await
-            .context("no word of it")??;
-        let address = line.trim().parse().with_context(|| format!("{subcommand} said {line:?}"))?;
+            .context("the server process did not print its address within 60 seconds")??;
+        let address = line.trim().parse().with_context(|| {
+            format!("the child process `{subcommand}` printed {line:?} instead of its address")
+        })?;
         Ok(Self { child, address, pid })
     }
 
@@ -138,8 +141,9 @@ impl ServerProcess {
 
     pub(crate) async fn stop(mut self) -> anyhow::Result<()> {
         drop(self.child.stdin.take());
-        let ended = tokio::time::timeout(Duration::from_secs(30), self.child.wait()).await;
-        ensure!(ended.context("the server does not stop")??.success(), "the server failed");
+        let waited = tokio::time::timeout(Duration::from_secs(30), self.child.wait()).await;
+        let status = waited.context("the server process did not stop within 30 seconds")??;
+        ensure!(status.success(), "the server process exited with an error");
         Ok(())
     }
 }

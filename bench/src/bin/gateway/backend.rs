@@ -51,7 +51,10 @@ async fn handle_request(
         while let Some(frame) = request.frame().await {
             received += frame?.data_ref().map_or(0, Bytes::len);
         }
-        ensure!(received == LARGE_BYTES, "the upload has {received} bytes");
+        ensure!(
+            received == LARGE_BYTES,
+            "the upload has the wrong size: the backend received {received} bytes"
+        );
     } else if request.uri().path() == LARGE_PATH {
         let chunks = std::iter::repeat_n(Bytes::from(vec![b'x'; LARGE_BYTES / 1000]), 1000);
         let body = StreamBody::new(futures::stream::iter(chunks.map(Frame::data).map(Ok)));

@@ -65,6 +65,10 @@ async fn cpu_seconds_for_transfer(
     let before = proxy.process.cpu_micros()?;
     let output = curl.output().await?;
     let expected = format!("200 {version} {LARGE_BYTES}");
-    ensure!(output.stdout == expected.as_bytes(), "{}: {output:?}", proxy.name);
+    ensure!(
+        output.stdout == expected.as_bytes(),
+        "the transfer through {} did not have the expected result; curl returned {output:?}",
+        proxy.name
+    );
     Ok((proxy.process.cpu_micros()? - before) / 1e6)
 }

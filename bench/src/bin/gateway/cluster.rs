@@ -33,8 +33,14 @@ impl Cluster {
         let mut server =
             skiff(&["server", "--node-ip", "127.0.0.1", "--data-dir"], &dir.join("data"));
         let mut server = Process::start(server.stdout(Stdio::piped()))?;
-        BufReader::new(server.0.stdout.as_mut().context("no output")?)
-            .read_line(&mut String::new())?;
+        BufReader::new(
+            server
+                .0
+                .stdout
+                .as_mut()
+                .context("cannot read the standard output of `skiff server`")?,
+        )
+        .read_line(&mut String::new())?;
         let kubeconfig = dir.join("data/admin.kubeconfig");
         let mut gateway = skiff(&["gateway", "--address", ADDRESS, "--kubeconfig"], &kubeconfig);
         gateway.args(args.no_access_log.then_some("--no-access-log"));

@@ -94,7 +94,7 @@ impl ProxySamples<'_> {
         }
         let failed = outcome.failed;
         let ports = self.target.ports;
-        ensure!(failed == 0, "{failed} requests failed on ports {ports:?}");
+        ensure!(failed == 0, "{failed} requests failed for the proxy on ports {ports:?}");
         self.cpu_micros.push((self.process.cpu_micros()? - before) / outcome.millis.len() as f64);
         self.p99_millis.push(outcome.millis[outcome.millis.len() * 99 / 100]);
         Ok(())

@@ -118,7 +118,7 @@ impl ProxyTarget {
             while let Err(error) = client.get_page(route).await {
                 ensure!(
                     Instant::now() < deadline,
-                    "route {route} on port {}: {error}",
+                    "the proxy did not serve route {route} on port {} in time: {error}",
                     self.ports[0]
                 );
                 sleep(Duration::from_micros(100)).await;
@@ -171,7 +171,10 @@ impl Client {
             }
         };
         let status = response.status();
-        ensure!(response.collect().await?.to_bytes() == PAGE[..], "{status}");
+        ensure!(
+            response.collect().await?.to_bytes() == PAGE[..],
+            "the proxy did not return the backend's page; the response has status {status}"
+        );
         Ok(())
     }
 }

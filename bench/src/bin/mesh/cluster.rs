@@ -60,6 +60,8 @@ pub(crate) fn mesh_proxy_pid(lab: &Lab, node: &str) -> Result<u32> {
          spec.nodeName={node} -o jsonpath={{.items[0].status.containerStatuses[0].containerID}}"
     );
     let url = lab.kubectl_line(&query).ok();
-    let id = url.strip_prefix("docker://").context("the mesh has no container")?;
+    let id = url
+        .strip_prefix("docker://")
+        .context("the pod of the mesh proxy has no Docker container")?;
     Ok(docker(&words(&format!("inspect -f {{{{.State.Pid}}}} {id}"))).ok().parse()?)
 }

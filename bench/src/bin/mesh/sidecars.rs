@@ -60,7 +60,10 @@ pub(crate) fn start_envoy_sidecars(
 fn add_redirect_rule(pod: &Sandbox, hook: &str, rule: &str) -> Result<()> {
     let chain = format!("type nat hook {hook} priority -100; meta l4proto tcp {rule};");
     let table = format!("table ip sidecar {{ chain capture {{ {chain} }}; }}");
-    ensure!(pod.run(|| Command::new("nft").arg(&table).status())?.success(), "nft refuses {table}");
+    ensure!(
+        pod.run(|| Command::new("nft").arg(&table).status())?.success(),
+        "`nft` could not load the redirect rule: {table}"
+    );
     Ok(())
 }
 

@@ -49,9 +49,12 @@ impl Client {
         let sent = Instant::now();
         self.0.get_mut().write_all(request)?;
         let head = read_http_head(&mut self.0)?;
-        ensure!(head.starts_with("HTTP/1.1 200"), "the answer is {head:?}");
+        ensure!(
+            head.starts_with("HTTP/1.1 200"),
+            "the server did not respond with status 200; the response starts with {head:?}"
+        );
         self.0.read_exact(&mut page)?;
-        ensure!(page == PAGE, "the page is damaged");
+        ensure!(page == PAGE, "the received page differs from the page that the server sends");
         Ok(sent.elapsed().as_secs_f64() * 1e6)
     }
 }

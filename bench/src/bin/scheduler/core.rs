@@ -69,7 +69,7 @@ fn build_pod_info(name: &str, number: usize, workload: &Workload) -> anyhow::Res
             "ownerReferences": if workload.owned { owners } else { json!([]) }},
         "spec": (workload.spec)(number),
     }))?;
-    PodInfo::of(&pod).map(Arc::new).context("a pod without a spec")
+    PodInfo::of(&pod).map(Arc::new).context("the generated pod has no spec")
 }
 
 /// Returns a cluster of `nodes` nodes in three zones. Each node has 32 cores.
@@ -85,7 +85,11 @@ fn cluster_with_nodes(nodes: usize) -> anyhow::Result<Cluster> {
 /// Returns the CPU time that the current thread has used so far, as `/proc` reports it.
 fn thread_cpu_time() -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-    let nanos = stat.split(' ').next().context("no CPU time")?.parse()?;
+    let nanos = stat
+        .split(' ')
+        .next()
+        .context("/proc/thread-self/schedstat contains no CPU time")?
+        .parse()?;
     Ok(Duration::from_nanos(nanos))
 }
 
@@ -147,7 +151,10 @@ fn measure_preemptions(nodes: usize, count: usize) -> anyhow::Result<f64> {
     for preemptor in 0..count {
         let pod = build_pod_info(&format!("high-{preemptor}"), preemptor, &workload)?;
         let pod = Arc::new(PodInfo { priority: 1000, ..(*pod).clone() });
-        anyhow::ensure!(placer.place(&pod, None, &cluster).is_err(), "the cluster is not full");
+        anyhow::ensure!(
+            placer.place(&pod, None, &cluster).is_err(),
+            "cannot measure a preemption, because the cluster still has room for the pod"
+        );
         let plan = plan_preemption(&pod, &mut placer, &cluster).map_err(anyhow::Error::msg)?;
         for victim in &plan.victims {
             cluster.remove_pod(&victim.uid);

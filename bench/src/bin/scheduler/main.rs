@@ -10,16 +10,18 @@ use clap::Parser;
 /// Measures the scheduler.
 #[derive(Parser)]
 struct Flags {
-    /// Numbers of nodes for the decisions alone; 0 skips this part.
+    /// Numbers of nodes for timing decisions without an API server
+    ///
+    /// Separate the numbers with commas. If you set 0, this measurement is skipped.
     #[arg(long, value_delimiter = ',', default_value = "100,1000,5000,10000")]
     nodes: Vec<usize>,
-    /// Decisions per measurement.
+    /// Number of scheduling decisions in each measurement
     #[arg(long, default_value_t = 5_000)]
     decisions: usize,
-    /// Pods through the API; 0 skips this part.
+    /// Number of pods to create through the API server; 0 skips this measurement
     #[arg(long, default_value_t = 10_000)]
     pods: usize,
-    /// Hollow nodes in the lab.
+    /// Number of hollow (simulated) nodes for the measurement with an API server
     #[arg(long, default_value_t = 5_000)]
     api_nodes: usize,
 }

@@ -62,7 +62,10 @@ async fn measure_pod_bursts(client: &Client, nodes: usize, pods: usize) -> anyho
     disturbing.abort();
     let what = format!("{pods} more, among 5 preemptors and 5 hopeless pods a second");
     row(&what, &format!("{rate:.0}/s"), "900/s");
-    ensure!(count_pods(client, "urgent", "spec.nodeName!=").await? > 0, "no preemptor got a node");
+    ensure!(
+        count_pods(client, "urgent", "spec.nodeName!=").await? > 0,
+        "none of the high-priority pods got a node through preemption"
+    );
     Ok(())
 }
 
@@ -96,7 +99,7 @@ async fn measure_binding_rate(
     let began = Instant::now();
     let watch = async {
         let seen = added.take(pods).try_fold(0, async |seen, _| Ok(seen + 1)).await?;
-        ensure!(seen == pods, "the watch has ended");
+        ensure!(seen == pods, "the watch ended before all pods were bound");
         Ok(began.elapsed())
     };
     let creates = futures::stream::iter(0..pods)
@@ -109,8 +112,9 @@ async fn measure_binding_rate(
         }
         anyhow::Ok(took)
     };
-    let took =
-        tokio::time::timeout(BURST_TIMEOUT, whole_burst).await.context("pods wait too long")??;
+    let took = tokio::time::timeout(BURST_TIMEOUT, whole_burst)
+        .await
+        .context("the pods were not all bound and running before the timeout")??;
     Ok(pods as f64 / took.as_secs_f64())
 }
 

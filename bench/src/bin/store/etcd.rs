@@ -151,10 +151,10 @@ impl EtcdClient {
             body.trailers().and_then(|trailers| trailers.get("grpc-status")).cloned();
         match trailer_status.or(header_status) {
             Some(status) if status == "0" => {
-                take_grpc_message(&mut BytesMut::from(&*body.to_bytes()))?
-                    .context("an answer without a message")
+                let mut received = BytesMut::from(&*body.to_bytes());
+                take_grpc_message(&mut received)?.context("etcd's response contains no message")
             }
-            status => bail!("etcd refused {path}: gRPC status {status:?}"),
+            status => bail!("etcd rejected the call {path} with gRPC status {status:?}"),
         }
     }
 }
@@ -187,7 +187,7 @@ impl Client for EtcdClient {
     async fn read(&mut self, key: String) -> anyhow::Result<()> {
         let range = RangeRequest { key: key.clone().into_bytes() };
         let response: RangeResponse = self.call_unary("KV/Range", &range).await?;
-        ensure!(response.count == 1, "{key} is not there");
+        ensure!(response.count == 1, "the key {key} does not exist in etcd");
         Ok(())
     }
 
@@ -195,12 +195,15 @@ impl Client for EtcdClient {
         // etcd needs the first key after the watched range. That key is the prefix with its last
         // byte incremented by one.
         let mut range_end = PREFIX.as_bytes().to_vec();
-        *range_end.last_mut().context("an empty prefix")? += 1;
+        *range_end.last_mut().context("cannot watch the keys, because their prefix is empty")? += 1;
         let create = WatchCreateRequest { key: PREFIX.into(), range_end };
         let response =
             self.send_grpc_request("Watch/Watch", &WatchRequest { create: Some(create) }).await?;
         let mut watch = EtcdWatch { body: response.into_body(), received: BytesMut::new() };
-        ensure!(watch.next_response().await?.created, "etcd refused a watch");
+        ensure!(
+            watch.next_response().await?.created,
+            "etcd did not confirm the creation of a watch"
+        );
         Ok(watch)
     }
 }
@@ -215,10 +218,13 @@ impl EtcdWatch {
     async fn next_response(&mut self) -> anyhow::Result<WatchResponse> {
         loop {
             if let Some(response) = take_grpc_message::<WatchResponse>(&mut self.received)? {
-                ensure!(!response.canceled, "etcd ended a watch");
+                ensure!(!response.canceled, "etcd cancelled a watch during the measurement");
                 return Ok(response);
             }
-            let frame = self.body.frame().await.context("etcd closed a watch")??;
+            let frame =
+                self.body.frame().await.context(
+                    "etcd closed the response stream of a watch during the measurement",
+                )??;
             self.received.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
         }
     }
@@ -264,7 +270,9 @@ async fn run_load_on_leader(group: &mut [(Child, &str)], row: Row) -> anyhow::Re
     for _ in 0..row.clients.max(row.watchers).div_ceil(CLIENTS_PER_CONNECTION) {
         connections.push(EtcdClient::connect(group[0].1).await?);
     }
-    let pids = group.iter().map(|(server, _)| server.id().context("etcd has ended"));
+    let pids = group.iter().map(|(server, _)| {
+        server.id().context("an etcd process exited before the measurement began")
+    });
     let pids = pids.collect::<anyhow::Result<Vec<_>>>()?;
     let clients = connections.iter().cycle().take(row.clients).cloned().collect();
     load::measure_workload(clients, row, &pids).await
@@ -295,7 +303,9 @@ fn start_etcd_member(
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .with_context(|| format!("cannot start {} (Debian package etcd-server)", etcd.display()))
+        .with_context(|| {
+            format!("cannot start {}; etcd is in the Debian package etcd-server", etcd.display())
+        })
 }
 
 /// Waits until the etcd member accepts a write. Returns true if this member is the leader.
@@ -306,20 +316,20 @@ async fn wait_for_member_and_check_leader(
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         if let Some(status) = server.try_wait()? {
-            bail!("etcd ended at its start: {status}");
+            bail!("etcd exited during its start: {status}");
         }
         let attempt = async {
             let mut client = EtcdClient::connect(address).await?;
             client.write("ready".into(), Vec::new()).await?;
             let status: StatusResponse =
                 client.call_unary("Maintenance/Status", &EmptyMessage {}).await?;
-            let header = status.header.context("a status without a header")?;
+            let header = status.header.context("etcd's status response has no header")?;
             anyhow::Ok(status.leader == header.member_id)
         };
         match attempt.await {
             Ok(is_leader) => return Ok(is_leader),
             Err(error) => {
-                ensure!(Instant::now() < deadline, "etcd does not become ready: {error:#}")
+                ensure!(Instant::now() < deadline, "etcd did not become ready in time: {error:#}")
             }
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

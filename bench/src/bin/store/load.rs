@@ -30,11 +30,11 @@ pub(crate) const PREFIX: &str = "/registry/bench/";
     Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, clap::ValueEnum,
 )]
 pub(crate) enum Work {
-    /// Each call is a synced write.
+    /// Each call is a write that is synced to disk
     Writes,
     /// Each call is a linearizable read of one key.
     Reads,
-    /// A quarter of the calls are writes, the others reads, with watchers.
+    /// A quarter of the calls are writes and the rest are reads, while watchers follow the writes
     Mixed,
 }
 
@@ -149,7 +149,9 @@ pub(crate) async fn measure_workload<C: Client>(
         }
         anyhow::Ok(())
     };
-    tokio::time::timeout(WATCH_TIMEOUT, all_watchers).await.context("a watch misses events")??;
+    tokio::time::timeout(WATCH_TIMEOUT, all_watchers)
+        .await
+        .context("a watch did not report all writes before the timeout")??;
     Ok(measured)
 }
 
@@ -201,7 +203,10 @@ async fn verify_event_count(
         }
     }
     let expected = *expected_events_rx.borrow();
-    anyhow::ensure!(seen == expected, "a watch told of {seen} events, there were {expected}");
+    anyhow::ensure!(
+        seen == expected,
+        "a watch reported {seen} events, but the clients made {expected} writes"
+    );
     Ok(())
 }
 

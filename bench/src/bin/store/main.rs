@@ -34,29 +34,30 @@ use crate::member::Joining;
 struct Flags {
     #[command(subcommand)]
     command: Option<ChildCommand>,
-    /// Seconds per measurement.
+    /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Measurements of each kind; the median counts.
+    /// Number of times to repeat each measurement; the table shows the median
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Workloads of the clients.
+    /// Workloads to measure, separated by commas
     #[arg(long, value_enum, value_delimiter = ',', default_value = "writes,reads,mixed")]
     work: Vec<Work>,
-    /// Numbers of members.
+    /// Sizes of the Raft groups to measure, separated by commas
     #[arg(long, value_delimiter = ',', default_value = "1,3")]
     members: Vec<usize>,
-    /// Numbers of concurrent clients that write or read.
+    /// Numbers of concurrent clients for the workloads `writes` and `reads`
     #[arg(long, value_delimiter = ',', default_value = "1,1000")]
     clients: Vec<usize>,
-    /// Number of clients, and of watchers, in the mixed workload.
+    /// Number of clients in the workload `mixed`, which has the same number of watchers
     #[arg(long, default_value_t = 100)]
     mixed: usize,
-    /// Parent of the data directories. It should be on the disk that the cluster
-    /// will use.
+    /// Directory in which the temporary data directories are created
+    ///
+    /// Choose a directory on the disk that the cluster will use.
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// The etcd binary.
+    /// Name or path of the etcd binary
     #[arg(long, default_value = "etcd")]
     etcd: PathBuf,
 }
@@ -64,7 +65,7 @@ struct Flags {
 /// The hidden subcommands with which the benchmark runs Skiff's store in child processes.
 #[derive(Subcommand)]
 enum ChildCommand {
-    /// Measures the store and prints the result as JSON.
+    /// Measure Skiff's store and print the result as JSON
     #[command(hide = true)]
     Skiff {
         #[arg(long, value_parser = parse_json_argument::<Row>)]
@@ -72,7 +73,7 @@ enum ChildCommand {
         #[arg(long)]
         dir: PathBuf,
     },
-    /// Runs another member of the group until killed.
+    /// Run an additional member of the Raft group until the process is killed
     #[command(hide = true)]
     Member {
         #[arg(long, value_parser = parse_json_argument::<Joining>)]
@@ -140,7 +141,9 @@ async fn compare_with_etcd(flags: &Flags) -> anyhow::Result<()> {
         let mut skiff_rounds = Vec::new();
         let mut etcd_rounds = Vec::new();
         for _ in 0..flags.rounds {
-            let dir = tempfile::tempdir_in(&flags.dir).context("cannot make a data directory")?;
+            let dir = tempfile::tempdir_in(&flags.dir).context(
+                "cannot create a temporary data directory in the directory that --dir specifies",
+            )?;
             wait_for_pending_disk_writes().await;
             skiff_rounds.push(skiff::measure_in_child_process(dir.path(), row).await?);
             wait_for_pending_disk_writes().await;

@@ -109,7 +109,9 @@ impl Joining {
 
     /// Runs the member until its process is killed. Returns only if the member fails.
     pub(crate) async fn run(&self, dir: &Path, number: usize) -> anyhow::Result<()> {
-        let listener = TcpListener::bind(&self.address).await.context("the port was taken")?;
+        let listener = TcpListener::bind(&self.address)
+            .await
+            .context("cannot listen on the port that was reserved for the new member")?;
         let tls = MemberTls::from_directory(dir)?;
         let dir = dir.join(format!("store-{number}"));
         let store = start_store_member(&dir, &tls, listener, Some(self.id)).await?;

@@ -25,7 +25,7 @@ impl Client for SkiffStoreClient {
 
     async fn read(&mut self, key: String) -> anyhow::Result<()> {
         let value = self.0.snapshot_latest().await?.get(&key);
-        ensure!(value.is_some(), "{key} is not there");
+        ensure!(value.is_some(), "the key {key} does not exist in Skiff's store");
         Ok(())
     }
 
@@ -56,7 +56,11 @@ pub(crate) async fn measure_in_this_process(dir: &Path, row: Row) -> anyhow::Res
             .arg(dir)
             .kill_on_drop(true)
             .spawn()?;
-        pids.push(follower.id().context("a member ended at once")?);
+        pids.push(
+            follower
+                .id()
+                .context("the process of a store member exited immediately after its start")?,
+        );
         followers.push(follower);
         joining.wait_until_voter(&store).await?;
     }
@@ -75,6 +79,11 @@ pub(crate) async fn measure_in_child_process(dir: &Path, row: Row) -> anyhow::Re
         .stderr(Stdio::inherit())
         .output()
         .await?;
-    ensure!(output.status.success(), "the store's side failed: {}", output.status);
-    serde_json::from_slice(&output.stdout).context("the store's side printed no result")
+    ensure!(
+        output.status.success(),
+        "the child process that measures Skiff's store failed: {}",
+        output.status
+    );
+    serde_json::from_slice(&output.stdout)
+        .context("the child process that measures Skiff's store did not print a valid result")
 }
