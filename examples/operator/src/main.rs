@@ -23,17 +23,18 @@ use serde_json::{Value, json};
 
 use crate::site::Site;
 
-const MANAGER: &str = "site-operator";
+const FIELD_MANAGER: &str = "site-operator";
 
 /// Name of the ConfigMap that lists the sites.
-const DIRECTORY: &str = "sites";
+const SITE_LIST_NAME: &str = "sites";
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let client = Client::try_default().await?;
-    let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
-    definitions.patch(Site::crd_name(), &applied_by(MANAGER), &Patch::Apply(Site::crd())).await?;
-    await_condition(definitions, Site::crd_name(), conditions::is_crd_established()).await?;
+    let crds: Api<CustomResourceDefinition> = Api::all(client.clone());
+    crds.patch(Site::crd_name(), &forced_apply_params(FIELD_MANAGER), &Patch::Apply(Site::crd()))
+        .await?;
+    await_condition(crds, Site::crd_name(), conditions::is_crd_established()).await?;
 
     Controller::new(Api::<Site>::all(client.clone()), watcher::Config::default())
         .owns(Api::<Deployment>::all(client.clone()), watcher::Config::default())
@@ -57,24 +58,33 @@ async fn reconcile(
     let name = site.name_any();
     let sites: Api<Site> = Api::namespaced((*client).clone(), &namespace);
     let deployments: Api<Deployment> = Api::namespaced((*client).clone(), &namespace);
-    let maps: Api<ConfigMap> = Api::namespaced((*client).clone(), &namespace);
+    let config_maps: Api<ConfigMap> = Api::namespaced((*client).clone(), &namespace);
     finalizer(&sites, "example.com/directory", site, |event| async {
         match event {
             Event::Apply(site) => {
                 // Each site is a field manager, so that it leaves the other entries alone.
-                let entry = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {&name: site.spec.text}});
-                maps.patch(DIRECTORY, &applied_by(&name), &Patch::Apply(entry)).await?;
-                let desired = Patch::Apply(deployment(&site));
-                let observed = deployments.patch(&name, &applied_by(MANAGER), &desired).await?;
+                let entry = json!({
+                    "apiVersion": "v1", "kind": "ConfigMap", "data": {&name: site.spec.text},
+                });
+                let as_site = forced_apply_params(&name);
+                config_maps.patch(SITE_LIST_NAME, &as_site, &Patch::Apply(entry)).await?;
+
+                let as_operator = forced_apply_params(FIELD_MANAGER);
+                let desired = Patch::Apply(desired_deployment(&site));
+                let observed = deployments.patch(&name, &as_operator, &desired).await?;
+
                 let ready = observed.status.and_then(|status| status.ready_replicas).unwrap_or(0);
-                let status = json!({"apiVersion": "example.com/v1", "kind": "Site", "status": {"ready": ready}});
-                sites.patch_status(&name, &applied_by(MANAGER), &Patch::Apply(status)).await?;
+                let status = json!({
+                    "apiVersion": "example.com/v1", "kind": "Site", "status": {"ready": ready},
+                });
+                sites.patch_status(&name, &as_operator, &Patch::Apply(status)).await?;
             }
             // The deletion of a namespace may remove the ConfigMap first.
-            Event::Cleanup(_) if maps.get_opt(DIRECTORY).await?.is_none() => {}
+            Event::Cleanup(_) if config_maps.get_opt(SITE_LIST_NAME).await?.is_none() => {}
             Event::Cleanup(_) => {
-                let nothing = json!({"apiVersion": "v1", "kind": "ConfigMap"});
-                maps.patch(DIRECTORY, &applied_by(&name), &Patch::Apply(nothing)).await?;
+                let without_entry = json!({"apiVersion": "v1", "kind": "ConfigMap"});
+                let as_site = forced_apply_params(&name);
+                config_maps.patch(SITE_LIST_NAME, &as_site, &Patch::Apply(without_entry)).await?;
             }
         }
         Ok(Action::await_change())
@@ -82,11 +92,11 @@ async fn reconcile(
     .await
 }
 
-fn applied_by(manager: &str) -> PatchParams {
+fn forced_apply_params(manager: &str) -> PatchParams {
     PatchParams::apply(manager).force()
 }
 
-fn deployment(site: &Site) -> Value {
+fn desired_deployment(site: &Site) -> Value {
     let labels = json!({"site": site.name_any()});
     json!({
         "apiVersion": "apps/v1",

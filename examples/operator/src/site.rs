@@ -14,7 +14,7 @@ pub(crate) struct SiteSpec {
     #[x_kube(validation = Rule::new("self != ''").message("a page needs text"))]
     pub(crate) text: String,
     /// Number of pods that serve the page.
-    #[serde(default = "one")]
+    #[serde(default = "default_replicas")]
     pub(crate) replicas: u16,
 }
 
@@ -25,6 +25,6 @@ pub(crate) struct SiteStatus {
     pub(crate) ready: i32,
 }
 
-fn one() -> u16 {
+fn default_replicas() -> u16 {
     1
 }

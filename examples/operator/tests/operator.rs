@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skiff_tests::{Lab, Namespace, eventually, run};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_site_is_served_scaled_and_cleaned_up() {
@@ -15,26 +15,29 @@ fn a_site_is_served_scaled_and_cleaned_up() {
     let lab = Lab::up(1);
     lab.kubectl(&["apply", "-f", "operator.yaml"]).ok();
     let shop = Namespace::new(&lab, "shop");
-    eventually("the kind Site", LIMIT, || {
+    eventually("the kind Site", TIMEOUT, || {
         let log = |_| lab.kubectl(&["logs", "deployment/site-operator"]).stdout;
         shop.kubectl("apply -f site.yaml").result().map_err(log)
     });
 
-    let ready = "get site hello -o jsonpath={.status.ready}";
-    shop.wait("one pod by default", ready, |said| said == "1");
+    let get_ready_count = "get site hello -o jsonpath={.status.ready}";
+    shop.wait("one pod by default", get_ready_count, |output| output == "1");
     let page = shop.kubectl("exec deployment/hello -- wget -qO- 127.0.0.1").ok();
     assert_eq!(page, "Hello from an operator");
     shop.kubectl("scale site hello --replicas=2").ok();
-    shop.wait("two pods", ready, |said| said == "2");
-    let empty = shop.kubectl(r#"patch site hello --type=merge -p {"spec":{"text":""}}"#).refused();
-    assert!(empty.contains("a page needs text"), "{empty}");
+    shop.wait("two pods", get_ready_count, |output| output == "2");
+    let rejection =
+        shop.kubectl(r#"patch site hello --type=merge -p {"spec":{"text":""}}"#).refused();
+    assert!(rejection.contains("a page needs text"), "{rejection}");
 
-    let other = include_str!("../site.yaml").replace("hello", "other");
-    shop.kubectl_with("apply -f -", &other).ok();
-    let directory = "get configmap sites -o jsonpath={.data}";
-    shop.wait("both entries", directory, |said| said.contains("hello") && said.contains("other"));
+    let other_site = include_str!("../site.yaml").replace("hello", "other");
+    shop.kubectl_with("apply -f -", &other_site).ok();
+    let get_site_list = "get configmap sites -o jsonpath={.data}";
+    shop.wait("both entries", get_site_list, |output| {
+        output.contains("hello") && output.contains("other")
+    });
     shop.kubectl("delete site hello --timeout=60s").ok();
-    assert_eq!(shop.kubectl(directory).ok(), r#"{"other":"Hello from an operator"}"#);
+    assert_eq!(shop.kubectl(get_site_list).ok(), r#"{"other":"Hello from an operator"}"#);
     shop.kubectl("delete crd sites.example.com --timeout=60s").ok();
     shop.wait("no Deployments", "get deployments -o name", str::is_empty);
 }
