@@ -1,8 +1,10 @@
-//! Example operator: runs a Deployment for each `Site`, and lists the sites of a
-//! namespace in the ConfigMap `sites`. It uses kube-rs and nothing of Skiff.
+//! An example of a Kubernetes operator. It runs a Deployment for each `Site` object, and lists the
+//! Sites of each namespace in the ConfigMap `sites`. It uses the library kube-rs, and no code of
+//! Skiff.
 //!
-//! The garbage collector deletes the Deployment with its site. The ConfigMap belongs
-//! to no single site, so a finalizer removes the entry.
+//! Each Site owns its Deployment, so the garbage collector deletes the Deployment when the Site is
+//! deleted. The ConfigMap does not belong to any single Site. So each Site has a finalizer, which
+//! lets the operator remove the Site's entry from the ConfigMap.
 
 mod site;
 
@@ -25,7 +27,7 @@ use crate::site::Site;
 
 const FIELD_MANAGER: &str = "site-operator";
 
-/// Name of the ConfigMap that lists the sites.
+/// The name of the ConfigMap that lists all Sites of a namespace.
 const SITE_LIST_NAME: &str = "sites";
 
 #[tokio::main]
@@ -50,6 +52,8 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Updates the Site's entry in the ConfigMap, the Site's Deployment and the Site's status. If the
+/// Site is being deleted, removes its entry from the ConfigMap instead.
 async fn reconcile(
     site: Arc<Site>,
     client: Arc<Client>,
@@ -62,7 +66,8 @@ async fn reconcile(
     finalizer(&sites, "example.com/directory", site, |event| async {
         match event {
             Event::Apply(site) => {
-                // Each site is a field manager, so that it leaves the other entries alone.
+                // Use the Site's name as the field manager, so that server-side apply does not
+                // remove the entries of other Sites.
                 let entry = json!({
                     "apiVersion": "v1", "kind": "ConfigMap", "data": {&name: site.spec.text},
                 });
@@ -79,9 +84,11 @@ async fn reconcile(
                 });
                 sites.patch_status(&name, &as_operator, &Patch::Apply(status)).await?;
             }
-            // The deletion of a namespace may remove the ConfigMap first.
+            // If the whole namespace is being deleted, the ConfigMap may have been deleted already.
+            // Then there is nothing to clean up.
             Event::Cleanup(_) if config_maps.get_opt(SITE_LIST_NAME).await?.is_none() => {}
             Event::Cleanup(_) => {
+                // Applying a ConfigMap without data removes the entry that this field manager owns.
                 let without_entry = json!({"apiVersion": "v1", "kind": "ConfigMap"});
                 let as_site = forced_apply_params(&name);
                 config_maps.patch(SITE_LIST_NAME, &as_site, &Patch::Apply(without_entry)).await?;
@@ -92,6 +99,8 @@ async fn reconcile(
     .await
 }
 
+/// Returns the parameters for a server-side apply by the field manager `manager`. The apply is
+/// forced, so it takes over fields that other managers own.
 fn forced_apply_params(manager: &str) -> PatchParams {
     PatchParams::apply(manager).force()
 }

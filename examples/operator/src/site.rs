@@ -1,4 +1,5 @@
-//! The custom kind `Site`. Its definition is derived from these types.
+//! Defines the custom resource `Site`. kube-rs generates the CustomResourceDefinition (CRD) from
+//! the types in this file.
 
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;

@@ -1,4 +1,4 @@
-//! Runs the operator as a pod on a lab, and follows a site from creation to deletion.
+//! Runs the example operator as a pod in a lab, and tests a Site from its creation to its deletion.
 
 use std::process::Command;
 use std::time::Duration;
