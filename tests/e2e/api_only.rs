@@ -21,7 +21,7 @@ fn the_api_server_runs_alone_and_only_on_its_own_store() {
     let kubeconfig = dir.path().join("admin.kubeconfig");
     let kubectl = |line: &str| run(kubectl_in(&kubeconfig, &words(line)), None).ok();
 
-    let alone = start(&["--api-only"]);
+    let api_only_server = start(&["--api-only"]);
     assert!(TcpStream::connect(("127.0.0.2", port)).is_err(), "it listens on one address");
     kubectl("create deployment web --image=web:1");
     kubectl("run p --image=web:1");
@@ -38,7 +38,7 @@ fn the_api_server_runs_alone_and_only_on_its_own_store() {
     }
     let quota = run(kubectl_in(&kubeconfig, &words("create quota q --hard=pods=1")), None);
     assert!(quota.stderr.contains("unlike envtest"), "{quota:?}");
-    alone.stop();
+    api_only_server.stop();
     start(&["--api-only"]).stop();
 
     start(&["--bind-address", "127.0.0.1"]).stop();

@@ -5,7 +5,7 @@ use serde_json::Value;
 use skiff_tests::{Lab, Master, Output, run, skiffctl, step};
 
 /// A Deployment without replicas, since only the object matters.
-const WEB: &str = r#"
+const WEB_DEPLOYMENT: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web, labels: {app: web}}
@@ -21,19 +21,19 @@ spec:
         ports: [{containerPort: 8080}]
 "#;
 
-const MAP: &str = r#"
+const CONFIG_MAP: &str = r#"
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: map}
 data: {a: "1", b: "1"}
 "#;
 
-fn kubectl_with(lab: &Lab, line: &str, input: &str) -> Output {
+fn kubectl_with_stdin(lab: &Lab, line: &str, input: &str) -> Output {
     lab.kubectl_with(&line.split(' ').collect::<Vec<_>>(), input)
 }
 
 /// `MANAGER OPERATION` of every manager of an object, sorted.
-fn managers(lab: &Lab, object: &str) -> Vec<String> {
+fn field_managers(lab: &Lab, object: &str) -> Vec<String> {
     let shown = lab.kubectl_line(&format!("get {object} -o json --show-managed-fields")).ok();
     let object: Value = serde_json::from_str(&shown).unwrap();
     let list = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
@@ -46,7 +46,7 @@ fn managers(lab: &Lab, object: &str) -> Vec<String> {
     managers
 }
 
-fn data(lab: &Lab) -> String {
+fn config_map_data(lab: &Lab) -> String {
     lab.kubectl_line("get configmap map -o jsonpath={.data}").ok()
 }
 
@@ -55,69 +55,75 @@ fn kubectl_server_side_apply() {
     let lab = Lab::up(1);
 
     step("apply creates");
-    let applied = |line: &str| kubectl_with(&lab, line, WEB);
+    let apply_web = |line: &str| kubectl_with_stdin(&lab, line, WEB_DEPLOYMENT);
     let on_server = "apply --server-side -f -";
-    assert_eq!(applied(on_server).ok(), "deployment.apps/web serverside-applied");
-    let version = || lab.kubectl_line("get configmap map -o jsonpath={.metadata.resourceVersion}");
-    assert!(managers(&lab, "deployment/web").contains(&"kubectl Apply".to_owned()));
+    assert_eq!(apply_web(on_server).ok(), "deployment.apps/web serverside-applied");
+    let resource_version =
+        || lab.kubectl_line("get configmap map -o jsonpath={.metadata.resourceVersion}");
+    assert!(field_managers(&lab, "deployment/web").contains(&"kubectl Apply".to_owned()));
 
     step("fields of another manager conflict, unless forced");
     lab.kubectl_line("patch deployment web --field-manager=other --type=merge -p={\"spec\":{\"paused\":true,\"replicas\":1}}").ok();
     lab.kubectl_line("scale deployment web --replicas=0").ok();
     lab.kubectl_line("patch deployment web --field-manager=other --type=merge -p={\"spec\":{\"revisionHistoryLimit\":3}}").ok();
-    let wanted = WEB.replace("replicas: 0", "replicas: 0\n  revisionHistoryLimit: 4");
-    let refused = kubectl_with(&lab, on_server, &wanted).refused();
+    let wanted = WEB_DEPLOYMENT.replace("replicas: 0", "replicas: 0\n  revisionHistoryLimit: 4");
+    let refused = kubectl_with_stdin(&lab, on_server, &wanted).refused();
     let conflict = "Apply failed with 1 conflict: conflict with \"other\" using apps/v1: .spec.revisionHistoryLimit";
     assert!(refused.contains(conflict), "{refused}");
     assert!(refused.contains("--force-conflicts"), "{refused}");
-    let forced = kubectl_with(&lab, "apply --server-side --force-conflicts -f -", &wanted);
+    let forced = kubectl_with_stdin(&lab, "apply --server-side --force-conflicts -f -", &wanted);
     assert_eq!(forced.ok(), "deployment.apps/web serverside-applied");
 
     step("diff and dry run change nothing");
     let other = wanted.replace("revisionHistoryLimit: 4", "revisionHistoryLimit: 5");
-    let diff = kubectl_with(&lab, "diff --server-side -f -", &other);
+    let diff = kubectl_with_stdin(&lab, "diff --server-side -f -", &other);
     assert_eq!(diff.code, 1, "{diff:?}");
     assert!(
         diff.stdout.contains("-  revisionHistoryLimit: 4\n+  revisionHistoryLimit: 5"),
         "{diff:?}"
     );
-    assert_eq!(kubectl_with(&lab, "diff --server-side -f -", &wanted).code, 0);
-    let dry = kubectl_with(&lab, "apply --server-side --dry-run=server -f -", &other).ok();
+    assert_eq!(kubectl_with_stdin(&lab, "diff --server-side -f -", &wanted).code, 0);
+    let dry = kubectl_with_stdin(&lab, "apply --server-side --dry-run=server -f -", &other).ok();
     assert_eq!(dry, "deployment.apps/web serverside-applied (server dry run)");
     let limit =
         lab.kubectl_line("get deployment web -o jsonpath={.spec.revisionHistoryLimit}").ok();
     assert_eq!(limit, "4");
 
     step("a dropped field gets its default");
-    applied(on_server).ok();
+    apply_web(on_server).ok();
     let limit =
         lab.kubectl_line("get deployment web -o jsonpath={.spec.revisionHistoryLimit}").ok();
     assert_eq!(limit, "10");
-    let unknown = kubectl_with(&lab, on_server, &WEB.replace("replicas", "replicass")).refused();
+    let unknown =
+        kubectl_with_stdin(&lab, on_server, &WEB_DEPLOYMENT.replace("replicas", "replicass"))
+            .refused();
     assert!(unknown.contains(".spec.replicass: field not declared in schema"), "{unknown}");
 
     step("from client-side apply to server-side apply and back");
-    kubectl_with(&lab, "apply -f -", MAP).ok();
-    assert_eq!(managers(&lab, "configmap/map"), ["kubectl-client-side-apply Update"]);
-    let changed = MAP.replace("a: \"1\"", "a: \"2\"");
-    kubectl_with(&lab, on_server, &changed).ok();
-    assert_eq!(managers(&lab, "configmap/map"), ["kubectl Apply", "kubectl-last-applied Apply"]);
-    kubectl_with(&lab, on_server, &changed.replace(", b: \"1\"", "")).ok();
-    assert_eq!(data(&lab), r#"{"a":"2"}"#);
-    let before = version().ok();
-    kubectl_with(&lab, on_server, &changed.replace(", b: \"1\"", "")).ok();
-    assert_eq!(version().ok(), before, "the same again is no write");
-    kubectl_with(&lab, "apply -f -", &MAP.replace("b: \"1\"", "c: \"1\"")).ok();
-    kubectl_with(&lab, "apply -f -", MAP).ok();
-    assert_eq!(data(&lab), r#"{"a":"1","b":"1"}"#);
+    kubectl_with_stdin(&lab, "apply -f -", CONFIG_MAP).ok();
+    assert_eq!(field_managers(&lab, "configmap/map"), ["kubectl-client-side-apply Update"]);
+    let changed = CONFIG_MAP.replace("a: \"1\"", "a: \"2\"");
+    kubectl_with_stdin(&lab, on_server, &changed).ok();
+    assert_eq!(
+        field_managers(&lab, "configmap/map"),
+        ["kubectl Apply", "kubectl-last-applied Apply"]
+    );
+    kubectl_with_stdin(&lab, on_server, &changed.replace(", b: \"1\"", "")).ok();
+    assert_eq!(config_map_data(&lab), r#"{"a":"2"}"#);
+    let before = resource_version().ok();
+    kubectl_with_stdin(&lab, on_server, &changed.replace(", b: \"1\"", "")).ok();
+    assert_eq!(resource_version().ok(), before, "the same again is no write");
+    kubectl_with_stdin(&lab, "apply -f -", &CONFIG_MAP.replace("b: \"1\"", "c: \"1\"")).ok();
+    kubectl_with_stdin(&lab, "apply -f -", CONFIG_MAP).ok();
+    assert_eq!(config_map_data(&lab), r#"{"a":"1","b":"1"}"#);
 
     step("fields without a manager belong to before-first-apply");
     lab.kubectl_line("patch configmap map --type=merge -p={\"metadata\":{\"managedFields\":[{}]}}")
         .ok();
-    assert_eq!(managers(&lab, "configmap/map"), Vec::<String>::new());
+    assert_eq!(field_managers(&lab, "configmap/map"), Vec::<String>::new());
     lab.kubectl_line("annotate configmap map kubectl.kubernetes.io/last-applied-configuration-")
         .ok();
-    let refused = kubectl_with(&lab, on_server, &changed).refused();
+    let refused = kubectl_with_stdin(&lab, on_server, &changed).refused();
     assert!(
         refused.contains("conflict with \"before-first-apply\" using v1: .data.a"),
         "{refused}"
@@ -135,9 +141,9 @@ fn skiffctl_server_side_apply() {
     let on_server = "apply --server-side -f -";
 
     step("server-side apply takes over the fields of client-side apply");
-    ctl("apply -f -", MAP).ok();
-    assert_eq!(ctl(on_server, MAP).ok(), "configmap/map serverside-applied");
-    let without_b = MAP.replace(", b: \"1\"", "");
+    ctl("apply -f -", CONFIG_MAP).ok();
+    assert_eq!(ctl(on_server, CONFIG_MAP).ok(), "configmap/map serverside-applied");
+    let without_b = CONFIG_MAP.replace(", b: \"1\"", "");
     ctl(on_server, &without_b).ok();
     assert_eq!(data(), r#"{"a":"1"}"#);
 
@@ -162,6 +168,8 @@ fn skiffctl_server_side_apply() {
     assert!(refused.contains("conflict with \"other\""), "{refused}");
 
     step("contradictory flags are refused");
-    assert_eq!(ctl("apply --force-conflicts -f -", MAP).code, 2);
-    assert!(ctl(&format!("{on_server} --dry-run=client"), MAP).refused().contains("--dry-run"));
+    assert_eq!(ctl("apply --force-conflicts -f -", CONFIG_MAP).code, 2);
+    assert!(
+        ctl(&format!("{on_server} --dry-run=client"), CONFIG_MAP).refused().contains("--dry-run")
+    );
 }

@@ -7,7 +7,7 @@ use skiff_tests::{Footprint, Lab, Output, run, skiff, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn restore(file: &Path, data_dir: &Path) -> Output {
+fn restore_backup(file: &Path, data_dir: &Path) -> Output {
     let mut command = skiff(&["restore", "--data-dir"]);
     command.arg(data_dir).arg(file);
     run(command, None)
@@ -31,8 +31,8 @@ fn backup_and_restore() {
     let path = file.to_str().unwrap();
     let dir = data_dir.to_str().unwrap();
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
-    let said = lab.exec("master-1", &[&program, "backup", path, "--data-dir", dir]).ok();
-    assert!(said.starts_with("skiff: backup of ") && said.contains(path), "{said}");
+    let output = lab.exec("master-1", &[&program, "backup", path, "--data-dir", dir]).ok();
+    assert!(output.starts_with("skiff: backup of ") && output.contains(path), "{output}");
     kubectl("create configmap after --from-literal=a=1").ok();
     let newest = revision();
 
@@ -43,26 +43,29 @@ fn backup_and_restore() {
     let middle = content.len() / 2;
     content[middle] ^= 1;
     std::fs::write(&damaged, content).unwrap();
-    for (file, target, words) in [
+    for (file, target, expected) in [
         (&file, &data_dir, "in use"),
         (&file, &spare.path().join("new"), "--pki"),
         (&damaged, &data_dir, "damaged"),
         (&data_dir.join("admin.kubeconfig"), &data_dir, "not a backup"),
     ] {
-        let refused = restore(file, target).refused();
-        assert!(refused.contains(words) && refused.lines().count() == 1, "{words}: {refused}");
+        let refused = restore_backup(file, target).refused();
+        assert!(
+            refused.contains(expected) && refused.lines().count() == 1,
+            "{expected}: {refused}"
+        );
     }
 
     step("restore after the loss of the store");
     lab.lab(&["stop", "master-1"]).ok();
-    let refused = restore(&file, &data_dir).refused();
+    let refused = restore_backup(&file, &data_dir).refused();
     assert!(refused.contains("holds a store already"), "{refused}");
     std::fs::rename(data_dir.join("store"), lab.path().join("store.1")).unwrap();
-    let said = restore(&file, &data_dir).ok();
-    assert!(said.starts_with("skiff: restored "), "{said}");
+    let output = restore_backup(&file, &data_dir).ok();
+    assert!(output.starts_with("skiff: restored "), "{output}");
     lab.lab(&["start", "master-1"]).ok();
-    lab.wait("the master serves", LIMIT, &["get", "configmap", "before", "-o", "name"], |said| {
-        said == "configmap/before"
+    lab.wait("the master serves", LIMIT, &["get", "configmap", "before", "-o", "name"], |output| {
+        output == "configmap/before"
     });
     let missing = kubectl("get configmap after").refused();
     assert!(missing.contains("NotFound"), "{missing}");
@@ -78,7 +81,7 @@ fn backup_and_restore() {
     let newest = revision();
     lab.lab(&["stop", "master-1"]).ok();
     std::fs::rename(data_dir.join("store"), lab.path().join("store.2")).unwrap();
-    restore(&file, &data_dir).ok();
+    restore_backup(&file, &data_dir).ok();
     lab.lab(&["start", "master-1"]).ok();
     lab.wait("the master serves", LIMIT, &["get", "--raw", "/readyz"], |_| true);
     assert!(revision() > newest + 1000, "{} after {newest}", revision());
@@ -90,8 +93,8 @@ fn a_node_that_the_backup_lacks_registers_again() {
     let lab = Lab::up(1);
     let data_dir = lab.path().join("master-1");
     let file = lab.path().join("state.backup");
-    let is_registered = |what| {
-        lab.wait(what, LIMIT, &["get", "nodes", "-o", "name"], |said| said == "node/node-1");
+    let wait_until_registered = |what| {
+        lab.wait(what, LIMIT, &["get", "nodes", "-o", "name"], |output| output == "node/node-1");
         lab.kubectl(&["wait", "--for=condition=Ready", "node/node-1", "--timeout=60s"]).ok();
     };
     lab.lab(&["stop", "node-1"]).ok();
@@ -101,13 +104,13 @@ fn a_node_that_the_backup_lacks_registers_again() {
     let dir = data_dir.to_str().unwrap();
     lab.exec("master-1", &[&program, "backup", path, "--data-dir", dir]).ok();
     lab.lab(&["start", "node-1"]).ok();
-    is_registered("the node joins after the backup");
+    wait_until_registered("the node joins after the backup");
 
     lab.lab(&["stop", "master-1"]).ok();
     std::fs::rename(data_dir.join("store"), lab.path().join("store.1")).unwrap();
-    restore(&file, &data_dir).ok();
+    restore_backup(&file, &data_dir).ok();
     lab.lab(&["start", "master-1"]).ok();
-    is_registered("the node is back without a restart");
+    wait_until_registered("the node is back without a restart");
     drop(lab);
     Footprint::take().assert_unchanged_since(&before);
 }

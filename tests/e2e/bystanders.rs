@@ -7,9 +7,9 @@ use serde_json::json;
 use skiff_tests::{Lab, docker, eventually, step};
 
 /// A user's container and image of one name.
-pub(crate) struct Committed(pub(crate) String);
+pub(crate) struct UserContainerAndImage(pub(crate) String);
 
-impl Drop for Committed {
+impl Drop for UserContainerAndImage {
     fn drop(&mut self) {
         let _ = docker(&["rm", "--force", &self.0]);
         let _ = docker(&["rmi", &format!("{}:1", self.0)]);
@@ -23,7 +23,7 @@ fn run_pod(lab: &Lab, name: &str, script: &str) {
         "restartPolicy": "Never", "terminationGracePeriodSeconds": 3, "containers": [container]}})]);
 }
 
-pub(crate) fn await_text(lab: &Lab, line: &str, part: &str) {
+pub(crate) fn wait_for_kubectl_text(lab: &Lab, line: &str, part: &str) {
     eventually(line, Duration::from_secs(60), || {
         let text = lab.kubectl_line(line).stdout;
         if text.contains(part) { Ok(()) } else { Err(text) }
@@ -45,7 +45,7 @@ fn copies_and_reused_addresses_are_not_the_pods() {
 
     step("the proxy of a finished pod does not lead to the next holder of its address");
     run_pod(&lab, "job", "sleep 1");
-    await_text(&lab, "get pod job", "Completed");
+    wait_for_kubectl_text(&lab, "get pod job", "Completed");
     let address = status("job", "podIP");
     eventually("the address is free", Duration::from_secs(60), || {
         let route = lab.exec("node-1", &["ip", "route", "show", &address]).ok();
@@ -53,29 +53,31 @@ fn copies_and_reused_addresses_are_not_the_pods() {
     });
     restart_agent(&lab);
     run_pod(&lab, "web", "echo private >/tmp/index.html; exec httpd -f -h /tmp");
-    let page = |pod: &str| format!("get --raw /api/v1/namespaces/default/pods/{pod}/proxy/");
-    await_text(&lab, &page("web"), "private");
+    let proxy_request =
+        |pod: &str| format!("get --raw /api/v1/namespaces/default/pods/{pod}/proxy/");
+    wait_for_kubectl_text(&lab, &proxy_request("web"), "private");
     assert_eq!(status("web", "podIP"), address);
-    let refused = lab.kubectl_line(&page("job")).refused();
+    let refused = lab.kubectl_line(&proxy_request("job")).refused();
     assert!(refused.contains("has no address"), "{refused}");
 
     step("Docker knows the pod's grace period");
-    await_text(&lab, "get pod web", "Running");
-    let id = || status("web", "containerStatuses[0].containerID").replace("docker://", "");
-    let own = id();
-    assert_eq!(inspect(&own, "{{.Config.StopTimeout}}").trim(), "3");
+    wait_for_kubectl_text(&lab, "get pod web", "Running");
+    let current_container_id =
+        || status("web", "containerStatuses[0].containerID").replace("docker://", "");
+    let container_id = current_container_id();
+    assert_eq!(inspect(&container_id, "{{.Config.StopTimeout}}").trim(), "3");
 
     step("a renamed container stays the pod's, and a committed one is the user's");
-    let copy = Committed(format!("copy-{}", &own[..12]));
+    let copy = UserContainerAndImage(format!("copy-{}", &container_id[..12]));
     let image = format!("{}:1", copy.0);
-    docker(&["commit", &own, &image]).ok();
+    docker(&["commit", &container_id, &image]).ok();
     docker(&["run", "-d", "--network=none", "--name", &copy.0, &image]).ok();
-    docker(&["rename", &own, &format!("renamed-{own}")]).ok();
+    docker(&["rename", &container_id, &format!("renamed-{container_id}")]).ok();
     restart_agent(&lab);
-    await_text(&lab, "exec web -- hostname", "web");
-    assert_eq!(id(), own);
+    wait_for_kubectl_text(&lab, "exec web -- hostname", "web");
+    assert_eq!(current_container_id(), container_id);
     lab.kubectl_line("delete pod web").ok();
-    docker(&["inspect", &own]).refused();
+    docker(&["inspect", &container_id]).refused();
     drop(lab);
     assert_eq!(inspect(&copy.0, "{{.State.Running}}").trim(), "true");
 }

@@ -7,7 +7,7 @@ use skiff_tests::{need_root, run, skiff};
 
 /// Sets up the firewall `$2` on a machine with a neighbour. A refusal means that the packet came
 /// through. Cures write to `/etc`, so that is a private copy.
-const TRIAL: &str = r#"
+const FIREWALL_TEST_SCRIPT: &str = r#"
     mount -t tmpfs none /run; cp -a /etc /run/etc; mount --bind /run/etc /etc
     ip netns add peer; ip link set lo up; ip link add eth0 up type veth peer name eth0 netns peer
     ip address add 192.0.2.2/24 dev eth0; ip route add default via 192.0.2.3
@@ -35,9 +35,9 @@ fn a_closed_firewall_is_found_and_its_cure_opens_it() {
         "ufw logging off; ufw default deny; ufw --force enable",
     ] {
         let mut trial = Command::new("unshare");
-        trial.args(["--net", "--mount", "bash", "-ec", TRIAL, "trial"]);
+        trial.args(["--net", "--mount", "bash", "-ec", FIREWALL_TEST_SCRIPT, "trial"]);
         trial.arg(skiff(&[]).get_program()).arg(firewall);
-        let said = run(trial, None).ok();
-        assert_eq!(said.trim(), "false\nclosed\ntrue\nopen", "{firewall}");
+        let output = run(trial, None).ok();
+        assert_eq!(output.trim(), "false\nclosed\ntrue\nopen", "{firewall}");
     }
 }

@@ -7,7 +7,7 @@ use skiff_tests::{Lab, Output, containers_of, eventually, run, skiff, skiffctl, 
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// A pod with a volume at `/data`.
-pub(crate) const KEEPER: &str = r#"---
+pub(crate) const POD_WITH_CLAIM: &str = r#"---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: keeper},
  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}
 ---
@@ -21,7 +21,7 @@ pub(crate) const KEEPER: &str = r#"---
 #[test]
 fn a_node_follows_no_new_cluster_until_it_is_moved() {
     let lab = Lab::up_with(3, 1);
-    lab.kubectl_with(&words("apply -f -"), KEEPER).ok();
+    lab.kubectl_with(&words("apply -f -"), POD_WITH_CLAIM).ok();
     let touch = || lab.kubectl_line("exec keeper -- touch /data/file").result();
     eventually("the pod", LIMIT, touch);
     let volume = lab.kubectl_line("get pvc keeper -o jsonpath={.spec.volumeName}").ok();
@@ -29,26 +29,28 @@ fn a_node_follows_no_new_cluster_until_it_is_moved() {
     let before = containers();
 
     step("master-1 founds a cluster, and is the only master that the running node reaches");
-    order(&lab, "kill master-1 master-2 master-3");
-    found_anew(&lab);
-    let command = logged(&lab, "node-1", "`skiff move-node ");
+    run_lab_command(&lab, "kill master-1 master-2 master-3");
+    bootstrap_new_cluster(&lab);
+    let log_line = wait_for_log_line(&lab, "node-1", "`skiff move-node ");
 
     step("the other masters start beside it, and a restarted node finds them");
-    order(&lab, "stop node-1");
-    order(&lab, "start master-2 master-3");
+    run_lab_command(&lab, "stop node-1");
+    run_lab_command(&lab, "start master-2 master-3");
     let heartbeat = "-n kube-node-lease get lease node-1 -o jsonpath={.spec.renewTime}";
-    let last = wait_at(&lab, "master-2", heartbeat, |_| true);
-    order(&lab, "start node-1");
-    wait_at(&lab, "master-2", heartbeat, |time| time != last);
+    let last_heartbeat = wait_for_output_on_master(&lab, "master-2", heartbeat, |_| true);
+    run_lab_command(&lab, "start node-1");
+    wait_for_output_on_master(&lab, "master-2", heartbeat, |time| time != last_heartbeat);
     let endpoints = "get endpoints kubernetes -o jsonpath={..ip}";
-    wait_at(&lab, "master-2", endpoints, |said| said == "172.29.0.2 172.29.0.3");
-    assert_eq!(at(&lab, "master-1", "get nodes -o name").ok(), "");
+    wait_for_output_on_master(&lab, "master-2", endpoints, |output| {
+        output == "172.29.0.2 172.29.0.3"
+    });
+    assert_eq!(skiffctl_on_master(&lab, "master-1", "get nodes -o name").ok(), "");
     assert_eq!(containers(), before);
 
     step("the command in the log moves the node");
-    order(&lab, "kill master-2 master-3");
-    run(skiff(&words(command.split('`').nth(1).unwrap())[1..]), None).ok();
-    wait_at(&lab, "master-1", "get nodes", |said| said.contains(" Ready "));
+    run_lab_command(&lab, "kill master-2 master-3");
+    run(skiff(&words(log_line.split('`').nth(1).unwrap())[1..]), None).ok();
+    wait_for_output_on_master(&lab, "master-1", "get nodes", |output| output.contains(" Ready "));
     eventually("the end of the pod", LIMIT, || containers().pop().map_or(Ok(()), Err));
     assert!(lab.path().join("node-1/volumes").join(volume).join("file").exists());
 }
@@ -63,116 +65,128 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
     let dir = path("master-1");
     lab.exec("master-1", &[&program, "backup", &file, "--data-dir", &dir]).ok();
     lab.kubectl_line("create configmap later").ok();
-    order(&lab, "stop master-1");
-    move_away(&lab, "master-1/store");
+    run_lab_command(&lab, "stop master-1");
+    move_out_of_lab(&lab, "master-1/store");
     run(skiff(&["restore", &file, "--data-dir", &dir]), None).ok();
-    order(&lab, "start master-1");
+    run_lab_command(&lab, "start master-1");
 
     step("the running group loses its majority");
     eventually("the end of its leader", LIMIT, || {
-        let found = |master| in_log(&lab, master, "store is outdated");
-        found("master-2").or_else(|_| found("master-3"))
+        let find_report = |master| find_in_log(&lab, master, "store is outdated");
+        find_report("master-2").or_else(|_| find_report("master-3"))
     });
-    let old = ["master-2", "master-3"];
-    let mark = |master: &str| root.join(master).join("store/REPLACED");
-    assert!(old.into_iter().any(|master| mark(master).exists()));
+    let old_masters = ["master-2", "master-3"];
+    let marker_file = |master: &str| root.join(master).join("store/REPLACED");
+    assert!(old_masters.into_iter().any(|master| marker_file(master).exists()));
 
     step("its masters do not start again, even while the restored one is down");
-    order(&lab, "stop master-2 master-3");
-    let refuses = |master: &str| {
-        let said = lab.exec(master, &[&program, "server", "--data-dir", &path(master)]).refused();
-        assert!(said.contains("another group") && said.contains(" member rejoin "), "{said}");
+    run_lab_command(&lab, "stop master-2 master-3");
+    let assert_start_fails = |master: &str| {
+        let error = lab.exec(master, &[&program, "server", "--data-dir", &path(master)]).refused();
+        assert!(
+            error.contains("another Raft group") && error.contains(" member rejoin "),
+            "{error}"
+        );
     };
-    old.into_iter().for_each(refuses);
-    order(&lab, "stop master-1");
-    old.into_iter().for_each(refuses);
+    old_masters.into_iter().for_each(assert_start_fails);
+    run_lab_command(&lab, "stop master-1");
+    old_masters.into_iter().for_each(assert_start_fails);
 
     step("by hand, the old group comes back");
-    for master in old {
-        std::fs::remove_file(mark(master)).unwrap();
+    for master in old_masters {
+        std::fs::remove_file(marker_file(master)).unwrap();
     }
-    order(&lab, "start master-2 master-3");
-    wait_at(&lab, "master-2", "label configmap later back=yes --overwrite", |_| true);
+    run_lab_command(&lab, "start master-2 master-3");
+    wait_for_output_on_master(
+        &lab,
+        "master-2",
+        "label configmap later back=yes --overwrite",
+        |_| true,
+    );
 
     step("by hand, its masters join the restored one");
-    order(&lab, "stop master-2 master-3");
-    for master in old {
-        move_away(&lab, &format!("{master}/store"));
-        move_away(&lab, &format!("{master}/master.json"));
+    run_lab_command(&lab, "stop master-2 master-3");
+    for master in old_masters {
+        move_out_of_lab(&lab, &format!("{master}/store"));
+        move_out_of_lab(&lab, &format!("{master}/master.json"));
     }
     lab.begin(3, 0);
-    assert!(at(&lab, "master-2", "get configmap later").refused().contains("NotFound"));
+    assert!(
+        skiffctl_on_master(&lab, "master-2", "get configmap later").refused().contains("NotFound")
+    );
 }
 
 #[test]
 fn a_reset_keeps_the_group_and_uses_no_revision_twice() {
     let lab = Lab::up_with(3, 0);
     // Its saved store lacks a write.
-    order(&lab, "stop master-1");
+    run_lab_command(&lab, "stop master-1");
     let create = |name: &str| {
         let line = format!("create configmap {name} -o jsonpath={{.metadata.resourceVersion}}");
         eventually(name, LIMIT, || lab.kubectl_line(&line).result())
     };
     create("saved");
-    order(&lab, "save");
+    run_lab_command(&lab, "save");
     for _ in 0..2 {
-        let seen = create("discarded");
-        order(&lab, "reset");
+        let discarded_revision = create("discarded");
+        run_lab_command(&lab, "reset");
         create("later");
-        let watch = format!("/api/v1/configmaps?watch=1&timeoutSeconds=3&resourceVersion={seen}");
+        let watch = format!(
+            "/api/v1/configmaps?watch=1&timeoutSeconds=3&resourceVersion={discarded_revision}"
+        );
         for master in ["master-1", "master-2", "master-3"] {
-            at(&lab, master, "get configmap saved later").ok();
-            let said = at(&lab, master, &format!("get --raw {watch}")).ok();
-            assert!(said.contains(r#""code":410"#), "{master}: {said}");
+            skiffctl_on_master(&lab, master, "get configmap saved later").ok();
+            let output = skiffctl_on_master(&lab, master, &format!("get --raw {watch}")).ok();
+            assert!(output.contains(r#""code":410"#), "{master}: {output}");
         }
     }
 }
 
 /// Starts the stopped master-1 with its keys and without its store.
-pub(crate) fn found_anew(lab: &Lab) {
-    move_away(lab, "master-1/store");
-    move_away(lab, "master-1/store.json");
+pub(crate) fn bootstrap_new_cluster(lab: &Lab) {
+    move_out_of_lab(lab, "master-1/store");
+    move_out_of_lab(lab, "master-1/store.json");
     // The lab starts no master without this directory.
     std::fs::create_dir(lab.path().join("master-1/store")).unwrap();
-    order(lab, "start master-1");
+    run_lab_command(lab, "start master-1");
 }
 
 /// Waits for a line of a machine's log, and returns it from `text` on.
-pub(crate) fn logged(lab: &Lab, machine: &str, text: &str) -> String {
-    eventually(text, LIMIT, || in_log(lab, machine, text))
+pub(crate) fn wait_for_log_line(lab: &Lab, machine: &str, text: &str) -> String {
+    eventually(text, LIMIT, || find_in_log(lab, machine, text))
 }
 
-fn in_log(lab: &Lab, machine: &str, text: &str) -> Result<String, String> {
+fn find_in_log(lab: &Lab, machine: &str, text: &str) -> Result<String, String> {
     let log = std::fs::read_to_string(lab.path().join(format!("{machine}.log"))).unwrap();
     let found = log.lines().find_map(|line| Some(line[line.find(text)?..].to_owned()));
     found.ok_or(format!("not in the log of {machine}"))
 }
 
-fn move_away(lab: &Lab, path: &str) {
+fn move_out_of_lab(lab: &Lab, path: &str) {
     let aside = lab.path().with_file_name(path.replace('/', "-"));
     std::fs::rename(lab.path().join(path), aside).unwrap();
 }
 
-pub(crate) fn order(lab: &Lab, line: &str) {
+pub(crate) fn run_lab_command(lab: &Lab, line: &str) {
     lab.lab(&words(line)).ok();
 }
 
 /// Runs `skiffctl` against one master.
-pub(crate) fn at(lab: &Lab, master: &str, line: &str) -> Output {
+pub(crate) fn skiffctl_on_master(lab: &Lab, master: &str, line: &str) -> Output {
     let kubeconfig = lab.path().join(master).join("admin.kubeconfig");
     let program = skiffctl(&kubeconfig, &[]).get_program().to_owned();
     let start = [program.to_str().unwrap(), "--kubeconfig", kubeconfig.to_str().unwrap()];
     lab.exec(master, &[&start[..], &words(line)[..]].concat())
 }
 
-pub(crate) fn wait_at(
+pub(crate) fn wait_for_output_on_master(
     lab: &Lab,
     master: &str,
     line: &str,
     accept: impl Fn(&str) -> bool,
 ) -> String {
     eventually(line, LIMIT, || {
-        let said = at(lab, master, line).result()?;
-        if accept(&said) { Ok(said) } else { Err(said) }
+        let output = skiffctl_on_master(lab, master, line).result()?;
+        if accept(&output) { Ok(output) } else { Err(output) }
     })
 }

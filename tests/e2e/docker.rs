@@ -14,73 +14,82 @@ const MIB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// A pod on a node with one container that runs.
-fn pod(name: &str, node: &str, image: &str, policy: &str) -> Value {
+fn sleeping_pod(name: &str, node: &str, image: &str, policy: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
         "spec": {"nodeName": node, "terminationGracePeriodSeconds": 1, "containers": [
-            container("c", image, policy, "trap 'exit 0' TERM; sleep 86400 & wait")]},
+            shell_container("c", image, policy, "trap 'exit 0' TERM; sleep 86400 & wait")]},
     })
 }
 
-fn container(name: &str, image: &str, policy: &str, script: &str) -> Value {
+fn shell_container(name: &str, image: &str, policy: &str, script: &str) -> Value {
     json!({"name": name, "image": image, "imagePullPolicy": policy, "command": ["sh", "-c", script]})
 }
 
-fn get(lab: &Dockers, kind: &str, name: &str) -> Result<Value, String> {
-    let said =
+fn get_object(lab: &Dockers, kind: &str, name: &str) -> Result<Value, String> {
+    let output =
         run(skiffctl(&lab.kubeconfig(), &["get", kind, name, "-o", "json"]), None).result()?;
-    serde_json::from_str(&said).map_err(|error| error.to_string())
+    serde_json::from_str(&output).map_err(|error| error.to_string())
 }
 
 /// Waits until `accept` accepts an object.
-fn wait(lab: &Dockers, kind: &str, name: &str, accept: impl Fn(&Value) -> bool) -> Value {
+fn wait_for_object(
+    lab: &Dockers,
+    kind: &str,
+    name: &str,
+    accept: impl Fn(&Value) -> bool,
+) -> Value {
     eventually(&format!("{kind} {name}"), LIMIT, || {
-        let found = get(lab, kind, name)?;
-        if accept(&found) { Ok(found) } else { Err(found["status"].to_string()) }
+        let object = get_object(lab, kind, name)?;
+        if accept(&object) { Ok(object) } else { Err(object["status"].to_string()) }
     })
 }
 
-fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
-    let all = object["status"]["conditions"].as_array();
-    all.into_iter().flatten().find(|one| one["type"] == kind).unwrap_or(&Value::Null)
+fn find_condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
+    let conditions = object["status"]["conditions"].as_array();
+    conditions
+        .into_iter()
+        .flatten()
+        .find(|condition| condition["type"] == kind)
+        .unwrap_or(&Value::Null)
 }
 
 fn is_ready(object: &Value) -> bool {
-    condition(object, "Ready")["status"] == "True"
+    find_condition(object, "Ready")["status"] == "True"
 }
 
 /// The status of a container by its name.
-fn status<'a>(pod: &'a Value, name: &str) -> &'a Value {
+fn container_status<'a>(pod: &'a Value, name: &str) -> &'a Value {
     let lists = ["containerStatuses", "initContainerStatuses"];
-    let all = lists.iter().filter_map(|list| pod["status"][list].as_array()).flatten();
-    all.into_iter().find(|one| one["name"] == name).unwrap_or(&Value::Null)
+    let statuses = lists.iter().filter_map(|list| pod["status"][list].as_array()).flatten();
+    statuses.into_iter().find(|status| status["name"] == name).unwrap_or(&Value::Null)
 }
 
-fn waits(pod: &Value, reason: &str) -> bool {
-    status(pod, "c")["state"]["waiting"]["reason"] == reason
+fn has_waiting_reason(pod: &Value, reason: &str) -> bool {
+    container_status(pod, "c")["state"]["waiting"]["reason"] == reason
 }
 
 /// The messages of a pod's events.
-fn events(lab: &Dockers, pod: &str) -> String {
+fn event_messages(lab: &Dockers, pod: &str) -> String {
     let field = format!("involvedObject.name={pod}");
     lab.kubectl(&["get", "events", "--field-selector", &field, "-o", "jsonpath={..message}"]).ok()
 }
 
-fn images(docker: &Dockerd) -> String {
+fn list_images(docker: &Dockerd) -> String {
     docker.docker(&["images", "--all", "--format", "{{.Repository}}:{{.Tag}}"]).ok()
 }
 
 /// Bytes that the network interface of a process's namespace has sent.
-fn sent(pid: u64) -> u64 {
+fn bytes_sent(pid: u64) -> u64 {
     let devices = std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap();
-    let card = devices.lines().find_map(|line| line.trim().strip_prefix("eth0:"));
-    card.and_then(|card| card.split_whitespace().nth(8)?.parse().ok()).unwrap()
+    let interface = devices.lines().find_map(|line| line.trim().strip_prefix("eth0:"));
+    interface.and_then(|card| card.split_whitespace().nth(8)?.parse().ok()).unwrap()
 }
 
 /// PID of a node's agent.
-fn agent(lab: &Dockers, node: &str) -> u64 {
+fn agent_pid(lab: &Dockers, node: &str) -> u64 {
     let machines = lab.machines();
-    machines.iter().find(|one| one["name"] == node).unwrap()["pid"].as_u64().unwrap()
+    machines.iter().find(|machine| machine["name"] == node).unwrap()["pid"].as_u64().unwrap()
 }
 
 /// Two nodes with an image. The first one's Docker leaves containers running while it
@@ -107,14 +116,14 @@ fn make_image(docker: &Dockerd, name: &str, file: Option<&Path>) {
 fn images_come_from_other_nodes() {
     let mut lab = LAB.get();
     make_image(lab.docker(1), "fetched:1", None);
-    lab.apply(&[pod("fetched", "node-2", "fetched:1", "IfNotPresent")]);
-    wait(&lab, "pod", "fetched", is_ready);
-    let told = events(&lab, "fetched");
-    assert!(told.contains("pulled image \"fetched:1\" from node node-1"), "{told}");
+    lab.apply(&[sleeping_pod("fetched", "node-2", "fetched:1", "IfNotPresent")]);
+    wait_for_object(&lab, "pod", "fetched", is_ready);
+    let messages = event_messages(&lab, "fetched");
+    assert!(messages.contains("pulled image \"fetched:1\" from node node-1"), "{messages}");
 
     let remove = ["image", "rm", "fetched:1", "--node", "node-2"];
     let refused = run(skiffctl(&lab.kubeconfig(), &remove), None).refused();
-    let expected = "error: fetched:1 is not removed from node node-2: conflict: ";
+    let expected = "error: cannot remove fetched:1 from node node-2: conflict: ";
     assert!(refused.starts_with(expected), "a container uses it: {refused}");
 }
 
@@ -135,15 +144,17 @@ fn pull_policies() {
     ];
     let pods: Vec<Value> = cases
         .iter()
-        .map(|(name, [image, policy], ..)| pod(name, "node-2", image, policy))
+        .map(|(name, [image, policy], ..)| sleeping_pod(name, "node-2", image, policy))
         .collect();
     lab.apply(&pods);
-    wait(&lab, "pod", "here", is_ready);
+    wait_for_object(&lab, "pod", "here", is_ready);
     for (name, _, reason, message) in &cases[1..] {
-        wait(&lab, "pod", name, |pod| waits(pod, reason) || waits(pod, "ImagePullBackOff"));
+        wait_for_object(&lab, "pod", name, |pod| {
+            has_waiting_reason(pod, reason) || has_waiting_reason(pod, "ImagePullBackOff")
+        });
         eventually(name, LIMIT, || {
-            let told = events(&lab, name);
-            if told.contains(message) { Ok(()) } else { Err(told) }
+            let messages = event_messages(&lab, name);
+            if messages.contains(message) { Ok(()) } else { Err(messages) }
         });
     }
 }
@@ -165,8 +176,11 @@ fn skiffctl_loads_and_removes_images() {
     assert!(listed.lines().any(on_both), "{listed}");
     image(&["rm", "loaded:1"]).ok();
     for number in [1, 2] {
-        let left = images(lab.docker(number));
-        assert!(!left.contains("loaded:1") && left.contains(BUSYBOX), "node-{number}: {left}");
+        let remaining_images = list_images(lab.docker(number));
+        assert!(
+            !remaining_images.contains("loaded:1") && remaining_images.contains(BUSYBOX),
+            "node-{number}: {remaining_images}"
+        );
     }
 }
 
@@ -178,53 +192,55 @@ fn interrupted_image_transfers_are_repeated() {
     let mut random = std::io::Read::take(std::fs::File::open("/dev/urandom").unwrap(), 200 * MIB);
     std::io::copy(&mut random, &mut blob.as_file()).unwrap();
     make_image(lab.docker(1), "heavy:1", Some(blob.path()));
-    let holder = agent(&lab, "node-1");
-    let before = sent(holder);
-    lab.apply(&[pod("heavy", "node-2", "heavy:1", "IfNotPresent")]);
+    let sender_pid = agent_pid(&lab, "node-1");
+    let before = bytes_sent(sender_pid);
+    lab.apply(&[sleeping_pod("heavy", "node-2", "heavy:1", "IfNotPresent")]);
     let deadline = Instant::now() + scaled(LIMIT);
-    while sent(holder) < before + 20 * MIB {
+    while bytes_sent(sender_pid) < before + 20 * MIB {
         assert!(Instant::now() < deadline, "no image on its way");
         std::thread::sleep(Duration::from_millis(1));
     }
-    kill(Pid::from_raw(i32::try_from(holder).unwrap()), Signal::SIGKILL).unwrap();
-    let broken = wait(&lab, "pod", "heavy", |pod| {
-        waits(pod, "ErrImagePull") || waits(pod, "ImagePullBackOff")
+    kill(Pid::from_raw(i32::try_from(sender_pid).unwrap()), Signal::SIGKILL).unwrap();
+    let broken = wait_for_object(&lab, "pod", "heavy", |pod| {
+        has_waiting_reason(pod, "ErrImagePull") || has_waiting_reason(pod, "ImagePullBackOff")
     });
-    let message = status(&broken, "c")["state"]["waiting"]["message"].as_str().unwrap().to_owned();
+    let message =
+        container_status(&broken, "c")["state"]["waiting"]["message"].as_str().unwrap().to_owned();
     assert!(message.contains("from node node-1: "), "{message}");
-    assert!(!images(lab.docker(2)).contains("heavy"), "half an image");
+    assert!(!list_images(lab.docker(2)).contains("heavy"), "half an image");
     lab.lab(&["start", "node-1"]).ok();
-    wait(&lab, "pod", "heavy", is_ready);
-    let told = events(&lab, "heavy");
-    assert!(told.contains("pulled image \"heavy:1\" from node node-1"), "{told}");
+    wait_for_object(&lab, "pod", "heavy", is_ready);
+    let messages = event_messages(&lab, "heavy");
+    assert!(messages.contains("pulled image \"heavy:1\" from node node-1"), "{messages}");
 }
 
 /// A container that records each of its starts in a volume.
-fn recorded(name: &str, then: &str) -> Value {
-    let mut made =
-        container(name, BUSYBOX, "Never", &format!("echo {name} >> /ran/{name}; {then}"));
-    made["volumeMounts"] = json!([{"name": "ran", "mountPath": "/ran"}]);
-    made
+fn start_recording_container(name: &str, then: &str) -> Value {
+    let mut recorder =
+        shell_container(name, BUSYBOX, "Never", &format!("echo {name} >> /ran/{name}; {then}"));
+    recorder["volumeMounts"] = json!([{"name": "ran", "mountPath": "/ran"}]);
+    recorder
 }
 
-const STAYS: &str = "sleep 86400 & wait";
+const SLEEP_SCRIPT: &str = "sleep 86400 & wait";
 
 /// A web server on a node, with an init container, a sidecar, probes and a service.
-fn web(node: &str) -> [Value; 2] {
+fn web_pod_and_service(node: &str) -> [Value; 2] {
     let name = format!("web-{node}");
-    let serve = format!("trap 'exit 0' TERM; echo here > index.html; httpd -p 80; {STAYS}");
-    let mut sidecar = recorded("side", &format!("trap 'exit 0' TERM; {STAYS}"));
+    let serve = format!("trap 'exit 0' TERM; echo here > index.html; httpd -p 80; {SLEEP_SCRIPT}");
+    let mut sidecar =
+        start_recording_container("side", &format!("trap 'exit 0' TERM; {SLEEP_SCRIPT}"));
     sidecar["restartPolicy"] = json!("Always");
-    let mut server = recorded("c", &serve);
+    let mut server = start_recording_container("c", &serve);
     server["workingDir"] = json!("/tmp");
     server["readinessProbe"] =
         json!({"httpGet": {"path": "/index.html", "port": 80}, "periodSeconds": 1});
     server["livenessProbe"] = json!({"exec": {"command": ["true"]}, "periodSeconds": 1,
         "failureThreshold": 2, "timeoutSeconds": 5});
-    let mut web = pod(&name, node, BUSYBOX, "Never");
+    let mut web = sleeping_pod(&name, node, BUSYBOX, "Never");
     web["metadata"]["labels"] = json!({"app": name});
     web["spec"]["volumes"] = json!([{"name": "ran", "emptyDir": {}}]);
-    web["spec"]["initContainers"] = json!([recorded("init", "true"), sidecar]);
+    web["spec"]["initContainers"] = json!([start_recording_container("init", "true"), sidecar]);
     web["spec"]["containers"] = json!([server]);
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
         "spec": {"selector": {"app": name}, "ports": [{"port": 80}]}});
@@ -232,10 +248,10 @@ fn web(node: &str) -> [Value; 2] {
 }
 
 /// Starts a web server on both nodes, unless an earlier test has.
-fn start_webs(lab: &Dockers) {
-    lab.apply(&NODES.map(web).concat());
+fn ensure_web_servers(lab: &Dockers) {
+    lab.apply(&NODES.map(web_pod_and_service).concat());
     for node in NODES {
-        wait(lab, "pod", &format!("web-{node}"), is_ready);
+        wait_for_object(lab, "pod", &format!("web-{node}"), is_ready);
         wait_until_reached(lab, node);
     }
 }
@@ -244,7 +260,7 @@ const NODES: [&str; 2] = ["node-1", "node-2"];
 
 /// Number of starts of each container of a node's web server: the init container, the
 /// sidecar, the server.
-fn starts(lab: &Dockers, node: &str) -> [usize; 3] {
+fn start_counts(lab: &Dockers, node: &str) -> [usize; 3] {
     ["init", "side", "c"].map(|name| {
         let read =
             ["exec", &format!("web-{node}"), "-c", "c", "--", "cat", &format!("/ran/{name}")];
@@ -253,9 +269,9 @@ fn starts(lab: &Dockers, node: &str) -> [usize; 3] {
 }
 
 /// Restarts that the status of a node's web server reports, in the same order.
-fn restarts(lab: &Dockers, node: &str) -> [u64; 3] {
-    let web = get(lab, "pod", &format!("web-{node}")).unwrap();
-    ["init", "side", "c"].map(|name| status(&web, name)["restartCount"].as_u64().unwrap())
+fn restart_counts(lab: &Dockers, node: &str) -> [u64; 3] {
+    let web = get_object(lab, "pod", &format!("web-{node}")).unwrap();
+    ["init", "side", "c"].map(|name| container_status(&web, name)["restartCount"].as_u64().unwrap())
 }
 
 /// Waits until the other node's web server reaches this one by address and by service.
@@ -263,61 +279,61 @@ fn wait_until_reached(lab: &Dockers, node: &str) {
     let name = format!("web-{node}");
     let client = format!("web-{}", if node == "node-1" { "node-2" } else { "node-1" });
     let field = |kind: &str, path: &str| {
-        let found = get(lab, kind, &name).unwrap();
-        found.pointer(path).unwrap().as_str().unwrap().to_owned()
+        let object = get_object(lab, kind, &name).unwrap();
+        object.pointer(path).unwrap().as_str().unwrap().to_owned()
     };
     for host in [field("pod", "/status/podIP"), field("service", "/spec/clusterIP")] {
         let url = format!("http://{host}/index.html");
-        let ask =
+        let wget_arguments =
             ["exec", &client, "-c", "side", "--", "timeout", "5", "wget", "-q", "-O", "-", &url];
-        eventually(&url, LIMIT, || lab.kubectl(&ask).result());
+        eventually(&url, LIMIT, || lab.kubectl(&wget_arguments).result());
     }
 }
 
 /// All containers of a Docker daemon with their states.
-fn all_of(docker: &Dockerd) -> Vec<String> {
+fn list_containers(docker: &Dockerd) -> Vec<String> {
     docker.containers("{{.ID}} {{.State}} {{.Names}}")
 }
 
 #[test]
 fn docker_stops_and_returns() {
     let mut lab = LAB.get();
-    start_webs(&lab);
-    let once = NODES.map(|node| {
-        let mut made = pod(&format!("once-{node}"), node, BUSYBOX, "Never");
-        made["spec"]["restartPolicy"] = json!("Never");
-        made["spec"]["containers"] = json!([
-            container("c", BUSYBOX, "Never", &format!("trap 'exit 3' TERM; {STAYS}")),
-            container("done", BUSYBOX, "Never", "true")
+    ensure_web_servers(&lab);
+    let never_restarted_pods = NODES.map(|node| {
+        let mut pod = sleeping_pod(&format!("once-{node}"), node, BUSYBOX, "Never");
+        pod["spec"]["restartPolicy"] = json!("Never");
+        pod["spec"]["containers"] = json!([
+            shell_container("c", BUSYBOX, "Never", &format!("trap 'exit 3' TERM; {SLEEP_SCRIPT}")),
+            shell_container("done", BUSYBOX, "Never", "true")
         ]);
-        made
+        pod
     });
-    lab.apply(&once);
+    lab.apply(&never_restarted_pods);
     let job = json!({
         "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "job"},
         "spec": {"template": {"spec": {"nodeName": "node-2", "restartPolicy": "Never",
-            "containers": [container("c", BUSYBOX, "Never", "true")]}}},
+            "containers": [shell_container("c", BUSYBOX, "Never", "true")]}}},
     });
     lab.apply(&[job]);
-    wait(&lab, "job", "job", |job| condition(job, "Complete")["status"] == "True");
+    wait_for_object(&lab, "job", "job", |job| find_condition(job, "Complete")["status"] == "True");
     for node in NODES {
-        wait(&lab, "pod", &format!("once-{node}"), |pod| {
-            status(pod, "c")["started"] == true
-                && status(pod, "done")["state"]["terminated"].is_object()
+        wait_for_object(&lab, "pod", &format!("once-{node}"), |pod| {
+            container_status(pod, "c")["started"] == true
+                && container_status(pod, "done")["state"]["terminated"].is_object()
         });
     }
-    let before = NODES.map(|node| (starts(&lab, node), restarts(&lab, node)));
-    let kept = all_of(lab.docker(1));
+    let before = NODES.map(|node| (start_counts(&lab, node), restart_counts(&lab, node)));
+    let containers_before = list_containers(lab.docker(1));
 
     step("without Docker, the node and its pods are not ready");
     for number in [1, 2] {
         lab.docker(number).stop();
     }
     for node in NODES {
-        let found = wait(&lab, "node", node, |node| !is_ready(node));
-        let message = condition(&found, "Ready")["message"].as_str().unwrap();
+        let node_object = wait_for_object(&lab, "node", node, |node| !is_ready(node));
+        let message = find_condition(&node_object, "Ready")["message"].as_str().unwrap();
         assert!(message.starts_with("container runtime is down: "), "{message}");
-        wait(&lab, "pod", &format!("web-{node}"), |pod| !is_ready(pod));
+        wait_for_object(&lab, "pod", &format!("web-{node}"), |pod| !is_ready(pod));
         let healthy =
             lab.kubectl(&["get", "--raw", &format!("/api/v1/nodes/{node}/proxy/healthz")]);
         assert_eq!(healthy.ok(), "ok", "the agent answers");
@@ -326,60 +342,61 @@ fn docker_stops_and_returns() {
         lab.docker(number).start();
     }
     for node in NODES {
-        wait(&lab, "node", node, is_ready);
-        wait(&lab, "pod", &format!("web-{node}"), is_ready);
+        wait_for_object(&lab, "node", node, is_ready);
+        wait_for_object(&lab, "pod", &format!("web-{node}"), is_ready);
     }
 
     step("running containers are adopted");
-    assert_eq!((starts(&lab, "node-1"), restarts(&lab, "node-1")), before[0]);
-    assert_eq!(all_of(lab.docker(1)), kept);
-    assert_eq!(get(&lab, "pod", "once-node-1").unwrap()["status"]["phase"], "Running");
+    assert_eq!((start_counts(&lab, "node-1"), restart_counts(&lab, "node-1")), before[0]);
+    assert_eq!(list_containers(lab.docker(1)), containers_before);
+    assert_eq!(get_object(&lab, "pod", "once-node-1").unwrap()["status"]["phase"], "Running");
 
     step("stopped containers restart once, in a new sandbox");
     let ([init, side, server], [_, side_restarts, server_restarts]) = before[1];
-    assert_eq!(starts(&lab, "node-2"), [init + 1, side + 1, server + 1]);
-    assert_eq!(restarts(&lab, "node-2")[1..], [side_restarts + 1, server_restarts + 1]);
-    let once = wait(&lab, "pod", "once-node-2", |pod| pod["status"]["phase"] == "Failed");
-    assert_eq!(status(&once, "c")["state"]["terminated"]["exitCode"], 3);
-    assert_eq!(status(&once, "done")["state"]["terminated"]["exitCode"], 0);
-    let job = get(&lab, "job", "job").unwrap();
+    assert_eq!(start_counts(&lab, "node-2"), [init + 1, side + 1, server + 1]);
+    assert_eq!(restart_counts(&lab, "node-2")[1..], [side_restarts + 1, server_restarts + 1]);
+    let failed_pod =
+        wait_for_object(&lab, "pod", "once-node-2", |pod| pod["status"]["phase"] == "Failed");
+    assert_eq!(container_status(&failed_pod, "c")["state"]["terminated"]["exitCode"], 3);
+    assert_eq!(container_status(&failed_pod, "done")["state"]["terminated"]["exitCode"], 0);
+    let job = get_object(&lab, "job", "job").unwrap();
     assert_eq!((&job["status"]["succeeded"], &job["status"]["failed"]), (&json!(1), &Value::Null));
-    let all = lab.docker(2).containers("{{.State}} {{.Names}}");
+    let containers = lab.docker(2).containers("{{.State}} {{.Names}}");
     let running: Vec<&str> =
-        all.iter().filter(|line| line.starts_with("running ")).map(String::as_str).collect();
-    let of_web = running.iter().filter(|line| line.contains("_web-node-2_")).count();
-    let of_once = running.iter().filter(|line| line.contains("_once-node-2_")).count();
-    assert_eq!((of_web, of_once), (3, 0), "{running:?}");
+        containers.iter().filter(|line| line.starts_with("running ")).map(String::as_str).collect();
+    let web_count = running.iter().filter(|line| line.contains("_web-node-2_")).count();
+    let once_count = running.iter().filter(|line| line.contains("_once-node-2_")).count();
+    assert_eq!((web_count, once_count), (3, 0), "{running:?}");
     NODES.iter().for_each(|node| wait_until_reached(&lab, node));
 }
 
 #[test]
 fn suspended_docker_delays_only_new_pods() {
     let mut lab = LAB.get();
-    start_webs(&lab);
-    let before = restarts(&lab, "node-2");
+    ensure_web_servers(&lab);
+    let before = restart_counts(&lab, "node-2");
     lab.kubectl(&["delete", "events", "--all"]).ok();
     lab.docker(2).pause();
-    lab.apply(&[pod("late", "node-2", BUSYBOX, "Never")]);
-    wait(&lab, "pod", "late", |pod| waits(pod, "ContainerCreating"));
+    lab.apply(&[sleeping_pod("late", "node-2", BUSYBOX, "Never")]);
+    wait_for_object(&lab, "pod", "late", |pod| has_waiting_reason(pod, "ContainerCreating"));
     // Long enough for the two time-outs of the exec probe that would restart the container.
     std::thread::sleep(Duration::from_secs(14));
-    assert!(is_ready(&get(&lab, "pod", "web-node-2").unwrap()));
+    assert!(is_ready(&get_object(&lab, "pod", "web-node-2").unwrap()));
     lab.docker(2).resume();
-    wait(&lab, "pod", "late", is_ready);
-    assert_eq!(restarts(&lab, "node-2"), before);
+    wait_for_object(&lab, "pod", "late", is_ready);
+    assert_eq!(restart_counts(&lab, "node-2"), before);
 }
 
 #[test]
 fn killed_docker_leaves_containers_running() {
     let mut lab = LAB.get();
-    start_webs(&lab);
-    let kept = all_of(lab.docker(1));
+    ensure_web_servers(&lab);
+    let containers_before = list_containers(lab.docker(1));
     lab.docker(1).kill();
     lab.docker(1).start();
-    wait(&lab, "node", "node-1", is_ready);
-    wait(&lab, "pod", "web-node-1", is_ready);
-    assert_eq!(all_of(lab.docker(1)), kept);
+    wait_for_object(&lab, "node", "node-1", is_ready);
+    wait_for_object(&lab, "pod", "web-node-1", is_ready);
+    assert_eq!(list_containers(lab.docker(1)), containers_before);
     wait_until_reached(&lab, "node-1");
 }
 
@@ -387,27 +404,36 @@ fn killed_docker_leaves_containers_running() {
 fn killed_agent_starts_each_pod_once() {
     let mut lab = LAB.get();
     let names: Vec<String> = (0..10).map(|number| format!("ten-{number}")).collect();
-    let ten: Vec<Value> = names.iter().map(|name| pod(name, "node-2", BUSYBOX, "Never")).collect();
-    lab.apply(&ten);
+    let pods: Vec<Value> =
+        names.iter().map(|name| sleeping_pod(name, "node-2", BUSYBOX, "Never")).collect();
+    lab.apply(&pods);
     eventually("some of them", LIMIT, || {
-        let all = lab.docker(2).containers("{{.Names}}");
-        if all.iter().any(|name| name.contains("_ten-")) { Ok(()) } else { Err("none".to_owned()) }
+        let container_names = lab.docker(2).containers("{{.Names}}");
+        if container_names.iter().any(|name| name.contains("_ten-")) {
+            Ok(())
+        } else {
+            Err("none".to_owned())
+        }
     });
     lab.lab(&["kill", "node-2"]).ok();
     lab.lab(&["start", "node-2"]).ok();
     for name in &names {
-        let found = wait(&lab, "pod", name, is_ready);
-        assert_eq!(status(&found, "c")["restartCount"], 0, "{name}");
+        let pod = wait_for_object(&lab, "pod", name, is_ready);
+        assert_eq!(container_status(&pod, "c")["restartCount"], 0, "{name}");
     }
-    let made = lab.docker(2).containers("{{.Names}}");
-    assert_eq!(made.iter().filter(|name| name.contains("_ten-")).count(), 20, "{made:?}");
+    let container_names = lab.docker(2).containers("{{.Names}}");
+    assert_eq!(
+        container_names.iter().filter(|name| name.contains("_ten-")).count(),
+        20,
+        "{container_names:?}"
+    );
 }
 
 #[test]
 fn skiff_down_with_another_docker_keeps_running_pods() {
     let mut lab = LAB.get();
-    start_webs(&lab);
-    let kept = all_of(lab.docker(1));
+    ensure_web_servers(&lab);
+    let containers_before = list_containers(lab.docker(1));
     let data_dir = lab.path().join("node-1");
     lab.lab(&["stop", "node-1"]).ok();
     std::fs::remove_file(data_dir.join("agent/instance.json")).unwrap();
@@ -418,5 +444,5 @@ fn skiff_down_with_another_docker_keeps_running_pods() {
     assert!(lab.exec("node-1", &["nft", "list", "tables"]).ok().contains("skiff-proxy"));
     lab.lab(&["start", "node-1"]).ok();
     wait_until_reached(&lab, "node-1");
-    assert_eq!(all_of(lab.docker(1)), kept);
+    assert_eq!(list_containers(lab.docker(1)), containers_before);
 }

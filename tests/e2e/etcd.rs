@@ -11,20 +11,20 @@ use skiff_tests::{Output, eventually, free_port, kubectl_in, read_back, run, ski
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// A process that is killed at the end of the test.
-struct Running(Child);
+struct ProcessKilledOnDrop(Child);
 
-impl Running {
+impl ProcessKilledOnDrop {
     fn start(mut command: Command) -> Self {
         Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     }
 
-    fn end(&mut self, signal: Signal) {
+    fn signal_and_wait(&mut self, signal: Signal) {
         kill(Pid::from_raw(self.0.id().cast_signed()), signal).unwrap();
         self.0.wait().unwrap();
     }
 }
 
-impl Drop for Running {
+impl Drop for ProcessKilledOnDrop {
     fn drop(&mut self) {
         // It may have ended already.
         let _ = self.0.kill();
@@ -32,7 +32,7 @@ impl Drop for Running {
     }
 }
 
-fn etcd(dir: &Path, port: u16) -> Command {
+fn etcd_command(dir: &Path, port: u16) -> Command {
     let mut command = Command::new("etcd");
     let client = format!("http://127.0.0.1:{port}");
     let peer = format!("http://127.0.0.1:{}", free_port());
@@ -44,10 +44,10 @@ fn etcd(dir: &Path, port: u16) -> Command {
     command
 }
 
-fn server(dir: &Path, port: u16, etcd: u16) -> Command {
+fn server_command(dir: &Path, port: u16, etcd_port: u16) -> Command {
     let mut command = skiff(&["server", "--data-dir", dir.to_str().unwrap()]);
     command.args(["--api-port", &port.to_string()]);
-    command.args(["--store", &format!("etcd://127.0.0.1:{etcd}")]);
+    command.args(["--store", &format!("etcd://127.0.0.1:{etcd_port}")]);
     command
 }
 
@@ -56,7 +56,7 @@ fn kubectl(data_dir: &Path, words: &str) -> Output {
     run(kubectl_in(&data_dir.join("admin.kubeconfig"), &words), None)
 }
 
-fn serves(data_dir: &Path) {
+fn wait_until_ready(data_dir: &Path) {
     eventually("the server is ready", LIMIT, || kubectl(data_dir, "get --raw /readyz").result());
 }
 
@@ -67,16 +67,16 @@ fn etcd_as_the_store() {
     let etcd_port = free_port();
 
     step("without etcd, the server reports an error and ends");
-    let refused = run(server(&data_dir, free_port(), etcd_port), None).refused();
+    let refused = run(server_command(&data_dir, free_port(), etcd_port), None).refused();
     assert!(refused.contains(&etcd_port.to_string()) && refused.lines().count() == 1, "{refused}");
 
     step("with etcd, API server and controllers work");
-    let _etcd = Running::start(etcd(&dir.path().join("etcd"), etcd_port));
+    let _etcd = ProcessKilledOnDrop::start(etcd_command(&dir.path().join("etcd"), etcd_port));
     eventually("etcd listens", LIMIT, || {
         std::net::TcpStream::connect(("127.0.0.1", etcd_port)).map_err(|error| error.to_string())
     });
-    let mut first = Running::start(server(&data_dir, free_port(), etcd_port));
-    serves(&data_dir);
+    let mut first = ProcessKilledOnDrop::start(server_command(&data_dir, free_port(), etcd_port));
+    wait_until_ready(&data_dir);
     kubectl(&data_dir, "create namespace shop").ok();
     eventually("its account", LIMIT, || {
         kubectl(&data_dir, "get serviceaccount default -n shop").result()
@@ -90,27 +90,21 @@ fn etcd_as_the_store() {
     step("a second server with the same keys takes over");
     let other = dir.path().join("other");
     std::fs::create_dir(&other).unwrap();
-    let copied = run(
-        {
-            let mut command = Command::new("cp");
-            command.arg("-a").arg(data_dir.join("pki")).arg(&other);
-            command
-        },
-        None,
-    );
-    copied.ok();
+    let mut copy_keys = Command::new("cp");
+    copy_keys.arg("-a").arg(data_dir.join("pki")).arg(&other);
+    run(copy_keys, None).ok();
     let port = free_port();
-    let _second = Running::start(server(&other, port, etcd_port));
-    serves(&other);
+    let _second = ProcessKilledOnDrop::start(server_command(&other, port, etcd_port));
+    wait_until_ready(&other);
     kubectl(&other, "delete configmap skiff-cluster -n kube-public --wait=false").ok();
     eventually("nodes are told of it", LIMIT, || {
-        let said =
+        let output =
             kubectl(&other, "get configmap skiff-cluster -n kube-public -o yaml").result()?;
-        if said.contains(&format!(":{port}")) { Ok(()) } else { Err(said) }
+        if output.contains(&format!(":{port}")) { Ok(()) } else { Err(output) }
     });
     let status = run(skiff(&["status", "--data-dir", other.to_str().unwrap()]), None).ok();
     assert!(status.contains("store     etcd"), "{status}");
-    first.end(Signal::SIGKILL);
+    first.signal_and_wait(Signal::SIGKILL);
     kubectl(&other, "get namespace shop").ok();
     kubectl(&other, "create namespace again").ok();
     eventually("the second one leads", LIMIT, || {
@@ -122,10 +116,10 @@ fn etcd_as_the_store() {
 #[test]
 fn a_data_directory_refuses_another_store() {
     let dir = tempfile::tempdir().unwrap();
-    let at = |name: &str| dir.path().join(name);
-    let [own, other] = [free_port(), free_port()];
-    let _etcds = [own, other].map(|port| {
-        let running = Running::start(etcd(&at(&port.to_string()), port));
+    let path_of = |name: &str| dir.path().join(name);
+    let [cluster_etcd, other_etcd] = [free_port(), free_port()];
+    let _etcds = [cluster_etcd, other_etcd].map(|port| {
+        let running = ProcessKilledOnDrop::start(etcd_command(&path_of(&port.to_string()), port));
         eventually("etcd listens", LIMIT, || {
             std::net::TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())
         });
@@ -133,37 +127,39 @@ fn a_data_directory_refuses_another_store() {
     });
     let master = |name: &str, etcd: Option<u16>| {
         let mut command = skiff(&["server", "--api-port", &free_port().to_string(), "--data-dir"]);
-        command.arg(at(name)).args(etcd.map(|port| format!("--store=etcd://127.0.0.1:{port}")));
+        command
+            .arg(path_of(name))
+            .args(etcd.map(|port| format!("--store=etcd://127.0.0.1:{port}")));
         command
     };
-    let starts = |name, etcd| {
-        let mut running = Running::start(master(name, etcd));
-        serves(&at(name));
-        read_back(&at(name).join("admin.kubeconfig"), None).unwrap();
-        running.end(Signal::SIGTERM);
+    let assert_starts = |name, etcd| {
+        let mut running = ProcessKilledOnDrop::start(master(name, etcd));
+        wait_until_ready(&path_of(name));
+        read_back(&path_of(name).join("admin.kubeconfig"), None).unwrap();
+        running.signal_and_wait(Signal::SIGTERM);
     };
-    let refuses = |name, etcd, words| {
-        let said = run(master(name, etcd), None).refused();
-        assert!(said.contains(words) && said.contains("store.json"), "{words}: {said}");
+    let assert_refuses = |name, etcd, expected| {
+        let error = run(master(name, etcd), None).refused();
+        assert!(error.contains(expected) && error.contains("store.json"), "{expected}: {error}");
     };
-    starts("built-in", None);
-    refuses("built-in", Some(own), "leave --store out");
-    std::fs::write(at("built-in/store.json"), r#"{"member": 1, "group": "1"}"#).unwrap();
-    refuses("built-in", Some(own), "holds no cluster");
+    assert_starts("built-in", None);
+    assert_refuses("built-in", Some(cluster_etcd), "leave --store out");
+    std::fs::write(path_of("built-in/store.json"), r#"{"member": 1, "group": "1"}"#).unwrap();
+    assert_refuses("built-in", Some(cluster_etcd), "holds no cluster");
 
-    starts("a", Some(own));
+    assert_starts("a", Some(cluster_etcd));
     for step_name in ["with a marker", "without one, as early versions left it"] {
         step(step_name);
-        refuses("a", None, "has its state in etcd");
-        refuses("a", Some(other), "holds no cluster");
+        assert_refuses("a", None, "has its state in etcd");
+        assert_refuses("a", Some(other_etcd), "holds no cluster");
         for file in ["a/store.json", "a/store.known"] {
-            std::fs::remove_file(at(file)).unwrap();
+            std::fs::remove_file(path_of(file)).unwrap();
         }
     }
-    starts("a", Some(own));
+    assert_starts("a", Some(cluster_etcd));
 
     step("a master gives its cluster up; then that is a foreign one");
-    std::fs::remove_file(at("a/store.json")).unwrap();
-    starts("a", Some(other));
-    refuses("a", Some(own), "holds another cluster");
+    std::fs::remove_file(path_of("a/store.json")).unwrap();
+    assert_starts("a", Some(other_etcd));
+    assert_refuses("a", Some(cluster_etcd), "holds another cluster");
 }

@@ -20,21 +20,21 @@ macro_rules! examples {
 
         $(#[test]
         fn $test() {
-            example($directory, $check);
+            test_example($directory, $check);
         })+
     };
 }
 
 examples! {
-    "autoscaling": autoscaling_example => autoscaling,
-    "daemonset": daemonset_example => daemonset,
-    "guestbook": guestbook_example => guestbook,
-    "jobs": jobs_example => jobs,
-    "network-policies": network_policies_example => network_policies,
-    "pods": pods_example => pods,
-    "scheduling": scheduling_example => scheduling,
-    "services": services_example => services,
-    "tutorial-2018": tutorial_2018_example => tutorial_2018,
+    "autoscaling": autoscaling_example => check_autoscaling,
+    "daemonset": daemonset_example => check_daemonset,
+    "guestbook": guestbook_example => check_guestbook,
+    "jobs": jobs_example => check_jobs,
+    "network-policies": network_policies_example => check_network_policies,
+    "pods": pods_example => check_pods,
+    "scheduling": scheduling_example => check_scheduling,
+    "services": services_example => check_services,
+    "tutorial-2018": tutorial_2018_example => check_tutorial_2018,
 }
 
 /// The directories that need more than `kubectl apply`, and have tests of their own.
@@ -56,7 +56,7 @@ const TESTED_ELSEWHERE: [&str; 14] = [
 ];
 
 /// Applies a directory, checks the result and deletes the objects.
-fn example(directory: &str, check: fn(&Lab)) {
+fn test_example(directory: &str, check: fn(&Lab)) {
     let lab = LAB.get();
     let path = repository().join("examples").join(directory);
     let path = path.to_str().unwrap();
@@ -109,26 +109,26 @@ fn kubectl_until(lab: &Lab, what: &str, line: &str, accept: impl Fn(&str) -> boo
 }
 
 #[track_caller]
-fn ready(lab: &Lab, pod: &str) {
+fn wait_until_ready(lab: &Lab, pod: &str) {
     kubectl(lab, &format!("wait --for=condition=Ready pod/{pod} --timeout=60s"));
 }
 
 #[track_caller]
-fn rolled_out(lab: &Lab, workload: &str) {
+fn wait_for_rollout(lab: &Lab, workload: &str) {
     kubectl(lab, &format!("rollout status {workload} --timeout=60s"));
 }
 
 /// Runs a shell command in a pod.
-fn shell(lab: &Lab, pod: &str, command: &str) -> skiff_tests::Output {
+fn shell_in_pod(lab: &Lab, pod: &str, command: &str) -> skiff_tests::Output {
     lab.kubectl(&["exec", pod, "--", "sh", "-c", command])
 }
 
 /// Number of pods with this label on each node.
 fn pods_per_node(lab: &Lab, selector: &str) -> BTreeMap<String, usize> {
     let query = "jsonpath={range .items[*]}{.spec.nodeName}{\"\\n\"}{end}";
-    let said = lab.kubectl(&["get", "pods", "-l", selector, "-o", query]).ok();
+    let output = lab.kubectl(&["get", "pods", "-l", selector, "-o", query]).ok();
     let mut counts = BTreeMap::new();
-    for node in said.lines() {
+    for node in output.lines() {
         *counts.entry(node.to_owned()).or_default() += 1;
     }
     counts
@@ -140,49 +140,49 @@ fn node_of(lab: &Lab, pod: &str) -> String {
 
 /// Fetches a page from one of the lab's machines, with retries.
 #[track_caller]
-fn page(lab: &Lab, url: &str) -> String {
+fn fetch_page(lab: &Lab, url: &str) -> String {
     eventually(url, LIMIT, || {
         lab.exec("node-1", &["curl", "-sS", "--fail", "--max-time", "5", url]).result()
     })
 }
 
-fn autoscaling(lab: &Lab) {
-    rolled_out(lab, "deployment/work");
+fn check_autoscaling(lab: &Lab) {
+    wait_for_rollout(lab, "deployment/work");
     let replicas = "get deployment work -o jsonpath={.spec.replicas}";
-    kubectl_until(lab, "more replicas under load", replicas, |said| said == "4");
+    kubectl_until(lab, "more replicas under load", replicas, |count| count == "4");
     kubectl(lab, "delete pod load");
-    kubectl_until(lab, "one replica without load", replicas, |said| said == "1");
+    kubectl_until(lab, "one replica without load", replicas, |count| count == "1");
 }
 
-fn daemonset(lab: &Lab) {
-    rolled_out(lab, "daemonset/node-page");
+fn check_daemonset(lab: &Lab) {
+    wait_for_rollout(lab, "daemonset/node-page");
     let expected = [("node-1".to_owned(), 1), ("node-2".to_owned(), 1)];
     assert_eq!(pods_per_node(lab, "app=node-page"), expected.into());
     for machine in lab.machines().iter().filter(|machine| machine["role"] == "node") {
         let url = format!("http://{}:8099/", machine["address"].as_str().unwrap());
-        assert_eq!(page(lab, &url), machine["name"].as_str().unwrap());
+        assert_eq!(fetch_page(lab, &url), machine["name"].as_str().unwrap());
     }
     kubectl(lab, "set env daemonset/node-page RELEASE=2");
     let history = "rollout history daemonset/node-page";
-    kubectl_until(lab, "a second revision", history, |said| said.contains("\n2 "));
+    kubectl_until(lab, "a second revision", history, |output| output.contains("\n2 "));
     kubectl(lab, "rollout undo daemonset/node-page");
-    kubectl_until(lab, "a third revision", history, |said| said.contains("\n3 "));
-    rolled_out(lab, "daemonset/node-page");
+    kubectl_until(lab, "a third revision", history, |output| output.contains("\n3 "));
+    wait_for_rollout(lab, "daemonset/node-page");
     assert!(!kubectl(lab, "get daemonset node-page -o jsonpath={.spec}").contains("RELEASE"));
 }
 
-fn guestbook(lab: &Lab) {
-    rolled_out(lab, "deployment/redis");
-    rolled_out(lab, "deployment/flask-app");
+fn check_guestbook(lab: &Lab) {
+    wait_for_rollout(lab, "deployment/redis");
+    wait_for_rollout(lab, "deployment/flask-app");
     let address = kubectl(lab, "get service flask-app -o jsonpath={.spec.clusterIP}");
-    let answer = page(lab, &format!("http://{address}/"));
-    assert!(answer.contains("Redis counter value="), "{answer}");
+    let response = fetch_page(lab, &format!("http://{address}/"));
+    assert!(response.contains("Redis counter value="), "{response}");
 }
 
-fn jobs(lab: &Lab) {
+fn check_jobs(lab: &Lab) {
     kubectl(lab, "wait --for=condition=complete job/parallel --timeout=60s");
-    let said = kubectl(lab, "logs -l job-name=parallel");
-    let numbers: BTreeSet<&str> = said.lines().collect();
+    let logs = kubectl(lab, "logs -l job-name=parallel");
+    let numbers: BTreeSet<&str> = logs.lines().collect();
     let expected: Vec<String> = (0..6).map(|number| format!("number {number}")).collect();
     assert_eq!(numbers, expected.iter().map(String::as_str).collect());
     kubectl(lab, "wait --for=condition=failed job/failing --timeout=60s");
@@ -193,8 +193,8 @@ fn jobs(lab: &Lab) {
     kubectl(lab, "wait --for=condition=complete job/now --timeout=60s");
 }
 
-fn network_policies(lab: &Lab) {
-    ["db", "web", "visitor"].iter().for_each(|pod| ready(lab, pod));
+fn check_network_policies(lab: &Lab) {
+    ["db", "web", "visitor"].iter().for_each(|pod| wait_until_ready(lab, pod));
     kubectl_until(lab, "web reaches db", "exec web -- timeout 2 wget -qO- db", |page| {
         page == "orders"
     });
@@ -205,26 +205,27 @@ fn network_policies(lab: &Lab) {
         ("web", "10.96.0.10:53/udp", "policy default/only-dns, rule spec.egress[0]"),
     ] {
         let why = skiff_tests::skiffctl(&lab.kubeconfig(), &["why", "connect", pod, to]);
-        let said = skiff_tests::run(why, None).ok();
-        assert!(said.contains(reason), "{said}");
+        let explanation = skiff_tests::run(why, None).ok();
+        assert!(explanation.contains(reason), "{explanation}");
     }
 }
 
-fn pods(lab: &Lab) {
+fn check_pods(lab: &Lab) {
     for pod in ["probes", "init-and-sidecar", "volumes", "security-context"] {
-        ready(lab, pod);
+        wait_until_ready(lab, pod);
     }
-    probes(lab);
+    check_probes(lab);
 
     assert_eq!(kubectl(lab, "logs init-and-sidecar -c prepare"), "");
     kubectl_until(
         lab,
         "the sidecar reads what both others wrote",
         "logs init-and-sidecar -c log-reader",
-        |said| said.starts_with("prepared\n"),
+        |log| log.starts_with("prepared\n"),
     );
 
-    let variables = shell(lab, "volumes", "echo $COLOR, $PASSWORD, $GREETING, $MEMORY_LIMIT").ok();
+    let variables =
+        shell_in_pod(lab, "volumes", "echo $COLOR, $PASSWORD, $GREETING, $MEMORY_LIMIT").ok();
     let node = node_of(lab, "volumes");
     assert_eq!(variables, format!("green, open-sesame, I run on {node}, 33554432"));
     let files = "cat /config/color; echo; cat /secret/password; echo; cat /about/labels; echo; \
@@ -232,12 +233,16 @@ fn pods(lab: &Lab) {
                  cat /etc/app.properties; stat -Lc %a /secret/password";
     let expected = "green\nopen-sesame\napp=\"volumes\"\ntier=\"example\"\n\
                     greenvolumesopen-sesame\ncolor.fallback = grey\n400";
-    assert_eq!(shell(lab, "volumes", files).ok(), expected);
+    assert_eq!(shell_in_pod(lab, "volumes", files).ok(), expected);
 
-    assert_eq!(shell(lab, "security-context", "id").ok(), "uid=1000 gid=1000 groups=1000,2000");
-    assert!(shell(lab, "security-context", "touch /file").refused().contains("Read-only"));
-    shell(lab, "security-context", "touch /data/file").ok();
-    let granted = shell(lab, "security-context", "grep -E 'CapBnd|NoNewPrivs' /proc/1/status").ok();
+    assert_eq!(
+        shell_in_pod(lab, "security-context", "id").ok(),
+        "uid=1000 gid=1000 groups=1000,2000"
+    );
+    assert!(shell_in_pod(lab, "security-context", "touch /file").refused().contains("Read-only"));
+    shell_in_pod(lab, "security-context", "touch /data/file").ok();
+    let granted =
+        shell_in_pod(lab, "security-context", "grep -E 'CapBnd|NoNewPrivs' /proc/1/status").ok();
     assert_eq!(
         granted.split_whitespace().collect::<Vec<_>>(),
         ["CapBnd:", "0000000000000000", "NoNewPrivs:", "1"]
@@ -245,25 +250,25 @@ fn pods(lab: &Lab) {
 }
 
 /// A failed readiness probe restarts nothing, a failed liveness probe does.
-fn probes(lab: &Lab) {
-    shell(lab, "probes", "rm /www/ready").ok();
+fn check_probes(lab: &Lab) {
+    shell_in_pod(lab, "probes", "rm /www/ready").ok();
     kubectl(lab, "wait --for=condition=Ready=false pod/probes --timeout=60s");
     let restarts = "get pod probes -o jsonpath={.status.containerStatuses[0].restartCount}";
     assert_eq!(kubectl(lab, restarts), "0");
-    shell(lab, "probes", "rm /tmp/alive").ok();
-    kubectl_until(lab, "a restart", restarts, |said| said == "1");
-    ready(lab, "probes");
+    shell_in_pod(lab, "probes", "rm /tmp/alive").ok();
+    kubectl_until(lab, "a restart", restarts, |count| count == "1");
+    wait_until_ready(lab, "probes");
 }
 
-fn scheduling(lab: &Lab) {
-    rolled_out(lab, "deployment/spread");
+fn check_scheduling(lab: &Lab) {
+    wait_for_rollout(lab, "deployment/spread");
     let two_each = [("node-1".to_owned(), 2), ("node-2".to_owned(), 2)];
     assert_eq!(pods_per_node(lab, "app=spread"), two_each.into());
-    rolled_out(lab, "deployment/anti-affinity");
+    wait_for_rollout(lab, "deployment/anti-affinity");
     let one_each = [("node-1".to_owned(), 1), ("node-2".to_owned(), 1)];
     assert_eq!(pods_per_node(lab, "app=anti-affinity"), one_each.into());
-    ready(lab, "node-affinity");
-    ready(lab, "pod-affinity");
+    wait_until_ready(lab, "node-affinity");
+    wait_until_ready(lab, "pod-affinity");
     assert_eq!(node_of(lab, "pod-affinity"), node_of(lab, "node-affinity"));
 
     // A pending pod reports the reason, and starts when a node fits.
@@ -271,24 +276,24 @@ fn scheduling(lab: &Lab) {
         lab,
         "the reason",
         "get events --field-selector reason=FailedScheduling,involvedObject.name=node-selector",
-        |said| {
-            said.contains(
+        |events| {
+            events.contains(
                 "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector",
             )
         },
     );
     kubectl(lab, "label node node-2 disk=ssd");
-    ready(lab, "node-selector");
+    wait_until_ready(lab, "node-selector");
     assert_eq!(node_of(lab, "node-selector"), "node-2");
 
     kubectl(lab, "taint node node-1 dedicated=gpu:NoSchedule");
     kubectl(lab, "label node node-1 dedicated=gpu");
-    ready(lab, "tolerates");
+    wait_until_ready(lab, "tolerates");
     assert_eq!(node_of(lab, "tolerates"), "node-1");
     // The pod was scheduled before the taint existed, so it is created again.
     let file = repository().join("examples/scheduling/tolerations.yaml");
     lab.kubectl(&["replace", "--force", "-f", file.to_str().unwrap()]).ok();
-    ready(lab, "keeps-away");
+    wait_until_ready(lab, "keeps-away");
     assert_eq!(node_of(lab, "keeps-away"), "node-2");
     for line in
         ["taint node node-1 dedicated-", "label node node-1 dedicated-", "label node node-2 disk-"]
@@ -297,46 +302,48 @@ fn scheduling(lab: &Lab) {
     }
 }
 
-fn services(lab: &Lab) {
-    rolled_out(lab, "deployment/who");
-    ready(lab, "client");
+fn check_services(lab: &Lab) {
+    wait_for_rollout(lab, "deployment/who");
+    wait_until_ready(lab, "client");
     let names = kubectl(lab, "get pods -l app=who -o jsonpath={.items[*].metadata.name}");
     let names: BTreeSet<&str> = names.split(' ').collect();
-    let ask = |url: &str| {
+    let fetch_from_client = |url: &str| {
         eventually(url, LIMIT, || {
             // Not `wget -T`: the static busybox of this image breaks off with it.
             lab.kubectl_line(&format!("exec client -- timeout 5 wget -q -O - {url}")).result()
         })
     };
     for url in ["http://cluster-ip/", "http://alias/", "http://headless:8080/"] {
-        assert!(names.contains(ask(url).as_str()), "{url}");
+        assert!(names.contains(fetch_from_client(url).as_str()), "{url}");
     }
-    let met: BTreeSet<String> = (0..8).map(|_| ask("http://sticky/")).collect();
-    assert_eq!(met.len(), 1, "one client always meets the same pod");
+    let responding_pods: BTreeSet<String> =
+        (0..8).map(|_| fetch_from_client("http://sticky/")).collect();
+    assert_eq!(responding_pods.len(), 1, "one client always meets the same pod");
     let node = kubectl(lab, "get node node-2 -o jsonpath={.status.addresses[0].address}");
-    assert!(names.contains(page(lab, &format!("http://{node}:30081/")).as_str()));
+    assert!(names.contains(fetch_page(lab, &format!("http://{node}:30081/")).as_str()));
 
     let mut addresses: Vec<String> =
         kubectl(lab, "get pods -l app=who -o jsonpath={.items[*].status.podIP}")
             .split(' ')
             .map(str::to_owned)
             .collect();
-    let said = shell(lab, "client", "nslookup headless.default.svc.cluster.local").ok();
-    let mut answered: Vec<String> = (said.lines())
+    let lookup_output =
+        shell_in_pod(lab, "client", "nslookup headless.default.svc.cluster.local").ok();
+    let mut resolved: Vec<String> = (lookup_output.lines())
         .filter_map(|line| line.strip_prefix("Address: "))
         .map(|address| address.trim().to_owned())
         .collect();
     addresses.sort();
-    answered.sort();
-    assert_eq!(answered, addresses);
+    resolved.sort();
+    assert_eq!(resolved, addresses);
 }
 
-fn tutorial_2018(lab: &Lab) {
-    rolled_out(lab, "deployment/tutorial");
+fn check_tutorial_2018(lab: &Lab) {
+    wait_for_rollout(lab, "deployment/tutorial");
     assert_eq!(kubectl(lab, "get deployment tutorial -o jsonpath={.apiVersion}"), "apps/v1");
     let selector = kubectl(lab, "get deployment tutorial -o jsonpath={.spec.selector.matchLabels}");
     assert_eq!(selector, r#"{"run":"tutorial"}"#);
     let port = kubectl(lab, "get service tutorial -o jsonpath={.spec.ports[0].nodePort}");
     let node = kubectl(lab, "get node node-1 -o jsonpath={.status.addresses[0].address}");
-    assert_eq!(page(lab, &format!("http://{node}:{port}/healthz")), "ok");
+    assert_eq!(fetch_page(lab, &format!("http://{node}:{port}/healthz")), "ok");
 }

@@ -10,9 +10,9 @@ use skiff_tests::{Background, Footprint, Lab, eventually, kubectl_in, run, skiff
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Far above a failover, and below the time-outs that would hide a missing one.
-const FAILOVER: Duration = Duration::from_secs(20);
+const FAILOVER_LIMIT: Duration = Duration::from_secs(20);
 
-fn leader(lab: &Lab) -> Result<String, String> {
+fn leader_name(lab: &Lab) -> Result<String, String> {
     let machines = lab.machines();
     let leader = machines.iter().find(|machine| machine["leader"] == true);
     let leader = leader.ok_or_else(|| format!("nobody leads: {machines:?}"))?;
@@ -20,7 +20,7 @@ fn leader(lab: &Lab) -> Result<String, String> {
 }
 
 /// Runs `skiffctl why` on a master, against its own API server.
-fn why(lab: &Lab, master: &str, pod: &str) -> Result<String, String> {
+fn skiffctl_why(lab: &Lab, master: &str, pod: &str) -> Result<String, String> {
     let kubeconfig = lab.path().join(master).join("admin.kubeconfig");
     let command =
         skiffctl(&kubeconfig, &["why", pod, "--kubeconfig", kubeconfig.to_str().unwrap()]);
@@ -30,7 +30,10 @@ fn why(lab: &Lab, master: &str, pod: &str) -> Result<String, String> {
 }
 
 /// Creates ConfigMaps, one after another, and returns the acknowledged ones.
-fn write(kubeconfig: &std::path::Path, stop: &AtomicBool) -> Vec<String> {
+fn create_config_maps_until_stopped(
+    kubeconfig: &std::path::Path,
+    stop: &AtomicBool,
+) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for n in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -49,7 +52,7 @@ fn write(kubeconfig: &std::path::Path, stop: &AtomicBool) -> Vec<String> {
 fn wait_for_a_write(lab: &Lab) {
     // A write that times out may still succeed, so each has a new name.
     let mut attempt = 0;
-    eventually("a write", FAILOVER, || {
+    eventually("a write", FAILOVER_LIMIT, || {
         attempt += 1;
         lab.kubectl_line(&format!("create configmap after-{attempt} --request-timeout=5s")).result()
     });
@@ -67,8 +70,12 @@ fn failover_loses_no_acknowledged_write() {
         [{"name": "c", "image": "x", "resources": {"requests": {"cpu": "1000"}}}]}}"#;
     lab.kubectl_with(&["apply", "-f", "-"], giant).ok();
     for master in ["master-1", "master-2", "master-3"] {
-        let said = eventually("an explanation", LIMIT, || why(&lab, master, "pod/giant"));
-        assert!(said.contains("NodeResourcesFit") && said.contains("request at most"), "{said}");
+        let explanation =
+            eventually("an explanation", LIMIT, || skiffctl_why(&lab, master, "pod/giant"));
+        assert!(
+            explanation.contains("NodeResourcesFit") && explanation.contains("request at most"),
+            "{explanation}"
+        );
     }
 
     step("kill the leader under load");
@@ -76,47 +83,54 @@ fn failover_loses_no_acknowledged_write() {
     let writer = std::thread::spawn({
         let kubeconfig = lab.kubeconfig();
         let stop = stop.clone();
-        move || write(&kubeconfig, &stop)
+        move || create_config_maps_until_stopped(&kubeconfig, &stop)
     });
     eventually("some writes", LIMIT, || {
-        let said = lab.kubectl(&["get", "configmap", "load-5"]).result();
-        said.map(drop)
+        lab.kubectl(&["get", "configmap", "load-5"]).result().map(drop)
     });
-    let first = leader(&lab).unwrap();
-    lab.lab(&["kill", &first]).ok();
+    let first_leader = leader_name(&lab).unwrap();
+    lab.lab(&["kill", &first_leader]).ok();
     wait_for_a_write(&lab);
-    let second = eventually("another leader", LIMIT, || leader(&lab));
-    assert_ne!(first, second);
+    let second_leader = eventually("another leader", LIMIT, || leader_name(&lab));
+    assert_ne!(first_leader, second_leader);
 
     step("controllers work with the new leader");
     lab.kubectl(&["create", "namespace", "second"]).ok();
     let account = ["get", "serviceaccount", "default", "-n", "second", "-o", "name"];
-    lab.wait("a service account", LIMIT, &account, |said| said.contains("default"));
+    lab.wait("a service account", LIMIT, &account, |output| output.contains("default"));
 
     step("the old leader is no endpoint of the API until it returns");
     let endpoints = ["get", "endpoints", "kubernetes", "-o", "jsonpath={..ip}"];
-    lab.wait("two endpoints", LIMIT, &endpoints, |said| said.split_whitespace().count() == 2);
-    lab.lab(&["start", &first]).ok();
-    lab.wait("three endpoints", LIMIT, &endpoints, |said| said.split_whitespace().count() == 3);
+    lab.wait("two endpoints", LIMIT, &endpoints, |addresses| {
+        addresses.split_whitespace().count() == 2
+    });
+    lab.lab(&["start", &first_leader]).ok();
+    lab.wait("three endpoints", LIMIT, &endpoints, |addresses| {
+        addresses.split_whitespace().count() == 3
+    });
     lab.wait_for_machines(LIMIT);
     stop.store(true, Ordering::Relaxed);
     let acknowledged = writer.join().unwrap();
     assert!(acknowledged.len() > 5);
 
     step("the next leader has every acknowledged write, too");
-    lab.lab(&["kill", &second]).ok();
-    eventually("a leader after the second death", LIMIT, || leader(&lab));
-    let there = eventually("an answer", LIMIT, || {
+    lab.lab(&["kill", &second_leader]).ok();
+    eventually("a leader after the second death", LIMIT, || leader_name(&lab));
+    let stored_names = eventually("an answer", LIMIT, || {
         lab.kubectl(&["get", "configmaps", "-o", "name", "--request-timeout=5s"]).result()
     });
     for name in acknowledged {
-        assert!(there.lines().any(|line| line == format!("configmap/{name}")), "{name} is lost");
+        assert!(
+            stored_names.lines().any(|line| line == format!("configmap/{name}")),
+            "{name} is lost"
+        );
     }
 }
 
-fn members(lab: &Lab) -> Result<Vec<serde_json::Value>, String> {
-    let said = lab.kubectl(&["get", "--raw", "/skiff/v1/members"]).result()?;
-    let group: serde_json::Value = serde_json::from_str(&said).map_err(|e| e.to_string())?;
+fn raft_members(lab: &Lab) -> Result<Vec<serde_json::Value>, String> {
+    let output = lab.kubectl(&["get", "--raw", "/skiff/v1/members"]).result()?;
+    let group: serde_json::Value =
+        serde_json::from_str(&output).map_err(|error| error.to_string())?;
     Ok(group["members"].as_array().cloned().unwrap_or_default())
 }
 
@@ -125,7 +139,7 @@ fn a_removed_master_can_join_again() {
     let mut lab = Lab::up_with(3, 0);
     lab.lab(&["stop", "master-3"]).ok();
     let id = eventually("its removal", LIMIT, || {
-        let members = members(&lab)?;
+        let members = raft_members(&lab)?;
         let third = members.iter().find(|member| member["name"] == "master-3");
         let id = third.ok_or(format!("{members:?}"))?["id"].clone();
         let remove = format!("/skiff/v1/members/{id}");
@@ -135,20 +149,20 @@ fn a_removed_master_can_join_again() {
 
     step("with its old data it reports the removal and ends");
     let dir = lab.path().join("master-3");
-    let serve = [&program(), "server", "--master-name", "master-3", "--data-dir"];
-    let ended = lab.exec("master-3", &[&serve[..], &[dir.to_str().unwrap()]].concat());
-    let said = ended.refused();
-    assert_eq!(ended.code, 1, "{said}");
-    let last = said.lines().last().unwrap();
-    assert!(last.contains("was removed from the group"), "{said}");
-    assert!(last.contains(" member rejoin "), "{said}");
+    let serve = [&skiff_binary_path(), "server", "--master-name", "master-3", "--data-dir"];
+    let output = lab.exec("master-3", &[&serve[..], &[dir.to_str().unwrap()]].concat());
+    let error = output.refused();
+    assert_eq!(output.code, 1, "{error}");
+    let last = error.lines().last().unwrap();
+    assert!(last.contains("was removed from the group"), "{error}");
+    assert!(last.contains(" member rejoin "), "{error}");
 
     step("without them it joins under a new id");
     #[allow(clippy::disallowed_methods, reason = "nothing is mounted in a store")]
     std::fs::remove_dir_all(dir.join("store")).unwrap();
     std::fs::remove_file(dir.join("master.json")).unwrap();
     lab.begin(3, 0);
-    let voters: Vec<_> = members(&lab).unwrap();
+    let voters: Vec<_> = raft_members(&lab).unwrap();
     assert!(voters.iter().all(|member| member["voter"] == true), "{voters:?}");
     assert!(voters.len() == 3 && voters.iter().all(|member| member["id"] != id), "{voters:?}");
 }
@@ -159,31 +173,34 @@ fn the_encryption_key_is_rotated_on_all_masters() {
     let lab = Lab::up_with(3, 0);
     let scratch = tempfile::tempdir().unwrap();
     let path = |name: &str| scratch.path().join(name).to_str().unwrap().to_owned();
-    let on = |master: &str, words: &[&str]| {
+    let skiff_on_master = |master: &str, words: &[&str]| {
         let dir = lab.path().join(master);
-        lab.exec(master, &[&[&*program()], words, &["--data-dir", dir.to_str().unwrap()]].concat())
+        lab.exec(
+            master,
+            &[&[&*skiff_binary_path()], words, &["--data-dir", dir.to_str().unwrap()]].concat(),
+        )
     };
-    let keys = || {
+    let read_keys = || {
         MASTERS.map(|name| std::fs::read(lab.path().join(name).join("pki/sealing.key")).unwrap())
     };
     lab.kubectl(&["create", "secret", "generic", "s", "--from-literal=k=kept"]).ok();
-    on("master-1", &["backup", &path("before")]).ok();
-    let first = keys();
+    skiff_on_master("master-1", &["backup", &path("before")]).ok();
+    let first_keys = read_keys();
 
     step("nothing changes while a master is down");
     lab.lab(&["stop", "master-3"]).ok();
     eventually("a refusal", LIMIT, || {
-        let said = on("master-1", &["key", "rotate"]).refused();
-        if said.contains("(master-3) did not answer") { Ok(()) } else { Err(said) }
+        let error = skiff_on_master("master-1", &["key", "rotate"]).refused();
+        if error.contains("(master-3) did not answer") { Ok(()) } else { Err(error) }
     });
-    assert_eq!(keys(), first);
+    assert_eq!(read_keys(), first_keys);
 
     step("any master rotates the key of all");
     lab.lab(&["start", "master-3"]).ok();
     for master in ["master-3", "master-1"] {
-        let old = keys();
-        eventually("a rotation", LIMIT, || on(master, &["key", "rotate"]).result());
-        let new = keys();
+        let old = read_keys();
+        eventually("a rotation", LIMIT, || skiff_on_master(master, &["key", "rotate"]).result());
+        let new = read_keys();
         assert!(new != old && new.iter().all(|key| *key == new[0]));
     }
 
@@ -193,9 +210,9 @@ fn the_encryption_key_is_rotated_on_all_masters() {
         run(skiff(&["restore", &path(file), "--pki", pki, "--data-dir", &target]), None)
     };
     restore("before", lab.path().join("master-2/pki").to_str().unwrap()).ok();
-    on("master-2", &["backup", &path("after")]).ok();
+    skiff_on_master("master-2", &["backup", &path("after")]).ok();
     std::fs::create_dir(path("old")).unwrap();
-    std::fs::write(path("old/sealing.key"), &first[0]).unwrap();
+    std::fs::write(path("old/sealing.key"), &first_keys[0]).unwrap();
     assert!(restore("after", &path("old")).refused().contains("another sealing key"));
 
     step("killed masters start with the new key alone");
@@ -203,19 +220,19 @@ fn the_encryption_key_is_rotated_on_all_masters() {
         lab.lab(&["kill", master]).ok();
         std::fs::remove_file(lab.path().join(master).join("pki/sealing.history")).unwrap();
         lab.lab(&["start", master]).ok();
-        eventually("its start", LIMIT, || on(master, &["key", "status"]).result());
+        eventually("its start", LIMIT, || skiff_on_master(master, &["key", "status"]).result());
     }
     let value = ["get", "secret", "s", "-o", "jsonpath={.data.k}"];
-    lab.wait("the Secret", LIMIT, &value, |said| said.contains("a2VwdA=="));
+    lab.wait("the Secret", LIMIT, &value, |output| output.contains("a2VwdA=="));
 }
 
-fn program() -> String {
+fn skiff_binary_path() -> String {
     skiff(&[]).get_program().to_str().unwrap().to_owned()
 }
 
 /// Cuts a master off from the other two, so that it runs without quorum. All other
 /// machines still reach it.
-fn isolate(lab: &Lab, isolated: &str) {
+fn isolate_master(lab: &Lab, isolated: &str) {
     for machine in lab.machines() {
         let name = &machine["name"];
         let address = machine["address"].as_str().unwrap();
@@ -232,20 +249,23 @@ fn clients_leave_a_master_without_quorum() {
     // Nodes and the host's proxy all use the first master at first.
     let lab = Lab::up_with(3, 2);
     let master_dir = lab.path().join("master-1");
-    let make = [&program(), "token", "create", "--data-dir", master_dir.to_str().unwrap()];
-    let token = lab.exec("master-1", &make).ok();
+    let create_token =
+        [&skiff_binary_path(), "token", "create", "--data-dir", master_dir.to_str().unwrap()];
+    let token = lab.exec("master-1", &create_token).ok();
     lab.lab(&["stop", "node-2"]).ok();
 
     step("isolate the first master");
-    isolate(&lab, "master-1");
-    let url =
-        |at: usize| format!("https://{}:6443", lab.machines()[at]["address"].as_str().unwrap());
-    let alone = url(0);
-    let other = url(1);
+    isolate_master(&lab, "master-1");
+    let url = |index: usize| {
+        format!("https://{}:6443", lab.machines()[index]["address"].as_str().unwrap())
+    };
+    let isolated_url = url(0);
+    let other_url = url(1);
     eventually("it is not ready", LIMIT, || {
-        let ask = ["curl", "-sk", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "3"];
-        let said = lab.exec("node-1", &[&ask[..], &[&format!("{alone}/readyz")]].concat()).stdout;
-        if said.starts_with('5') { Ok(()) } else { Err(said) }
+        let curl = ["curl", "-sk", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "3"];
+        let status_code =
+            lab.exec("node-1", &[&curl[..], &[&format!("{isolated_url}/readyz")]].concat()).stdout;
+        if status_code.starts_with('5') { Ok(()) } else { Err(status_code) }
     });
 
     step("the host's proxy switches to another master");
@@ -258,8 +278,8 @@ fn clients_leave_a_master_without_quorum() {
 
     step("a new node joins through the third address in its list");
     let dir = lab.path().join("joiner");
-    let servers = format!("https://172.29.0.99:6443,{alone},{other}");
-    let agent = [&program(), "agent", "--server", &servers, "--token", token.trim()];
+    let servers = format!("https://172.29.0.99:6443,{isolated_url},{other_url}");
+    let agent = [&skiff_binary_path(), "agent", "--server", &servers, "--token", token.trim()];
     let named = ["--node-name", "joiner", "--data-dir", dir.to_str().unwrap()];
     let mut joiner = skiff(&["lab", "--dir"]);
     joiner.arg(lab.path()).args(["exec", "node-2", "--"]).args(agent).args(named);

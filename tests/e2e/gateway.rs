@@ -7,13 +7,15 @@ use std::time::Duration;
 use skiff_tests::{Lab, docker, eventually, need_root, repository, run, skiffctl, step};
 
 const LIMIT: Duration = Duration::from_secs(180);
-const NGINX: &str = "nginx.ingress.kubernetes.io";
-const PODS: &str = "get pods -n kube-system -l app.kubernetes.io/name=skiff-gateway -o name";
-const ADDRESSES: &str = "get ingress shop -o jsonpath={.status.loadBalancer.ingress[*].ip}";
-const STATUS: &str = "-o /dev/null -w %{http_code}";
+const NGINX_ANNOTATION_PREFIX: &str = "nginx.ingress.kubernetes.io";
+const GET_GATEWAY_PODS: &str =
+    "get pods -n kube-system -l app.kubernetes.io/name=skiff-gateway -o name";
+const GET_INGRESS_ADDRESSES: &str =
+    "get ingress shop -o jsonpath={.status.loadBalancer.ingress[*].ip}";
+const CURL_STATUS_ONLY: &str = "-o /dev/null -w %{http_code}";
 
 /// Another program on port 80 of node-2.
-const SQUATTER: &str = r#"
+const POD_ON_PORT_80: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: squatter}
@@ -44,74 +46,96 @@ spec:
 fn the_gateway_runs_while_it_is_needed() {
     need_root();
     let lab = Lab::up(2);
-    shows(&lab, "get gatewayclass skiff -o jsonpath={.status.conditions[0].status}", "True");
+    wait_for_kubectl_output(
+        &lab,
+        "get gatewayclass skiff -o jsonpath={.status.conditions[0].status}",
+        "True",
+    );
     assert_eq!(kubectl(&lab, "get daemonsets -A -o name"), "");
     // Neither the controllers nor the gateway depend on a definition.
     kubectl(&lab, "delete crd udproutes.gateway.networking.k8s.io --wait=false");
-    ingresses_take_free_ports(&lab);
-    requests_are_counted(&lab);
-    a_killed_gateway_comes_back(&lab);
-    ingresses_terminate_tls(&lab);
-    annotations_are_obeyed_or_reported(&lab);
-    let address = a_gateway_has_its_own_address(&lab);
-    another_pod_takes_over(&lab, &address);
+    check_ingresses_use_only_free_ports(&lab);
+    check_requests_are_counted(&lab);
+    check_killed_gateway_restarts(&lab);
+    check_ingresses_terminate_tls(&lab);
+    check_annotations_are_applied_or_reported(&lab);
+    let address = check_gateway_has_separate_address(&lab);
+    check_another_gateway_pod_takes_over(&lab, &address);
 
     step("nothing stays");
     kubectl(&lab, "delete ingresses,gateways --all");
-    shows(&lab, PODS, "");
-    shows(&lab, "get services -A -l app.kubernetes.io/managed-by=skiff-gateway -o name", "");
+    wait_for_kubectl_output(&lab, GET_GATEWAY_PODS, "");
+    wait_for_kubectl_output(
+        &lab,
+        "get services -A -l app.kubernetes.io/managed-by=skiff-gateway -o name",
+        "",
+    );
 }
 
 #[test]
 fn promtool_accepts_the_gateways_metrics() {
     let lab = Lab::up(1);
     apply_example(&lab, "ingress");
-    answers(&lab, "-H Host:shop.test localhost", "shop v1");
-    answers(&lab, &format!("{STATUS} -H Host:unknown.test localhost"), "404");
-    requests_are_counted(&lab);
+    wait_for_curl_output(&lab, "-H Host:shop.test localhost", "shop v1");
+    wait_for_curl_output(
+        &lab,
+        &format!("{CURL_STATUS_ONLY} -H Host:unknown.test localhost"),
+        "404",
+    );
+    check_requests_are_counted(&lab);
     let mut promtool = Command::new("promtool");
     promtool.args(["check", "metrics"]);
-    run(promtool, Some(&metrics(&lab))).ok();
+    run(promtool, Some(&gateway_metrics(&lab))).ok();
 }
 
-fn ingresses_take_free_ports(lab: &Lab) {
+fn check_ingresses_use_only_free_ports(lab: &Lab) {
     step("Ingresses");
-    lab.kubectl_with(&["apply", "-f", "-"], SQUATTER).ok();
-    answers(lab, "172.29.1.2", "squatter");
+    lab.kubectl_with(&["apply", "-f", "-"], POD_ON_PORT_80).ok();
+    wait_for_curl_output(lab, "172.29.1.2", "squatter");
     apply_example(lab, "ingress");
     lab.kubectl_with(&["apply", "-f", "-"], INGRESS_OF_2018).ok();
-    answers(lab, "-H Host:shop.test localhost", "shop v1");
-    answers(lab, "-H Host:shop.test -H X-Canary:always localhost", "shop v2");
-    answers(lab, "-H Host:shop.test localhost/next/index.html", "shop v2");
-    answers(lab, "-H Host:a.old.test localhost/app/index.html", "shop v1");
-    answers(lab, &format!("{STATUS} -H Host:a.b.old.test localhost/app"), "404");
+    wait_for_curl_output(lab, "-H Host:shop.test localhost", "shop v1");
+    wait_for_curl_output(lab, "-H Host:shop.test -H X-Canary:always localhost", "shop v2");
+    wait_for_curl_output(lab, "-H Host:shop.test localhost/next/index.html", "shop v2");
+    wait_for_curl_output(lab, "-H Host:a.old.test localhost/app/index.html", "shop v1");
+    wait_for_curl_output(
+        lab,
+        &format!("{CURL_STATUS_ONLY} -H Host:a.b.old.test localhost/app"),
+        "404",
+    );
 
     step("a busy port");
-    warns(lab, "port 80 of node-2 is not available: another program listens on it");
-    shows(lab, ADDRESSES, "172.29.1.1");
-    answers(lab, "-H Host:shop.test 172.29.1.2", "squatter");
+    wait_for_warning_event(
+        lab,
+        "port 80 of node-2 is not available: another program listens on it",
+    );
+    wait_for_kubectl_output(lab, GET_INGRESS_ADDRESSES, "172.29.1.1");
+    wait_for_curl_output(lab, "-H Host:shop.test 172.29.1.2", "squatter");
     let port = kubectl(
         lab,
         "get service -n kube-system skiff-ingress -o jsonpath={.spec.ports[0].nodePort}",
     );
-    answers(lab, &format!("-H Host:shop.test 172.29.1.2:{port}"), "shop v1");
+    wait_for_curl_output(lab, &format!("-H Host:shop.test 172.29.1.2:{port}"), "shop v1");
     kubectl(lab, "delete pod squatter");
-    shows(lab, ADDRESSES, "172.29.1.1 172.29.1.2");
+    wait_for_kubectl_output(lab, GET_INGRESS_ADDRESSES, "172.29.1.1 172.29.1.2");
 
     step("a host port");
-    let host_port = SQUATTER.replace("  hostNetwork: true\n", "")
+    let host_port = POD_ON_PORT_80.replace("  hostNetwork: true\n", "")
         + "      ports: [{containerPort: 80, hostPort: 80}]\n";
     lab.kubectl_with(&["apply", "-f", "-"], &host_port).ok();
-    warns(lab, "port 80 of node-2 is not available: it is a hostPort of the pod default/squatter");
-    shows(lab, ADDRESSES, "172.29.1.1");
-    answers(lab, "-H Host:shop.test 172.29.1.2", "squatter");
+    wait_for_warning_event(
+        lab,
+        "port 80 of node-2 is not available: it is a hostPort of the pod default/squatter",
+    );
+    wait_for_kubectl_output(lab, GET_INGRESS_ADDRESSES, "172.29.1.1");
+    wait_for_curl_output(lab, "-H Host:shop.test 172.29.1.2", "squatter");
     kubectl(lab, "delete pod squatter");
-    shows(lab, ADDRESSES, "172.29.1.1 172.29.1.2");
+    wait_for_kubectl_output(lab, GET_INGRESS_ADDRESSES, "172.29.1.1 172.29.1.2");
     // Without a grace period, the pod's object is gone before its rules.
-    answers(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.2", "shop v1");
+    wait_for_curl_output(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.2", "shop v1");
 }
 
-fn requests_are_counted(lab: &Lab) {
+fn check_requests_are_counted(lab: &Lab) {
     step("counters");
     // An agent leaves out the counts of a gateway that answers late.
     eventually("the gateway's counts", LIMIT, || {
@@ -119,19 +143,23 @@ fn requests_are_counted(lab: &Lab) {
         let is_counted = trace.contains("ingress/shop") && trace.contains("The gateway has served");
         is_counted.then_some(()).ok_or(trace)
     });
-    assert!(metrics(lab).contains("skiff_gateway_requests_total"), "{}", metrics(lab));
+    assert!(
+        gateway_metrics(lab).contains("skiff_gateway_requests_total"),
+        "{}",
+        gateway_metrics(lab)
+    );
 }
 
-fn metrics(lab: &Lab) -> String {
+fn gateway_metrics(lab: &Lab) -> String {
     lab.exec("node-1", &["curl", "-sS", "--noproxy", "*", "172.29.1.1:10254/metrics"]).ok() + "\n"
 }
 
 /// The other node's gateway serves on meanwhile.
-fn a_killed_gateway_comes_back(lab: &Lab) {
+fn check_killed_gateway_restarts(lab: &Lab) {
     step("SIGKILL under load");
-    let first =
+    let get_container_id =
         "get pods -n kube-system --field-selector spec.nodeName=node-1 -o jsonpath={..containerID}";
-    let container = kubectl(lab, first);
+    let container = kubectl(lab, get_container_id);
     let load = |node: &str| {
         let url = format!("{node}/?[1-1000]");
         lab.exec(
@@ -157,19 +185,19 @@ fn a_killed_gateway_comes_back(lab: &Lab) {
         let [_, survivor] = loads.map(|load| load.join().expect("curl has run"));
         assert_eq!(survivor.ok().matches("shop v1").count(), 1000);
     });
-    answers(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.1", "shop v1");
+    wait_for_curl_output(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.1", "shop v1");
 }
 
-fn ingresses_terminate_tls(lab: &Lab) {
+fn check_ingresses_terminate_tls(lab: &Lab) {
     step("TLS");
     kubectl(lab, "create ingress safe --rule=safe.test/*=shop-v1:80,tls=safe");
-    warns(lab, "Secret default/safe does not exist");
+    wait_for_warning_event(lab, "Secret default/safe does not exist");
     let dir = lab.path().display().to_string();
     let ca = run(skiffctl(&lab.kubeconfig(), &["ingress", "ca"]), None).ok();
     std::fs::write(lab.path().join("ingress.crt"), ca).unwrap();
     for host in ["safe.test", "a.old.test/app/index.html"] {
         let trust = format!("--cacert {dir}/ingress.crt --connect-to ::127.0.0.1:");
-        answers(lab, &format!("{trust} https://{host}"), "shop v1");
+        wait_for_curl_output(lab, &format!("{trust} https://{host}"), "shop v1");
     }
     let mut openssl = Command::new("openssl");
     openssl.args(
@@ -180,15 +208,15 @@ fn ingresses_terminate_tls(lab: &Lab) {
     run(openssl, None).ok();
     kubectl(lab, &format!("create secret tls safe --cert={dir}/tls.crt --key={dir}/tls.key"));
     let trust = format!("--cacert {dir}/tls.crt --resolve safe.test:443:127.0.0.1");
-    answers(lab, &format!("{trust} https://safe.test"), "shop v1");
-    answers(
+    wait_for_curl_output(lab, &format!("{trust} https://safe.test"), "shop v1");
+    wait_for_curl_output(
         lab,
         "-o /dev/null -w %{redirect_url} -H Host:safe.test localhost/a",
         "https://safe.test/a",
     );
 }
 
-fn annotations_are_obeyed_or_reported(lab: &Lab) {
+fn check_annotations_are_applied_or_reported(lab: &Lab) {
     kubectl(lab, "create secret generic users --from-literal=auth=ann:{PLAIN}secret");
     let auth = "auth-url=http://shop-v2.default.svc.cluster.local";
     // Annotations, arguments of curl, and the status.
@@ -212,18 +240,28 @@ fn annotations_are_obeyed_or_reported(lab: &Lab) {
     ];
     for (n, (annotations, arguments, status)) in cases.into_iter().enumerate() {
         step(annotations);
-        let flags: String =
-            annotations.split(' ').map(|pair| format!(" --annotation={NGINX}/{pair}")).collect();
+        let flags: String = annotations
+            .split(' ')
+            .map(|pair| format!(" --annotation={NGINX_ANNOTATION_PREFIX}/{pair}"))
+            .collect();
         kubectl(lab, &format!("create ingress case-{n} --rule=case-{n}.test/*=shop-v1:80{flags}"));
-        answers(lab, &format!("{STATUS} {arguments} -H Host:case-{n}.test localhost"), status);
+        wait_for_curl_output(
+            lab,
+            &format!("{CURL_STATUS_ONLY} {arguments} -H Host:case-{n}.test localhost"),
+            status,
+        );
     }
-    warns(lab, "server-snippet has no effect");
+    wait_for_warning_event(lab, "server-snippet has no effect");
     let events = kubectl(lab, "get events -o jsonpath={..message}");
     assert!(!events.contains("default/users does not exist"), "{events}");
 
     step("a new password");
     kubectl(lab, r#"patch secret users -p {"stringData":{"auth":"ann:{PLAIN}new"}}"#);
-    answers(lab, &format!("{STATUS} -u ann:new -H Host:case-0.test localhost"), "200");
+    wait_for_curl_output(
+        lab,
+        &format!("{CURL_STATUS_ONLY} -u ann:new -H Host:case-0.test localhost"),
+        "200",
+    );
     let account = "--as system:serviceaccount:kube-system:skiff-gateway";
     let list = "get secrets -A --field-selector type!=helm.sh/release.v1 -o name";
     let shown = kubectl(lab, &format!("{list} {account}"));
@@ -231,35 +269,35 @@ fn annotations_are_obeyed_or_reported(lab: &Lab) {
     assert_eq!(Vec::from_iter(named), ["secret/safe", "secret/users"]);
 }
 
-fn a_gateway_has_its_own_address(lab: &Lab) -> String {
+fn check_gateway_has_separate_address(lab: &Lab) -> String {
     step("a Gateway on the same port");
     apply_example(lab, "gateway-api");
     kubectl(lab, "wait gateway/blog --for=condition=Programmed --timeout=60s");
     let address = kubectl(lab, "get gateway blog -o jsonpath={.status.addresses[0].value}");
-    answers(lab, &format!("-H Host:blog.test {address}"), "blog v1");
-    answers(lab, &format!("-H Host:blog.test -H Version:2 {address}"), "blog v2");
-    answers(lab, &format!("{STATUS} -H Host:shop.test {address}"), "404");
-    answers(lab, "172.29.1.2:9000", "blog v2");
+    wait_for_curl_output(lab, &format!("-H Host:blog.test {address}"), "blog v1");
+    wait_for_curl_output(lab, &format!("-H Host:blog.test -H Version:2 {address}"), "blog v2");
+    wait_for_curl_output(lab, &format!("{CURL_STATUS_ONLY} -H Host:shop.test {address}"), "404");
+    wait_for_curl_output(lab, "172.29.1.2:9000", "blog v2");
     // A second apply is a patch.
     kubectl(lab, r#"patch httproute blog --type=merge -p {"spec":{"hostnames":["b.test"]}}"#);
-    answers(lab, &format!("-H Host:b.test {address}"), "blog v1");
+    wait_for_curl_output(lab, &format!("-H Host:b.test {address}"), "blog v1");
     apply_example(lab, "gateway-api");
-    answers(lab, "-H Host:blog.test 172.29.1.1", "blog v1");
-    answers(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.1", "shop v1");
+    wait_for_curl_output(lab, "-H Host:blog.test 172.29.1.1", "blog v1");
+    wait_for_curl_output(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.1", "shop v1");
     address
 }
 
-fn another_pod_takes_over(lab: &Lab, address: &str) {
+fn check_another_gateway_pod_takes_over(lab: &Lab, address: &str) {
     step("the pods leave their nodes in turn");
     for (node, other) in [("node-1", "172.29.1.2"), ("node-2", "172.29.1.1")] {
         kubectl(lab, &format!("label node {node} skiff.dev/gateway=false"));
-        shows(lab, ADDRESSES, other);
-        shows(
+        wait_for_kubectl_output(lab, GET_INGRESS_ADDRESSES, other);
+        wait_for_kubectl_output(
             lab,
             "get endpointslices -l kubernetes.io/service-name=blog-skiff -o jsonpath={..addresses[0]}",
             other,
         );
-        answers(lab, &format!("-H Host:blog.test {address}"), "blog v1");
+        wait_for_curl_output(lab, &format!("-H Host:blog.test {address}"), "blog v1");
         kubectl(lab, &format!("label node {node} skiff.dev/gateway-"));
     }
 }
@@ -275,29 +313,29 @@ fn kubectl(lab: &Lab, line: &str) -> String {
 
 /// Waits for the output of a `kubectl` command.
 #[track_caller]
-fn shows(lab: &Lab, line: &str, expected: &str) {
+fn wait_for_kubectl_output(lab: &Lab, line: &str, expected: &str) {
     eventually(line, LIMIT, || {
-        let found = kubectl(lab, line);
-        (found == expected).then_some(()).ok_or(found)
+        let output = kubectl(lab, line);
+        (output == expected).then_some(()).ok_or(output)
     });
 }
 
 /// Waits for an Event.
 #[track_caller]
-fn warns(lab: &Lab, part: &str) {
+fn wait_for_warning_event(lab: &Lab, part: &str) {
     eventually(part, LIMIT, || {
-        let found =
+        let messages =
             kubectl(lab, "get events --field-selector type=Warning -o jsonpath={..message}");
-        found.contains(part).then_some(()).ok_or(found)
+        messages.contains(part).then_some(()).ok_or(messages)
     });
 }
 
 /// Waits for the output of `curl` on node-1.
 #[track_caller]
-fn answers(lab: &Lab, arguments: &str, expected: &str) {
+fn wait_for_curl_output(lab: &Lab, arguments: &str, expected: &str) {
     let line = format!("curl -sS --max-time 5 --noproxy * {arguments}");
     eventually(&line, LIMIT, || {
-        let found = lab.exec("node-1", &Vec::from_iter(line.split_whitespace())).result()?;
-        (found.trim() == expected).then_some(()).ok_or(found)
+        let output = lab.exec("node-1", &Vec::from_iter(line.split_whitespace())).result()?;
+        (output.trim() == expected).then_some(()).ok_or(output)
     });
 }

@@ -43,93 +43,91 @@ fn a_small_cluster_has_what_k3s_users_expect() {
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}),
     ]);
     let read = words("exec p -- cat /proc/sys/net/core/somaxconn");
-    lab.wait("the sysctl", LIMIT, &read, |said| said == "777");
+    lab.wait("the sysctl", LIMIT, &read, |value| value == "777");
 
-    own_names_resolve(&lab);
-    backups_rotate(&lab, backups.path());
-    the_node_becomes_a_master(&lab);
+    check_custom_dns_names(&lab);
+    check_scheduled_backups(&lab, backups.path());
+    check_node_becomes_master(&lab);
 }
 
-fn own_names_resolve(lab: &Lab) {
+fn check_custom_dns_names(lab: &Lab) {
     step("own names and a stub zone");
-    let server = on(lab, "master-1", &["python3", "-c", NAME_SERVER]);
+    let server = start_on_machine(lab, "master-1", &["python3", "-c", NAME_SERVER]);
     assert_eq!(server.read(), "listening");
-    let settings = |data: Value| {
+    let apply_dns_settings = |data: Value| {
         let metadata = json!({"name": "skiff-dns", "namespace": "kube-system"});
         let map =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
         lab.kubectl_with(&["apply", "-f", "-"], &map.to_string())
     };
-    let refused = settings(json!({"hosts": "nas.example 192.0.2.1"})).refused();
+    let refused = apply_dns_settings(json!({"hosts": "nas.example 192.0.2.1"})).refused();
     assert!(refused.contains("data.hosts, line 1"), "{refused}");
-    let zones = format!("corp.example {}:5353", address(lab, "master-1"));
-    settings(json!({"hosts": "192.0.2.1 nas.example", "stubZones": zones})).ok();
+    let zones = format!("corp.example {}:5353", machine_address(lab, "master-1"));
+    apply_dns_settings(json!({"hosts": "192.0.2.1 nas.example", "stubZones": zones})).ok();
     for (name, ip) in [("nas.example.", "192.0.2.1"), ("git.corp.example.", "192.0.2.7")] {
-        let ask = ["exec", "p", "--", "nslookup", "-type=a", name];
-        lab.wait(name, LIMIT, &ask, |said| said.contains(ip));
+        let lookup = ["exec", "p", "--", "nslookup", "-type=a", name];
+        lab.wait(name, LIMIT, &lookup, |output| output.contains(ip));
     }
 }
 
-fn backups_rotate(lab: &Lab, dir: &Path) {
+fn check_scheduled_backups(lab: &Lab, dir: &Path) {
     step("scheduled backups");
-    let last = || {
-        let status = status(lab, &["-o", "json"]);
-        let status: Value = serde_json::from_str(&status).unwrap();
-        status["masters"][0]["backups"]["file"]
-            .as_str()
-            .map(str::to_owned)
-            .ok_or(status.to_string())
+    let latest_backup = || {
+        let output = skiff_status(lab, &["-o", "json"]);
+        let status: Value = serde_json::from_str(&output).unwrap();
+        let file = status["masters"][0]["backups"]["file"].as_str();
+        file.map(str::to_owned).ok_or(status.to_string())
     };
-    let early = eventually("a backup", LIMIT, last);
-    assert!(Path::new(&early).starts_with(dir), "{early}");
+    let early_backup = eventually("a backup", LIMIT, latest_backup);
+    assert!(Path::new(&early_backup).starts_with(dir), "{early_backup}");
     eventually("its deletion", LIMIT, || {
-        if Path::new(&early).exists() { Err("it exists".into()) } else { Ok(()) }
+        if Path::new(&early_backup).exists() { Err("it exists".into()) } else { Ok(()) }
     });
-    assert!(status(lab, &[]).contains("backup    master-1: "));
+    assert!(skiff_status(lab, &[]).contains("backup    master-1: "));
     let target = tempfile::tempdir().unwrap();
     let keys = lab.path().join("master-1/pki");
-    let mut restore = skiff(&["restore", &last().unwrap(), "--data-dir"]);
+    let mut restore = skiff(&["restore", &latest_backup().unwrap(), "--data-dir"]);
     restore.arg(target.path()).arg("--pki").arg(keys);
     run(restore, None).ok();
-    assert!(status(lab, &[]).contains(".volumes.tar"));
+    assert!(skiff_status(lab, &[]).contains(".volumes.tar"));
 
     step("a failure shows in an Event and a metric");
     let away = dir.with_extension("away");
     std::fs::rename(dir, &away).unwrap();
     std::fs::write(dir, "no directory").unwrap();
-    lab.wait("the Event", LIMIT, &["get", "events"], |said| said.contains("BackupFailed"));
+    lab.wait("the Event", LIMIT, &["get", "events"], |events| events.contains("BackupFailed"));
     let failed = r#"skiff_backup_failed{kind="volumes"} 1"#;
-    lab.wait("the metric", LIMIT, &words("get --raw /metrics"), |said| said.contains(failed));
+    lab.wait("the metric", LIMIT, &words("get --raw /metrics"), |metrics| metrics.contains(failed));
     std::fs::remove_file(dir).and_then(|()| std::fs::rename(away, dir)).unwrap();
 }
 
-fn the_node_becomes_a_master(lab: &Lab) {
+fn check_node_becomes_master(lab: &Lab) {
     step("skiff up --join");
     let container = "get pod p -o jsonpath={.status.containerStatuses[0].containerID}";
     let before = lab.kubectl_line(container).ok();
     let mut create = skiff(&["token", "create", "--master", "--data-dir"]);
     create.arg(lab.path());
     let token = run(create, None).ok();
-    let first = address(lab, "master-1");
-    let own = address(lab, "node-1");
+    let master_address = machine_address(lab, "master-1");
+    let node_address = machine_address(lab, "node-1");
     let line = format!(
-        "{} up --data-dir {} --join https://{first}:6443 --token {token} --bind-address {own}",
+        "{} up --data-dir {} --join https://{master_address}:6443 --token {token} --bind-address {node_address}",
         skiff(&[]).get_program().display(),
         lab.path().join("node-1").display(),
     );
     lab.lab(&["stop", "node-1"]).ok();
     let line = line + " --allowed-unsafe-sysctls net.*";
-    let up = on(lab, "node-1", &words(&line));
+    let up = start_on_machine(lab, "node-1", &words(&line));
     assert!(up.read().starts_with("skiff: ready in"));
     eventually("two voters", LIMIT, || {
-        let status = status(lab, &[]);
+        let status = skiff_status(lab, &[]);
         if status.matches(" voter ").count() == 2 { Ok(()) } else { Err(status) }
     });
-    lab.wait("exec", LIMIT, &words("exec p -- echo here"), |said| said == "here");
+    lab.wait("exec", LIMIT, &words("exec p -- echo here"), |output| output == "here");
     assert_eq!(lab.kubectl_line(container).ok(), before);
     let listening = lab.exec("node-1", &["ss", "-Hltn"]).ok();
     for port in [6443, 10250] {
-        assert!(listening.contains(&format!(" {own}:{port} ")), "{listening}");
+        assert!(listening.contains(&format!(" {node_address}:{port} ")), "{listening}");
     }
 
     step("it leaves the masters, and is a node again");
@@ -138,22 +136,22 @@ fn the_node_becomes_a_master(lab: &Lab) {
     run(remove, None).ok();
     up.stop();
     lab.lab(&["start", "node-1"]).ok();
-    lab.wait("exec", LIMIT, &words("exec p -- echo again"), |said| said == "again");
+    lab.wait("exec", LIMIT, &words("exec p -- echo again"), |output| output == "again");
 }
 
 /// Starts a program on a machine.
-fn on(lab: &Lab, machine: &str, program: &[&str]) -> Background {
+fn start_on_machine(lab: &Lab, machine: &str, program: &[&str]) -> Background {
     let mut command = skiff(&["lab", "--dir", lab.path().to_str().unwrap(), "exec", machine, "--"]);
     command.args(program);
     Background::start(command, b'\n')
 }
 
-fn address(lab: &Lab, machine: &str) -> String {
-    let found = lab.machines().into_iter().find(|one| one["name"] == machine).unwrap();
+fn machine_address(lab: &Lab, machine: &str) -> String {
+    let found = lab.machines().into_iter().find(|entry| entry["name"] == machine).unwrap();
     found["address"].as_str().unwrap().to_owned()
 }
 
-fn status(lab: &Lab, flags: &[&str]) -> String {
+fn skiff_status(lab: &Lab, flags: &[&str]) -> String {
     let mut command = skiff(&["status", "--data-dir"]);
     command.arg(lab.path()).args(flags);
     run(command, None).ok()

@@ -10,50 +10,51 @@ const BUSYBOX: &str = "skiff-example/busybox:latest";
 const MIB: usize = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A pod with one container; `more` goes into its spec.
-fn pod(name: &str, image: &str, policy: &str, more: Value) -> Value {
+/// A pod with one container; `extra_spec` goes into its spec.
+fn sleeping_pod(name: &str, image: &str, policy: &str, extra_spec: Value) -> Value {
     let mut spec = json!({"terminationGracePeriodSeconds": 0, "containers": [
         {"name": "c", "image": image, "imagePullPolicy": policy, "command": ["sleep", "3600"]}]});
-    spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    spec.as_object_mut().unwrap().extend(extra_spec.as_object().unwrap().clone());
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
 }
 
 /// The status of a pod's container, once `accept` takes it.
-fn wait(lab: &Dockers, name: &str, accept: impl Fn(&Value) -> bool) -> Value {
+fn wait_for_container_status(lab: &Dockers, name: &str, accept: impl Fn(&Value) -> bool) -> Value {
     eventually(name, LIMIT, || {
-        let said = lab.kubectl(&["get", "pod", name, "-o", "json"]).result()?;
-        let pod: Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
+        let output = lab.kubectl(&["get", "pod", name, "-o", "json"]).result()?;
+        let pod: Value = serde_json::from_str(&output).map_err(|error| error.to_string())?;
         let status = &pod["status"]["containerStatuses"][0];
         if accept(status) { Ok(status.clone()) } else { Err(pod["status"].to_string()) }
     })
 }
 
-fn runs(status: &Value) -> bool {
+fn is_running(status: &Value) -> bool {
     status["state"]["running"].is_object()
 }
 
 /// Waits until a pod's image cannot be pulled, and both its status and its events
-/// contain `why`.
-fn refused(lab: &Dockers, name: &str, why: &str) {
-    let of = |status: &Value, key: &str| {
+/// contain `cause`.
+fn wait_for_pull_failure(lab: &Dockers, name: &str, cause: &str) {
+    let waiting_field = |status: &Value, key: &str| {
         status["state"]["waiting"][key].as_str().unwrap_or_default().to_owned()
     };
-    wait(lab, name, |status| {
-        matches!(of(status, "reason").as_str(), "ErrImagePull" | "ImagePullBackOff")
-            && of(status, "message").contains(why)
+    wait_for_container_status(lab, name, |status| {
+        matches!(waiting_field(status, "reason").as_str(), "ErrImagePull" | "ImagePullBackOff")
+            && waiting_field(status, "message").contains(cause)
     });
     let field = format!("involvedObject.name={name}");
     let path = r#"jsonpath={range .items[*]}{.reason}: {.message}{"\n"}{end}"#;
     let events = ["get", "events", "--field-selector", &field, "-o", path];
-    lab.wait("its events", LIMIT, &events, |told| {
-        let pulled =
-            |line: &str| line.starts_with("Failed: Failed to pull image \"") && line.contains(why);
-        told.lines().any(pulled) && told.contains("Failed: Error: ErrImagePull")
+    lab.wait("its events", LIMIT, &events, |messages| {
+        let is_pull_failure = |line: &str| {
+            line.starts_with("Failed: Failed to pull image \"") && line.contains(cause)
+        };
+        messages.lines().any(is_pull_failure) && messages.contains("Failed: Error: ErrImagePull")
     });
 }
 
 /// A secret with the password of the registry.
-fn secret(name: &str, password: &str) -> Value {
+fn pull_secret(name: &str, password: &str) -> Value {
     let entry = json!({"username": Registry::USER, "password": password});
     let config = json!({"auths": {Registry::HOST: entry}}).to_string();
     json!({
@@ -63,19 +64,19 @@ fn secret(name: &str, password: &str) -> Value {
 }
 
 /// A node with a private registry, and an image in both.
-struct Private {
+struct PrivateRegistryLab {
     // Dropped in this order: the registry runs in the network namespace of the node.
     registry: Option<Registry>,
     lab: Dockers,
     /// The id of the image, and its name by digest.
-    id: String,
-    exact: String,
+    image_id: String,
+    digest_reference: String,
 }
 
 /// Name of the image in the registry.
 const IMAGE: &str = "127.0.0.1:5000/team/tool:1";
 
-static PRIVATE: Shared<Private> = Shared::new(|| {
+static REGISTRY_LAB: Shared<PrivateRegistryLab> = Shared::new(|| {
     let mut lab = Dockers::up(&[false]);
     let docker = lab.docker(1);
     docker.give(BUSYBOX);
@@ -83,45 +84,45 @@ static PRIVATE: Shared<Private> = Shared::new(|| {
     let registry = Registry::start(docker);
     let digest = registry.push(docker, BUSYBOX, IMAGE);
     let exact = format!("{}/team/tool@{digest}", Registry::HOST);
-    lab.apply(&[secret("right", Registry::PASSWORD), secret("wrong", "close sesame")]);
-    Private { registry: Some(registry), lab, id, exact }
+    lab.apply(&[pull_secret("right", Registry::PASSWORD), pull_secret("wrong", "close sesame")]);
+    PrivateRegistryLab { registry: Some(registry), lab, image_id: id, digest_reference: exact }
 });
 
-impl Private {
+impl PrivateRegistryLab {
     /// Deletes all pods, and leaves the node only images without a password, or only the
     /// one with it.
-    fn begin(&mut self, with_password: bool) {
+    fn reset_pods_and_images(&mut self, with_password: bool) {
         self.lab.kubectl(&["delete", "pod", "--all", "--now"]).ok();
         if with_password {
             // Docker must not know the image under a name without a password. This comes
             // before the pull: the agent remembers an image, with its names, for a second.
-            forget(self.lab.docker(1), BUSYBOX);
-            self.lab.apply(&[pod("puller", IMAGE, "Always", with("right"))]);
-            wait(&self.lab, "puller", runs);
+            remove_image_name(self.lab.docker(1), BUSYBOX);
+            self.lab.apply(&[sleeping_pod("puller", IMAGE, "Always", with_pull_secret("right"))]);
+            wait_for_container_status(&self.lab, "puller", is_running);
         } else {
             let docker = self.lab.docker(1);
             docker.give(BUSYBOX);
-            forget(docker, IMAGE);
-            forget(docker, &self.exact);
+            remove_image_name(docker, IMAGE);
+            remove_image_name(docker, &self.digest_reference);
         }
     }
 }
 
 /// Removes a name of an image. Docker refuses that while a container that was made by
 /// this name is being removed.
-fn forget(docker: &Dockerd, name: &str) {
+fn remove_image_name(docker: &Dockerd, name: &str) {
     eventually(&format!("{name} is removed"), LIMIT, || {
-        let said = docker.docker(&["rmi", name]);
-        if said.code == 0 || said.stderr.contains("No such image") {
+        let output = docker.docker(&["rmi", name]);
+        if output.code == 0 || output.stderr.contains("No such image") {
             Ok(())
         } else {
-            Err(said.stderr)
+            Err(output.stderr)
         }
     });
 }
 
 /// The part of a pod's spec that names an image pull secret.
-fn with(secret: &str) -> Value {
+fn with_pull_secret(secret: &str) -> Value {
     json!({"imagePullSecrets": [{"name": secret}]})
 }
 
@@ -133,21 +134,21 @@ fn has_containerd_store(lab: &mut Dockers) -> bool {
 
 #[test]
 fn pulls_without_the_password_fail_with_a_reason() {
-    let mut private = PRIVATE.get();
-    private.begin(false);
-    let wrong =
+    let mut private = REGISTRY_LAB.get();
+    private.reset_pods_and_images(false);
+    let wrong_password_error =
         if has_containerd_store(&mut private.lab) { "401 Unauthorized" } else { "unauthorized" };
     let lab = &private.lab;
-    let none = format!("{}/team/none:1", Registry::HOST);
+    let missing_image = format!("{}/team/none:1", Registry::HOST);
     lab.apply(&[
-        pod("without", IMAGE, "IfNotPresent", json!({})),
-        pod("mistaken", IMAGE, "IfNotPresent", with("wrong")),
-        pod("nameless", &none, "IfNotPresent", with("right")),
+        sleeping_pod("without", IMAGE, "IfNotPresent", json!({})),
+        sleeping_pod("mistaken", IMAGE, "IfNotPresent", with_pull_secret("wrong")),
+        sleeping_pod("nameless", &missing_image, "IfNotPresent", with_pull_secret("right")),
     ]);
-    refused(lab, "without", "no basic auth credentials");
-    refused(lab, "mistaken", wrong);
-    refused(lab, "nameless", "not found");
-    wait(lab, "without", |status| {
+    wait_for_pull_failure(lab, "without", "no basic auth credentials");
+    wait_for_pull_failure(lab, "mistaken", wrong_password_error);
+    wait_for_pull_failure(lab, "nameless", "not found");
+    wait_for_container_status(lab, "without", |status| {
         let waiting = &status["state"]["waiting"];
         waiting["reason"] == "ImagePullBackOff"
             && waiting["message"].as_str().unwrap().contains("no basic auth credentials")
@@ -156,99 +157,104 @@ fn pulls_without_the_password_fail_with_a_reason() {
 
 #[test]
 fn pulls_take_secrets_of_pods_and_service_accounts() {
-    let mut private = PRIVATE.get();
-    private.begin(false);
-    let Private { lab, exact, .. } = &*private;
+    let mut private = REGISTRY_LAB.get();
+    private.reset_pods_and_images(false);
+    let PrivateRegistryLab { lab, digest_reference: exact, .. } = &*private;
     let account = json!({
         "apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "puller"},
         "imagePullSecrets": [{"name": "right"}],
     });
     let puller = json!({"serviceAccountName": "puller"});
-    lab.apply(&[account, pod("own", IMAGE, "IfNotPresent", with("right"))]);
-    let mut mounting = pod("mounting", BUSYBOX, "Never", with("right"));
+    lab.apply(&[account, sleeping_pod("own", IMAGE, "IfNotPresent", with_pull_secret("right"))]);
+    let mut mounting = sleeping_pod("mounting", BUSYBOX, "Never", with_pull_secret("right"));
     mounting["spec"]["volumes"] =
         json!([{"name": "v", "image": {"reference": IMAGE, "pullPolicy": "Always"}}]);
     mounting["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
-    let own = wait(lab, "own", runs);
-    assert_eq!(own["imageID"], **exact, "a pulled image is reported by its digest");
+    let container_status = wait_for_container_status(lab, "own", is_running);
+    assert_eq!(container_status["imageID"], **exact, "a pulled image is reported by its digest");
     lab.apply(&[
-        pod("account", IMAGE, "Always", puller),
-        pod("exact", exact, "Always", with("right")),
+        sleeping_pod("account", IMAGE, "Always", puller),
+        sleeping_pod("exact", exact, "Always", with_pull_secret("right")),
         mounting,
-        pod("asked", IMAGE, "Always", json!({})),
+        sleeping_pod("asked", IMAGE, "Always", json!({})),
     ]);
     for name in ["account", "exact"] {
-        assert_eq!(wait(lab, name, runs)["imageID"], **exact, "{name}");
+        assert_eq!(wait_for_container_status(lab, name, is_running)["imageID"], **exact, "{name}");
     }
-    wait(lab, "mounting", runs);
+    wait_for_container_status(lab, "mounting", is_running);
     let inside = lab.kubectl(&["exec", "mounting", "--", "ls", "/v/bin"]).ok();
     assert!(inside.contains("busybox"), "the image of a volume as well: {inside}");
     // The policy `Always` needs the password even for an image that is on the node.
-    refused(lab, "asked", "no basic auth credentials");
+    wait_for_pull_failure(lab, "asked", "no basic auth credentials");
 }
 
 #[test]
 fn images_on_the_node_need_the_password() {
-    let mut private = PRIVATE.get();
-    private.begin(true);
-    let Private { lab, exact, id, .. } = &*private;
+    let mut private = REGISTRY_LAB.get();
+    private.reset_pods_and_images(true);
+    let PrivateRegistryLab { lab, digest_reference: exact, image_id: id, .. } = &*private;
     lab.apply(&[
-        secret("again", Registry::PASSWORD),
-        pod("present", IMAGE, "IfNotPresent", json!({})),
-        pod("by-id", id, "Never", json!({})),
-        pod("never", exact, "Never", with("wrong")),
-        pod("again", exact, "Never", with("again")),
+        pull_secret("again", Registry::PASSWORD),
+        sleeping_pod("present", IMAGE, "IfNotPresent", json!({})),
+        sleeping_pod("by-id", id, "Never", json!({})),
+        sleeping_pod("never", exact, "Never", with_pull_secret("wrong")),
+        sleeping_pod("again", exact, "Never", with_pull_secret("again")),
     ]);
-    refused(lab, "present", "no basic auth credentials");
+    wait_for_pull_failure(lab, "present", "no basic auth credentials");
     for name in ["by-id", "never"] {
-        let waits = wait(lab, name, |status| status["state"]["waiting"]["message"].is_string());
-        let waiting = &waits["state"]["waiting"];
+        let container_status = wait_for_container_status(lab, name, |status| {
+            status["state"]["waiting"]["message"].is_string()
+        });
+        let waiting = &container_status["state"]["waiting"];
         assert_eq!(waiting["reason"], "ErrImageNeverPull", "{waiting}");
-        let said = waiting["message"].as_str().unwrap();
-        assert!(said.contains("image pull secret that this pod does not bring"), "{said}");
+        let message = waiting["message"].as_str().unwrap();
+        assert!(message.contains("image pull secret that this pod does not have"), "{message}");
     }
-    wait(lab, "again", runs);
+    wait_for_container_status(lab, "again", is_running);
 }
 
 #[test]
 fn without_the_registry_only_images_on_the_node_start() {
-    let mut private = PRIVATE.get();
-    private.begin(true);
+    let mut private = REGISTRY_LAB.get();
+    private.reset_pods_and_images(true);
     private.registry = None;
-    let Private { lab, exact, .. } = &*private;
+    let PrivateRegistryLab { lab, digest_reference: exact, .. } = &*private;
     lab.apply(&[
-        pod("kept", exact, "IfNotPresent", with("right")),
-        pod("away", IMAGE, "Always", with("right")),
+        sleeping_pod("kept", exact, "IfNotPresent", with_pull_secret("right")),
+        sleeping_pod("away", IMAGE, "Always", with_pull_secret("right")),
     ]);
-    wait(lab, "kept", runs);
-    refused(lab, "away", "connection refused");
+    wait_for_container_status(lab, "kept", is_running);
+    wait_for_pull_failure(lab, "away", "connection refused");
     drop(private);
     // The next test gets another registry.
-    PRIVATE.remove();
+    REGISTRY_LAB.remove();
 }
 
 #[test]
 fn images_from_no_registry_are_reported_by_their_id() {
-    let mut private = PRIVATE.get();
-    private.begin(false);
-    private.lab.apply(&[pod("local", BUSYBOX, "IfNotPresent", json!({}))]);
+    let mut private = REGISTRY_LAB.get();
+    private.reset_pods_and_images(false);
+    private.lab.apply(&[sleeping_pod("local", BUSYBOX, "IfNotPresent", json!({}))]);
     let name = if has_containerd_store(&mut private.lab) {
         "docker.io/skiff-example/busybox@"
     } else {
         ""
     };
-    assert_eq!(wait(&private.lab, "local", runs)["imageID"], format!("{name}{}", private.id));
+    assert_eq!(
+        wait_for_container_status(&private.lab, "local", is_running)["imageID"],
+        format!("{name}{}", private.image_id)
+    );
 }
 
 /// Size of the runtime's disk and of an image, in MiB.
-const DISK: u32 = 400;
-const IMAGE_SIZE: usize = 40;
+const DISK_MIB: u32 = 400;
+const IMAGE_SIZE_MIB: usize = 40;
 
 /// Creates an image of that size that shares no layer with the others.
-fn make(docker: &Dockerd, name: &str) {
+fn make_large_image(docker: &Dockerd, name: &str) {
     let mut blob = tempfile::NamedTempFile::new().unwrap();
     blob.write_all(name.as_bytes()).unwrap();
-    for _ in 0..IMAGE_SIZE {
+    for _ in 0..IMAGE_SIZE_MIB {
         blob.write_all(&vec![b'x'; MIB]).unwrap();
     }
     docker.docker(&["create", "--name", "made", BUSYBOX]).ok();
@@ -259,7 +265,7 @@ fn make(docker: &Dockerd, name: &str) {
 
 #[test]
 fn image_garbage_collection() {
-    let mut lab = Dockers::planned(&[false], Some(DISK));
+    let mut lab = Dockers::planned(&[false], Some(DISK_MIB));
     // Five images are below the high mark, six are not; four are below the low one.
     lab.set("SKIFF_IMAGE_GC_HIGH_THRESHOLD", "56");
     lab.set("SKIFF_IMAGE_GC_LOW_THRESHOLD", "43");
@@ -268,32 +274,33 @@ fn image_garbage_collection() {
     lab.docker(1).give(BUSYBOX);
 
     let registry = Registry::start(lab.docker(1));
-    lab.apply(&[secret("right", Registry::PASSWORD)]);
+    lab.apply(&[pull_secret("right", Registry::PASSWORD)]);
 
     step("build one image, load one, and pull three");
     let archive = tempfile::NamedTempFile::new().unwrap();
     let docker = lab.docker(1);
     let archive = archive.path().to_str().unwrap();
-    make(docker, "theirs:1");
-    make(docker, "loaded:1");
+    make_large_image(docker, "theirs:1");
+    make_large_image(docker, "loaded:1");
     docker.docker(&["save", "--output", archive, "loaded:1"]).ok();
     docker.docker(&["rmi", "loaded:1"]).ok();
     run(skiffctl(&lab.kubeconfig(), &["image", "load", archive]), None).ok();
     let pull = |lab: &mut Dockers, name: &str| {
         let docker = lab.docker(1);
         let image = format!("{}/{name}:1", Registry::HOST);
-        make(docker, &image);
+        make_large_image(docker, &image);
         registry.push(docker, &image, &image);
-        lab.apply(&[pod(name, &image, "IfNotPresent", with("right"))]);
-        wait(lab, name, runs);
+        lab.apply(&[sleeping_pod(name, &image, "IfNotPresent", with_pull_secret("right"))]);
+        wait_for_container_status(lab, name, is_running);
     };
     for name in ["used", "first", "second"] {
         pull(&mut lab, name);
     }
-    let left = |lab: &mut Dockers| {
-        let said = lab.docker(1).docker(&["images", "--format", "{{.Repository}}"]).ok();
+    let remaining_images = |lab: &mut Dockers| {
+        let listed = lab.docker(1).docker(&["images", "--format", "{{.Repository}}"]).ok();
+        let is_listed = |name: &str| listed.lines().any(|line| line.ends_with(name));
         let names = ["theirs", "loaded", "used", "first", "second", "third"];
-        Vec::from_iter(names.into_iter().filter(|name| said.lines().any(|it| it.ends_with(name))))
+        Vec::from_iter(names.into_iter().filter(|&name| is_listed(name)))
     };
     let containers = |lab: &mut Dockers, name: &str| {
         let filter = format!("ancestor={}/{name}:1", Registry::HOST);
@@ -303,17 +310,17 @@ fn image_garbage_collection() {
     step("stop using two");
     lab.kubectl(&["delete", "pod", "first", "second"]).ok();
     eventually("their containers are gone", LIMIT, || {
-        let said = containers(&mut lab, "first") + &containers(&mut lab, "second");
-        if said.is_empty() { Ok(()) } else { Err(said) }
+        let container_ids = containers(&mut lab, "first") + &containers(&mut lab, "second");
+        if container_ids.is_empty() { Ok(()) } else { Err(container_ids) }
     });
-    assert_eq!(left(&mut lab), ["theirs", "loaded", "used", "first", "second"]);
+    assert_eq!(remaining_images(&mut lab), ["theirs", "loaded", "used", "first", "second"]);
 
     step("another image fills the disk: the unused ones from the registry are deleted");
     pull(&mut lab, "third");
     let expected = ["theirs", "loaded", "used", "third"];
     eventually("room is made", LIMIT, || {
-        let left = left(&mut lab);
-        if left == expected { Ok(()) } else { Err(format!("{left:?}")) }
+        let remaining = remaining_images(&mut lab);
+        if remaining == expected { Ok(()) } else { Err(format!("{remaining:?}")) }
     });
     assert_eq!(containers(&mut lab, "used").lines().count(), 1);
 }

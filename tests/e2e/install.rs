@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 /// Runs services without a notification socket: they are ready when they say so. The log
 /// is that of the last start.
-const SYSTEMCTL: &str = r#"#!/bin/bash
+const FAKE_SYSTEMCTL: &str = r#"#!/bin/bash
 state=$(dirname "$0")/state
 verb=$1; shift
 unit=${*: -1}
@@ -51,7 +51,7 @@ exit 0
 "#;
 
 /// Traces that Skiff could leave behind. Docker's own files are not Skiff's.
-const FOOTPRINT: &str = r"
+const FOOTPRINT_SCRIPT: &str = r"
 ip -o link | cut -d: -f2-; ip -o -4 address; ip -4 route show table all; ip rule
 nft list ruleset; sysctl -a 2>/dev/null | grep -E '^net\.ipv4\.(ip_forward|conf)'
 find /etc /usr/local /var/lib -xdev \( -path /var/lib/docker -o -path /var/lib/containerd -o -path /usr/local/go \) \
@@ -59,12 +59,12 @@ find /etc /usr/local /var/lib -xdev \( -path /var/lib/docker -o -path /var/lib/c
 docker ps --all --format '{{.ID}} {{.Names}} {{.State}}' --filter name=skiff-foreign
 ";
 
-struct Machine {
+struct SimulatedMachine {
     dir: TempDir,
     holder: Child,
 }
 
-impl Machine {
+impl SimulatedMachine {
     fn new() -> Self {
         need_root();
         let dir = tempfile::Builder::new().prefix("skiff-machine-").tempdir().unwrap();
@@ -72,7 +72,7 @@ impl Machine {
         let tools = dir.path().join("tools");
         std::fs::create_dir_all(tools.join("state")).unwrap();
         let mut systemctl = std::fs::File::create(tools.join("systemctl")).unwrap();
-        systemctl.write_all(SYSTEMCTL.as_bytes()).unwrap();
+        systemctl.write_all(FAKE_SYSTEMCTL.as_bytes()).unwrap();
         systemctl.set_permissions(PermissionsExt::from_mode(0o755)).unwrap();
         drop(systemctl);
         // The machine's changes of files stay in `dir`.
@@ -104,7 +104,7 @@ impl Machine {
         Self { dir, holder }
     }
 
-    fn run(&self, script: &str) -> Output {
+    fn run_script(&self, script: &str) -> Output {
         let mut command = Command::new("nsenter");
         let pid = self.holder.id().to_string();
         command.args(["--target", &pid, "--mount", "--net", "bash", "-c", script]);
@@ -116,16 +116,16 @@ impl Machine {
     }
 
     /// Runs the program that was built, not yet the installed one.
-    fn built(&self, arguments: &str) -> Output {
-        self.run(&format!("{} {arguments}", skiff(&[]).get_program().display()))
+    fn run_built_skiff(&self, arguments: &str) -> Output {
+        self.run_script(&format!("{} {arguments}", skiff(&[]).get_program().display()))
     }
 
     /// Installs a cluster of one machine.
-    fn install(&self) -> String {
+    fn install_cluster(&self) -> String {
         let data_dir = self.data_dir();
         let data_dir = data_dir.display();
         let up = "install up --node-name solo --node-labels disk=ssd";
-        self.built(&format!("{up} --data-dir {data_dir}")).ok()
+        self.run_built_skiff(&format!("{up} --data-dir {data_dir}")).ok()
     }
 
     /// The data directory. Docker does not see this machine's `/var/lib`.
@@ -133,24 +133,27 @@ impl Machine {
         self.dir.path().join("data")
     }
 
-    fn read_back(&self) {
+    fn assert_no_panics_or_damaged_objects(&self) {
         let network = Sandbox::at(format!("/proc/{}/ns/net", self.holder.id()), Vec::new());
         let kubeconfig = self.data_dir().join("admin.kubeconfig");
         network.unwrap().run(|| read_back(&kubeconfig, None)).unwrap();
     }
 
     fn footprint(&self) -> String {
-        self.run(FOOTPRINT).stdout
+        self.run_script(FOOTPRINT_SCRIPT).stdout
     }
 }
 
-impl Drop for Machine {
+impl Drop for SimulatedMachine {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.run("tail -n 60 $(dirname $(which systemctl))/state/log").stdout);
+            eprintln!(
+                "{}",
+                self.run_script("tail -n 60 $(dirname $(which systemctl))/state/log").stdout
+            );
         }
-        self.built("uninstall");
-        self.run("docker rm --force skiff-foreign");
+        self.run_built_skiff("uninstall");
+        self.run_script("docker rm --force skiff-foreign");
         // The process exists until it is waited for.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
@@ -161,106 +164,117 @@ impl Drop for Machine {
 
 #[test]
 fn files_alone_start_nothing() {
-    let machine = Machine::new();
+    let machine = SimulatedMachine::new();
     let before = machine.footprint();
-    let said = machine.built("install").ok();
-    assert!(said.contains("wrote /usr/local/bin/skiff"), "{said}");
-    machine.run("skiffctl --help | grep -q 'Usage: skiffctl'").ok();
-    machine.run("skiff uninstall").ok();
+    let output = machine.run_built_skiff("install").ok();
+    assert!(output.contains("wrote /usr/local/bin/skiff"), "{output}");
+    machine.run_script("skiffctl --help | grep -q 'Usage: skiffctl'").ok();
+    machine.run_script("skiff uninstall").ok();
     assert_eq!(machine.footprint(), before);
 }
 
 #[test]
 fn a_second_installation_changes_nothing() {
-    let machine = Machine::new();
-    let said = machine.install();
-    assert!(said.contains("started skiff.service: ready in "), "{said}");
-    assert_eq!(machine.install(), "skiff: nothing to change");
-    let labels = machine.run("skiffctl get node solo -o jsonpath={.metadata.labels.disk}").ok();
+    let machine = SimulatedMachine::new();
+    let output = machine.install_cluster();
+    assert!(output.contains("started skiff.service: ready in "), "{output}");
+    assert_eq!(machine.install_cluster(), "skiff: nothing to change");
+    let labels =
+        machine.run_script("skiffctl get node solo -o jsonpath={.metadata.labels.disk}").ok();
     assert_eq!(labels, "ssd");
-    assert!(machine.built("install up --unset labels").refused().contains("no flag --labels"));
-    assert!(machine.built("install up --unset node-labels").ok().contains("restarted"));
-    assert!(!machine.run("cat /etc/skiff/up.env").ok().contains("ssd"));
-    let refused = machine.built("install agent --server https://192.0.2.1").refused();
+    assert!(
+        machine.run_built_skiff("install up --unset labels").refused().contains("no flag --labels")
+    );
+    assert!(machine.run_built_skiff("install up --unset node-labels").ok().contains("restarted"));
+    assert!(!machine.run_script("cat /etc/skiff/up.env").ok().contains("ssd"));
+    let refused = machine.run_built_skiff("install agent --server https://192.0.2.1").refused();
     assert!(refused.contains("skiff.service is installed"), "{refused}");
-    machine.read_back();
+    machine.assert_no_panics_or_damaged_objects();
 }
 
 #[test]
 fn a_service_outlasts_a_bad_flag_and_the_removal_of_other_copies() {
-    let machine = Machine::new();
+    let machine = SimulatedMachine::new();
     let dir = machine.data_dir().display().to_string();
     let install = format!("install server --data-dir {dir}");
     let bad = format!("{install} --audit-policy-file /none --audit-log-path -");
-    assert!(machine.built(&bad).refused().contains("is not installed"));
-    assert_eq!(machine.run("find /etc -name 'skiff*'").ok(), "");
+    assert!(machine.run_built_skiff(&bad).refused().contains("is not installed"));
+    assert_eq!(machine.run_script("find /etc -name 'skiff*'").ok(), "");
 
-    machine.built(&install).ok();
-    machine.run(&format!("grep -r {dir}/volumes /etc/systemd/system/skiff-server.service.d")).ok();
-    assert!(machine.built(&bad).refused().contains("is as it was"));
-    assert!(machine.built("uninstall --prefix /usr/local/other").ok().contains("stays"));
-    assert_eq!(machine.built(&install).ok(), "skiff: nothing to change");
+    machine.run_built_skiff(&install).ok();
+    machine
+        .run_script(&format!("grep -r {dir}/volumes /etc/systemd/system/skiff-server.service.d"))
+        .ok();
+    assert!(machine.run_built_skiff(&bad).refused().contains("is as it was"));
+    assert!(
+        machine
+            .run_built_skiff("uninstall --prefix /usr/local/other")
+            .ok()
+            .contains("the service is kept")
+    );
+    assert_eq!(machine.run_built_skiff(&install).ok(), "skiff: nothing to change");
 
     step("a failed upgrade brings the former program back");
-    machine.run("touch --no-create --date @1 /usr/local/bin/skiff").ok();
-    assert!(machine.built(&bad).refused().contains("is as it was"));
-    assert_eq!(machine.run("stat --format %Y /usr/local/bin/skiff").ok(), "1");
+    machine.run_script("touch --no-create --date @1 /usr/local/bin/skiff").ok();
+    assert!(machine.run_built_skiff(&bad).refused().contains("is as it was"));
+    assert_eq!(machine.run_script("stat --format %Y /usr/local/bin/skiff").ok(), "1");
 
     step("a package takes over");
-    machine.built("install --root /").ok();
-    let warning = machine.run("/usr/bin/skiff install server").stderr;
+    machine.run_built_skiff("install --root /").ok();
+    let warning = machine.run_script("/usr/bin/skiff install server").stderr;
     assert!(warning.contains("runs /usr/local/bin/skiff"), "{warning}");
-    assert!(machine.run("/usr/bin/skiff uninstall").ok().contains("stays"));
-    assert!(machine.built("uninstall --prefix /usr/local").ok().contains("restarted"));
-    machine.run("KUBECONFIG= /usr/bin/skiff token list").ok();
+    assert!(machine.run_script("/usr/bin/skiff uninstall").ok().contains("the service is kept"));
+    assert!(machine.run_built_skiff("uninstall --prefix /usr/local").ok().contains("restarted"));
+    machine.run_script("KUBECONFIG= /usr/bin/skiff token list").ok();
 
     step("the keys of other clusters outlast the purge");
-    machine.run("skiffctl config set-cluster mine --server https://mine.test").ok();
-    machine.built("uninstall").ok();
-    machine.run(&format!("grep mine.test {dir}/kept-*.kubeconfig")).ok();
+    machine.run_script("skiffctl config set-cluster mine --server https://mine.test").ok();
+    machine.run_built_skiff("uninstall").ok();
+    machine.run_script(&format!("grep mine.test {dir}/kept-*.kubeconfig")).ok();
 }
 
 #[test]
 fn a_node_keeps_no_join_token() {
-    let machine = Machine::new();
+    let machine = SimulatedMachine::new();
     let dir = machine.data_dir().display().to_string();
-    machine.built(&format!("install server --data-dir {dir}")).ok();
-    let token = machine.built(&format!("token create --data-dir {dir}")).ok();
+    machine.run_built_skiff(&format!("install server --data-dir {dir}")).ok();
+    let token = machine.run_built_skiff(&format!("token create --data-dir {dir}")).ok();
     let install = format!(
         "install agent --server https://172.30.11.1 --token {token} --node-name n --data-dir {dir}-n"
     );
-    let said = machine.built(&install).ok();
-    assert!(said.contains("restarted skiff-agent.service: node n joined"), "{said}");
-    assert_eq!(machine.built(&install).ok(), "skiff: nothing to change");
+    let output = machine.run_built_skiff(&install).ok();
+    assert!(output.contains("restarted skiff-agent.service: node n joined"), "{output}");
+    assert_eq!(machine.run_built_skiff(&install).ok(), "skiff: nothing to change");
     let pid = "$(cat $(dirname $(which systemctl))/state/skiff-agent.service.pid)";
-    let kept = machine.run(&format!("cat /etc/skiff/agent.env /proc/{pid}/environ")).ok();
-    assert!(kept.contains("SKIFF_SERVER") && !kept.contains(&token));
-    machine.read_back();
+    let environment =
+        machine.run_script(&format!("cat /etc/skiff/agent.env /proc/{pid}/environ")).ok();
+    assert!(environment.contains("SKIFF_SERVER") && !environment.contains(&token));
+    machine.assert_no_panics_or_damaged_objects();
 }
 
 #[test]
 fn an_installation_that_was_killed_leaves_no_trace() {
-    let machine = Machine::new();
+    let machine = SimulatedMachine::new();
     let foreign = "docker run --detach --name skiff-foreign skiff-example/busybox:latest sleep 600";
-    machine.run(foreign).ok();
+    machine.run_script(foreign).ok();
     let before = machine.footprint();
 
     step("run a pod, then kill the program");
-    machine.install();
+    machine.install_cluster();
     let pod = repository().join("examples/pods/init-and-sidecar.yaml");
-    machine.run(&format!("skiffctl apply -f {}", pod.display())).ok();
+    machine.run_script(&format!("skiffctl apply -f {}", pod.display())).ok();
     eventually("the pod runs", Duration::from_secs(60), || {
-        let pods = machine.run("skiffctl get pods").result()?;
+        let pods = machine.run_script("skiffctl get pods").result()?;
         if pods.contains("Running") { Ok(()) } else { Err(pods) }
     });
     assert_ne!(machine.footprint(), before);
-    machine.read_back();
-    machine.run("kill -9 $(cat $(dirname $(which systemctl))/state/skiff.service.pid)").ok();
+    machine.assert_no_panics_or_damaged_objects();
+    machine.run_script("kill -9 $(cat $(dirname $(which systemctl))/state/skiff.service.pid)").ok();
 
     step("uninstall, twice");
-    let said = machine.built("uninstall").ok();
-    assert!(said.contains("removed skiff.service"), "{said}");
+    let output = machine.run_built_skiff("uninstall").ok();
+    assert!(output.contains("removed skiff.service"), "{output}");
     assert_eq!(machine.footprint(), before);
     assert!(!machine.data_dir().exists(), "the data is removed");
-    assert!(machine.built("uninstall").ok().contains("nothing to remove"));
+    assert!(machine.run_built_skiff("uninstall").ok().contains("nothing to remove"));
 }

@@ -13,7 +13,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(1));
 
-const WEB: &str = r#"
+const WEB_DEPLOYMENT: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web, labels: {app: web}}
@@ -35,26 +35,29 @@ spec:
 "#;
 
 /// A namespace in which the Deployment `web` is rolled out.
-fn with_web<'a>(lab: &'a Lab, name: &'static str) -> Namespace<'a> {
+fn new_namespace_with_web<'a>(lab: &'a Lab, name: &'static str) -> Namespace<'a> {
     let namespace = Namespace::new(lab, name);
-    assert_eq!(namespace.kubectl_with("apply -f -", WEB).ok(), "deployment.apps/web created");
-    rolled_out(&namespace);
+    assert_eq!(
+        namespace.kubectl_with("apply -f -", WEB_DEPLOYMENT).ok(),
+        "deployment.apps/web created"
+    );
+    wait_for_web_rollout(&namespace);
     namespace
 }
 
 /// [`with_web`] for all tests that leave the Deployment and its pods unchanged.
-fn shared_web(lab: &Lab) -> Namespace<'_> {
+fn shared_namespace_with_web(lab: &Lab) -> Namespace<'_> {
     let namespace = Namespace::lasting(lab);
-    namespace.kubectl_with("apply -f -", WEB).ok();
-    rolled_out(&namespace);
+    namespace.kubectl_with("apply -f -", WEB_DEPLOYMENT).ok();
+    wait_for_web_rollout(&namespace);
     namespace
 }
 
-fn rolled_out(namespace: &Namespace<'_>) {
+fn wait_for_web_rollout(namespace: &Namespace<'_>) {
     namespace.kubectl("rollout status deployment/web --timeout=60s").ok();
 }
 
-fn pod_of_web(namespace: &Namespace<'_>) -> String {
+fn first_web_pod_name(namespace: &Namespace<'_>) -> String {
     namespace.kubectl("get pods -l app=web -o jsonpath={.items[0].metadata.name}").ok()
 }
 
@@ -81,13 +84,13 @@ fn kubectl_version_and_api_resources() {
 #[test]
 fn kubectl_apply_merges_three_ways() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "apply");
+    let namespace = new_namespace_with_web(&lab, "apply");
     let apply = |text: &str| namespace.kubectl_with("apply -f -", text).ok();
-    assert_eq!(apply(WEB), "deployment.apps/web unchanged");
+    assert_eq!(apply(WEB_DEPLOYMENT), "deployment.apps/web unchanged");
     namespace.kubectl("scale deployment web --replicas=3").ok();
-    let without_replicas = WEB.replace("  replicas: 2\n", "").replace("hello", "moin");
+    let without_replicas = WEB_DEPLOYMENT.replace("  replicas: 2\n", "").replace("hello", "moin");
     assert_eq!(apply(&without_replicas), "deployment.apps/web configured");
-    rolled_out(&namespace);
+    wait_for_web_rollout(&namespace);
     // A field that the file dropped gets its default; one that it never had stays.
     let fields = "jsonpath={.spec.replicas} {.spec.template.spec.containers[0].env[0].value} {.spec.template.spec.containers[0].terminationMessagePath}";
     let merged = namespace.run(&["get", "deployment", "web", "-o", fields]).ok();
@@ -98,7 +101,7 @@ fn kubectl_apply_merges_three_ways() {
 #[test]
 fn kubectl_get_in_every_format() {
     let lab = LAB.get();
-    let namespace = shared_web(&lab);
+    let namespace = shared_namespace_with_web(&lab);
     let get = |line: &str| namespace.kubectl(&format!("get {line}")).ok();
     let table = get("deployments");
     assert!(table.starts_with("NAME   READY   UP-TO-DATE   AVAILABLE   AGE"), "{table}");
@@ -150,13 +153,14 @@ fn kubectl_get_watch() {
 #[test]
 fn kubectl_describe() {
     let lab = LAB.get();
-    let namespace = shared_web(&lab);
+    let namespace = shared_namespace_with_web(&lab);
     let described = namespace.kubectl("describe deployment web").ok();
     assert!(
         described.contains("StrategyType:") && described.contains("ScalingReplicaSet"),
         "{described}"
     );
-    let described = namespace.kubectl(&format!("describe pod {}", pod_of_web(&namespace))).ok();
+    let described =
+        namespace.kubectl(&format!("describe pod {}", first_web_pod_name(&namespace))).ok();
     for expected in
         ["Successfully assigned default/", "Container started", "Readiness:", "QoS Class:"]
     {
@@ -167,8 +171,8 @@ fn kubectl_describe() {
 #[test]
 fn kubectl_logs() {
     let lab = LAB.get();
-    let namespace = shared_web(&lab);
-    let pod = pod_of_web(&namespace);
+    let namespace = shared_namespace_with_web(&lab);
+    let pod = first_web_pod_name(&namespace);
     assert_eq!(namespace.kubectl(&format!("logs {pod}")).ok(), "serving");
     assert_eq!(namespace.kubectl("logs deployment/web --tail=1").ok(), "serving");
 }
@@ -192,8 +196,8 @@ fn kubectl_logs_follow_ends_with_the_container() {
 #[test]
 fn kubectl_exec() {
     let lab = LAB.get();
-    let namespace = shared_web(&lab);
-    let pod = pod_of_web(&namespace);
+    let namespace = shared_namespace_with_web(&lab);
+    let pod = first_web_pod_name(&namespace);
     let exec = |command: &[&str]| namespace.run(&[&["exec", &pod, "--"], command].concat());
     assert_eq!(exec(&["cat", "/www/index.html"]).ok(), "hello");
     let echoed = namespace.kubectl_with(&format!("exec -i {pod} -- cat"), "through\n");
@@ -220,7 +224,7 @@ fn kubectl_label() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "label");
     let kubectl = |line: &str| namespace.kubectl(line);
-    namespace.kubectl_with("apply -f -", WEB).ok();
+    namespace.kubectl_with("apply -f -", WEB_DEPLOYMENT).ok();
     assert_eq!(kubectl("label deployment web tier=front").ok(), "deployment.apps/web labeled");
     assert!(kubectl("label deployment web tier=back").refused().contains("already has a value"));
     kubectl("label deployment web tier=back --overwrite").ok();
@@ -231,11 +235,11 @@ fn kubectl_label() {
 #[test]
 fn kubectl_edit_and_wait() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "edit");
+    let namespace = new_namespace_with_web(&lab, "edit");
     let mut edit = namespace.command(&["edit", "deployment", "web"]);
     edit.env("KUBE_EDITOR", "sed -i s/hello/ahoi/");
     assert_eq!(run(edit, None).ok(), "deployment.apps/web edited");
-    rolled_out(&namespace);
+    wait_for_web_rollout(&namespace);
     assert_eq!(
         namespace.kubectl("wait --for=condition=Available deployment/web --timeout=60s").ok(),
         "deployment.apps/web condition met"
@@ -250,14 +254,14 @@ fn kubectl_edit_and_wait() {
 #[test]
 fn kubectl_expose() {
     let lab = LAB.get();
-    let namespace = shared_web(&lab);
+    let namespace = shared_namespace_with_web(&lab);
     assert_eq!(
         namespace.kubectl("expose deployment web --port=80 --target-port=8080").ok(),
         "service/web exposed"
     );
-    let vip = namespace.kubectl("get service web -o jsonpath={.spec.clusterIP}").ok();
+    let cluster_ip = namespace.kubectl("get service web -o jsonpath={.spec.clusterIP}").ok();
     eventually("the service", LIMIT, || {
-        let url = format!("http://{vip}/");
+        let url = format!("http://{cluster_ip}/");
         let page = lab.exec("node-1", &["curl", "-sS", "--max-time", "2", &url]).result()?;
         if page == "hello" { Ok(()) } else { Err(page) }
     });
@@ -267,20 +271,20 @@ fn kubectl_expose() {
 fn kubectl_set_env_and_patch() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "set");
-    namespace.kubectl_with("apply -f -", WEB).ok();
+    namespace.kubectl_with("apply -f -", WEB_DEPLOYMENT).ok();
     assert_eq!(
         namespace.kubectl("set env deployment/web GREETING=salve").ok(),
         "deployment.apps/web env updated"
     );
     let patch = "patch deployment web --type=json -p=[{\"op\":\"add\",\"path\":\"/spec/minReadySeconds\",\"value\":1}]";
     assert_eq!(namespace.kubectl(patch).ok(), "deployment.apps/web patched");
-    rolled_out(&namespace);
+    wait_for_web_rollout(&namespace);
 }
 
 #[test]
 fn kubectl_rollout_pause_and_resume() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "rollout-pause");
+    let namespace = new_namespace_with_web(&lab, "rollout-pause");
     let kubectl = |line: &str| namespace.kubectl(line).ok();
     assert_eq!(kubectl("rollout pause deployment/web"), "deployment.apps/web paused");
     kubectl("set env deployment/web GREETING=bonjour");
@@ -295,13 +299,13 @@ fn kubectl_rollout_pause_and_resume() {
         "a paused deployment rolls nothing out, but {updated} are updated"
     );
     assert_eq!(kubectl("rollout resume deployment/web"), "deployment.apps/web resumed");
-    rolled_out(&namespace);
+    wait_for_web_rollout(&namespace);
 }
 
 #[test]
 fn kubectl_rollout_restart_history_and_undo() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "rollout-undo");
+    let namespace = new_namespace_with_web(&lab, "rollout-undo");
     let kubectl = |line: &str| namespace.kubectl(line).ok();
     assert_eq!(
         kubectl("annotate deployment web kubernetes.io/change-cause=greeting"),
@@ -313,7 +317,7 @@ fn kubectl_rollout_restart_history_and_undo() {
         "set env deployment/web GREETING=salve",
     ] {
         kubectl(change);
-        rolled_out(&namespace);
+        wait_for_web_rollout(&namespace);
     }
     let history = kubectl("rollout history deployment/web");
     assert!(history.contains("REVISION") && history.contains("greeting"), "{history}");
@@ -323,7 +327,7 @@ fn kubectl_rollout_restart_history_and_undo() {
         .count();
     assert!(revisions >= 4, "{history}");
     kubectl("rollout undo deployment/web --to-revision=1");
-    rolled_out(&namespace);
+    wait_for_web_rollout(&namespace);
     let greeting =
         "get deployment web -o jsonpath={.spec.template.spec.containers[0].env[0].value}";
     assert_eq!(kubectl(greeting), "hello");
@@ -333,7 +337,7 @@ fn kubectl_rollout_restart_history_and_undo() {
 fn old_manifests_apply_unchanged() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "old-manifest");
-    let old = WEB
+    let old = WEB_DEPLOYMENT
         .replace("apps/v1", "extensions/v1beta1")
         .replace("  selector: {matchLabels: {app: web}}\n", "")
         .replace("web", "old");
@@ -378,7 +382,7 @@ fn scheduling_failures_are_reported() {
 #[test]
 fn kubectl_delete_deployment_deletes_its_dependents() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "delete");
+    let namespace = new_namespace_with_web(&lab, "delete");
     namespace.kubectl("delete deployment web").ok();
     namespace.wait("no pods of web", "get pods -l app=web -o name", str::is_empty);
     namespace.wait("no replica sets of web", "get replicasets -l app=web -o name", str::is_empty);
@@ -388,7 +392,7 @@ fn kubectl_delete_deployment_deletes_its_dependents() {
 fn kubectl_delete_namespace_deletes_its_content() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "doomed");
-    namespace.kubectl_with("apply -f -", WEB).ok();
+    namespace.kubectl_with("apply -f -", WEB_DEPLOYMENT).ok();
     namespace.kubectl("delete namespace doomed --timeout=60s").ok();
     assert!(namespace.kubectl("get namespace doomed").refused().contains("NotFound"));
 }
@@ -401,25 +405,25 @@ fn kubectl_apply_rejects_bad_manifests() {
     let cases = [
         (
             "unknown field",
-            WEB.replace("replicas: 2", "replcias: 2"),
+            WEB_DEPLOYMENT.replace("replicas: 2", "replcias: 2"),
             "unknown field \"spec.replcias\"",
         ),
-        ("wrong type", WEB.replace("replicas: 2", "replicas: two"), "spec.replicas"),
+        ("wrong type", WEB_DEPLOYMENT.replace("replicas: 2", "replicas: two"), "spec.replicas"),
         (
             "unknown kind",
-            WEB.replace("kind: Deployment", "kind: Deploiment"),
+            WEB_DEPLOYMENT.replace("kind: Deployment", "kind: Deploiment"),
             "no matches for kind \"Deploiment\"",
         ),
         (
             "unknown version",
-            WEB.replace("apps/v1", "apps/v7"),
+            WEB_DEPLOYMENT.replace("apps/v1", "apps/v7"),
             "no matches for kind \"Deployment\" in version \"apps/v7\"",
         ),
         ("not an object", "just text".into(), "error"),
         ("a list", "- a\n- b\n".into(), "error"),
         ("broken YAML", "a: [".into(), "error"),
         ("empty", String::new(), "no objects passed to apply"),
-        ("a bad name", WEB.replace("name: web,", "name: Web_1,"), "RFC 1123"),
+        ("a bad name", WEB_DEPLOYMENT.replace("name: web,", "name: Web_1,"), "RFC 1123"),
     ];
     for (name, text, expected) in cases {
         let refused = apply(&text);
@@ -427,11 +431,11 @@ fn kubectl_apply_rejects_bad_manifests() {
     }
 
     // Every invalid field, not only the first.
-    let worse = WEB
+    let three_errors = WEB_DEPLOYMENT
         .replace("containerPort: 8080", "containerPort: 80800")
         .replace("name: httpd", "name: HTTPD")
         .replace("GREETING,", "1=2,");
-    let refused = apply(&worse);
+    let refused = apply(&three_errors);
     for path in [
         "spec.template.spec.containers[0].name",
         "spec.template.spec.containers[0].ports[0].containerPort",
@@ -439,7 +443,7 @@ fn kubectl_apply_rejects_bad_manifests() {
     ] {
         assert!(refused.contains(path), "{path} in {refused}");
     }
-    let mismatch = WEB.replace(
+    let mismatch = WEB_DEPLOYMENT.replace(
         "template:\n    metadata: {labels: {app: web}}",
         "template:\n    metadata: {labels: {app: other}}",
     );
@@ -479,16 +483,16 @@ fn skiffctl_apply_and_its_errors() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "skiffctl-apply");
     let apply = |text: &str| namespace.skiffctl_with("apply -f -", text);
-    assert_eq!(apply(WEB).ok(), "deployment.apps/web created");
-    assert_eq!(apply(WEB).ok(), "deployment.apps/web unchanged");
+    assert_eq!(apply(WEB_DEPLOYMENT).ok(), "deployment.apps/web created");
+    assert_eq!(apply(WEB_DEPLOYMENT).ok(), "deployment.apps/web unchanged");
     assert_eq!(
-        namespace.kubectl_with("apply -f -", WEB).ok(),
+        namespace.kubectl_with("apply -f -", WEB_DEPLOYMENT).ok(),
         "deployment.apps/web unchanged",
         "kubectl finds nothing to add"
     );
     assert!(apply("").refused().contains("no objects"));
     assert!(
-        apply(&WEB.replace("replicas: 2", "replcias: 2"))
+        apply(&WEB_DEPLOYMENT.replace("replicas: 2", "replcias: 2"))
             .refused()
             .contains("unknown field \"spec.replcias\"")
     );
@@ -505,8 +509,8 @@ fn skiffctl_apply_and_its_errors() {
 #[test]
 fn skiffctl_get_prints_the_same_as_kubectl() {
     let lab = LAB.get();
-    let namespace = shared_web(&lab);
-    let squeeze = |text: String| {
+    let namespace = shared_namespace_with_web(&lab);
+    let normalize_spaces = |text: String| {
         text.lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
             .collect::<Vec<_>>()
@@ -522,12 +526,12 @@ fn skiffctl_get_prints_the_same_as_kubectl() {
         "rollout history deployment/web",
     ] {
         // An age may change between two calls, so skiffctl runs before and after.
-        let before = squeeze(namespace.skiffctl(line).ok());
-        let theirs = squeeze(namespace.kubectl(line).ok());
-        let after = squeeze(namespace.skiffctl(line).ok());
+        let before = normalize_spaces(namespace.skiffctl(line).ok());
+        let from_kubectl = normalize_spaces(namespace.kubectl(line).ok());
+        let after = normalize_spaces(namespace.skiffctl(line).ok());
         assert!(
-            theirs == before || theirs == after,
-            "{line}: kubectl prints {theirs:?}, skiffctl {before:?} and then {after:?}"
+            from_kubectl == before || from_kubectl == after,
+            "{line}: kubectl prints {from_kubectl:?}, skiffctl {before:?} and then {after:?}"
         );
     }
     assert!(namespace.skiffctl("get pods").ok().starts_with("NAME"));
@@ -538,7 +542,7 @@ fn skiffctl_get_prints_the_same_as_kubectl() {
 #[test]
 fn skiffctl_logs_exec_and_describe() {
     let lab = LAB.get();
-    let namespace = shared_web(&lab);
+    let namespace = shared_namespace_with_web(&lab);
     let ctl = |line: &str| namespace.skiffctl(line);
     let pod = ctl("get pods -l app=web -o jsonpath={.items[0].metadata.name}").ok();
     assert_eq!(ctl(&format!("logs {pod}")).ok(), "serving");
@@ -550,7 +554,7 @@ fn skiffctl_logs_exec_and_describe() {
 #[test]
 fn skiffctl_scale_and_rollout() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "skiffctl-rollout");
+    let namespace = new_namespace_with_web(&lab, "skiffctl-rollout");
     let ctl = |line: &str| namespace.skiffctl(line).ok();
     assert!(
         ctl("rollout status deployment/web --timeout=60s").ends_with("successfully rolled out")
@@ -571,7 +575,7 @@ fn skiffctl_expose_run_and_delete() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "skiffctl-run");
     let ctl = |line: &str| namespace.skiffctl(line).ok();
-    namespace.skiffctl_with("apply -f -", WEB).ok();
+    namespace.skiffctl_with("apply -f -", WEB_DEPLOYMENT).ok();
     assert_eq!(
         ctl("expose deployment web --port=81 --target-port=8080 --name=web-ctl"),
         "service/web-ctl exposed"

@@ -14,7 +14,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// Commands that clients support only since a minor version after 1.20. Older ones
 /// must refuse them, so that no row outlives its reason.
-const NEWER: [(&str, u32); 10] = [
+const NEWER_COMMANDS: [(&str, u32); 10] = [
     ("get configmap x --show-managed-fields", 21),
     // Read CronJobs as batch/v1beta1 alone.
     ("create job x --from=cronjob/made", 21),
@@ -30,29 +30,29 @@ const NEWER: [(&str, u32); 10] = [
 ];
 
 /// Runs a test with each client, on an API server of its own.
-fn each_client(test: impl Fn(&Master)) {
+fn with_each_kubectl(test: impl Fn(&Master)) {
     for client in Kubectl::all() {
         step(&format!("kubectl 1.{}", client.minor()));
         test(&Master::up_for(client));
     }
 }
 
-/// Whether the client supports the command in the row that starts with `what`.
+/// Whether the client supports the command in the row that starts with `prefix`.
 #[track_caller]
-fn knows(master: &Master, what: &str) -> bool {
-    let row = NEWER.iter().find(|(line, _)| line.starts_with(what));
-    let (_, since) = row.unwrap_or_else(|| panic!("no row for {what}"));
+fn client_supports(master: &Master, prefix: &str) -> bool {
+    let row = NEWER_COMMANDS.iter().find(|(line, _)| line.starts_with(prefix));
+    let (_, since) = row.unwrap_or_else(|| panic!("no row for {prefix}"));
     master.client().minor() >= *since
 }
 
 #[test]
 fn old_clients_refuse_newer_commands() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         // These objects exist, so that only the client can be the reason.
         master.kubectl("create cronjob made --image=i --schedule=@daily -- true").ok();
         master.kubectl("create deployment made --image=i --replicas=0").ok();
         master.kubectl("run p --image=i").ok();
-        for (line, since) in NEWER {
+        for (line, since) in NEWER_COMMANDS {
             if master.client().minor() < since {
                 master.kubectl(line).refused();
             }
@@ -62,10 +62,10 @@ fn old_clients_refuse_newer_commands() {
 
 #[test]
 fn every_kind_can_be_listed_explained_and_described() {
-    each_client(listed_explained_and_described);
+    with_each_kubectl(list_explain_and_describe_every_kind);
 }
 
-fn listed_explained_and_described(master: &Master) {
+fn list_explain_and_describe_every_kind(master: &Master) {
     let kubectl = |line: &str| master.kubectl(line);
     let table = kubectl("api-resources --no-headers").ok();
     for row in table.lines() {
@@ -92,11 +92,11 @@ fn listed_explained_and_described(master: &Master) {
         .collect();
     served.sort();
     let services = kubectl("get apiservices --no-headers").ok();
-    let mut told: Vec<String> = (services.lines())
+    let mut api_services: Vec<String> = (services.lines())
         .map(|line| line.split_whitespace().take(3).collect::<Vec<_>>().join(" "))
         .collect();
-    told.sort();
-    assert_eq!(told, served, "an APIService for each group version");
+    api_services.sort();
+    assert_eq!(api_services, served, "an APIService for each group version");
     kubectl("wait --for=condition=Available apiservices --all --timeout=60s").ok();
     kubectl("wait --for=condition=Ready servicecidr/kubernetes --timeout=60s").ok();
     let version: Value = serde_json::from_str(&kubectl("get --raw /version").ok()).unwrap();
@@ -105,10 +105,10 @@ fn listed_explained_and_described(master: &Master) {
 
 #[test]
 fn create_run_and_expose_commands() {
-    each_client(generate);
+    with_each_kubectl(check_create_run_and_expose);
 }
 
-fn generate(master: &Master) {
+fn check_create_run_and_expose(master: &Master) {
     let kubectl = |line: &str| master.kubectl(line).ok();
     let cases = [
         ("create namespace made", "namespace/made created"),
@@ -126,7 +126,7 @@ fn generate(master: &Master) {
             "cronjob.batch/made created",
         ),
         (
-            if knows(master, "create job") {
+            if client_supports(master, "create job") {
                 "create job from --from=cronjob/made"
             } else {
                 "create job from --from=cronjob.v1beta1.batch/made"
@@ -170,23 +170,23 @@ fn generate(master: &Master) {
         ("expose deployment made --name=exposed --port=80", "service/exposed exposed"),
         ("run made --image=i", "pod/made created"),
     ];
-    for (line, said) in cases {
+    for (line, expected) in cases {
         let words: Vec<String> = line.split(' ').map(|word| word.replace('_', " ")).collect();
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        assert_eq!(run(master.kubectl_command(&words), None).ok(), said, "{line}");
+        assert_eq!(run(master.kubectl_command(&words), None).ok(), expected, "{line}");
     }
-    if knows(master, "create token") {
+    if client_supports(master, "create token") {
         let token = kubectl("create token made --duration=10m --audience=somebody");
         assert_eq!(token.split('.').count(), 3, "{token}");
     }
-    if knows(master, "get deployment made --subresource") {
+    if client_supports(master, "get deployment made --subresource") {
         let table = kubectl("get deployment made --subresource=scale");
         assert!(table.starts_with("NAME   DESIRED   AVAILABLE   AGE"), "{table}");
     }
 }
 
 /// A ConfigMap with the label `set=a`, as a document of a manifest.
-fn map(name: &str, value: &str) -> String {
+fn config_map_yaml(name: &str, value: &str) -> String {
     format!(
         "---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, labels: {{set: a}}}}\ndata: {{a: \"{value}\"}}\n"
     )
@@ -194,43 +194,48 @@ fn map(name: &str, value: &str) -> String {
 
 #[test]
 fn apply_diff_and_prune() {
-    each_client(|master| {
-        let both = map("one", "1") + &map("two", "2");
+    with_each_kubectl(|master| {
+        let both = config_map_yaml("one", "1") + &config_map_yaml("two", "2");
         assert_eq!(master.kubectl_with("apply -f -", &both).ok().lines().count(), 2);
         assert_eq!(master.kubectl_with("diff -f -", &both).code, 0);
-        let differs = master.kubectl_with("diff -f -", &map("one", "3"));
+        let differs = master.kubectl_with("diff -f -", &config_map_yaml("one", "3"));
         assert_eq!(differs.code, 1);
         assert!(differs.stdout.contains("+  a: \"3\""), "{}", differs.stdout);
-        let pruned = master.kubectl_with("apply -f - --prune -l set=a", &map("one", "1")).ok();
+        let pruned =
+            master.kubectl_with("apply -f - --prune -l set=a", &config_map_yaml("one", "1")).ok();
         assert_eq!(pruned, "configmap/one unchanged\nconfigmap/two pruned");
-        let kinds = if knows(master, "apply --prune") { "allowlist" } else { "whitelist" };
+        let kinds =
+            if client_supports(master, "apply --prune") { "allowlist" } else { "whitelist" };
         let line = format!("apply -f - --prune --prune-{kinds}=core/v1/Secret -l set=a");
-        let kept = master.kubectl_with(&line, &map("two", "2")).ok();
-        assert_eq!(kept, "configmap/two created", "only Secrets may be pruned");
+        let output = master.kubectl_with(&line, &config_map_yaml("two", "2")).ok();
+        assert_eq!(output, "configmap/two created", "only Secrets may be pruned");
         let last = master.kubectl("apply view-last-applied configmap/one").ok();
         assert!(last.contains("set: a"), "{last}");
-        let strict = both.replace("\ndata:", "\ndta: {}\ndata:");
+        let with_unknown_field = both.replace("\ndata:", "\ndta: {}\ndata:");
         // Old clients check the schema themselves.
-        let level = if knows(master, "apply --validate") { "strict" } else { "true" };
+        let level = if client_supports(master, "apply --validate") { "strict" } else { "true" };
         let line = format!("apply --validate={level} -f -");
-        let refused = master.kubectl_with(&line, &strict).refused();
+        let refused = master.kubectl_with(&line, &with_unknown_field).refused();
         assert!(refused.contains("unknown field \"dta\""), "{refused}");
     });
 }
 
 #[test]
 fn server_side_apply_detects_conflicts() {
-    each_client(|master| {
-        master.kubectl_with("apply -f -", &map("one", "1")).ok();
+    with_each_kubectl(|master| {
+        master.kubectl_with("apply -f -", &config_map_yaml("one", "1")).ok();
         let ours = "apply --server-side --field-manager=ours -f -";
-        assert!(master.kubectl_with(ours, &map("one", "4")).refused().contains("conflict"));
+        assert!(
+            master.kubectl_with(ours, &config_map_yaml("one", "4")).refused().contains("conflict")
+        );
         let forced = format!("{ours} --force-conflicts");
-        let forced = master.kubectl_with(&forced, &map("one", "4")).ok();
+        let forced = master.kubectl_with(&forced, &config_map_yaml("one", "4")).ok();
         assert_eq!(forced, "configmap/one serverside-applied");
         let theirs = "apply --server-side --field-manager=theirs -f -";
-        let refused = master.kubectl_with(theirs, &map("one", "5")).refused();
+        let refused = master.kubectl_with(theirs, &config_map_yaml("one", "5")).refused();
         assert!(refused.contains("conflict with \"ours\""), "{refused}");
-        let shown = if knows(master, "get configmap") { "--show-managed-fields " } else { "" };
+        let shown =
+            if client_supports(master, "get configmap") { "--show-managed-fields " } else { "" };
         let query = "-o jsonpath={.metadata.managedFields[*].manager}";
         let managers = master.kubectl(&format!("get configmap one {shown}{query}"));
         assert!(managers.ok().contains("ours"));
@@ -239,8 +244,8 @@ fn server_side_apply_detects_conflicts() {
 
 #[test]
 fn replace_and_edit() {
-    each_client(|master| {
-        let both = map("one", "1") + &map("two", "2");
+    with_each_kubectl(|master| {
+        let both = config_map_yaml("one", "1") + &config_map_yaml("two", "2");
         master.kubectl_with("apply -f -", &both).ok();
         let shown = master.kubectl("get configmap one -o yaml").ok();
         assert_eq!(master.kubectl_with("replace -f -", &shown).ok(), "configmap/one replaced");
@@ -255,7 +260,7 @@ fn replace_and_edit() {
 
 #[test]
 fn patches_of_all_types_and_of_subresources() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         let kubectl = |line: &str| master.kubectl(line);
         kubectl("create deployment web --image=i").ok();
         for line in [
@@ -264,7 +269,8 @@ fn patches_of_all_types_and_of_subresources() {
             r#"patch deployment web -p {"spec":{"template":{"spec":{"containers":[{"name":"i","image":"j"}]}}}}"#,
             r#"patch deployment web --subresource=scale --type=merge -p {"spec":{"replicas":0}}"#,
         ] {
-            if line.contains("--subresource") && !knows(master, "get deployment made --subresource")
+            if line.contains("--subresource")
+                && !client_supports(master, "get deployment made --subresource")
             {
                 continue;
             }
@@ -282,7 +288,7 @@ fn patches_of_all_types_and_of_subresources() {
 
 #[test]
 fn set_wait_scale_and_rollout() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         let kubectl = |line: &str| master.kubectl(line);
         kubectl("create deployment web --image=i").ok();
         for line in [
@@ -296,7 +302,7 @@ fn set_wait_scale_and_rollout() {
         ] {
             kubectl(line).ok();
         }
-        if knows(master, "wait") {
+        if client_supports(master, "wait") {
             kubectl("wait --for=jsonpath={.spec.replicas}=1 deployment/web --timeout=60s").ok();
         }
         kubectl("wait --for=condition=Progressing deployment/web --timeout=60s").ok();
@@ -313,9 +319,9 @@ fn set_wait_scale_and_rollout() {
 
 #[test]
 fn lists_are_sorted_chunked_and_deleted_by_label() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         let kubectl = |line: &str| master.kubectl(line);
-        let both = map("one", "1") + &map("two", "2");
+        let both = config_map_yaml("one", "1") + &config_map_yaml("two", "2");
         master.kubectl_with("apply -f -", &both).ok();
         eventually("the namespace's own map", LIMIT, || {
             kubectl("get configmap kube-root-ca.crt").result()
@@ -332,7 +338,7 @@ fn lists_are_sorted_chunked_and_deleted_by_label() {
 
 #[test]
 fn a_selector_beyond_the_longest_url_is_refused_at_once() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         let select = |terms| format!("get pods -l a!=b{}", ",a!=b".repeat(terms));
         master.kubectl(&select(5_000)).ok();
         let began = Instant::now();
@@ -344,7 +350,7 @@ fn a_selector_beyond_the_longest_url_is_refused_at_once() {
 
 #[test]
 fn nodes_are_tainted_cordoned_and_drained() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         let node = r#"{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}}"#;
         master.kubectl_with("create -f -", node).ok();
         for (line, expected) in [
@@ -361,13 +367,13 @@ fn nodes_are_tainted_cordoned_and_drained() {
 
 #[test]
 fn debug_and_events_of_a_pod() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         let kubectl = |line: &str| master.kubectl(line);
         eventually("the default service account", LIMIT, || {
             kubectl("get serviceaccount default").result()
         });
         kubectl("run p --image=i").ok();
-        if knows(master, "debug") {
+        if client_supports(master, "debug") {
             kubectl("debug p --image=busybox --container=look --attach=false").ok();
             let debuggers = "get pod p -o jsonpath={.spec.ephemeralContainers[*].name}";
             assert_eq!(kubectl(debuggers).ok(), "look");
@@ -375,7 +381,7 @@ fn debug_and_events_of_a_pod() {
         kubectl("debug p --image=busybox --container=look --copy-to=copy --attach=false").ok();
         let containers = "get pod copy -o jsonpath={.spec.containers[*].name}";
         assert_eq!(kubectl(containers).ok(), "p look");
-        let events = if knows(master, "events") {
+        let events = if client_supports(master, "events") {
             "events --for pod/p"
         } else {
             "get events --field-selector involvedObject.name=p"
@@ -389,13 +395,13 @@ fn debug_and_events_of_a_pod() {
 
 #[test]
 fn auth_commands() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         let kubectl = |line: &str| master.kubectl(line);
         let listed = kubectl("auth can-i --list").ok();
         assert!(listed.contains("*.*"), "{listed}");
         assert_eq!(kubectl("auth can-i get pods --as nobody").code, 1);
         assert_eq!(kubectl("auth can-i create deployments.apps").ok(), "yes");
-        if knows(master, "auth whoami") {
+        if client_supports(master, "auth whoami") {
             let whoami = kubectl("auth whoami").ok();
             assert!(whoami.contains("kubernetes-admin"), "{whoami}");
             let as_other = kubectl("auth whoami --as=somebody --as-group=some").ok();
@@ -411,7 +417,7 @@ fn auth_commands() {
 
 #[test]
 fn certificates_are_requested_approved_and_issued() {
-    each_client(|master| {
+    with_each_kubectl(|master| {
         let kubectl = |line: &str| master.kubectl(line);
         let directory = master.directory();
         let mut openssl = Command::new("openssl");
@@ -437,10 +443,10 @@ fn certificates_are_requested_approved_and_issued() {
 
 #[test]
 fn proxy_and_cluster_info_dump() {
-    each_client(proxy_and_dump);
+    with_each_kubectl(check_proxy_and_cluster_info_dump);
 }
 
-fn proxy_and_dump(master: &Master) {
+fn check_proxy_and_cluster_info_dump(master: &Master) {
     let mut proxy = master.kubectl_command(&["proxy", "--port=0"]);
     let mut proxy = proxy.stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
@@ -449,12 +455,15 @@ fn proxy_and_dump(master: &Master) {
     let mut socket = TcpStream::connect(address).unwrap();
     let request = format!("GET /api/v1/namespaces/default HTTP/1.0\r\nHost: {address}\r\n\r\n");
     socket.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
     proxy.kill().unwrap();
     proxy.wait().unwrap();
-    assert!(answer.starts_with("HTTP/1.0 200") || answer.starts_with("HTTP/1.1 200"), "{answer}");
-    assert!(answer.contains("\"name\":\"default\""), "{answer}");
+    assert!(
+        response.starts_with("HTTP/1.0 200") || response.starts_with("HTTP/1.1 200"),
+        "{response}"
+    );
+    assert!(response.contains("\"name\":\"default\""), "{response}");
 
     let directory = master.directory().join("dump");
     master.kubectl(&format!("cluster-info dump --output-directory={}", directory.display())).ok();

@@ -15,12 +15,12 @@ use skiff_tests::{Kubectl, Master, Shared, eventually, repository, run, step};
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// An object and a valid patch for it.
-struct Sample {
+struct SampleWithPatch {
     object: Value,
     change: Value,
 }
 
-fn samples() -> Vec<Sample> {
+fn load_samples() -> Vec<SampleWithPatch> {
     let path = repository().join("apiserver/tests/catalogue/samples.yaml");
     let text = std::fs::read_to_string(path).unwrap();
     let reader = serde_yaml::Deserializer::from_str(&text);
@@ -28,19 +28,19 @@ fn samples() -> Vec<Sample> {
     text.apply_merge().unwrap();
     let list: Vec<Value> = serde_yaml::from_value(text).unwrap();
     list.into_iter()
-        .map(|mut sample| Sample {
+        .map(|mut sample| SampleWithPatch {
             object: sample["object"].take(),
             change: sample["change"].take(),
         })
         .collect()
 }
 
-fn list(objects: &[Value]) -> String {
+fn to_list_manifest(objects: &[Value]) -> String {
     json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
 }
 
 /// `kind.group/name`, as kubectl names an object of a versioned file.
-fn title(object: &Value) -> String {
+fn qualified_name(object: &Value) -> String {
     let kind = object["kind"].as_str().unwrap().to_lowercase();
     let name = object["metadata"]["name"].as_str().unwrap();
     match object["apiVersion"].as_str().unwrap().split_once('/') {
@@ -50,110 +50,114 @@ fn title(object: &Value) -> String {
 }
 
 /// The samples of all kinds on a master, with one client.
-struct Verbs {
+struct MasterWithSamples {
     master: Master,
-    samples: Vec<Sample>,
+    samples: Vec<SampleWithPatch>,
     objects: Vec<Value>,
     /// The objects as a file.
-    file: String,
-    titles: BTreeSet<String>,
+    manifest: String,
+    qualified_names: BTreeSet<String>,
 }
 
 /// One master for each client.
-static MASTERS: Shared<Vec<Verbs>> =
-    Shared::new(|| Kubectl::all().into_iter().map(Verbs::new).collect());
+static MASTERS: Shared<Vec<MasterWithSamples>> =
+    Shared::new(|| Kubectl::all().into_iter().map(MasterWithSamples::new).collect());
 
 /// Runs a test with each client, on new objects of every kind.
-fn each_client(test: impl Fn(&Verbs)) {
-    for verbs in MASTERS.get().iter() {
-        step(&format!("kubectl 1.{}", verbs.master.client().minor()));
-        verbs.remove();
-        verbs.master.kubectl_with("create -f -", &verbs.file).ok();
-        test(verbs);
+fn with_each_kubectl(test: impl Fn(&MasterWithSamples)) {
+    for fixture in MASTERS.get().iter() {
+        step(&format!("kubectl 1.{}", fixture.master.client().minor()));
+        fixture.delete_all_objects();
+        fixture.master.kubectl_with("create -f -", &fixture.manifest).ok();
+        test(fixture);
     }
 }
 
 #[test]
 fn create_refuses_what_exists() {
-    each_client(Verbs::create);
+    with_each_kubectl(MasterWithSamples::check_create);
 }
 
 #[test]
 fn get_in_every_format_and_describe() {
-    each_client(Verbs::read);
+    with_each_kubectl(MasterWithSamples::check_get_and_describe);
 }
 
 #[test]
 fn label_annotate_and_replace() {
-    each_client(Verbs::change);
+    with_each_kubectl(MasterWithSamples::check_label_annotate_and_replace);
 }
 
 #[test]
 fn patches_of_all_types() {
-    each_client(Verbs::patch);
+    with_each_kubectl(MasterWithSamples::check_patches);
 }
 
 #[test]
 fn apply_on_the_client_and_on_the_server() {
-    each_client(Verbs::apply);
+    with_each_kubectl(MasterWithSamples::check_apply);
 }
 
 #[test]
 fn delete_removes_every_object() {
-    each_client(Verbs::delete);
+    with_each_kubectl(MasterWithSamples::check_delete);
 }
 
-impl Verbs {
+impl MasterWithSamples {
     fn new(client: Kubectl) -> Self {
-        let samples = samples();
+        let samples = load_samples();
         let objects: Vec<Value> = samples.iter().map(|sample| sample.object.clone()).collect();
-        let titles: BTreeSet<String> = objects.iter().map(title).collect();
-        assert_eq!(titles.len(), objects.len());
-        let file = list(&objects);
-        Self { master: Master::up_for(client), samples, objects, file, titles }
+        let qualified_names: BTreeSet<String> = objects.iter().map(qualified_name).collect();
+        assert_eq!(qualified_names.len(), objects.len());
+        let manifest = to_list_manifest(&objects);
+        Self { master: Master::up_for(client), samples, objects, manifest, qualified_names }
     }
 
     /// Removes the objects of the test before. kubectl's own wait is limited to five
     /// requests a second.
-    fn remove(&self) {
-        let kubectl = |line| self.master.kubectl_with(line, &self.file).ok();
+    fn delete_all_objects(&self) {
+        let kubectl = |line| self.master.kubectl_with(line, &self.manifest).ok();
         kubectl("delete -f - --ignore-not-found --wait=false");
         eventually("the objects are gone", LIMIT, || {
-            let left = kubectl("get -f - --ignore-not-found -o name");
-            if left.is_empty() { Ok(()) } else { Err(left) }
+            let remaining = kubectl("get -f - --ignore-not-found -o name");
+            if remaining.is_empty() { Ok(()) } else { Err(remaining) }
         });
     }
 
     /// Runs a verb and expects this text after the name of each object.
-    fn all(&self, line: &str, file: &str, expected: &str) {
+    fn assert_output_for_each_object(&self, line: &str, manifest: &str, expected: &str) {
         step(line);
-        let said = self.master.kubectl_with(line, file).ok();
-        let told: BTreeSet<String> = (said.lines())
-            .map(|said| match said.strip_suffix(expected) {
-                Some(title) => title.trim_end().to_owned(),
-                None => panic!("{line}: {said}, not {expected:?}"),
+        let output = self.master.kubectl_with(line, manifest).ok();
+        let printed_names: BTreeSet<String> = (output.lines())
+            .map(|output_line| match output_line.strip_suffix(expected) {
+                Some(name) => name.trim_end().to_owned(),
+                None => panic!("{line}: {output_line}, not {expected:?}"),
             })
             .collect();
-        assert_eq!(told, self.titles, "{line}");
+        assert_eq!(printed_names, self.qualified_names, "{line}");
     }
 
-    fn create(&self) {
-        self.remove();
-        self.all("create --dry-run=server -f -", &self.file, "created (server dry run)");
-        self.all("create -f -", &self.file, "created");
-        let refused = self.master.kubectl_with("create -f -", &self.file).refused();
+    fn check_create(&self) {
+        self.delete_all_objects();
+        self.assert_output_for_each_object(
+            "create --dry-run=server -f -",
+            &self.manifest,
+            "created (server dry run)",
+        );
+        self.assert_output_for_each_object("create -f -", &self.manifest, "created");
+        let refused = self.master.kubectl_with("create -f -", &self.manifest).refused();
         assert_eq!(refused.matches("already exists").count(), self.objects.len(), "{refused}");
     }
 
-    fn read(&self) {
-        let Self { master, objects, file, .. } = self;
+    fn check_get_and_describe(&self) {
+        let Self { master, objects, manifest: file, .. } = self;
         step("get, in every format");
         for format in ["", " -o wide", " -o name", " -o custom-columns=N:.metadata.name"] {
-            let said = master.kubectl_with(&format!("get -f -{format}"), file).ok();
-            assert!(said.lines().count() >= objects.len(), "{format}: {said}");
+            let output = master.kubectl_with(&format!("get -f -{format}"), file).ok();
+            assert!(output.lines().count() >= objects.len(), "{format}: {output}");
         }
-        let names = |objects: &[Value]| objects.iter().map(title).collect::<Vec<_>>();
-        assert_eq!(names(&fresh(master, file)), names(objects));
+        let names = |objects: &[Value]| objects.iter().map(qualified_name).collect::<Vec<_>>();
+        assert_eq!(names(&get_current_objects(master, file)), names(objects));
         let yaml = master.kubectl_with("get -f - -o yaml", file).ok();
         let yaml: Value = serde_yaml::from_str(&yaml).unwrap();
         assert_eq!(names(yaml["items"].as_array().unwrap()), names(objects));
@@ -164,26 +168,30 @@ impl Verbs {
         assert_eq!(named, objects.len());
     }
 
-    fn change(&self) {
-        let Self { master, objects, file, .. } = self;
-        self.all("label -f - tested=yes", file, "labeled");
-        self.all("annotate -f - tested=yes", file, "annotated");
+    fn check_label_annotate_and_replace(&self) {
+        let Self { master, objects, manifest: file, .. } = self;
+        self.assert_output_for_each_object("label -f - tested=yes", file, "labeled");
+        self.assert_output_for_each_object("annotate -f - tested=yes", file, "annotated");
         eventually("replace", LIMIT, || {
             // Writes of controllers can cause conflicts.
-            let said =
-                master.kubectl_with("replace -f -", &list(&wanted(master, file))).result()?;
-            assert_eq!(said.matches(" replaced").count(), objects.len(), "{said}");
+            let output = master
+                .kubectl_with(
+                    "replace -f -",
+                    &to_list_manifest(&get_objects_without_server_fields(master, file)),
+                )
+                .result()?;
+            assert_eq!(output.matches(" replaced").count(), objects.len(), "{output}");
             Ok(())
         });
         step("remove a label");
-        let said = master.kubectl_with("label -f - tested-", file).ok();
-        assert_eq!(said.lines().count(), objects.len(), "{said}");
-        let left = fresh(master, file);
-        assert!(left.iter().all(|object| object["metadata"]["labels"].get("tested").is_none()));
-        assert!(left.iter().all(|object| object["metadata"]["annotations"]["tested"] == "yes"));
+        let output = master.kubectl_with("label -f - tested-", file).ok();
+        assert_eq!(output.lines().count(), objects.len(), "{output}");
+        let current = get_current_objects(master, file);
+        assert!(current.iter().all(|object| object["metadata"]["labels"].get("tested").is_none()));
+        assert!(current.iter().all(|object| object["metadata"]["annotations"]["tested"] == "yes"));
     }
 
-    fn patch(&self) {
+    fn check_patches(&self) {
         step("patch, of all three types");
         for sample in &self.samples {
             let object = sample.object.to_string();
@@ -195,48 +203,53 @@ impl Verbs {
             let add = json!([add]).to_string();
             for (kind, patch) in [("merge", merge), ("strategic", label), ("json", add)] {
                 let words = ["patch", "-f", "-", "--type", kind, "-p", &patch];
-                let said = run(self.master.kubectl_command(&words), Some(&object)).ok();
-                assert!(said.starts_with(&title(&sample.object)), "{kind}: {said}");
-                assert!(said.ends_with("patched"), "{kind}: {said}");
+                let output = run(self.master.kubectl_command(&words), Some(&object)).ok();
+                assert!(output.starts_with(&qualified_name(&sample.object)), "{kind}: {output}");
+                assert!(output.ends_with("patched"), "{kind}: {output}");
             }
         }
     }
 
-    fn apply(&self) {
+    fn check_apply(&self) {
         let master = &self.master;
-        let wanted = list(&wanted(master, &self.file));
-        self.all("apply -f -", &wanted, "configured");
+        let wanted = to_list_manifest(&get_objects_without_server_fields(master, &self.manifest));
+        self.assert_output_for_each_object("apply -f -", &wanted, "configured");
         // A budget's selector is replaced as a whole: old clients always send it.
         let again = master.kubectl_with("apply -f -", &wanted).ok();
         let changed: Vec<&str> =
-            again.lines().filter(|said| !said.ends_with(" unchanged")).collect();
+            again.lines().filter(|line| !line.ends_with(" unchanged")).collect();
         let budget = ["poddisruptionbudget.policy/sample configured"];
         assert!(changed.is_empty() || changed == budget, "{changed:?}");
         assert_eq!(again.lines().count(), self.objects.len());
         let diff = master.kubectl_with("diff -f -", &wanted);
         assert_eq!((diff.code, diff.stdout.as_str()), (0, ""), "nothing differs");
-        self.all("apply --server-side --force-conflicts -f -", &wanted, "serverside-applied");
+        self.assert_output_for_each_object(
+            "apply --server-side --force-conflicts -f -",
+            &wanted,
+            "serverside-applied",
+        );
     }
 
-    fn delete(&self) {
+    fn check_delete(&self) {
         step("delete");
-        let said = self.master.kubectl_with("delete -f - --timeout=30s", &self.file).ok();
-        assert_eq!(said.matches(" deleted").count(), self.objects.len(), "{said}");
-        let gone = self.master.kubectl_with("get -f - --ignore-not-found -o name", &self.file).ok();
+        let output = self.master.kubectl_with("delete -f - --timeout=30s", &self.manifest).ok();
+        assert_eq!(output.matches(" deleted").count(), self.objects.len(), "{output}");
+        let gone =
+            self.master.kubectl_with("get -f - --ignore-not-found -o name", &self.manifest).ok();
         assert_eq!(gone, "");
     }
 }
 
 /// The current objects.
-fn fresh(master: &Master, file: &str) -> Vec<Value> {
-    let live = master.kubectl_with("get -f - -o json", file).ok();
+fn get_current_objects(master: &Master, manifest: &str) -> Vec<Value> {
+    let live = master.kubectl_with("get -f - -o json", manifest).ok();
     let mut live: Value = serde_json::from_str(&live).unwrap();
     serde_json::from_value(live["items"].take()).unwrap()
 }
 
 /// The current objects as a user would write them.
-fn wanted(master: &Master, file: &str) -> Vec<Value> {
-    let mut objects = fresh(master, file);
+fn get_objects_without_server_fields(master: &Master, manifest: &str) -> Vec<Value> {
+    let mut objects = get_current_objects(master, manifest);
     for object in &mut objects {
         object.as_object_mut().unwrap().remove("status");
         // Controllers change the taints of a node at any time.

@@ -23,9 +23,9 @@ const LIMIT: Duration = Duration::from_secs(60);
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(1));
 
 /// Number of bytes larger than any buffer on the way.
-const MUCH: usize = 3 << 20;
+const LARGE_FILE_BYTES: usize = 3 << 20;
 
-const POD: &str = r#"
+const WEB_POD_AND_SERVICE: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: web, labels: {app: web}}
@@ -53,8 +53,8 @@ spec:
 
 /// Number of lines, more than one log file holds. The pod prints them slowly enough to
 /// be followed, fails and restarts.
-const LINES: usize = 15_000;
-const NUMBERS: &str = r#"
+const LOG_LINE_COUNT: usize = 15_000;
+const NUMBERS_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: numbers}
@@ -84,26 +84,26 @@ spec:
 "#;
 
 /// A client of the lab.
-struct Side<'a> {
+struct LabKubectl<'a> {
     lab: &'a Lab,
-    client: Kubectl,
+    binary: Kubectl,
 }
 
-impl Side<'_> {
+impl LabKubectl<'_> {
     fn kubectl(&self, line: &str) -> Output {
         self.kubectl_with(line, None)
     }
 
     fn kubectl_with(&self, line: &str, input: Option<&str>) -> Output {
         let words: Vec<&str> = line.split(' ').collect();
-        run(self.client.command(&self.lab.kubeconfig(), &words), input)
+        run(self.binary.command(&self.lab.kubeconfig(), &words), input)
     }
 }
 
 /// A process that is killed at the end of the test.
-struct Running(Child);
+struct ProcessKilledOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for ProcessKilledOnDrop {
     fn drop(&mut self) {
         // It may have ended by itself.
         let _ = self.0.kill();
@@ -112,13 +112,13 @@ impl Drop for Running {
 }
 
 /// The output of a process, line by line.
-struct Lines(mpsc::Receiver<String>);
+struct OutputLines(mpsc::Receiver<String>);
 
-impl Lines {
-    fn of(said: impl Read + Send + 'static) -> Self {
+impl OutputLines {
+    fn from_reader(output: impl Read + Send + 'static) -> Self {
         let (tx, rx) = mpsc::channel();
         std::thread::spawn(move || {
-            let mut lines = BufReader::new(said).lines().map_while(Result::ok);
+            let mut lines = BufReader::new(output).lines().map_while(Result::ok);
             // The test may have stopped listening.
             lines.try_for_each(|line| tx.send(line))
         });
@@ -127,10 +127,12 @@ impl Lines {
 
     /// The next line that contains `text`.
     #[track_caller]
-    fn until(&self, text: &str) -> String {
+    fn wait_for_line(&self, text: &str) -> String {
         loop {
-            let line =
-                self.0.recv_timeout(scaled(LIMIT)).unwrap_or_else(|end| panic!("{text}: {end}"));
+            let line = self
+                .0
+                .recv_timeout(scaled(LIMIT))
+                .unwrap_or_else(|error| panic!("{text}: {error}"));
             if line.contains(text) {
                 return line;
             }
@@ -139,30 +141,30 @@ impl Lines {
 }
 
 /// Runs a test with each client, while the pod `web` runs.
-fn each_client(test: impl Fn(&Side<'_>)) {
+fn with_each_kubectl(test: impl Fn(&LabKubectl<'_>)) {
     let lab = LAB.get();
-    web(&lab);
+    ensure_web_pod(&lab);
     for client in Kubectl::all() {
         step(&format!("kubectl 1.{}", client.minor()));
-        test(&Side { lab: &lab, client });
+        test(&LabKubectl { lab: &lab, binary: client });
     }
 }
 
 /// Ensures that the pod `web` runs.
-fn web(lab: &Lab) {
-    lab.kubectl_with(&["apply", "-f", "-"], POD).ok();
+fn ensure_web_pod(lab: &Lab) {
+    lab.kubectl_with(&["apply", "-f", "-"], WEB_POD_AND_SERVICE).ok();
     lab.kubectl(&["wait", "--for=condition=Ready", "pod/web", "--timeout=60s"]).ok();
 }
 
 #[test]
 fn cp_in_both_directions() {
     let directory = tempfile::tempdir().unwrap();
-    each_client(|side| copy(side, directory.path()));
+    with_each_kubectl(|client| check_cp(client, directory.path()));
 }
 
 #[test]
 fn port_forward_to_pods_and_services() {
-    each_client(forward);
+    with_each_kubectl(check_port_forward);
 }
 
 #[test]
@@ -173,23 +175,24 @@ fn port_forward_outlasts_a_reset_and_answers_after_the_end_of_a_request() {
             if c.recv(1) == b'r': c.setsockopt(1, socket.SO_LINGER, struct.pack('ii', 1, 0))\n \
             else: c.send(c.makefile('rb').read())\n \
             c.close()";
-    each_client(|side| {
+    with_each_kubectl(|client| {
         let container = json!({"name": "c", "image": "skiff-example/python:latest",
             "imagePullPolicy": "Never", "command": ["python3", "-c", server]});
-        side.lab
+        client
+            .lab
             .apply(&[json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "resets"},
             "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]}})]);
         eventually("it listens", LIMIT, || {
-            let log = side.kubectl("logs resets").stdout;
+            let log = client.kubectl("logs resets").stdout;
             if log.contains("listening") { Ok(()) } else { Err(log) }
         });
-        side.kubectl("wait --for=condition=Ready pod/resets --timeout=60s").ok();
+        client.kubectl("wait --for=condition=Ready pod/resets --timeout=60s").ok();
         let words = ["port-forward", "pod/resets", ":80"];
-        let file = side.lab.kubeconfig();
-        for mut command in [side.client.command(&file, &words), skiffctl(&file, &words)] {
-            let mut forward = Running(command.stdout(Stdio::piped()).spawn().unwrap());
-            let said = Lines::of(forward.0.stdout.take().unwrap());
-            let line = said.until("-> 80");
+        let file = client.lab.kubeconfig();
+        for mut command in [client.binary.command(&file, &words), skiffctl(&file, &words)] {
+            let mut forward = ProcessKilledOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
+            let output = OutputLines::from_reader(forward.0.stdout.take().unwrap());
+            let line = output.wait_for_line("-> 80");
             for (request, expected) in [("r", ""), (" fine", "fine")].repeat(2) {
                 let mut socket = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
                 socket.set_read_timeout(Some(scaled(LIMIT))).unwrap();
@@ -198,13 +201,13 @@ fn port_forward_outlasts_a_reset_and_answers_after_the_end_of_a_request() {
                 assert_eq!(std::io::read_to_string(socket).unwrap(), expected);
             }
         }
-        side.kubectl("delete pod resets").ok();
+        client.kubectl("delete pod resets").ok();
     });
 }
 
 #[test]
 fn exec_attach_and_logs() {
-    each_client(talk);
+    with_each_kubectl(check_exec_attach_and_logs);
 }
 
 #[test]
@@ -214,70 +217,71 @@ fn skiffctl_shows_the_output_from_before_it_attached() {
     let line = format!("run early --rm --restart=Never {flags}");
     let mut command = skiffctl(&lab.kubeconfig(), &words(&line));
     command.arg("echo one; echo note >&2; printf 'two '; cat; exit 3");
-    let said = run(command, Some("three\n"));
-    assert_eq!((said.code, said.stdout.trim()), (3, "one\ntwo three"), "{said:?}");
-    assert!(said.stderr.starts_with("note\n"), "{said:?}");
+    let output = run(command, Some("three\n"));
+    assert_eq!((output.code, output.stdout.trim()), (3, "one\ntwo three"), "{output:?}");
+    assert!(output.stderr.starts_with("note\n"), "{output:?}");
 }
 
 #[test]
 fn skiffctl_proxy_carries_streams_without_its_filter() {
-    each_client(|side| {
-        let mut command = skiffctl(&side.lab.kubeconfig(), &words("proxy -p 0 --disable-filter"));
-        let mut proxy = Running(command.stdout(Stdio::piped()).spawn().unwrap());
-        let line = Lines::of(proxy.0.stdout.take().unwrap()).until("127.0.0.1:");
+    with_each_kubectl(|client| {
+        let mut command = skiffctl(&client.lab.kubeconfig(), &words("proxy -p 0 --disable-filter"));
+        let mut proxy = ProcessKilledOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
+        let line =
+            OutputLines::from_reader(proxy.0.stdout.take().unwrap()).wait_for_line("127.0.0.1:");
         let address = line.rsplit(' ').next().unwrap();
         let exec = format!("--server=http://{address} exec -i web -c httpd -- cat");
-        assert_eq!(side.kubectl_with(&exec, Some("hello")).ok(), "hello");
+        assert_eq!(client.kubectl_with(&exec, Some("hello")).ok(), "hello");
     });
 }
 
 #[test]
 fn exec_of_large_input() {
     let directory = tempfile::tempdir().unwrap();
-    each_client(|side| bulk(side, directory.path()));
+    with_each_kubectl(|client| check_exec_with_large_input(client, directory.path()));
 }
 
 #[test]
 fn exec_with_a_terminal() {
-    each_client(terminal);
+    with_each_kubectl(check_exec_with_terminal);
 }
 
 #[test]
 fn top_of_nodes_pods_and_containers() {
-    each_client(measure);
+    with_each_kubectl(check_top);
 }
 
-fn copy(side: &Side<'_>, directory: &Path) {
-    let here = directory.join(format!("here-{}", side.client.minor()));
-    std::fs::create_dir_all(here.join("below")).unwrap();
-    let bytes: Vec<u8> = (0..MUCH).map(|n| (n * n % 251) as u8).collect();
-    std::fs::write(here.join("below/much"), &bytes).unwrap();
-    std::fs::write(here.join("empty"), "").unwrap();
-    let there = format!("web:/tmp/from-{}", side.client.minor());
-    side.kubectl(&format!("cp {} {there} -c httpd", here.display())).ok();
-    let back = directory.join(format!("back-{}", side.client.minor()));
-    side.kubectl(&format!("cp {there} {} -c httpd", back.display())).ok();
-    assert!(std::fs::read(back.join("below/much")).unwrap() == bytes, "the same bytes");
-    assert_eq!(std::fs::read(back.join("empty")).unwrap(), b"");
+fn check_cp(client: &LabKubectl<'_>, directory: &Path) {
+    let local_dir = directory.join(format!("here-{}", client.binary.minor()));
+    std::fs::create_dir_all(local_dir.join("below")).unwrap();
+    let bytes: Vec<u8> = (0..LARGE_FILE_BYTES).map(|n| (n * n % 251) as u8).collect();
+    std::fs::write(local_dir.join("below/much"), &bytes).unwrap();
+    std::fs::write(local_dir.join("empty"), "").unwrap();
+    let pod_dir = format!("web:/tmp/from-{}", client.binary.minor());
+    client.kubectl(&format!("cp {} {pod_dir} -c httpd", local_dir.display())).ok();
+    let copied_back = directory.join(format!("back-{}", client.binary.minor()));
+    client.kubectl(&format!("cp {pod_dir} {} -c httpd", copied_back.display())).ok();
+    assert!(std::fs::read(copied_back.join("below/much")).unwrap() == bytes, "the same bytes");
+    assert_eq!(std::fs::read(copied_back.join("empty")).unwrap(), b"");
 
-    let one = directory.join(format!("one-{}", side.client.minor()));
-    side.kubectl(&format!("cp web:/www/index.html {} -c httpd", one.display())).ok();
-    assert_eq!(std::fs::read_to_string(one).unwrap(), "hello\n");
+    let single_file = directory.join(format!("one-{}", client.binary.minor()));
+    client.kubectl(&format!("cp web:/www/index.html {} -c httpd", single_file.display())).ok();
+    assert_eq!(std::fs::read_to_string(single_file).unwrap(), "hello\n");
     let nowhere = directory.join("nowhere");
     // kubectl ends with the archive, which is empty, and may miss the error of tar.
-    side.kubectl(&format!("cp web:/no/such {} -c httpd", nowhere.display()));
+    client.kubectl(&format!("cp web:/no/such {} -c httpd", nowhere.display()));
     assert!(!nowhere.exists());
-    let missing = side.kubectl("exec web -c httpd -- tar cf - /no/such").refused();
+    let missing = client.kubectl("exec web -c httpd -- tar cf - /no/such").refused();
     assert!(missing.contains("/no/such: No such file"), "{missing}");
-    let refused = side.kubectl(&format!("cp {} nobody:/tmp/x", here.display())).refused();
+    let refused = client.kubectl(&format!("cp {} nobody:/tmp/x", local_dir.display())).refused();
     assert!(refused.contains("pods \"nobody\" not found"), "{refused}");
 }
 
-fn forward(side: &Side<'_>) {
+fn check_port_forward(client: &LabKubectl<'_>) {
     for target in ["pod/web :8080", "pod/web :http", "service/web :80"] {
         let words: Vec<&str> = ["port-forward"].into_iter().chain(target.split(' ')).collect();
-        let mut command = side.client.command(&side.lab.kubeconfig(), &words);
-        let mut forward = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+        let mut command = client.binary.command(&client.lab.kubeconfig(), &words);
+        let mut forward = ProcessKilledOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
         let mut line = String::new();
         let mut stdout = BufReader::new(forward.0.stdout.take().unwrap());
         stdout.read_line(&mut line).unwrap();
@@ -288,88 +292,88 @@ fn forward(side: &Side<'_>) {
         for socket in open.iter_mut().rev() {
             socket.set_read_timeout(Some(scaled(LIMIT))).unwrap();
             socket.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
-            let mut answer = String::new();
-            socket.read_to_string(&mut answer).unwrap();
-            assert!(answer.ends_with("\r\n\r\nhello\n"), "{target}: {answer:?}");
+            let mut response = String::new();
+            socket.read_to_string(&mut response).unwrap();
+            assert!(response.ends_with("\r\n\r\nhello\n"), "{target}: {response:?}");
         }
     }
     let words = ["port-forward", "pod/web", ":9"];
-    let mut command = side.client.command(&side.lab.kubeconfig(), &words);
+    let mut command = client.binary.command(&client.lab.kubeconfig(), &words);
     let mut forward =
-        Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-    let said = Lines::of(forward.0.stdout.take().unwrap());
-    let line = said.until("-> 9");
-    let errors = Lines::of(forward.0.stderr.take().unwrap());
+        ProcessKilledOnDrop(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let output = OutputLines::from_reader(forward.0.stdout.take().unwrap());
+    let line = output.wait_for_line("-> 9");
+    let errors = OutputLines::from_reader(forward.0.stderr.take().unwrap());
     let socket = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
-    let refused = errors.until("forwarding port 9 to pod web");
+    let refused = errors.wait_for_line("forwarding port 9 to pod web");
     assert!(refused.contains("Connection refused"), "{refused}");
-    drop((socket, said));
-    let refused = side.kubectl("port-forward pod/nobody :80").refused();
+    drop((socket, output));
+    let refused = client.kubectl("port-forward pod/nobody :80").refused();
     assert!(refused.contains("pods \"nobody\" not found"), "{refused}");
 }
 
-fn talk(side: &Side<'_>) {
+fn check_exec_attach_and_logs(client: &LabKubectl<'_>) {
     let text = "line\n".repeat(100_000);
-    let through = side.kubectl_with("exec -i web -c httpd -- cat", Some(&text));
-    assert!(through.stdout == text, "{} of {} bytes came back", through.stdout.len(), text.len());
-    let both =
-        side.kubectl("exec web -c httpd -- sh -c echo${IFS}out;echo${IFS}err>&2;exit${IFS}7");
-    assert_eq!((both.code, both.stdout.as_str()), (7, "out\n"));
-    assert!(both.stderr.starts_with("err\n"), "{both:?}");
+    let echoed = client.kubectl_with("exec -i web -c httpd -- cat", Some(&text));
+    assert!(echoed.stdout == text, "{} of {} bytes came back", echoed.stdout.len(), text.len());
+    let output =
+        client.kubectl("exec web -c httpd -- sh -c echo${IFS}out;echo${IFS}err>&2;exit${IFS}7");
+    assert_eq!((output.code, output.stdout.as_str()), (7, "out\n"));
+    assert!(output.stderr.starts_with("err\n"), "{output:?}");
 
     let mut words = vec!["attach", "-i", "web", "-c", "echo"];
     words.push("--pod-running-timeout=60s");
-    let mut command = side.client.command(&side.lab.kubeconfig(), &words);
+    let mut command = client.binary.command(&client.lab.kubeconfig(), &words);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut attached = Running(command.spawn().unwrap());
+    let mut attached = ProcessKilledOnDrop(command.spawn().unwrap());
     let mut stdin = attached.0.stdin.take().unwrap();
-    let said = format!("hello from 1.{}", side.client.minor());
-    writeln!(stdin, "{said}").unwrap();
+    let greeting = format!("hello from 1.{}", client.binary.minor());
+    writeln!(stdin, "{greeting}").unwrap();
     let mut stdout = BufReader::new(attached.0.stdout.take().unwrap()).lines();
-    let heard = stdout.find(|line| line.as_ref().is_ok_and(|line| line.contains(&said)));
-    assert_eq!(heard.unwrap().unwrap(), format!("heard {said}"));
+    let heard = stdout.find(|line| line.as_ref().is_ok_and(|line| line.contains(&greeting)));
+    assert_eq!(heard.unwrap().unwrap(), format!("heard {greeting}"));
     drop((attached, stdin));
     eventually("the log has what was heard", LIMIT, || {
-        let log = side.kubectl("logs web -c echo").result()?;
-        if log.contains(&format!("heard {said}")) { Ok(()) } else { Err(log) }
+        let log = client.kubectl("logs web -c echo").result()?;
+        if log.contains(&format!("heard {greeting}")) { Ok(()) } else { Err(log) }
     });
-    let both = side.kubectl("logs -l app=web --all-containers --prefix").ok();
-    assert!(both.contains("[pod/web/echo] heard"), "{both}");
+    let logs = client.kubectl("logs -l app=web --all-containers --prefix").ok();
+    assert!(logs.contains("[pod/web/echo] heard"), "{logs}");
 }
 
-fn bulk(side: &Side<'_>, directory: &Path) {
-    let there = directory.join("there");
-    let back = directory.join("back");
+fn check_exec_with_large_input(client: &LabKubectl<'_>, directory: &Path) {
+    let input_file = directory.join("there");
+    let output_file = directory.join("back");
     let text: String = (0..2_000_000).map(|n| format!("{n}\n")).collect();
-    std::fs::write(&there, &text).unwrap();
+    std::fs::write(&input_file, &text).unwrap();
     let words = ["exec", "-i", "web", "-c", "httpd", "--", "cat"];
-    let mut command = side.client.command(&side.lab.kubeconfig(), &words);
-    command.stdin(File::open(&there).unwrap()).stdout(File::create(&back).unwrap());
+    let mut command = client.binary.command(&client.lab.kubeconfig(), &words);
+    command.stdin(File::open(&input_file).unwrap()).stdout(File::create(&output_file).unwrap());
     assert!(command.status().unwrap().success());
-    assert!(std::fs::read_to_string(&back).unwrap() == text, "the same bytes");
+    assert!(std::fs::read_to_string(&output_file).unwrap() == text, "the same bytes");
 }
 
-fn terminal(side: &Side<'_>) {
+fn check_exec_with_terminal(client: &LabKubectl<'_>) {
     let size = Winsize { ws_row: 30, ws_col: 100, ws_xpixel: 0, ws_ypixel: 0 };
     let pty = openpty(&size, None).unwrap();
     let script = "trap 'stty size' WINCH; stty size; while :; do sleep 0.1; done";
     let words = ["exec", "-it", "web", "-c", "httpd", "--", "sh", "-c", script];
-    let mut command = side.client.command(&side.lab.kubeconfig(), &words);
+    let mut command = client.binary.command(&client.lab.kubeconfig(), &words);
     let screen = || Stdio::from(pty.slave.try_clone().unwrap());
     command.stdin(screen()).stdout(screen()).stderr(Stdio::null());
-    let shell = Running(command.spawn().unwrap());
-    let shown = Lines::of(File::from(pty.master));
-    shown.until("30 100");
+    let shell = ProcessKilledOnDrop(command.spawn().unwrap());
+    let shown = OutputLines::from_reader(File::from(pty.master));
+    shown.wait_for_line("30 100");
     let mut stty = Command::new("stty");
     stty.arg("-F").arg(ttyname(&pty.slave).unwrap()).args(["rows", "41", "cols", "137"]);
     run(stty, None).ok();
     kill(Pid::from_raw(shell.0.id().cast_signed()), Signal::SIGWINCH).unwrap();
-    shown.until("41 137");
-    let left = || side.kubectl("exec web -c httpd -- ps").ok().contains("stty size");
-    assert!(left(), "it runs");
+    shown.wait_for_line("41 137");
+    let is_running = || client.kubectl("exec web -c httpd -- ps").ok().contains("stty size");
+    assert!(is_running(), "it runs");
     drop(shell);
     eventually("what it ran has ended", LIMIT, || {
-        if left() { Err("it still runs".to_owned()) } else { Ok(()) }
+        if is_running() { Err("it still runs".to_owned()) } else { Ok(()) }
     });
 }
 
@@ -377,28 +381,29 @@ fn terminal(side: &Side<'_>) {
 fn logs_follow_across_rotated_files() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "numbers");
-    namespace.kubectl_with("apply -f -", NUMBERS).ok();
+    namespace.kubectl_with("apply -f -", NUMBERS_POD).ok();
     let log = eventually("its log", LIMIT, || namespace.kubectl("logs -f numbers").result());
     let numbers = log.lines().map(|line| line.split(' ').next().unwrap_or_default());
     let numbers: Vec<usize> = numbers.map(|number| number.parse().unwrap()).collect();
     let jump = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]);
-    assert_eq!((numbers.len(), jump), (LINES, None));
+    assert_eq!((numbers.len(), jump), (LOG_LINE_COUNT, None));
 
     // The log of the previous container, by number of lines, time and bytes.
     eventually("the next try", LIMIT, || {
-        let said = namespace.kubectl("logs numbers").result()?;
-        if said == "again" { Ok(()) } else { Err(said.chars().take(80).collect()) }
+        let log = namespace.kubectl("logs numbers").result()?;
+        if log == "again" { Ok(()) } else { Err(log.chars().take(80).collect()) }
     });
-    let before = |more: &[&str]| namespace.run(&[&["logs", "-p", "numbers"], more].concat()).ok();
-    let last = before(&["--tail=2", "--timestamps"]);
+    let previous_log =
+        |flags: &[&str]| namespace.run(&[&["logs", "-p", "numbers"], flags].concat()).ok();
+    let last = previous_log(&["--tail=2", "--timestamps"]);
     let last: Vec<&str> = last.lines().collect();
     assert_eq!(last.len(), 2);
-    let (at, line) = last[0].split_once(' ').unwrap();
+    let (timestamp, line) = last[0].split_once(' ').unwrap();
     assert!(line.starts_with("14999 x"), "{line}");
-    let since = before(&[&format!("--since-time={at}")]);
+    let since = previous_log(&[&format!("--since-time={timestamp}")]);
     assert!(since.ends_with(last[1].split_once(' ').unwrap().1));
-    assert!(since.lines().count() < LINES, "not all of it");
-    assert_eq!(before(&["--tail=1", "--limit-bytes=9"]), "15000 xxx");
+    assert!(since.lines().count() < LOG_LINE_COUNT, "not all of it");
+    assert_eq!(previous_log(&["--tail=1", "--limit-bytes=9"]), "15000 xxx");
 }
 
 /// Output to a terminal is logged without waiting for the end of a line.
@@ -416,7 +421,7 @@ fn logs_follow_of_a_terminal() {
     // `kubectl logs` itself waits for the ends of lines.
     let log = ["get", "--raw", "/api/v1/namespaces/terminal/pods/screen/log?follow=true"];
     let mut command = namespace.command(&log);
-    let mut follower = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut follower = ProcessKilledOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
     let mut log = follower.0.stdout.take().unwrap();
     let (tx, rx) = mpsc::channel();
     std::thread::spawn(move || {
@@ -428,19 +433,19 @@ fn logs_follow_of_a_terminal() {
     assert!(screen.iter().all(|byte| *byte == b'x'));
 }
 
-fn measure(side: &Side<'_>) {
-    let nodes = side.kubectl("top nodes --no-headers").ok();
+fn check_top(client: &LabKubectl<'_>) {
+    let nodes = client.kubectl("top nodes --no-headers").ok();
     let words: Vec<&str> = nodes.split_whitespace().collect();
     assert_eq!((words.len(), words[0]), (5, "node-1"), "{nodes}");
-    let pods = side.kubectl("top pods --no-headers").ok();
+    let pods = client.kubectl("top pods --no-headers").ok();
     let words: Vec<&str> = pods.split_whitespace().collect();
     assert_eq!((words.len(), words[0]), (3, "web"), "{pods}");
     assert!(words[1].ends_with('m') && words[2].ends_with("Mi"), "{pods}");
-    let containers = side.kubectl("top pod web --containers --no-headers").ok();
+    let containers = client.kubectl("top pod web --containers --no-headers").ok();
     assert_eq!(containers.lines().count(), 2, "{containers}");
-    side.kubectl("top pod nobody").refused();
+    client.kubectl("top pod nobody").refused();
     let raw =
-        side.kubectl("get --raw /apis/metrics.k8s.io/v1beta1/namespaces/default/pods/web").ok();
+        client.kubectl("get --raw /apis/metrics.k8s.io/v1beta1/namespaces/default/pods/web").ok();
     let raw: Value = serde_json::from_str(&raw).unwrap();
     let bytes = raw["containers"][0]["usage"]["memory"].as_str().unwrap();
     assert!(bytes.ends_with("Ki") && bytes != "0Ki", "{raw}");

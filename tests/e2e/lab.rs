@@ -14,51 +14,52 @@ const LIMIT: Duration = Duration::from_secs(60);
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(3));
 
 /// A web pod of the guestbook.
-pub(crate) struct Pod {
+pub(crate) struct WebPod {
     name: String,
     ip: String,
     node: String,
 }
 
 /// The web pods that run and are not being deleted.
-fn web_pods(lab: &Lab) -> Vec<Pod> {
+fn running_web_pods(lab: &Lab) -> Vec<WebPod> {
     let query = "jsonpath={range .items[?(@.status.phase==\"Running\")]}{.metadata.name} {.status.podIP} {.spec.nodeName} {.metadata.deletionTimestamp}{\"\\n\"}{end}";
     let listed = lab.kubectl(&["get", "pods", "-l", "app=flask-app", "-o", query]).ok();
     let words = listed.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let staying = words.filter(|words| words.len() == 3);
-    staying
-        .map(|words| Pod { name: words[0].into(), ip: words[1].into(), node: words[2].into() })
+    let not_terminating = words.filter(|words| words.len() == 3);
+    not_terminating
+        .map(|words| WebPod { name: words[0].into(), ip: words[1].into(), node: words[2].into() })
         .collect()
 }
 
-fn nodes_of(pods: &[Pod]) -> BTreeSet<&str> {
+fn nodes_of(pods: &[WebPod]) -> BTreeSet<&str> {
     pods.iter().map(|pod| pod.node.as_str()).collect()
 }
 
 /// Ensures that the guestbook works, with six web pods on all three nodes.
-pub(crate) fn guestbook(lab: &Lab) -> Vec<Pod> {
-    let pods = spread_pods(lab);
+pub(crate) fn ensure_guestbook(lab: &Lab) -> Vec<WebPod> {
+    let pods = ensure_web_pods_on_all_nodes(lab);
     // An earlier test may have left pods that are not ready yet.
     let names = Vec::from_iter(pods.iter().map(|pod| pod.name.as_str())).join(" ");
     lab.kubectl_line(&format!("wait --for=condition=Ready --timeout=60s pods {names}")).ok();
-    wait_for_answers(lab, &["node-1", "node-2", "node-3"]);
+    wait_until_guestbook_responds(lab, &["node-1", "node-2", "node-3"]);
     pods
 }
 
 /// Waits until these nodes have the rules for the web pods and for Redis.
-fn wait_for_answers(lab: &Lab, nodes: &[&str]) {
-    let pods = web_pods(lab);
-    let vip = service(lab);
+fn wait_until_guestbook_responds(lab: &Lab, nodes: &[&str]) {
+    let pods = running_web_pods(lab);
+    let cluster_ip = guestbook_cluster_ip(lab);
     for node in nodes {
-        let own = pods.iter().filter(|pod| pod.node == *node);
-        for address in own.map(|pod| format!("{}:5000", pod.ip)).chain([vip.clone()]) {
+        let local_pods = pods.iter().filter(|pod| pod.node == *node);
+        let pod_addresses = local_pods.map(|pod| format!("{}:5000", pod.ip));
+        for address in pod_addresses.chain([cluster_ip.clone()]) {
             eventually(&address, LIMIT, || curl(lab, node, &format!("http://{address}/")).result());
         }
     }
 }
 
-fn spread_pods(lab: &Lab) -> Vec<Pod> {
-    let pods = web_pods(lab);
+fn ensure_web_pods_on_all_nodes(lab: &Lab) -> Vec<WebPod> {
+    let pods = running_web_pods(lab);
     if pods.len() == 6 && nodes_of(&pods).len() == 3 {
         return pods;
     }
@@ -71,13 +72,13 @@ fn spread_pods(lab: &Lab) -> Vec<Pod> {
     lab.kubectl(&["scale", "deployment/flask-app", "--replicas=6"]).ok();
     lab.kubectl(&["rollout", "status", "deployment/redis", "--timeout=60s"]).ok();
     lab.kubectl(&["rollout", "status", "deployment/flask-app", "--timeout=120s"]).ok();
-    let pods = web_pods(lab);
+    let pods = running_web_pods(lab);
     assert_eq!(nodes_of(&pods).len(), 3, "the scheduler spreads the pods");
     pods
 }
 
 /// The guestbook's virtual address.
-fn service(lab: &Lab) -> String {
+fn guestbook_cluster_ip(lab: &Lab) -> String {
     lab.kubectl(&["get", "service", "flask-app", "-o", "jsonpath={.spec.clusterIP}"]).ok()
 }
 
@@ -118,8 +119,8 @@ fn lab_status_lists_the_machines() {
 #[test]
 fn pods_services_and_names_are_reached_across_nodes() {
     let lab = LAB.get();
-    let pods = guestbook(&lab);
-    let vip = service(&lab);
+    let pods = ensure_guestbook(&lab);
+    let cluster_ip = guestbook_cluster_ip(&lab);
     for from in &pods {
         let wget =
             |url: &str| lab.kubectl(&["exec", &from.name, "--", "wget", "-q", "-O", "-", url]);
@@ -127,18 +128,22 @@ fn pods_services_and_names_are_reached_across_nodes() {
         let direct = wget(&format!("http://{}:5000/", other.ip)).ok();
         assert!(direct.starts_with(&format!("[{}]", other.name)), "{direct}");
         for url in [
-            format!("http://{vip}/"),
+            format!("http://{cluster_ip}/"),
             "http://flask-app/".into(),
             "http://flask-app.default.svc.cluster.local/".into(),
         ] {
-            let answer = wget(&url).ok();
-            assert!(answer.contains("Redis counter value="), "{url} from {}: {answer}", from.name);
+            let response = wget(&url).ok();
+            assert!(
+                response.contains("Redis counter value="),
+                "{url} from {}: {response}",
+                from.name
+            );
         }
     }
     let machines = lab.machines();
     let address = machines[3]["address"].as_str().unwrap();
     for machine in ["node-1", "node-2", "node-3"] {
-        curl(&lab, machine, &format!("http://{vip}/")).ok();
+        curl(&lab, machine, &format!("http://{cluster_ip}/")).ok();
         curl(&lab, machine, &format!("http://{address}:30080/")).ok();
     }
     let unused = curl(&lab, "node-1", "http://10.96.200.200/");
@@ -148,7 +153,7 @@ fn pods_services_and_names_are_reached_across_nodes() {
 #[test]
 fn logs_and_exec_reach_pods_on_every_node() {
     let lab = LAB.get();
-    let pods = guestbook(&lab);
+    let pods = ensure_guestbook(&lab);
     for pod in &pods {
         assert!(lab.kubectl(&["logs", &pod.name]).ok().contains("Running on"));
         assert_eq!(lab.kubectl(&["exec", &pod.name, "--", "hostname"]).ok(), pod.name);
@@ -159,8 +164,8 @@ fn logs_and_exec_reach_pods_on_every_node() {
 #[test]
 fn replaces_pods_of_a_killed_node() {
     let lab = LAB.get();
-    guestbook(&lab);
-    let vip = service(&lab);
+    ensure_guestbook(&lab);
+    let cluster_ip = guestbook_cluster_ip(&lab);
     lab.lab(&["kill", "node-2"]).ok();
     wait_until_not_ready(&lab, "node-2");
     lab.wait(
@@ -188,9 +193,9 @@ fn replaces_pods_of_a_killed_node() {
         ],
         |nodes| nodes.split_whitespace().count() == 6 && !nodes.contains("node-2"),
     );
-    wait_for_answers(&lab, &["node-1", "node-3"]);
+    wait_until_guestbook_responds(&lab, &["node-1", "node-3"]);
     for _ in 0..10 {
-        curl(&lab, "node-1", &format!("http://{vip}/")).ok();
+        curl(&lab, "node-1", &format!("http://{cluster_ip}/")).ok();
     }
 
     // The returning node deletes its old pods.
@@ -216,14 +221,14 @@ fn partitioned_nodes_join_again() {
 #[test]
 fn nodes_stay_while_the_control_plane_restarts() {
     let lab = LAB.get();
-    guestbook(&lab);
-    let vip = service(&lab);
+    ensure_guestbook(&lab);
+    let cluster_ip = guestbook_cluster_ip(&lab);
     lab.lab(&["kill", "master-1"]).ok();
     lab.lab(&["start", "master-1"]).ok();
     lab.wait("three nodes", LIMIT, &["get", "nodes", "--no-headers"], |rows| {
         rows.lines().filter(|row| row.contains(" Ready")).count() == 3
     });
-    curl(&lab, "node-1", &format!("http://{vip}/")).ok();
+    curl(&lab, "node-1", &format!("http://{cluster_ip}/")).ok();
 }
 
 #[test]
@@ -271,12 +276,12 @@ fn an_exported_lab_applies_to_another_cluster() {
     let text = other.kubectl("get notes -l app.kubernetes.io/name -o jsonpath={.items[0].text}");
     assert_eq!(text.ok(), "yes");
     let files = std::fs::read_dir(&manifests).unwrap().map(|file| file.unwrap().path());
-    let all: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
+    let all_manifests: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
     let counts = ["PersistentVolume", "Endpoints", "EndpointSlice"]
-        .map(|kind| all.matches(&format!("\nkind: {kind}\n")).count());
+        .map(|kind| all_manifests.matches(&format!("\nkind: {kind}\n")).count());
     assert_eq!(counts, [0, 1, 0], "only those that a user has made");
-    let sets = "get statefulsets -o jsonpath={.items[0].spec}";
-    assert_eq!(other.kubectl(sets).ok(), kubectl(sets));
+    let get_statefulset_spec = "get statefulsets -o jsonpath={.items[0].spec}";
+    assert_eq!(other.kubectl(get_statefulset_spec).ok(), kubectl(get_statefulset_spec));
 }
 
 #[test]
@@ -284,33 +289,33 @@ fn a_deleted_node_keeps_its_pod_range_unless_another_has_it() {
     LAB.remove();
     let lab = Lab::up(1);
     let kubectl = |words: &str| lab.kubectl_line(words);
-    let create = |name: &str, range: &str| {
+    let create_node = |name: &str, range: &str| {
         let node = serde_json::json!({"apiVersion": "v1", "kind": "Node",
             "metadata": {"name": name}, "spec": {"podCIDR": range}});
         lab.kubectl_with(&["create", "-f", "-"], &node.to_string())
     };
-    let wait = |object, field: &str, start: &str| {
+    let wait_for_field = |object, field: &str, prefix: &str| {
         let query = ["get", object, "-o", &format!("jsonpath={{{field}}}")];
-        lab.wait(field, LIMIT, &query, |found| found.starts_with(start))
+        lab.wait(field, LIMIT, &query, |value| value.starts_with(prefix))
     };
     let pod = r#"run p --image=skiff-example/busybox:latest --image-pull-policy=Never --overrides={"spec":{"terminationGracePeriodSeconds":1}} -- sleep 999"#;
     eventually("a pod", LIMIT, || kubectl(pod).result());
-    wait("pod/p", ".status.phase", "Running");
+    wait_for_field("pod/p", ".status.phase", "Running");
     for taken in ["10.244.0.0/24", "10.244.0.128/25", "10.244.0.0/16"] {
-        assert!(create("other", taken).refused().contains("node-1"), "{taken}");
+        assert!(create_node("other", taken).refused().contains("node-1"), "{taken}");
     }
 
     lab.lab(&["partition", "node-1"]).ok();
     kubectl("delete node node-1").ok();
-    create("other", "10.244.0.0/24").ok();
+    create_node("other", "10.244.0.0/24").ok();
     lab.lab(&["heal"]).ok();
-    let address = wait("pod/p", ".status.podIP", "10.244.1.");
+    let address = wait_for_field("pod/p", ".status.podIP", "10.244.1.");
     kubectl("wait --for=condition=Ready pod/p --timeout=60s").ok();
 
     // The lowest free range is not its own.
     kubectl("delete node other").ok();
     kubectl("delete node node-1 --wait=false").ok();
-    wait("node/node-1", ".spec.podCIDR", "10.244.1.0/24");
-    wait("pod/p", ".status.podIP", &address);
+    wait_for_field("node/node-1", ".spec.podCIDR", "10.244.1.0/24");
+    wait_for_field("pod/p", ".status.podIP", &address);
     kubectl("wait --for=condition=Ready pod/p --timeout=60s").ok();
 }

@@ -10,7 +10,7 @@ use skiff_tests::{
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// A web server on node-2 for the files of a volume, and a pod that may not restart.
-const SHOP: &str = r#"
+const SHOP_MANIFEST: &str = r#"
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}
 ---
@@ -36,31 +36,31 @@ spec:
 "#;
 
 /// Refuses all Secrets, as a webhook does until its pods run again.
-const WEBHOOK: &str = r#"---
+const UNREACHABLE_WEBHOOK: &str = r#"---
 {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: down},
  webhooks: [{name: down.skiff.test, admissionReviewVersions: [v1], sideEffects: None,
   clientConfig: {service: {namespace: default, name: down}},
   rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [secrets]}]}]}
 "#;
 
-fn shop() -> Lab {
+fn start_lab_with_shop() -> Lab {
     let lab = Lab::up(2);
-    lab.kubectl_with(&words("apply -f -"), &format!("---{SHOP}")).ok();
+    lab.kubectl_with(&words("apply -f -"), &format!("---{SHOP_MANIFEST}")).ok();
     lab.kubectl_line("wait --for=condition=Ready pods --all --timeout=90s").ok();
-    in_web(&lab, "echo first > /data/index.html");
+    shell_in_web_pod(&lab, "echo first > /data/index.html");
     lab
 }
 
-fn order(lab: &Lab, line: &str) -> Output {
+fn run_lab_command(lab: &Lab, line: &str) -> Output {
     lab.lab(&words(line))
 }
 
-fn in_web(lab: &Lab, script: &str) -> String {
+fn shell_in_web_pod(lab: &Lab, script: &str) -> String {
     eventually(script, LIMIT, || lab.kubectl(&["exec", "web", "--", "sh", "-c", script]).result())
 }
 
 #[track_caller]
-fn serves(url: &str, expected: &str) {
+fn assert_page_contains(url: &str, expected: &str) {
     assert!(url.starts_with("http://127.0.0.1:"), "{url}");
     let page = eventually(url, LIMIT, || {
         let mut curl = Command::new("curl");
@@ -70,59 +70,60 @@ fn serves(url: &str, expected: &str) {
     assert!(page.contains(expected), "{url}: {page}");
 }
 
-fn names(lab: &Lab) -> String {
-    Vec::from_iter(lab.machines().iter().map(|it| it["name"].as_str().unwrap())).join(" ")
+fn machine_names(lab: &Lab) -> String {
+    Vec::from_iter(lab.machines().iter().map(|machine| machine["name"].as_str().unwrap())).join(" ")
 }
 
 #[test]
 fn the_host_reaches_a_lab_also_after_a_power_cut() {
-    let lab = shop();
+    let lab = start_lab_with_shop();
     let url = run(skiffctl(&lab.kubeconfig(), &words("service web --url")), None).ok();
-    assert_eq!(order(&lab, "open web").ok(), url);
-    serves(&url, "first");
-    assert!(order(&lab, "open web -n other").refused().contains("-n default"));
-    serves(&order(&lab, "open dashboard").ok(), "<title>");
+    assert_eq!(run_lab_command(&lab, "open web").ok(), url);
+    assert_page_contains(&url, "first");
+    assert!(run_lab_command(&lab, "open web -n other").refused().contains("-n default"));
+    assert_page_contains(&run_lab_command(&lab, "open dashboard").ok(), "<title>");
 
     step("a Service that only the second node serves");
     let local = r#"--overrides={"spec":{"internalTrafficPolicy":"Local"}}"#;
     lab.kubectl(&["expose", "pod", "web", "--name=local", "--port=8080", local]).ok();
-    let local = order(&lab, "open local").ok();
-    serves(&local, "first");
+    let local = run_lab_command(&lab, "open local").ok();
+    assert_page_contains(&local, "first");
 
     step("a deleted Service gives its port up");
     lab.kubectl_line("delete service local").ok();
     lab.kubectl_line("expose pod web --name=heir --port=8080").ok();
     let port = local.rsplit(':').next().unwrap();
-    assert_eq!(order(&lab, &format!("open heir --port {port}")).ok(), local);
+    assert_eq!(run_lab_command(&lab, &format!("open heir --port {port}")).ok(), local);
 
     step("hosts of an Ingress, with and without TLS");
     lab.kubectl_line("create ingress shop --rule=a.test/*=web:8080 --rule=b.test/*=web:8080,tls")
         .ok();
-    let sites = eventually("the gateway", LIMIT, || order(&lab, "open shop --url").result());
-    assert_eq!(sites.lines().inspect(|site| serves(site, "first")).count(), 2);
+    let sites =
+        eventually("the gateway", LIMIT, || run_lab_command(&lab, "open shop --url").result());
+    assert_eq!(sites.lines().inspect(|site| assert_page_contains(site, "first")).count(), 2);
     lab.kubectl_line("create ingress twin -n kube-public --rule=a.test/*=web:8080").ok();
-    let said = order(&lab, "open twin").stderr;
-    assert!(said.contains("is served by Ingress default/shop"), "{said}");
+    let warning = run_lab_command(&lab, "open twin").stderr;
+    assert!(warning.contains("is served by Ingress default/shop"), "{warning}");
 
     step("a power cut");
-    in_web(&lab, "touch /memory/lost");
-    order(&lab, "kill --power node-2").ok();
+    shell_in_web_pod(&lab, "touch /memory/lost");
+    run_lab_command(&lab, "kill --power node-2").ok();
     assert_eq!(containers_of(&lab.path().join("node-2"), true), [""; 0]);
-    let silent =
+    let error =
         lab.exec("node-1", &words("curl -v --max-time 1 --noproxy * 172.29.1.2:9")).refused();
-    assert!(!silent.contains("refused"), "{silent}");
-    order(&lab, "start node-2").ok();
+    assert!(!error.contains("refused"), "{error}");
+    run_lab_command(&lab, "start node-2").ok();
     let restarts = words("get pod web -o jsonpath={.status.containerStatuses[0].restartCount}");
     lab.wait("the restart", LIMIT, &restarts, |count| count == "1");
-    serves(&url, "first");
-    assert_eq!(in_web(&lab, "ls /memory"), "");
+    assert_page_contains(&url, "first");
+    assert_eq!(shell_in_web_pod(&lab, "ls /memory"), "");
 }
 
 #[test]
 fn a_reset_brings_back_machines_objects_and_volumes() {
-    let lab = shop();
-    let url = order(&lab, "open web").ok();
-    assert!(order(&lab, "reset").refused().contains("skiff lab save"));
+    let lab = start_lab_with_shop();
+    let url = run_lab_command(&lab, "open web").ok();
+    assert!(run_lab_command(&lab, "reset").refused().contains("skiff lab save"));
     let files = tempfile::tempdir().unwrap();
     let user = |line: &str| {
         let mut command = skiff_tests::skiff(&words(&format!("user {line} --dir")));
@@ -130,49 +131,49 @@ fn a_reset_brings_back_machines_objects_and_volumes() {
         run(command, None).ok()
     };
     user("add kept lost gone");
-    lab.kubectl_with(&words("apply -f -"), WEBHOOK).ok();
-    order(&lab, "save").ok();
-    lab.kubectl_with(&words("delete -f -"), WEBHOOK).ok();
-    in_web(&lab, "echo second > /data/index.html");
-    serves(&url, "second");
+    lab.kubectl_with(&words("apply -f -"), UNREACHABLE_WEBHOOK).ok();
+    run_lab_command(&lab, "save").ok();
+    lab.kubectl_with(&words("delete -f -"), UNREACHABLE_WEBHOOK).ok();
+    shell_in_web_pod(&lab, "echo second > /data/index.html");
+    assert_page_contains(&url, "second");
     lab.kubectl_line("create configmap later").ok();
     user("add lost --revoke");
     user("remove gone");
 
     step("a warning of the host's disk");
     let on_host =
-        format!("---{SHOP}").replace("emptyDir: {medium: Memory}", "hostPath: {path: /a}");
-    let said = lab.kubectl_with(&words("create --dry-run=server -n kube-public -f -"), &on_host);
-    assert!(said.stderr.contains("hostPath \"/a\" is on the real disk"), "{said:?}");
+        format!("---{SHOP_MANIFEST}").replace("emptyDir: {medium: Memory}", "hostPath: {path: /a}");
+    let output = lab.kubectl_with(&words("create --dry-run=server -n kube-public -f -"), &on_host);
+    assert!(output.stderr.contains("hostPath \"/a\" is on the real disk"), "{output:?}");
 
     step("machines join and leave");
-    assert!(order(&lab, "remove master-1").refused().contains("needs a master"));
-    assert!(order(&lab, "remove node-2").refused().contains("--force"));
-    assert!(order(&lab, "up --nodes 1").refused().contains("lab remove"));
+    assert!(run_lab_command(&lab, "remove master-1").refused().contains("needs a master"));
+    assert!(run_lab_command(&lab, "remove node-2").refused().contains("--force"));
+    assert!(run_lab_command(&lab, "up --nodes 1").refused().contains("lab remove"));
     for line in
         ["up --nodes 3 --master-nodes", "remove node-1", "add master --count 2", "remove master-1"]
     {
-        order(&lab, line).ok();
+        run_lab_command(&lab, line).ok();
     }
-    assert_eq!(names(&lab), "master-2 master-3 node-2 node-3");
-    lab.wait("the nodes", LIMIT, &words("get nodes -o name"), |it| {
-        it == "node/master-2\nnode/master-3\nnode/node-2\nnode/node-3"
+    assert_eq!(machine_names(&lab), "master-2 master-3 node-2 node-3");
+    lab.wait("the nodes", LIMIT, &words("get nodes -o name"), |nodes| {
+        nodes == "node/master-2\nnode/master-3\nnode/node-2\nnode/node-3"
     });
     let role = "node-role.kubernetes.io/control-plane";
     let taints = format!("get nodes -l {role} -o jsonpath={{..taints[*].key}}");
-    lab.wait("the masters' taints", LIMIT, &words(&taints), |it| it == [role; 2].join(" "));
-    order(&lab, "partition node-2").ok();
+    lab.wait("the masters' taints", LIMIT, &words(&taints), |keys| keys == [role; 2].join(" "));
+    run_lab_command(&lab, "partition node-2").ok();
 
     step("the reset");
-    order(&lab, "reset").ok();
-    assert_eq!(names(&lab), "master-1 node-1 node-2");
-    serves(&url, "first");
+    run_lab_command(&lab, "reset").ok();
+    assert_eq!(machine_names(&lab), "master-1 node-1 node-2");
+    assert_page_contains(&url, "first");
     assert!(lab.kubectl_line("get configmap later").refused().contains("not found"));
     let accounts = lab.kubectl_line("get serviceaccounts -n skiff-users -o name").ok();
     assert_eq!(accounts, "serviceaccount/default\nserviceaccount/kept");
     assert_eq!(lab.kubectl_line("get rolebindings -n gone -o jsonpath={..subjects}").ok(), "");
     let pods = words("get pods -o jsonpath={..phase},{..restartCount}");
-    lab.wait("the pods", LIMIT, &pods, |found| found == "Running Running,0 0");
-    order(&lab, "down").ok();
+    lab.wait("the pods", LIMIT, &pods, |output| output == "Running Running,0 0");
+    run_lab_command(&lab, "down").ok();
     assert!(!lab.path().exists());
 }

@@ -9,35 +9,39 @@ use hickory_proto::rr::{RData, Record, RecordType};
 use skiff_test_netns::Namespace;
 use skiff_tests::{Lab, eventually, need_root, run, step, words};
 
-use crate::bystanders::await_text;
+use crate::bystanders::wait_for_kubectl_text;
 
-const SITE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 2);
+const OUTSIDE_SITE_IP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 2);
 /// Exit codes of curl.
-const REFUSED: i32 = 7;
-const TIMED_OUT: i32 = 28;
+const CURL_REFUSED: i32 = 7;
+const CURL_TIMED_OUT: i32 = 28;
 
 /// The first IPv4 name server of this machine. The test's own server takes its address.
-fn name_server() -> Ipv4Addr {
+fn first_ipv4_name_server() -> Ipv4Addr {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap();
     let address = |line: &str| line.strip_prefix("nameserver")?.trim().parse().ok();
     text.lines().find_map(address).expect("/etc/resolv.conf names an IPv4 server")
 }
 
-fn serve_names(socket: &UdpSocket) {
+fn serve_dns_queries(socket: &UdpSocket) {
     let mut buffer = [0; 1500];
     while let Ok((length, client)) = socket.recv_from(&mut buffer) {
         let question = Message::from_vec(&buffer[..length]).unwrap();
-        let mut answer = question.clone().into_response();
+        let mut response = question.clone().into_response();
         let query = &question.queries[0];
         if query.query_type() == RecordType::A {
-            answer.add_answer(Record::from_rdata(query.name().clone(), 30, RData::A(SITE.into())));
+            response.add_answer(Record::from_rdata(
+                query.name().clone(),
+                30,
+                RData::A(OUTSIDE_SITE_IP.into()),
+            ));
         }
-        socket.send_to(&answer.to_vec().unwrap(), client).unwrap();
+        socket.send_to(&response.to_vec().unwrap(), client).unwrap();
     }
 }
 
 /// All of the host's network that Skiff could change.
-fn footprint() -> String {
+fn host_network_state() -> String {
     let mut command = Command::new("sh");
     command.args(["-c", "ip -br link; ip -4 route; nft list ruleset; sysctl net.ipv4.ip_forward"]);
     run(command, None).ok()
@@ -54,52 +58,52 @@ fn pods_get_the_hosts_network_and_names_on_request() {
     outside.ip("address add 172.29.1.2/32 dev lo");
     outside.serve("site", 80);
     host.serve("private", 81);
-    let server = name_server();
+    let server = first_ipv4_name_server();
     if !server.is_loopback() {
         outside.ip(&format!("address add {server}/32 dev lo"));
     }
-    let home = if server.is_loopback() { &host } else { &outside };
-    let socket = home.enter(move || UdpSocket::bind((server, 53)).unwrap());
-    std::thread::spawn(move || serve_names(&socket));
-    host.enter(on_the_host);
+    let server_namespace = if server.is_loopback() { &host } else { &outside };
+    let socket = server_namespace.enter(move || UdpSocket::bind((server, 53)).unwrap());
+    std::thread::spawn(move || serve_dns_queries(&socket));
+    host.enter(check_outside_access);
 }
 
-fn on_the_host() {
+fn check_outside_access() {
     let lab = Lab::up(1);
-    let before = footprint();
+    let before = host_network_state();
     let image = "--image=skiff-example/busybox:latest --image-pull-policy=Never";
     lab.kubectl_line(&format!("run client {image} -- sleep 999")).ok();
-    await_text(&lab, "get pod client", "Running");
-    let call = |to: &str| format!("exec client -- nc -w 3 {to}");
-    lab.kubectl_line(&call("198.51.100.2 80")).refused();
+    wait_for_kubectl_text(&lab, "get pod client", "Running");
+    let connect_command = |to: &str| format!("exec client -- nc -w 3 {to}");
+    lab.kubectl_line(&connect_command("198.51.100.2 80")).refused();
 
     step("the flag opens a running lab; the outside sees the host's address");
     lab.lab(&["up", "--outside"]).ok();
-    await_text(&lab, &call("site.example. 80"), "site 198.51.100.1");
-    lab.kubectl_line(&call("172.29.254.2 81")).refused();
-    lab.kubectl_line(&call("172.29.254.3 81")).refused();
-    assert_eq!(footprint(), before);
+    wait_for_kubectl_text(&lab, &connect_command("site.example. 80"), "site 198.51.100.1");
+    lab.kubectl_line(&connect_command("172.29.254.2 81")).refused();
+    lab.kubectl_line(&connect_command("172.29.254.3 81")).refused();
+    assert_eq!(host_network_state(), before);
 
     step("the lab keeps it, for new nodes too, whose loopback leads to the host's name server");
-    let router = lab.path().join("outside.pid");
-    skiff_lab::process::kill_now(&router).unwrap();
+    let router_pid_file = lab.path().join("outside.pid");
+    skiff_lab::process::kill_now(&router_pid_file).unwrap();
     let overrides =
         r#"--overrides={"apiVersion":"v1","spec":{"hostNetwork":true,"nodeName":"node-2"}}"#;
     lab.lab(&words("up --nodes 2")).ok();
-    let ask = "nslookup -type=a other.example. 127.0.0.53";
-    lab.kubectl_line(&format!("run asker {image} --restart=Never {overrides} -- {ask}")).ok();
-    await_text(&lab, "logs asker", "198.51.100.2");
+    let lookup = "nslookup -type=a other.example. 127.0.0.53";
+    lab.kubectl_line(&format!("run asker {image} --restart=Never {overrides} -- {lookup}")).ok();
+    wait_for_kubectl_text(&lab, "logs asker", "198.51.100.2");
     assert!(lab.exec("master-1", &words("getent ahostsv4 a.example.")).ok().contains("100.2"));
 
     step("the router does not answer for a machine without power");
-    let refusal = "curl --silent --noproxy * --max-time 2 172.29.1.2:1";
-    assert_eq!(lab.exec("master-1", &words(refusal)).code, REFUSED);
+    let curl_closed_port = "curl --silent --noproxy * --max-time 2 172.29.1.2:1";
+    assert_eq!(lab.exec("master-1", &words(curl_closed_port)).code, CURL_REFUSED);
     lab.lab(&words("kill --power node-2")).ok();
-    assert_eq!(lab.exec("master-1", &words(refusal)).code, TIMED_OUT);
+    assert_eq!(lab.exec("master-1", &words(curl_closed_port)).code, CURL_TIMED_OUT);
 
     step("it closes on request");
     lab.lab(&["up", "--outside=false"]).ok();
-    lab.kubectl_line(&call("198.51.100.2 80")).refused();
+    lab.kubectl_line(&connect_command("198.51.100.2 80")).refused();
     assert_eq!(lab.exec("node-1", &words("ip route show default")).ok(), "");
 
     step("a lab whose port is taken moves to another");
@@ -114,7 +118,7 @@ fn on_the_host() {
     lab.kubectl_line("delete pod client --grace-period=1").ok();
 
     step("down ends the router");
-    let pid = skiff_lab::process::running(&router).unwrap();
+    let pid = skiff_lab::process::running(&router_pid_file).unwrap();
     lab.lab(&["down"]).ok();
     let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     assert!(state.is_empty() || state.contains(") Z "), "{state}");

@@ -7,15 +7,15 @@ use std::{env, fs};
 use skiff_tests::{Output, need_root, repository, run, skiff, step};
 
 /// A directory whose lab is removed at the end.
-struct Learner(tempfile::TempDir);
+struct LearnerDirectory(tempfile::TempDir);
 
-impl Learner {
+impl LearnerDirectory {
     fn new() -> Self {
         need_root();
         Self(tempfile::tempdir().unwrap())
     }
 
-    fn command(&self, line: &str) -> Command {
+    fn learn_command(&self, line: &str) -> Command {
         let mut command = skiff(&["learn"]);
         command.args(line.split_whitespace()).current_dir(self.0.path());
         command.env("SKIFF_LEARN_DIR", "learn");
@@ -28,14 +28,14 @@ impl Learner {
         command
     }
 
-    fn learn(&self, line: &str) -> Output {
-        run(self.command(line), None)
+    fn run_learn(&self, line: &str) -> Output {
+        run(self.learn_command(line), None)
     }
 }
 
-impl Drop for Learner {
+impl Drop for LearnerDirectory {
     fn drop(&mut self) {
-        self.learn("stop");
+        self.run_learn("stop");
     }
 }
 
@@ -46,14 +46,14 @@ fn each_check_fails_before_the_solution_and_passes_after_it() {
     assert!(count >= 29);
     run(Command::new(repository().join("scripts/fetch-helm")), None).ok();
     let numbers = Mutex::new(1..=count);
-    let next = || numbers.lock().unwrap().next();
+    let next_lesson = || numbers.lock().unwrap().next();
     // Two at once, because a lesson mostly waits.
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                let learner = Learner::new();
-                while let Some(number) = next() {
-                    step(&learner.learn(&format!("test {number}")).ok());
+                let learner = LearnerDirectory::new();
+                while let Some(number) = next_lesson() {
+                    step(&learner.run_learn(&format!("test {number}")).ok());
                 }
             });
         }
@@ -62,8 +62,8 @@ fn each_check_fails_before_the_solution_and_passes_after_it() {
 
 #[test]
 fn a_learner_goes_through_a_teachers_lesson() {
-    let learner = Learner::new();
-    let learn = |line| learner.learn(line);
+    let learner = LearnerDirectory::new();
+    let learn = |line| learner.run_learn(line);
     let folder = learner.0.path().join("scale");
     fs::create_dir(&folder).unwrap();
     let manual = fs::read_to_string(repository().join("docs/teach/lessons.md")).unwrap();
@@ -77,7 +77,7 @@ fn a_learner_goes_through_a_teachers_lesson() {
     assert!(learn("start ./scale --dir .").refused().contains("did not make"));
     assert!(learn("start ./scale").ok().contains("Run three replicas"));
     // The next commands show that the running lesson stays.
-    let mut without_helm = learner.command("start helm");
+    let mut without_helm = learner.learn_command("start helm");
     without_helm.env("PATH", "/nonexistent");
     assert!(run(without_helm, None).refused().contains("https://helm.sh/"));
     assert!(learn("hint").ok().contains("scale --help"));

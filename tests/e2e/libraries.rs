@@ -23,14 +23,14 @@ use tokio::time::timeout;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-async fn client(kubeconfig: &Path) -> Client {
+async fn kube_client(kubeconfig: &Path) -> Client {
     let file = Kubeconfig::read_from(kubeconfig).unwrap();
     let config =
         kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await.unwrap();
     Client::try_from(config).unwrap()
 }
 
-fn map(name: &str) -> ConfigMap {
+fn labelled_config_map(name: &str) -> ConfigMap {
     let labels = BTreeMap::from([("lib".to_owned(), "yes".to_owned())]);
     ConfigMap {
         metadata: ObjectMeta {
@@ -45,10 +45,10 @@ fn map(name: &str) -> ConfigMap {
 #[tokio::test]
 async fn kube_watcher_lists_or_streams() {
     let master = Master::up();
-    let maps: Api<ConfigMap> = Api::default_namespaced(client(&master.kubeconfig()).await);
+    let maps: Api<ConfigMap> = Api::default_namespaced(kube_client(&master.kubeconfig()).await);
     let selected = watcher::Config::default().labels("lib=yes");
     for (name, config) in [("listed", selected.clone()), ("streamed", selected.streaming_lists())] {
-        maps.create(&PostParams::default(), &map(name)).await.unwrap();
+        maps.create(&PostParams::default(), &labelled_config_map(name)).await.unwrap();
         let mut events = pin!(watcher(maps.clone(), config));
         let mut seen = Vec::new();
         while seen.last().map(String::as_str) != Some("deleted") {
@@ -77,7 +77,7 @@ async fn kube_watcher_lists_or_streams() {
 #[tokio::test]
 async fn kube_reflector() {
     let master = Master::up();
-    let namespaces: Api<Namespace> = Api::all(client(&master.kubeconfig()).await);
+    let namespaces: Api<Namespace> = Api::all(kube_client(&master.kubeconfig()).await);
     let (reader, writer) = reflector::store();
     let changes =
         watcher(namespaces.clone(), watcher::Config::default()).reflect(writer).applied_objects();
@@ -90,18 +90,18 @@ async fn kube_reflector() {
 }
 
 /// Context of a controller that reports its actions to the test.
-struct Context {
+struct ControllerContext {
     maps: Api<ConfigMap>,
-    told: mpsc::UnboundedSender<String>,
+    actions_tx: mpsc::UnboundedSender<String>,
 }
 
 async fn reconcile(
     map: Arc<ConfigMap>,
-    context: Arc<Context>,
+    context: Arc<ControllerContext>,
 ) -> Result<Action, kube::runtime::finalizer::Error<kube::Error>> {
     finalizer(&context.maps, "example.com/tests", map, |event| async {
         // The test may have stopped listening.
-        let _ = context.told.send(match event {
+        let _ = context.actions_tx.send(match event {
             Finalizer::Apply(map) => format!("apply {}", map.name_any()),
             Finalizer::Cleanup(map) => format!("cleanup {}", map.name_any()),
         });
@@ -113,22 +113,24 @@ async fn reconcile(
 #[tokio::test]
 async fn kube_controller_with_a_finalizer() {
     let master = Master::up();
-    let maps: Api<ConfigMap> = Api::default_namespaced(client(&master.kubeconfig()).await);
-    let (told, mut heard) = mpsc::unbounded_channel();
-    let context = Arc::new(Context { maps: maps.clone(), told });
+    let maps: Api<ConfigMap> = Api::default_namespaced(kube_client(&master.kubeconfig()).await);
+    let (actions_tx, mut actions_rx) = mpsc::unbounded_channel();
+    let context = Arc::new(ControllerContext { maps: maps.clone(), actions_tx });
     let controller = Controller::new(maps.clone(), watcher::Config::default().labels("lib=yes"));
-    let retry = |_: Arc<ConfigMap>, _: &_, _: Arc<Context>| Action::requeue(Duration::from_secs(1));
+    let retry = |_: Arc<ConfigMap>, _: &_, _: Arc<ControllerContext>| {
+        Action::requeue(Duration::from_secs(1))
+    };
     let running = controller.run(reconcile, retry, context);
     let running = tokio::spawn(running.for_each(|_| std::future::ready(())));
 
-    let hear = async |heard: &mut mpsc::UnboundedReceiver<String>, wanted: &str| {
-        while timeout(scaled(LIMIT), heard.recv()).await.unwrap().unwrap() != wanted {}
+    let wait_for_action = async |receiver: &mut mpsc::UnboundedReceiver<String>, wanted: &str| {
+        while timeout(scaled(LIMIT), receiver.recv()).await.unwrap().unwrap() != wanted {}
     };
-    maps.create(&PostParams::default(), &map("held")).await.unwrap();
-    hear(&mut heard, "apply held").await;
+    maps.create(&PostParams::default(), &labelled_config_map("held")).await.unwrap();
+    wait_for_action(&mut actions_rx, "apply held").await;
     assert_eq!(maps.get("held").await.unwrap().finalizers(), ["example.com/tests"]);
     maps.delete("held", &DeleteParams::default()).await.unwrap();
-    hear(&mut heard, "cleanup held").await;
+    wait_for_action(&mut actions_rx, "cleanup held").await;
     let gone = |map: Option<&ConfigMap>| map.is_none();
     let gone = kube::runtime::wait::await_condition(maps.clone(), "held", gone);
     timeout(scaled(LIMIT), gone).await.unwrap().unwrap();
@@ -138,8 +140,8 @@ async fn kube_controller_with_a_finalizer() {
 #[tokio::test]
 async fn kube_server_side_apply() {
     let master = Master::up();
-    let maps: Api<ConfigMap> = Api::default_namespaced(client(&master.kubeconfig()).await);
-    let wanted = |value: &str| {
+    let maps: Api<ConfigMap> = Api::default_namespaced(kube_client(&master.kubeconfig()).await);
+    let apply_patch = |value: &str| {
         Patch::Apply(json!({
             "apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": "applied"}, "data": {"a": value},
@@ -147,12 +149,12 @@ async fn kube_server_side_apply() {
     };
     let ours = PatchParams::apply("ours");
     let theirs = PatchParams::apply("theirs");
-    maps.patch("applied", &ours, &wanted("1")).await.unwrap();
-    match maps.patch("applied", &theirs, &wanted("2")).await {
+    maps.patch("applied", &ours, &apply_patch("1")).await.unwrap();
+    match maps.patch("applied", &theirs, &apply_patch("2")).await {
         Err(kube::Error::Api(status)) => assert_eq!(status.code, 409),
         other => panic!("no conflict: {other:?}"),
     }
-    let forced = maps.patch("applied", &theirs.force(), &wanted("2")).await.unwrap();
+    let forced = maps.patch("applied", &theirs.force(), &apply_patch("2")).await.unwrap();
     assert_eq!(forced.data.unwrap()["a"], "2");
     let managers: Vec<String> = forced
         .metadata
@@ -165,11 +167,11 @@ async fn kube_server_side_apply() {
 }
 
 /// A Python interpreter with the client; `None` if the user skips its tests.
-fn python() -> Option<PathBuf> {
+fn python_interpreter() -> Option<PathBuf> {
     (!skipped(PYTHON_CLIENT)).then(|| repository().join("target/python-client/bin/python"))
 }
 
-fn run_python(interpreter: &Path, kubeconfig: &Path, words: &[&str]) {
+fn run_python_client(interpreter: &Path, kubeconfig: &Path, words: &[&str]) {
     let mut command = Command::new(interpreter);
     command.arg(repository().join("tests/clients/client.py")).args(words);
     command.env("KUBECONFIG", kubeconfig);
@@ -178,22 +180,22 @@ fn run_python(interpreter: &Path, kubeconfig: &Path, words: &[&str]) {
 
 #[test]
 fn python_client_without_nodes() {
-    let Some(interpreter) = python() else { return };
+    let Some(interpreter) = python_interpreter() else { return };
     let master = Master::up();
-    run_python(&interpreter, &master.kubeconfig(), &[]);
+    run_python_client(&interpreter, &master.kubeconfig(), &[]);
 }
 
 #[test]
 fn python_client_with_pods() {
-    let Some(interpreter) = python() else { return };
+    let Some(interpreter) = python_interpreter() else { return };
     let files = tempfile::tempdir().unwrap();
     let lab = Lab::up(1);
-    run_python(&interpreter, &lab.kubeconfig(), &["--pods"]);
+    run_python_client(&interpreter, &lab.kubeconfig(), &["--pods"]);
 
     // Debian 12's client reads one frame for each wake-up, so it depends on how streams end.
-    let mut old = Command::new(repository().join("target/clients/python-22/bin/python"));
-    old.arg("-B").arg(repository().join("tests/clients/quick.py"));
-    old.arg(scaled(LIMIT).as_secs().to_string());
-    old.env("KUBECONFIG", lab.kubeconfig()).current_dir(&files);
-    assert_eq!(run(old, None).ok(), "done");
+    let mut old_client = Command::new(repository().join("target/clients/python-22/bin/python"));
+    old_client.arg("-B").arg(repository().join("tests/clients/quick.py"));
+    old_client.arg(scaled(LIMIT).as_secs().to_string());
+    old_client.env("KUBECONFIG", lab.kubeconfig()).current_dir(&files);
+    assert_eq!(run(old_client, None).ok(), "done");
 }

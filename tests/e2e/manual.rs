@@ -16,13 +16,13 @@ use skiff_test_netns::Namespace;
 use skiff_tests::{Background, eventually, need_root, read_back, repository, run, skiff, step};
 use tempfile::TempDir;
 
-use crate::mesh_example::fits;
+use crate::mesh_example::line_matches;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// The reader's first variables. With `SKIFF`, `make demo` and `make install` take the program
 /// under test.
-const VARIABLES: &str = r#"unset "${!SKIFF_@}" MAKEFLAGS
+const INITIAL_VARIABLES: &str = r#"unset "${!SKIFF_@}" MAKEFLAGS
     export PATH=${SKIFF%/*}:$PATH KUBECONFIG=$DESTDIR/none KUBECACHEDIR=$DESTDIR/cache no_proxy='*'
     export SKIFF_DATA_DIR=$DESTDIR/var/lib/skiff SKIFF_LAB_DIR=$DESTDIR/var/lib/skiff-lab
     export SKIFF_LEARN_DIR=$DESTDIR/var/lib/skiff-learn
@@ -30,17 +30,17 @@ const VARIABLES: &str = r#"unset "${!SKIFF_@}" MAKEFLAGS
 
 #[test]
 fn the_readme_runs_as_written() {
-    follow("README.md");
+    run_page_commands("README.md");
 }
 
 #[test]
 fn the_first_lesson_runs_as_written() {
-    follow("docs/start/first-lesson.md");
+    run_page_commands("docs/start/first-lesson.md");
 }
 
 #[test]
 fn make_down_erases_only_what_the_demo_alone_has_run() {
-    let mut reader = Reader::new();
+    let mut reader = ReaderMachine::new();
     for (command, shown) in [
         ("make demo", ""),
         ("export PATH=$PWD/target/demo:$PATH", ""),
@@ -56,37 +56,42 @@ fn make_down_erases_only_what_the_demo_alone_has_run() {
         ("! make down && test -e /var/lib/skiff/store/FORMAT", ""),
     ] {
         step(command);
-        reader.enter(command, shown);
+        reader.enter_command(command, shown);
     }
 }
 
-fn follow(page: &str) {
-    let steps = steps(&std::fs::read_to_string(repository().join(page)).unwrap());
+fn run_page_commands(page: &str) {
+    let steps = parse_commands(&std::fs::read_to_string(repository().join(page)).unwrap());
     assert!(steps.len() > 10, "{page} has only {} commands", steps.len());
-    let mut reader = Reader::new();
-    // This test is a part of `make test`.
-    for Step { command, shown } in steps.iter().filter(|it| !it.command.starts_with("make test")) {
+    let mut reader = ReaderMachine::new();
+    // Skip `make test`, because that command would run this test again.
+    let runnable = steps.iter().filter(|page_step| !page_step.command.starts_with("make test"));
+    for CommandWithOutput { command, shown } in runnable {
         step(command);
-        reader.enter(command, shown);
+        reader.enter_command(command, shown);
     }
     assert!(reader.kubeconfigs().iter().all(|file| !file.exists()), "{page} leaves a cluster");
 }
 
-struct Step {
+struct CommandWithOutput {
     command: String,
     shown: String,
 }
 
-fn steps(page: &str) -> Vec<Step> {
-    let mut steps: Vec<Step> = Vec::new();
+fn parse_commands(page: &str) -> Vec<CommandWithOutput> {
+    let mut steps: Vec<CommandWithOutput> = Vec::new();
     for block in page.split("```").skip(1).step_by(2) {
         match block.split_once('\n').unwrap() {
-            ("sh", mut rest) => {
-                while let Some(line) = rest.lines().next() {
+            ("sh", mut remaining) => {
+                while let Some(line) = remaining.lines().next() {
                     let end = if line.ends_with("<<'EOF'") { "\nEOF\n" } else { "\n" };
-                    let (command, after) = rest.split_at(rest.find(end).unwrap() + end.len());
-                    steps.push(Step { command: command.trim_end().into(), shown: String::new() });
-                    rest = after;
+                    let (command, after) =
+                        remaining.split_at(remaining.find(end).unwrap() + end.len());
+                    steps.push(CommandWithOutput {
+                        command: command.trim_end().into(),
+                        shown: String::new(),
+                    });
+                    remaining = after;
                 }
             }
             ("text", shown) => steps.last_mut().unwrap().shown.push_str(shown),
@@ -100,7 +105,7 @@ fn steps(page: &str) -> Vec<Step> {
 
 /// Puts `…` for what varies in a sample line: generated names, addresses, counts, ages, and the
 /// time that a page leaves out before a trace's tick.
-fn pattern(line: &str) -> String {
+fn to_wildcard_pattern(line: &str) -> String {
     const STEMS: [&str; 6] = ["flask-app-", "redis-", "web-", "10.244.", "hash=", "value="];
     let words = line.split_whitespace().map(|word| {
         let is_age = word.strip_suffix('s').is_some_and(|number| number.parse::<u32>().is_ok());
@@ -114,17 +119,17 @@ fn pattern(line: &str) -> String {
 }
 
 /// A reader's machine and shell.
-struct Reader {
+struct ReaderMachine {
     running: Vec<Background>,
     network: Namespace,
     root: TempDir,
 }
 
-impl Reader {
+impl ReaderMachine {
     fn new() -> Self {
         need_root();
         let root = tempfile::Builder::new().prefix("skiff-manual-").tempdir().unwrap();
-        std::fs::write(root.path().join("variables"), VARIABLES).unwrap();
+        std::fs::write(root.path().join("variables"), INITIAL_VARIABLES).unwrap();
         let network = Namespace::new();
         network.ip("link add eth0 up type veth peer name end0");
         network.ip("link set end0 up");
@@ -133,41 +138,50 @@ impl Reader {
         Self { running: Vec::new(), network, root }
     }
 
-    fn enter(&mut self, command: &str, shown: &str) {
+    fn enter_command(&mut self, command: &str, shown: &str) {
         if command.starts_with("skiff ") && command.contains(" down") {
             for kubeconfig in self.kubeconfigs() {
                 read_back(&kubeconfig, Some(&self.network.name)).unwrap();
             }
         }
         if command.ends_with("until Ctrl-C") {
-            let program = Background::start(self.shell(command), b'\n');
+            let program = Background::start(self.shell_command(command), b'\n');
             // It prints its first line when it is ready.
             program.read();
             self.running.push(program);
         } else if command.starts_with("export ") {
-            run(self.shell(&format!("{command}\nexport -p >>\"$DESTDIR/variables\"")), None).ok();
+            run(
+                self.shell_command(&format!("{command}\nexport -p >>\"$DESTDIR/variables\"")),
+                None,
+            )
+            .ok();
         } else if shown.is_empty() {
-            self.check(command, shown).unwrap_or_else(|error| panic!("{command}: {error}"));
+            self.run_and_check_output(command, shown)
+                .unwrap_or_else(|error| panic!("{command}: {error}"));
         } else {
-            eventually(command, LIMIT, || self.check(command, shown));
+            eventually(command, LIMIT, || self.run_and_check_output(command, shown));
         }
     }
 
-    fn check(&self, command: &str, shown: &str) -> Result<(), String> {
-        let output = run(self.shell(command), None);
-        let said = output.stdout + &output.stderr;
+    fn run_and_check_output(&self, command: &str, shown: &str) -> Result<(), String> {
+        let output = run(self.shell_command(command), None);
+        let printed = output.stdout + &output.stderr;
         if output.code != i32::from(command.ends_with(" fails")) {
-            return Err(format!("exit code {} after:\n{said}", output.code));
+            return Err(format!("exit code {} after:\n{printed}", output.code));
         }
-        let mut unused: Vec<&str> = said.lines().collect();
+        let mut unused: Vec<&str> = printed.lines().collect();
         for line in shown.lines() {
-            let at = unused.iter().position(|it| fits(&pattern(line), it));
-            unused.remove(at.ok_or_else(|| format!("no line {line:?} in:\n{said}"))?);
+            let pattern = to_wildcard_pattern(line);
+            let Some(index) = unused.iter().position(|candidate| line_matches(&pattern, candidate))
+            else {
+                return Err(format!("no line {line:?} in:\n{printed}"));
+            };
+            unused.remove(index);
         }
         Ok(())
     }
 
-    fn shell(&self, command: &str) -> Command {
+    fn shell_command(&self, command: &str) -> Command {
         let command = command.replace("/var/lib/", "$DESTDIR/var/lib/");
         let command = command.replace("$PWD/target/", "$DESTDIR/target/");
         let mut shell = Command::new("nsenter");
@@ -183,10 +197,11 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for ReaderMachine {
     fn drop(&mut self) {
         for command in ["skiff down --purge", "skiff lab down"] {
-            self.check(command, "").unwrap_or_else(|error| eprintln!("clean-up failed: {error}"));
+            self.run_and_check_output(command, "")
+                .unwrap_or_else(|error| eprintln!("clean-up failed: {error}"));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use skiff_tests::{Lab, eventually, repository, run, skiffctl, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
-const CLIENTS: &str = r#"kubectl() { command kubectl --cache-dir "$CACHE" "$@"; }
+const CLIENT_SHELL_FUNCTIONS: &str = r#"kubectl() { command kubectl --cache-dir "$CACHE" "$@"; }
     skiffctl() { "$SKIFFCTL" "$@"; }"#;
 
 #[test]
@@ -27,7 +27,7 @@ fn every_command_prints_what_the_readme_shows() {
     let cache = tempfile::tempdir().unwrap();
     let shell = |line: &str| {
         let mut shell = Command::new("sh");
-        shell.arg("-c").arg(format!("{CLIENTS}\n{line}")).current_dir(&directory);
+        shell.arg("-c").arg(format!("{CLIENT_SHELL_FUNCTIONS}\n{line}")).current_dir(&directory);
         shell.env("KUBECONFIG", lab.kubeconfig()).env("CACHE", cache.path());
         shell.env("SKIFFCTL", skiffctl(&lab.kubeconfig(), &[]).get_program());
         run(shell, None)
@@ -40,16 +40,30 @@ fn every_command_prints_what_the_readme_shows() {
             continue;
         }
         eventually(command, LIMIT, || {
-            let said = shell(command).result()?;
-            let missing = shown.lines().find(|shown| !said.lines().any(|it| fits(shown, it)));
-            missing.map_or(Ok(()), |line| Err(format!("no line {line:?} in:\n{said}")))
+            let output = shell(command).result()?;
+            let is_printed = |pattern: &str| output.lines().any(|line| line_matches(pattern, line));
+            match shown.lines().find(|&pattern| !is_printed(pattern)) {
+                Some(line) => Err(format!("no line {line:?} in:\n{output}")),
+                None => Ok(()),
+            }
         });
     }
 }
 
 /// Compares two lines, whatever the widths of their columns.
-pub(crate) fn fits(shown: &str, said: &str) -> bool {
-    let [shown, said] = [shown, said]
-        .map(|line| format!("^{}$", Vec::from_iter(line.split_whitespace()).join(" ")));
-    shown.split('…').try_fold(said.as_str(), |rest, part| Some(rest.split_once(part)?.1)).is_some()
+pub(crate) fn line_matches(pattern: &str, line: &str) -> bool {
+    // `^` and `$` force the pattern to match from the start of the line to its end.
+    let normalize = |text: &str| format!("^{}$", Vec::from_iter(text.split_whitespace()).join(" "));
+    let pattern = normalize(pattern);
+    let line = normalize(line);
+
+    // Find the fixed parts of the pattern in the line, one after another.
+    let mut remaining = line.as_str();
+    for part in pattern.split('…') {
+        let Some((_, after_part)) = remaining.split_once(part) else {
+            return false;
+        };
+        remaining = after_part;
+    }
+    true
 }

@@ -10,7 +10,7 @@ use skiff_tests::{Lab, eventually, step};
 /// machine take longer.
 const LIMIT: Duration = Duration::from_secs(20);
 
-const WEB: &str = r#"
+const WEB_DAEMONSET_AND_SERVICE: &str = r#"
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: web}
@@ -38,15 +38,14 @@ spec:
 #[test]
 fn routes_rules_and_addresses_are_repaired() {
     let lab = Lab::up(2);
-    lab.kubectl_with(&["apply", "-f", "-"], WEB).ok();
+    lab.kubectl_with(&["apply", "-f", "-"], WEB_DAEMONSET_AND_SERVICE).ok();
     lab.kubectl(&["rollout", "status", "daemonset/web", "--timeout=40s"]).ok();
     let pod_on = |node: &str| {
         let field = format!("spec.nodeName={node}");
         let query = "jsonpath={.items[0].metadata.name} {.items[0].status.podIP}";
-        let said =
-            lab.kubectl(&["get", "pods", "-l", "app=web", "--field-selector", &field, "-o", query]);
-        let said = said.ok();
-        let (name, ip) = said.split_once(' ').unwrap();
+        let arguments = ["get", "pods", "-l", "app=web", "--field-selector", &field, "-o", query];
+        let output = lab.kubectl(&arguments).ok();
+        let (name, ip) = output.split_once(' ').unwrap();
         (name.to_owned(), ip.to_owned())
     };
     let (near, near_ip) = pod_on("node-1");
@@ -54,7 +53,7 @@ fn routes_rules_and_addresses_are_repaired() {
     let fetch = |from: &str, url: &str| {
         lab.kubectl(&["exec", from, "--", "timeout", "2", "wget", "-q", "-O", "-", url]).result()
     };
-    let reach = |what: &str| {
+    let wait_until_reachable = |what: &str| {
         let began = Instant::now();
         eventually(what, LIMIT, || {
             let there = fetch(&near, &format!("http://{far_ip}:8080/"))?;
@@ -64,9 +63,9 @@ fn routes_rules_and_addresses_are_repaired() {
         });
         println!("{what}: pods, services and names reached after {:?}", began.elapsed());
     };
-    let look = |words: &str| lab.exec("node-1", &words.split(' ').collect::<Vec<_>>()).ok();
-    reach("at first");
-    let routes = look("ip route");
+    let run_on_node = |words: &str| lab.exec("node-1", &words.split(' ').collect::<Vec<_>>()).ok();
+    wait_until_reachable("at first");
+    let routes = run_on_node("ip route");
 
     let removals = [
         ("routes flushed", "ip route flush proto 115; ip route flush proto 116"),
@@ -86,15 +85,15 @@ fn routes_rules_and_addresses_are_repaired() {
     for (what, script) in removals {
         step(what);
         lab.exec("node-1", &["sh", "-c", script]).ok();
-        reach(what);
+        wait_until_reachable(what);
         eventually(what, LIMIT, || {
-            let now = look("ip route");
-            if now == routes { Ok(()) } else { Err(now) }
+            let current_routes = run_on_node("ip route");
+            if current_routes == routes { Ok(()) } else { Err(current_routes) }
         });
-        let tables = look("nft list tables");
+        let tables = run_on_node("nft list tables");
         for table in ["skiff-network", "skiff-proxy"] {
             assert!(tables.contains(table), "{what}: {tables}");
         }
-        assert!(look("nft list table ip skiff-proxy").contains("loopback-guard"), "{what}");
+        assert!(run_on_node("nft list table ip skiff-proxy").contains("loopback-guard"), "{what}");
     }
 }

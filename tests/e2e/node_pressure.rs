@@ -10,10 +10,10 @@ use skiff_tests::{Lab, SmallDisk, eventually, step};
 const MIB: usize = 1 << 20;
 /// Size of the node's disk, and the eviction threshold.
 const DISK_MIB: u32 = 400;
-const LEFT: &str = "nodefs.available<200Mi";
+const EVICTION_THRESHOLD: &str = "nodefs.available<200Mi";
 
 /// A pod with a volume; `request` is of `ephemeral-storage`.
-fn pod(name: &str, request: &str) -> String {
+fn pod_with_scratch_volume(name: &str, request: &str) -> String {
     format!(
         "apiVersion: v1
 kind: Pod
@@ -33,19 +33,19 @@ spec:
 }
 
 /// Writes a file of this size into a pod's volume.
-fn write(dir: &Path, mebibytes: usize) {
+fn write_file_of_size(dir: &Path, mebibytes: usize) {
     let mut file = File::create(dir.join("file")).unwrap();
     for _ in 0..mebibytes {
         file.write_all(&vec![b'x'; MIB]).unwrap();
     }
 }
 
-fn until(what: &str, check: impl Fn() -> Result<(), String>) {
+fn wait_until(what: &str, check: impl Fn() -> Result<(), String>) {
     eventually(what, Duration::from_secs(60), check);
 }
 
-fn same(found: String, expected: &str) -> Result<(), String> {
-    if found == expected { Ok(()) } else { Err(found) }
+fn ok_if_equal(actual: String, expected: &str) -> Result<(), String> {
+    if actual == expected { Ok(()) } else { Err(actual) }
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn disk_pressure_evicts_the_pod_furthest_above_its_request() {
     let mut lab = Lab::planned();
     // Declared after the lab, so that it is dropped first: the lab removes its directory.
     let _disk = SmallDisk::mount(&lab.path().join("node-1"), DISK_MIB);
-    lab.set("SKIFF_EVICTION_HARD", LEFT);
+    lab.set("SKIFF_EVICTION_HARD", EVICTION_THRESHOLD);
     lab.set("SKIFF_EVICTION_PRESSURE_TRANSITION_PERIOD", "10s");
     lab.begin(1, 1);
     let kubectl = |line: &str| lab.kubectl_line(line);
@@ -65,7 +65,7 @@ fn disk_pressure_evicts_the_pod_furthest_above_its_request() {
         lab.path().join("node-1/pods").join(uid).join("volumes/scratch")
     };
     for (name, request) in [("modest", "80Mi"), ("hoarder", "10Mi"), ("late", "10Mi")] {
-        lab.kubectl_with(&["apply", "-f", "-"], &pod(name, request)).ok();
+        lab.kubectl_with(&["apply", "-f", "-"], &pod_with_scratch_volume(name, request)).ok();
     }
     kubectl("wait --for=condition=Ready pod/modest pod/hoarder pod/late --timeout=60s").ok();
     let allocatable = get("node node-1", ".status.allocatable.ephemeral-storage");
@@ -73,34 +73,38 @@ fn disk_pressure_evicts_the_pod_furthest_above_its_request() {
     assert_eq!((pressure().as_str(), taints().as_str()), ("False", ""));
 
     step("evict the pod that is furthest above its request");
-    write(&volume("modest"), 60);
+    write_file_of_size(&volume("modest"), 60);
     let files = volume("hoarder");
-    write(&files, 160);
-    until("it is evicted", || same(get("pod hoarder", ".status.reason"), "Evicted"));
-    let said = get("pod hoarder", ".status.message");
-    let begin =
+    write_file_of_size(&files, 160);
+    wait_until("it is evicted", || ok_if_equal(get("pod hoarder", ".status.reason"), "Evicted"));
+    let message = get("pod hoarder", ".status.message");
+    let expected_prefix =
         "The node was low on resource: ephemeral-storage. Threshold quantity: 200Mi, available: ";
-    assert!(said.starts_with(begin), "{said}");
+    assert!(message.starts_with(expected_prefix), "{message}");
     let target = ".status.conditions[?(@.type=='DisruptionTarget')].reason";
     assert_eq!(get("pod hoarder", target), "TerminationByKubelet");
 
     step("report disk pressure for the configured time, with a taint");
-    until("the condition", || same(pressure(), "True"));
-    until("the taint", || same(taints(), "node.kubernetes.io/disk-pressure"));
-    until("its files are gone", || if files.exists() { Err("still there".into()) } else { Ok(()) });
-    until("the condition is over", || same(pressure(), "False"));
-    until("the taint is gone", || same(taints(), ""));
+    wait_until("the condition", || ok_if_equal(pressure(), "True"));
+    wait_until("the taint", || ok_if_equal(taints(), "node.kubernetes.io/disk-pressure"));
+    wait_until("its files are gone", || {
+        if files.exists() { Err("still there".into()) } else { Ok(()) }
+    });
+    wait_until("the condition is over", || ok_if_equal(pressure(), "False"));
+    wait_until("the taint is gone", || ok_if_equal(taints(), ""));
     assert_eq!(get("pod modest", ".status.phase"), "Running");
 
     step("evict without an API server, and report it later");
     let files = volume("late");
     lab.lab(&["kill", "master-1"]).ok();
-    write(&files, 160);
-    until("its files are gone", || if files.exists() { Err("still there".into()) } else { Ok(()) });
+    write_file_of_size(&files, 160);
+    wait_until("its files are gone", || {
+        if files.exists() { Err("still there".into()) } else { Ok(()) }
+    });
     lab.lab(&["start", "master-1"]).ok();
-    until("it is told", || {
-        let asked = kubectl("get pod late -o jsonpath={.status.reason}").result()?;
-        same(asked, "Evicted")
+    wait_until("it is told", || {
+        let reason = kubectl("get pod late -o jsonpath={.status.reason}").result()?;
+        ok_if_equal(reason, "Evicted")
     });
     assert_eq!(get("pod modest", ".status.phase"), "Running");
 }

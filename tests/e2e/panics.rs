@@ -8,7 +8,7 @@ use skiff_tests::{Lab, read_back, step};
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// The machine, the kind of work, and a part of its object.
-const PLANTED: [(&str, &str, &str); 8] = [
+const PLANTED_PANICS: [(&str, &str, &str); 8] = [
     ("master-1", "request", "GET /api/v1/namespaces/default/configmaps/bug"),
     ("master-1", "controller", "unlucky"),
     ("master-1", "controller", "cache of jobs"),
@@ -22,13 +22,16 @@ const PLANTED: [(&str, &str, &str); 8] = [
 #[test]
 fn a_panic_ends_only_its_piece_of_work() {
     let mut lab = Lab::planned();
-    lab.set("SKIFF_TEST_PANICS", PLANTED.map(|(_, work, at)| format!("{work}={at}")).join(","));
+    lab.set(
+        "SKIFF_TEST_PANICS",
+        PLANTED_PANICS.map(|(_, work, object)| format!("{work}={object}")).join(","),
+    );
     lab.begin(1, 1);
 
     step("a request gets 500, and the next one its answer");
     for reason in ["(InternalError)", "(NotFound)"] {
-        let said = lab.kubectl_line("get configmap bug").stderr;
-        assert!(said.contains(reason), "{said}");
+        let error = lab.kubectl_line("get configmap bug").stderr;
+        assert!(error.contains(reason), "{error}");
     }
 
     step("controller, scheduler and worker try again");
@@ -47,14 +50,19 @@ fn a_panic_ends_only_its_piece_of_work() {
     assert_eq!(echo().ok().trim(), "here");
 
     step("each panic is counted and logged, and would fail any other test");
-    let found = read_back(&lab.kubeconfig(), None).unwrap_err();
-    for (machine, work, object) in PLANTED {
+    let panic_report = read_back(&lab.kubeconfig(), None).unwrap_err();
+    for (machine, work, object) in PLANTED_PANICS {
         let proxy = if machine == "node-1" { "/api/v1/nodes/node-1/proxy" } else { "" };
         let metrics = lab.kubectl_line(&format!("get --raw {proxy}/metrics")).ok();
-        let count = PLANTED.iter().filter(|one| (one.0, one.1) == (machine, work)).count();
+        let count = PLANTED_PANICS
+            .iter()
+            .filter(|&&(other_machine, other_work, _)| {
+                other_machine == machine && other_work == work
+            })
+            .count();
         let sample = format!("skiff_panics_total{{work=\"{work}\"}} {count}");
         assert!(metrics.contains(&sample), "{machine} lacks {sample}");
-        assert!(found.contains(object), "{object} is not in {found}");
+        assert!(panic_report.contains(object), "{object} is not in {panic_report}");
     }
     // Spares this test that check.
     std::fs::remove_file(lab.kubeconfig()).unwrap();

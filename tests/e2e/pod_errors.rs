@@ -8,28 +8,33 @@ use serde_json::{Value, json};
 use skiff_tests::{Lab, eventually, step};
 
 /// A spec with an error, and the reports that follow.
-struct Mistake {
+struct BrokenPodCase {
     name: &'static str,
     /// Laid over the spec of a pod that sleeps.
     spec: Value,
     /// Part of the container's state.
-    state: &'static str,
+    expected_state: &'static str,
     /// Part of an event's message.
-    told: &'static str,
+    expected_event: &'static str,
 }
 
-fn mistakes() -> Vec<Mistake> {
-    let container = |more: Value| {
+fn broken_pod_cases() -> Vec<BrokenPodCase> {
+    let container = |extra_fields: Value| {
         let mut container = json!({"name": "a", "image": "skiff-example/busybox:latest",
             "imagePullPolicy": "Never", "command": ["sleep", "600"]});
-        container.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        container.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
         container
     };
-    let mistake = |name, spec, state, told| Mistake { name, spec, state, told };
+    let mistake = |name, spec, expected_state, expected_event| BrokenPodCase {
+        name,
+        spec,
+        expected_state,
+        expected_event,
+    };
     let mounted = |volume: Value, mount: Value| json!({"volumes": [volume], "containers": [container(json!({"volumeMounts": [mount]}))]});
     let key = json!({"name": "settings", "key": "absent"});
-    let out = json!({"name": "v", "mountPath": "/v", "subPath": "out"});
-    let mut escape = mounted(json!({"name": "v", "emptyDir": {}}), out);
+    let symlink_mount = json!({"name": "v", "mountPath": "/v", "subPath": "out"});
+    let mut escape = mounted(json!({"name": "v", "emptyDir": {}}), symlink_mount);
     escape["initContainers"] = json!([container(json!({"name": "link",
         "command": ["ln", "-s", "/etc", "/v/out"],
         "volumeMounts": [{"name": "v", "mountPath": "/v"}]}))]);
@@ -95,7 +100,7 @@ fn errors_in_pods_are_reported_and_affect_no_other_pod() {
             "command": ["sh", "-c", script]}]})
     };
     kubectl("create configmap settings --from-literal=there=1").ok();
-    let mistakes = mistakes();
+    let mistakes = broken_pod_cases();
     let mut items = vec![
         pod("steady", &script("trap 'exit 0' TERM; while :; do sleep 0.2; done")),
         pod("stubborn", &script("trap '' TERM; while :; do sleep 0.2; done")),
@@ -105,28 +110,30 @@ fn errors_in_pods_are_reported_and_affect_no_other_pod() {
     lab.kubectl_with(&["apply", "-f", "-"], &list.to_string()).ok();
 
     step("each pod reports its error");
-    let about = |what: &str, wanted: &str, found: &dyn Fn() -> String| {
+    let wait_for_text = |what: &str, wanted: &str, read_text: &dyn Fn() -> String| {
         eventually(what, Duration::from_secs(60), || {
-            let found = found();
-            if found.contains(wanted) { Ok(()) } else { Err(format!("no {wanted:?}: {found}")) }
+            let text = read_text();
+            if text.contains(wanted) { Ok(()) } else { Err(format!("no {wanted:?}: {text}")) }
         });
     };
-    for Mistake { name, state, told, .. } in &mistakes {
-        let of_pod = format!("pod {name}");
-        about(name, state, &|| get(&of_pod, ".status.containerStatuses[0]"));
+    for BrokenPodCase { name, expected_state, expected_event, .. } in &mistakes {
+        let pod_reference = format!("pod {name}");
+        wait_for_text(name, expected_state, &|| {
+            get(&pod_reference, ".status.containerStatuses[0]")
+        });
         let events = format!("events --field-selector=involvedObject.name={name}");
-        about(name, told, &|| get(&events, ".items[*].message"));
+        wait_for_text(name, expected_event, &|| get(&events, ".items[*].message"));
     }
 
     step("pods that bypass the scheduler and do not fit are rejected");
-    let past = |name: &str, more: Value| {
+    let create_on_node = |name: &str, extra_spec: Value| {
         let mut spec = script("sleep 600");
         spec["nodeName"] = json!(get("node", ".items[0].metadata.name"));
         spec["containers"][0]["ports"] = json!([{"containerPort": 80, "hostPort": 8079}]);
-        spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        spec.as_object_mut().unwrap().extend(extra_spec.as_object().unwrap().clone());
         lab.kubectl_with(&["apply", "-f", "-"], &pod(name, &spec).to_string()).ok();
     };
-    past("fits", json!({}));
+    create_on_node("fits", json!({}));
     kubectl("wait --for=condition=Ready pod/fits --timeout=60s").ok();
     let mut large = script("sleep 600");
     large["containers"][0]["resources"] = json!({"requests": {"cpu": "1000"}});
@@ -135,11 +142,11 @@ fn errors_in_pods_are_reported_and_affect_no_other_pod() {
         ("no-label", json!({"nodeSelector": {"disk": "ssd"}}), "NodeAffinity"),
         ("no-port", json!({}), "NodePorts"),
     ];
-    for (name, more, reason) in refused {
-        past(name, more);
-        let of_pod = format!("pod {name}");
-        about(name, &format!("Failed {reason}"), &|| {
-            get(&of_pod, ".status.phase") + " " + &get(&of_pod, ".status.reason")
+    for (name, extra_spec, reason) in refused {
+        create_on_node(name, extra_spec);
+        let pod_reference = format!("pod {name}");
+        wait_for_text(name, &format!("Failed {reason}"), &|| {
+            get(&pod_reference, ".status.phase") + " " + &get(&pod_reference, ".status.reason")
         });
     }
 

@@ -8,14 +8,14 @@ use skiff_tests::{Lab, Shared, docker, eventually, run, scaled, step};
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
 /// Waits until `check` holds.
-fn until(what: &str, check: impl Fn() -> bool) {
+fn wait_until(what: &str, check: impl Fn() -> bool) {
     eventually(what, Duration::from_secs(60), || {
         if check() { Ok(()) } else { Err("not yet".to_owned()) }
     });
 }
 
 /// A web server on `node-1` with host ports, beside a sidecar that logs its end.
-const WEB: &str = r#"
+const WEB_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: web}
@@ -44,7 +44,7 @@ spec:
     readinessProbe: {httpGet: {path: /, port: 80}, periodSeconds: 1}
 "#;
 
-const REFUSED: &str = r#"
+const FORBIDDEN_SYSCTL_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: refused}
@@ -56,47 +56,48 @@ spec:
 
 /// Ensures that the pod `web` is ready. It serves several tests, since its host ports
 /// can be taken only once.
-fn web(lab: &Lab) {
+fn ensure_web_pod(lab: &Lab) {
     if lab.kubectl_line("get pod web --ignore-not-found -o name").ok().is_empty() {
-        lab.kubectl_with(&["apply", "-f", "-"], WEB).ok();
+        lab.kubectl_with(&["apply", "-f", "-"], WEB_POD).ok();
     }
     lab.kubectl_line("wait --for=condition=Ready pod/web --timeout=60s").ok();
 }
 
 /// A field of the status of the pod `web`.
-fn status(lab: &Lab, path: &str) -> String {
+fn web_pod_status(lab: &Lab, path: &str) -> String {
     lab.kubectl_line(&format!("get pod web -o jsonpath={{.status.{path}}}")).ok()
 }
 
 /// The output of a shell command in the pod `web`.
-fn shell(lab: &Lab, command: &str) -> String {
+fn shell_in_web_pod(lab: &Lab, command: &str) -> String {
     lab.kubectl(&["exec", "web", "-c", "httpd", "--", "sh", "-c", command]).ok()
 }
 
 /// The page of a web server as one of the lab's machines sees it.
-fn fetch(lab: &Lab, from: &str, host: &str, port: u16) -> Option<String> {
+fn fetch_page(lab: &Lab, from: &str, host: &str, port: u16) -> Option<String> {
     let url = format!("http://{host}:{port}/");
-    let answer = lab.exec(from, &["curl", "-s", "--max-time", "5", &url]);
-    (answer.code == 0).then(|| answer.ok())
+    let output = lab.exec(from, &["curl", "-s", "--max-time", "5", &url]);
+    (output.code == 0).then(|| output.ok())
 }
 
 #[test]
 fn host_ports_lead_to_the_pod_until_it_is_deleted() {
     let lab = LAB.get();
-    web(&lab);
-    let node = status(&lab, "hostIP");
+    ensure_web_pod(&lab);
+    let node = web_pod_status(&lab, "hostIP");
     let served = Some("served".to_owned());
-    assert_eq!(fetch(&lab, "node-2", &node, 8080), served, "from another node");
-    assert_eq!(fetch(&lab, "node-1", &node, 8080), served, "from the node itself");
-    assert_eq!(fetch(&lab, "node-1", "127.0.0.1", 8080), served, "over its loopback");
-    assert_eq!(fetch(&lab, "node-1", "127.0.0.1", 8081), served, "on one address");
-    assert_eq!(fetch(&lab, "node-1", &node, 8081), None, "on no other address");
+    assert_eq!(fetch_page(&lab, "node-2", &node, 8080), served, "from another node");
+    assert_eq!(fetch_page(&lab, "node-1", &node, 8080), served, "from the node itself");
+    assert_eq!(fetch_page(&lab, "node-1", "127.0.0.1", 8080), served, "over its loopback");
+    assert_eq!(fetch_page(&lab, "node-1", "127.0.0.1", 8081), served, "on one address");
+    assert_eq!(fetch_page(&lab, "node-1", &node, 8081), None, "on no other address");
     let limit = scaled(Duration::from_secs(5)).as_secs();
-    let own = format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w {limit} {node} 8080 | tail -n 1");
-    assert_eq!(shell(&lab, &own), "served", "from the pod to itself");
+    let request_to_self =
+        format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w {limit} {node} 8080 | tail -n 1");
+    assert_eq!(shell_in_web_pod(&lab, &request_to_self), "served", "from the pod to itself");
 
     lab.kubectl_line("delete pod web").ok();
-    assert_eq!(fetch(&lab, "node-1", &node, 8080), None);
+    assert_eq!(fetch_page(&lab, "node-1", &node, 8080), None);
     let rules = lab.exec("node-1", &["nft", "list", "chain", "ip", "skiff-network", "host-ports"]);
     assert!(!rules.ok().contains("dnat"), "no rule is left");
 }
@@ -104,7 +105,7 @@ fn host_ports_lead_to_the_pod_until_it_is_deleted() {
 #[test]
 fn api_proxy_reaches_pods() {
     let lab = LAB.get();
-    web(&lab);
+    ensure_web_pod(&lab);
     // The API server's machine has no route into the pod network.
     let proxy = "/api/v1/namespaces/default/pods/http:web:80/proxy";
     let get = |path: &str| lab.kubectl_line(&format!("get --raw {path}"));
@@ -116,11 +117,11 @@ fn api_proxy_reaches_pods() {
 #[test]
 fn the_limit_of_open_files_is_not_left_to_the_host() {
     let lab = LAB.get();
-    web(&lab);
-    let id = status(&lab, "containerStatuses[0].containerID").replace("docker://", "");
-    let asked = docker(&["inspect", "-f", "{{json .HostConfig.Ulimits}}", &id]).ok();
-    let soft = format!("\"Soft\":{}", shell(&lab, "ulimit -n").trim());
-    assert!(asked.contains("nofile") && asked.contains(&soft), "{asked} lacks {soft}");
+    ensure_web_pod(&lab);
+    let id = web_pod_status(&lab, "containerStatuses[0].containerID").replace("docker://", "");
+    let ulimits = docker(&["inspect", "-f", "{{json .HostConfig.Ulimits}}", &id]).ok();
+    let soft = format!("\"Soft\":{}", shell_in_web_pod(&lab, "ulimit -n").trim());
+    assert!(ulimits.contains("nofile") && ulimits.contains(&soft), "{ulimits} lacks {soft}");
 }
 
 #[test]
@@ -136,30 +137,33 @@ fn an_exec_probe_is_timed_from_its_start_to_its_exit() {
     });
     lab.apply(&[serde_json::json!({"apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": "probed"}, "spec": {"containers": containers}})]);
-    let shows = |line: &str, text: &str| until(text, || lab.kubectl_line(line).ok().contains(text));
-    shows("get pod probed -o jsonpath={..ready}", "true false true");
-    shows("describe pod probed", "sleep 9\" timed out after 1s");
+    let wait_for_text =
+        |line: &str, text: &str| wait_until(text, || lab.kubectl_line(line).ok().contains(text));
+    wait_for_text("get pod probed -o jsonpath={..ready}", "true false true");
+    wait_for_text("describe pod probed", "sleep 9\" timed out after 1s");
     lab.kubectl_line("delete pod probed --now").ok();
 }
 
 #[test]
 fn hostname_as_fqdn() {
     let lab = LAB.get();
-    web(&lab);
-    assert_eq!(shell(&lab, "hostname"), "h.sub.default.svc.cluster.local");
-    assert_eq!(shell(&lab, "cat /etc/hostname"), "h.sub.default.svc.cluster.local");
-    assert!(shell(&lab, "cat /etc/hosts").starts_with("# Kubernetes-managed hosts file.\n"));
+    ensure_web_pod(&lab);
+    assert_eq!(shell_in_web_pod(&lab, "hostname"), "h.sub.default.svc.cluster.local");
+    assert_eq!(shell_in_web_pod(&lab, "cat /etc/hostname"), "h.sub.default.svc.cluster.local");
+    assert!(
+        shell_in_web_pod(&lab, "cat /etc/hosts").starts_with("# Kubernetes-managed hosts file.\n")
+    );
 }
 
 #[test]
 fn an_ephemeral_container_sees_the_processes_of_its_target() {
     let lab = LAB.get();
-    web(&lab);
+    ensure_web_pod(&lab);
     let debug = "debug web --image=skiff-example/busybox:latest --image-pull-policy=Never \
                  --target=httpd -c look -- ps";
     lab.kubectl(&debug.split_whitespace().collect::<Vec<_>>()).ok();
-    until("the added container ended", || {
-        status(&lab, "ephemeralContainerStatuses[0].state.terminated.exitCode") == "0"
+    wait_until("the added container ended", || {
+        web_pod_status(&lab, "ephemeralContainerStatuses[0].state.terminated.exitCode") == "0"
     });
     assert!(lab.kubectl_line("logs web -c look").ok().contains("httpd -f -p 80"));
 }
@@ -167,58 +171,58 @@ fn an_ephemeral_container_sees_the_processes_of_its_target() {
 #[test]
 fn in_place_resize_needs_no_restart() {
     let lab = LAB.get();
-    web(&lab);
+    ensure_web_pod(&lab);
     let resize = |cpu: &str| {
         let patch = format!(
             r#"{{"spec":{{"containers":[{{"name":"httpd","resources":{{"requests":{{"cpu":"{cpu}"}},"limits":{{"cpu":"{cpu}"}}}}}}]}}}}"#
         );
         lab.kubectl(&["patch", "pod", "web", "--subresource", "resize", "-p", &patch]).ok();
     };
-    let limit = || status(&lab, "containerStatuses[0].resources.limits.cpu");
+    let limit = || web_pod_status(&lab, "containerStatuses[0].resources.limits.cpu");
     let quota = "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null || cut -d' ' -f1 /sys/fs/cgroup/cpu.max";
     resize("300m");
-    until("the new limit in the status", || limit() == "300m");
-    assert_eq!(shell(&lab, quota), "30000", "the kernel enforces it");
+    wait_until("the new limit in the status", || limit() == "300m");
+    assert_eq!(shell_in_web_pod(&lab, quota), "30000", "the kernel enforces it");
     resize("9000");
-    until("the resize is infeasible", || {
-        status(&lab, "conditions[?(@.type=='PodResizePending')].reason") == "Infeasible"
+    wait_until("the resize is infeasible", || {
+        web_pod_status(&lab, "conditions[?(@.type=='PodResizePending')].reason") == "Infeasible"
     });
-    assert_eq!((shell(&lab, quota).as_str(), limit().as_str()), ("30000", "300m"));
+    assert_eq!((shell_in_web_pod(&lab, quota).as_str(), limit().as_str()), ("30000", "300m"));
     resize("400m");
-    until("a feasible limit in the status", || limit() == "400m");
-    assert_eq!(shell(&lab, quota), "40000");
-    assert_eq!(status(&lab, "containerStatuses[0].restartCount"), "0");
+    wait_until("a feasible limit in the status", || limit() == "400m");
+    assert_eq!(shell_in_web_pod(&lab, quota), "40000");
+    assert_eq!(web_pod_status(&lab, "containerStatuses[0].restartCount"), "0");
 }
 
 #[test]
 fn a_restarted_agent_adopts_running_pods() {
     let lab = LAB.get();
-    web(&lab);
-    let node = status(&lab, "hostIP");
+    ensure_web_pod(&lab);
+    let node = web_pod_status(&lab, "hostIP");
     let served = Some("served".to_owned());
-    let before = status(&lab, "containerStatuses[*].containerID");
+    let before = web_pod_status(&lab, "containerStatuses[*].containerID");
     lab.lab(&["kill", "node-1"]).ok();
-    assert_eq!(fetch(&lab, "node-2", &node, 8080), served, "while no agent runs");
+    assert_eq!(fetch_page(&lab, "node-2", &node, 8080), served, "while no agent runs");
     lab.lab(&["start", "node-1"]).ok();
     lab.kubectl_line("wait --for=condition=Ready pod/web node/node-1 --timeout=60s").ok();
     eventually("the new agent", Duration::from_secs(60), || lab.kubectl_line("logs web").result());
-    assert_eq!(fetch(&lab, "node-2", &node, 8080), served);
-    assert_eq!(status(&lab, "containerStatuses[*].containerID"), before);
-    assert_eq!(status(&lab, "containerStatuses[0].restartCount"), "0");
+    assert_eq!(fetch_page(&lab, "node-2", &node, 8080), served);
+    assert_eq!(web_pod_status(&lab, "containerStatuses[*].containerID"), before);
+    assert_eq!(web_pod_status(&lab, "containerStatuses[0].restartCount"), "0");
 }
 
 #[test]
 fn forbidden_sysctls_are_rejected() {
     let lab = LAB.get();
-    lab.kubectl_with(&["apply", "-f", "-"], REFUSED).ok();
-    until("the rejection", || {
+    lab.kubectl_with(&["apply", "-f", "-"], FORBIDDEN_SYSCTL_POD).ok();
+    wait_until("the rejection", || {
         lab.kubectl_line("get pod refused -o jsonpath={.status.phase}/{.status.reason}").ok()
             == "Failed/SysctlForbidden"
     });
 }
 
 /// Pods that exceed their limits, and one bystander.
-const GREEDY: &str = r#"
+const GREEDY_PODS: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: bystander}
@@ -270,7 +274,7 @@ spec:
 "#;
 
 /// Resident memory of a process in bytes.
-fn resident(pid: u64) -> u64 {
+fn resident_memory_bytes(pid: u64) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
@@ -296,41 +300,41 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
         kubectl(&format!("get pod {pod} -o jsonpath={{.status.{path}}}")).ok()
     };
     let machines = lab.machines();
-    let node = machines.iter().find(|one| one["name"] == "node-1").unwrap();
-    let agent = node["pid"].as_u64().unwrap();
-    lab.kubectl_with(&["apply", "-f", "-"], GREEDY).ok();
+    let node = machines.iter().find(|machine| machine["name"] == "node-1").unwrap();
+    let agent_pid = node["pid"].as_u64().unwrap();
+    lab.kubectl_with(&["apply", "-f", "-"], GREEDY_PODS).ok();
     kubectl("wait --for=condition=Ready pod/bystander pod/flood --timeout=60s").ok();
 
     step("an endless log is rotated, without memory in the agent");
-    let before = resident(agent);
-    until("the flood is over", || kubectl("logs flood --tail=1").ok() == "the end");
+    let before = resident_memory_bytes(agent_pid);
+    wait_until("the flood is over", || kubectl("logs flood --tail=1").ok() == "the end");
     let id = field("flood", "containerStatuses[0].containerID");
-    let kept = log_bytes(&id);
-    assert!(kept > 1 << 20, "some of it is kept: {kept}");
-    assert!(kept <= 55 << 20, "{kept} bytes are kept");
+    let log_size = log_bytes(&id);
+    assert!(log_size > 1 << 20, "some of it is kept: {log_size}");
+    assert!(log_size <= 55 << 20, "{log_size} bytes are kept");
     assert!(kubectl("logs flood").ok().len() > 1 << 20);
-    let grown = resident(agent).saturating_sub(before);
+    let grown = resident_memory_bytes(agent_pid).saturating_sub(before);
     assert!(grown < 16 << 20, "the agent has grown by {grown} bytes");
 
     step("a fork bomb stays within its limits");
-    let [ids, threads] = ["pid_max", "threads-max"].map(|name| -> u64 {
+    let [max_pids, max_threads] = ["pid_max", "threads-max"].map(|name| -> u64 {
         std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap().trim().parse().unwrap()
     });
-    until("it has started", || !kubectl("logs bomb").stdout.is_empty());
+    wait_until("it has started", || !kubectl("logs bomb").stdout.is_empty());
     let first = kubectl("logs bomb").ok().lines().next().unwrap_or_default().to_owned();
-    assert_eq!(first, (ids.min(threads) / 4).to_string(), "the kernel's limit");
+    assert_eq!(first, (max_pids.min(max_threads) / 4).to_string(), "the kernel's limit");
     // The deletion ends when no process is left, however many resist.
     kubectl("delete pod bomb").ok();
 
     step("a pod that exceeds the limit of its volume is evicted with its files");
-    until("it is evicted", || field("hoarder", "reason") == "Evicted");
+    wait_until("it is evicted", || field("hoarder", "reason") == "Evicted");
     assert_eq!(field("hoarder", "phase"), "Failed");
-    let said = r#"Usage of EmptyDir volume "scratch" exceeds the limit "1Mi". "#;
-    assert_eq!(field("hoarder", "message"), said.trim_end());
+    let expected_message = r#"Usage of EmptyDir volume "scratch" exceeds the limit "1Mi". "#;
+    assert_eq!(field("hoarder", "message"), expected_message.trim_end());
     let target = "conditions[?(@.type=='DisruptionTarget')].reason";
     assert_eq!(field("hoarder", target), "", "the failure is its own");
     let uid = kubectl("get pod hoarder -o jsonpath={.metadata.uid}").ok();
-    until("its containers are gone", || {
+    wait_until("its containers are gone", || {
         docker(&["ps", "-aq", "--filter", &format!("label=skiff.pod.uid={uid}")]).ok().is_empty()
     });
     assert!(kubectl("get events").ok().contains("Evicted"));
@@ -347,7 +351,7 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
 }
 
 /// A pod whose containers exceed its limits only together.
-const TOGETHER: &str = r#"
+const POD_LEVEL_LIMIT_TEMPLATE: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: NAME}
@@ -359,13 +363,18 @@ spec:
 "#;
 
 /// A pod with a number of equal containers.
-fn together(name: &str, containers: usize, image: &str, command: &str) -> String {
+fn pod_with_identical_containers(
+    name: &str,
+    containers: usize,
+    image: &str,
+    command: &str,
+) -> String {
     let command = serde_json::json!(["sh", "-c", command]);
-    let one = |index| {
+    let container_yaml = |index| {
         format!("{{name: c{index}, image: {image}, imagePullPolicy: Never, command: {command}}}")
     };
-    let all: Vec<_> = (0..containers).map(one).collect();
-    TOGETHER.replace("NAME", name).replace("CONTAINERS", &all.join(", "))
+    let container_list: Vec<_> = (0..containers).map(container_yaml).collect();
+    POD_LEVEL_LIMIT_TEMPLATE.replace("NAME", name).replace("CONTAINERS", &container_list.join(", "))
 }
 
 #[test]
@@ -377,42 +386,47 @@ fn pod_limits_apply_to_the_sum_of_its_containers() {
     let kubectl = |line: &str| lab.kubectl_line(line);
     let get = |pod: &str, path: &str| kubectl(&format!("get pod {pod} -o jsonpath={path}")).ok();
     let forks = "i=0; while [ $i -lt 20 ]; do sleep 3600 & i=$((i+1)); done; echo all; wait";
-    let takes = "exec python3 -c 'import time; x = bytearray(50 << 20); print(\"all\", flush=True); time.sleep(3600)'";
+    let allocates = "exec python3 -c 'import time; x = bytearray(50 << 20); print(\"all\", flush=True); time.sleep(3600)'";
     let images = ["skiff-example/busybox:latest", "skiff-example/python:latest"];
-    let pods = [(images[0], "forks", forks), (images[1], "takes", takes)];
+    let pods = [(images[0], "forks", forks), (images[1], "takes", allocates)];
     for (image, name, command) in pods {
         for (suffix, containers) in [("one", 1), ("two", 2)] {
-            let pod = together(&format!("{name}-{suffix}"), containers, image, command);
+            let pod = pod_with_identical_containers(
+                &format!("{name}-{suffix}"),
+                containers,
+                image,
+                command,
+            );
             lab.kubectl_with(&["apply", "-f", "-"], &pod).ok();
         }
     }
 
     step("one container stays within the limits");
     for pod in ["forks-one", "takes-one"] {
-        until("it has all", || kubectl(&format!("logs {pod}")).stdout.trim() == "all");
+        wait_until("it has all", || kubectl(&format!("logs {pod}")).stdout.trim() == "all");
         assert_eq!(get(pod, "{.status.phase}"), "Running", "{pod}");
     }
 
     step("two containers exceed them");
     let ended = "{.status.containerStatuses[*].state.terminated.reason}";
-    until("one has too few processes", || get("forks-two", ended).contains("Error"));
-    let said = kubectl("logs forks-two --all-containers").ok();
-    assert!(said.contains("can't fork"), "{said}");
-    until("one has too little memory", || get("takes-two", ended).contains("OOMKilled"));
+    wait_until("one has too few processes", || get("forks-two", ended).contains("Error"));
+    let logs = kubectl("logs forks-two --all-containers").ok();
+    assert!(logs.contains("can't fork"), "{logs}");
+    wait_until("one has too little memory", || get("takes-two", ended).contains("OOMKilled"));
 
     step("their cgroups are removed");
     let uids = kubectl("get pod -o jsonpath={.items[*].metadata.uid}").ok();
-    let left = || {
+    let count_cgroups = || {
         let mut find = std::process::Command::new("find");
         find.args(["/sys/fs/cgroup", "-type", "d"]);
         let folders = run(find, None).stdout;
-        let of_pods = |cgroup: &&str| {
+        let belongs_to_pod = |cgroup: &&str| {
             let cgroup = cgroup.replace('_', "-");
             cgroup.contains("skiff") && uids.split(' ').any(|uid| cgroup.contains(uid))
         };
-        folders.lines().filter(of_pods).count()
+        folders.lines().filter(belongs_to_pod).count()
     };
-    assert!(left() > 0, "each has a cgroup");
+    assert!(count_cgroups() > 0, "each has a cgroup");
     kubectl("delete pod --all").ok();
-    until("the cgroups are gone", || left() == 0);
+    wait_until("the cgroups are gone", || count_cgroups() == 0);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skiff_tests::{Lab, Output, eventually, kubectl_in, run, skiff, step, words};
 
-use crate::cluster_id::{at, order, wait_at};
+use crate::cluster_id::{run_lab_command, skiffctl_on_master, wait_for_output_on_master};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -13,79 +13,80 @@ fn each_accident_of_a_master_has_its_command() {
     let lab = Lab::up_with(3, 0);
     let file = lab.path().join("state.backup").display().to_string();
     let restore = format!("restore {file} --replace");
-    on(&lab, "master-1", &format!("backup {file}")).ok();
+    skiff_on_master(&lab, "master-1", &format!("backup {file}")).ok();
     lab.kubectl_line("create configmap later").ok();
 
     step("slips beside a quorum change nothing");
-    assert!(on(&lab, "master-3", "member rejoin").ok().contains("nothing to repair"));
-    order(&lab, "stop master-3");
-    for slip in ["member recover", "server --force-new-group", &restore] {
-        let said = on(&lab, "master-3", slip).refused();
-        assert!(said.contains("enough masters run"), "{slip}: {said}");
+    assert!(skiff_on_master(&lab, "master-3", "member rejoin").ok().contains("nothing to repair"));
+    run_lab_command(&lab, "stop master-3");
+    for mistaken_command in ["member recover", "server --force-new-group", &restore] {
+        let error = skiff_on_master(&lab, "master-3", mistaken_command).refused();
+        assert!(error.contains("enough masters run"), "{mistaken_command}: {error}");
     }
-    let said = on(&lab, "master-3", "member set-address 1=172.29.0.2").refused();
-    assert!(said.contains("has the id"), "{said}");
+    let error = skiff_on_master(&lab, "master-3", "member set-address 1=172.29.0.2").refused();
+    assert!(error.contains("has the id"), "{error}");
     assert!(!lab.path().join("master-3/former").exists());
 
     step("a copy of a running master neither starts nor leaves for it");
     let copy = lab.path().with_file_name("copy").display().to_string();
     lab.exec("master-3", &["cp", "-a", lab.path().join("master-3").to_str().unwrap(), &copy]).ok();
-    order(&lab, "start master-3");
-    has_voters(&lab, "master-3", 3);
-    let on_copy = |line: &str| in_dir(&lab, "master-3", &copy, line);
+    run_lab_command(&lab, "start master-3");
+    wait_for_voter_count(&lab, "master-3", 3);
+    let on_copy = |line: &str| skiff_with_data_dir(&lab, "master-3", &copy, line);
     assert!(on_copy("server --api-port 7443").refused().contains("is a copy"));
     on_copy("down --purge").ok();
-    has_voters(&lab, "master-1", 3);
-    order(&lab, "stop master-3");
+    wait_for_voter_count(&lab, "master-1", 3);
+    run_lab_command(&lab, "stop master-3");
 
     step("a master without its store follows its advice, twice");
     skiff_files::remove_tree(&lab.path().join("master-3/store")).unwrap();
-    let said = on(&lab, "master-3", "server").refused();
+    let error = skiff_on_master(&lab, "master-3", "server").refused();
     for _ in 0..2 {
-        run(skiff(&words(said.split('`').nth(1).unwrap())[1..]), None).ok();
+        run(skiff(&words(error.split('`').nth(1).unwrap())[1..]), None).ok();
     }
-    order(&lab, "start master-3");
-    has_voters(&lab, "master-3", 3);
+    run_lab_command(&lab, "start master-3");
+    wait_for_voter_count(&lab, "master-3", 3);
 
     step("a founder that has forgotten the others hears them dial");
-    order(&lab, "stop master-1");
+    run_lab_command(&lab, "stop master-1");
     skiff_files::remove_tree(&lab.path().join("master-1/store")).unwrap();
     std::fs::write(lab.path().join("master-1/store.json"), "").unwrap();
-    on(&lab, "master-1", "member rejoin").ok();
-    order(&lab, "start master-1");
-    has_voters(&lab, "master-1", 3);
+    skiff_on_master(&lab, "master-1", "member rejoin").ok();
+    run_lab_command(&lab, "start master-1");
+    wait_for_voter_count(&lab, "master-1", 3);
 
     step("a survivor continues alone, restores by mistake, and goes back");
-    order(&lab, "kill master-1 master-2 master-3");
-    on(&lab, "master-3", "member recover").ok();
-    on(&lab, "master-3", &restore).ok();
-    order(&lab, "start master-3");
-    has_voters(&lab, "master-3", 1);
-    assert!(at(&lab, "master-3", "get configmap later").refused().contains("NotFound"));
-    let status = on(&lab, "master-3", "status").ok();
-    let former = status
-        .lines()
-        .rev()
-        .find_map(|line| line.strip_prefix("set aside ")?.split(' ').next())
-        .unwrap();
-    order(&lab, "stop master-3");
-    on(&lab, "master-3", &format!("restore {former} --replace")).ok();
-    order(&lab, "start master-3");
-    wait_at(&lab, "master-3", "get configmap later", |_| true);
+    run_lab_command(&lab, "kill master-1 master-2 master-3");
+    skiff_on_master(&lab, "master-3", "member recover").ok();
+    skiff_on_master(&lab, "master-3", &restore).ok();
+    run_lab_command(&lab, "start master-3");
+    wait_for_voter_count(&lab, "master-3", 1);
+    assert!(
+        skiffctl_on_master(&lab, "master-3", "get configmap later").refused().contains("NotFound")
+    );
+    let status = skiff_on_master(&lab, "master-3", "status").ok();
+    let last_set_aside = status.lines().rev().find_map(|line| line.strip_prefix("set aside "));
+    let former = last_set_aside.unwrap().split(' ').next().unwrap();
+    run_lab_command(&lab, "stop master-3");
+    skiff_on_master(&lab, "master-3", &format!("restore {former} --replace")).ok();
+    run_lab_command(&lab, "start master-3");
+    wait_for_output_on_master(&lab, "master-3", "get configmap later", |_| true);
 
     step("the outdated masters join it");
     for (master, voters) in [("master-1", 2), ("master-2", 3)] {
-        on(&lab, master, "member rejoin").ok();
-        order(&lab, &format!("start {master}"));
-        has_voters(&lab, master, voters);
+        skiff_on_master(&lab, master, "member rejoin").ok();
+        run_lab_command(&lab, &format!("start {master}"));
+        wait_for_voter_count(&lab, master, voters);
     }
 
     step("a purge leaves the group, whether its master runs or the other needs its vote");
-    assert!(on(&lab, "master-3", "down --purge").stderr.contains("has left its group"));
-    order(&lab, "stop master-2");
-    on(&lab, "master-2", "down --purge").ok();
-    has_voters(&lab, "master-1", 1);
-    wait_at(&lab, "master-1", "label configmap later a=b --overwrite", |_| true);
+    assert!(
+        skiff_on_master(&lab, "master-3", "down --purge").stderr.contains("has left its group")
+    );
+    run_lab_command(&lab, "stop master-2");
+    skiff_on_master(&lab, "master-2", "down --purge").ok();
+    wait_for_voter_count(&lab, "master-1", 1);
+    wait_for_output_on_master(&lab, "master-1", "label configmap later a=b --overwrite", |_| true);
     assert!(!lab.path().join("master-3").exists());
 }
 
@@ -93,14 +94,14 @@ fn each_accident_of_a_master_has_its_command() {
 fn revoked_access_outlasts_a_restore() {
     let lab = Lab::up_with(3, 0);
     let files = tempfile::tempdir().unwrap();
-    let in_files = |line: &str| {
+    let run_skiff = |line: &str| {
         let mut command = skiff(&words(line));
         command.current_dir(&files);
         run(command, None).ok()
     };
     let dir = lab.path().join("master-2").display().to_string();
-    let admin = |line: &str| in_files(&format!("{line} --data-dir {dir}"));
-    let works = |file: &str| {
+    let admin = |line: &str| run_skiff(&format!("{line} --data-dir {dir}"));
+    let try_kubeconfig = |file: &str| {
         let kubeconfig = files.path().join(format!("{file}.kubeconfig"));
         run(kubectl_in(&kubeconfig, &words("get pods")), None).result()
     };
@@ -109,24 +110,27 @@ fn revoked_access_outlasts_a_restore() {
         admin(&format!("token create {token}.0123456789abcdef --ttl 0s"));
     }
     let backup = files.path().join("backup").display().to_string();
-    on(&lab, "master-2", &format!("backup {backup}")).ok();
+    skiff_on_master(&lab, "master-2", &format!("backup {backup}")).ok();
 
     admin("user add lost --revoke -o new");
     admin("user remove purged --purge");
     admin("token delete gone00");
     admin("token create again0.fedcba9876543210");
     lab.kubectl_line("delete serviceaccount deleted -n skiff-users").ok();
-    wait_at(&lab, "master-2", "get serviceaccounts -n skiff-users", |all| !all.contains("deleted"));
-    order(&lab, "kill master-1 master-2 master-3");
+    wait_for_output_on_master(&lab, "master-2", "get serviceaccounts -n skiff-users", |accounts| {
+        !accounts.contains("deleted")
+    });
+    run_lab_command(&lab, "kill master-1 master-2 master-3");
 
     step("the restore");
-    let said = on(&lab, "master-2", &format!("restore {backup} --replace")).ok();
-    order(&lab, "start master-2");
+    let restore_output =
+        skiff_on_master(&lab, "master-2", &format!("restore {backup} --replace")).ok();
+    run_lab_command(&lab, "start master-2");
     for file in ["old/deleted", "new/lost"] {
-        eventually(file, LIMIT, || works(file));
+        eventually(file, LIMIT, || try_kubeconfig(file));
     }
     for file in ["old/lost", "old/purged"] {
-        assert!(works(file).unwrap_err().contains("logged in"), "{file}");
+        assert!(try_kubeconfig(file).unwrap_err().contains("logged in"), "{file}");
     }
     let tokens = admin("token list");
     assert!(tokens.contains("kept00") && !tokens.contains("gone00"), "{tokens}");
@@ -136,28 +140,29 @@ fn revoked_access_outlasts_a_restore() {
 
     step("its advice grants access again");
     for subject in ["user purged stays revoked", "gone00 stays revoked"] {
-        let line = said.lines().find(|line| line.contains(subject)).expect(&said);
+        let line =
+            restore_output.lines().find(|line| line.contains(subject)).expect(&restore_output);
         let (_, arguments) = line.split('`').nth(1).unwrap().split_once("skiff ").unwrap();
-        in_files(arguments);
+        run_skiff(arguments);
     }
-    eventually("the new kubeconfig", LIMIT, || works("purged"));
-    assert!(works("old/purged").is_err());
+    eventually("the new kubeconfig", LIMIT, || try_kubeconfig("purged"));
+    assert!(try_kubeconfig("old/purged").is_err());
 }
 
 /// Runs `skiff` on a master's machine, for its directory.
-fn on(lab: &Lab, master: &str, line: &str) -> Output {
-    in_dir(lab, master, lab.path().join(master).to_str().unwrap(), line)
+fn skiff_on_master(lab: &Lab, master: &str, line: &str) -> Output {
+    skiff_with_data_dir(lab, master, lab.path().join(master).to_str().unwrap(), line)
 }
 
-fn in_dir(lab: &Lab, master: &str, dir: &str, line: &str) -> Output {
+fn skiff_with_data_dir(lab: &Lab, master: &str, dir: &str, line: &str) -> Output {
     let program = skiff(&[]).get_program().to_owned();
     let flag = ["--data-dir", dir];
     lab.exec(master, &[&[program.to_str().unwrap()], &words(line)[..], &flag].concat())
 }
 
-fn has_voters(lab: &Lab, master: &str, count: usize) {
+fn wait_for_voter_count(lab: &Lab, master: &str, count: usize) {
     eventually("the voters", LIMIT, || {
-        let list = on(lab, master, "member list").result()?;
+        let list = skiff_on_master(lab, master, "member list").result()?;
         let is_right = list.matches(" voter ").count() == count && !list.contains("learner");
         if is_right { Ok(()) } else { Err(list) }
     });

@@ -15,7 +15,7 @@ const CLAIMS: [[&str; 4]; 3] = [
 ];
 
 /// A pod that fails beside another one, or after one that was killed. It ends once `gate` is open.
-fn writer(claim: &str, node: &str, gate: &str) -> Value {
+fn exclusive_writer_pod(claim: &str, node: &str, gate: &str) -> Value {
     let script = "mkdir /data/lock || exit; \
         trap 'while [ -e /gate/closed ]; do sleep 0.5; done; rmdir /data/lock; exit' TERM; \
         echo alone; sleep 3600 & wait";
@@ -44,17 +44,17 @@ fn a_restored_pod_waits_for_late_and_newer_nodes() {
     let master = lab.path().join("master-1");
     let dir = master.to_str().unwrap();
     let file = format!("{gate}/backup");
-    let all_write = || {
+    let wait_for_all_writers = || {
         for [claim, ..] in CLAIMS {
-            lab.wait("the writer", LIMIT, &["logs", claim], |said| said == "alone");
+            lab.wait("the writer", LIMIT, &["logs", claim], |log| log == "alone");
         }
     };
-    let held_by = |expected: &[&str]| {
-        let marks = r"-o=jsonpath={.items[*].metadata.annotations.skiff\.dev/held-by}";
-        lab.wait("the holds", LIMIT, &["get", "pv", marks], |said| {
-            let mut found = Vec::from_iter(said.split_whitespace());
-            found.sort_unstable();
-            found == expected
+    let wait_for_held_by = |expected: &[&str]| {
+        let annotation_query = r"-o=jsonpath={.items[*].metadata.annotations.skiff\.dev/held-by}";
+        lab.wait("the holds", LIMIT, &["get", "pv", annotation_query], |output| {
+            let mut holders = Vec::from_iter(output.split_whitespace());
+            holders.sort_unstable();
+            holders == expected
         });
     };
     lab.apply(&[json!({
@@ -67,34 +67,36 @@ fn a_restored_pod_waits_for_late_and_newer_nodes() {
             "spec": {"storageClassName": class, "accessModes": [mode],
                      "resources": {"requests": {"storage": "1Gi"}}},
         });
-        lab.apply(&[claim, writer(name, "node-1", gate)]);
+        lab.apply(&[claim, exclusive_writer_pod(name, "node-1", gate)]);
     }
-    all_write();
+    wait_for_all_writers();
 
     step("the pods move after the backup");
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
     lab.exec("master-1", &[&program, "backup", &file, "--data-dir", dir]).ok();
     lab.kubectl_line("delete pods --all").ok();
     lab.lab(&["add"]).ok();
-    lab.apply(&CLAIMS.map(|[claim, .., node]| writer(claim, node, gate)));
-    all_write();
+    lab.apply(&CLAIMS.map(|[claim, .., node]| exclusive_writer_pod(claim, node, gate)));
+    wait_for_all_writers();
     std::fs::write(scratch.path().join("closed"), "").unwrap();
 
     step("a silent node holds all volumes");
     lab.lab(&["kill", "node-2", "master-1"]).ok();
     run(skiff(&["restore", &file, "--replace", "--data-dir", dir]), None).ok();
     lab.lab(&["start", "master-1"]).ok();
-    held_by(&["node-2", "node-2", "node-2,node-3=default/static"]);
-    lab.wait("the reason", LIMIT, &["describe", "pod", "once"], |it| it.contains("a restore"));
+    wait_for_held_by(&["node-2", "node-2", "node-2,node-3=default/static"]);
+    lab.wait("the reason", LIMIT, &["describe", "pod", "once"], |description| {
+        description.contains("a restore")
+    });
 
     step("each removed pod holds its own, also for the next leader");
     lab.lab(&["kill", "master-1"]).ok();
     lab.lab(&["start", "master-1", "node-2"]).ok();
-    held_by(&["node-2=default/many", "node-2=default/once", "node-3=default/static"]);
+    wait_for_held_by(&["node-2=default/many", "node-2=default/once", "node-3=default/static"]);
 
     step("the restored pods follow");
     std::fs::remove_file(scratch.path().join("closed")).unwrap();
-    all_write();
+    wait_for_all_writers();
     for [claim, .., node] in CLAIMS {
         let starts = lab.kubectl(&["exec", claim, "--", "cat", "/data/starts"]).ok();
         assert_eq!(starts, format!("node-1\n{node}\nnode-1"), "{claim}");

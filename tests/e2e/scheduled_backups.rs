@@ -11,19 +11,19 @@ const LIMIT: Duration = Duration::from_secs(60);
 const DISK_MEGABYTES: u32 = 16;
 
 /// A claim whose files are on the lab's only node.
-struct Claim {
+struct LocalClaim {
     volume: String,
     dir: PathBuf,
 }
 
-impl Claim {
+impl LocalClaim {
     fn create(lab: &Lab, name: &str) -> Self {
         lab.apply(&[json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
         })]);
         let scratch = tempfile::tempdir().unwrap();
-        shell(scratch.path(), "mkdir in; echo first > in/note; tar -C in -cf in.tar .");
+        run_shell_in_dir(scratch.path(), "mkdir in; echo first > in/note; tar -C in -cf in.tar .");
         let mut import = skiffctl(&lab.kubeconfig(), &["volume", "import", name]);
         import.arg(scratch.path().join("in.tar"));
         run(import, None).ok();
@@ -37,7 +37,10 @@ impl Claim {
     fn saved_notes(&self, backups: &Path) -> String {
         let member = format!("volumes/{}.tar.gz", self.volume);
         let read_note = format!("tar -xOf $file {member} | tar -xzO ./note || true");
-        shell(backups, &format!("for file in *.volumes.tar*; do {read_note}; done 2>/dev/null"))
+        run_shell_in_dir(
+            backups,
+            &format!("for file in *.volumes.tar*; do {read_note}; done 2>/dev/null"),
+        )
     }
 
     /// Changes the file `note`, and waits until the backups have only the new content.
@@ -50,7 +53,7 @@ impl Claim {
     }
 }
 
-fn shell(dir: &Path, script: &str) -> String {
+fn run_shell_in_dir(dir: &Path, script: &str) -> String {
     let mut command = Command::new("sh");
     command.args(["-ec", script]).current_dir(dir);
     run(command, None).ok()
@@ -77,9 +80,9 @@ fn one_volume_does_not_stop_the_backups_of_the_others() {
     lab.set("SKIFF_BACKUP_KEEP", "1");
     lab.set("SKIFF_BACKUP_VOLUMES", "1");
     lab.begin(1, 1);
-    let db = Claim::create(&lab, "db");
-    let inbox = Claim::create(&lab, "inbox");
-    let media = Claim::create(&lab, "media");
+    let db = LocalClaim::create(&lab, "db");
+    let inbox = LocalClaim::create(&lab, "inbox");
+    let media = LocalClaim::create(&lab, "media");
     db.write_and_await_backup("monday", &backups);
 
     step("an emptied volume keeps its last copy, but not the old files of the others");
@@ -89,7 +92,7 @@ fn one_volume_does_not_stop_the_backups_of_the_others() {
     db.write_and_await_backup("tuesday", &backups);
 
     step("a volume that fits only once is left out, and keeps its last copy");
-    shell(scratch.path(), "head -c 9M /dev/urandom > film");
+    run_shell_in_dir(scratch.path(), "head -c 9M /dev/urandom > film");
     std::fs::write(media.dir.join("note"), "film").unwrap();
     std::fs::rename(scratch.path().join("film"), media.dir.join("film")).unwrap();
     let status = await_status(&lab, "the failure", |status| {
@@ -107,9 +110,9 @@ fn one_volume_does_not_stop_the_backups_of_the_others() {
     step("the kept copy restores");
     let has_letter = format!("tar -xOf $file volumes/{}.tar.gz | tar -tz ./note", inbox.volume);
     let find = format!("for file in *.incomplete; do ! {has_letter} >&2 || echo $file; done");
-    let kept = backups.join(shell(&backups, &find));
+    let kept_backup = backups.join(run_shell_in_dir(&backups, &find));
     let mut restore = skiff(&["restore", "--volume", "default/inbox", "--data-dir"]);
-    restore.arg(lab.path().join("master-1")).arg(kept);
+    restore.arg(lab.path().join("master-1")).arg(kept_backup);
     run(restore, None).ok();
     assert_eq!(std::fs::read_to_string(inbox.dir.join("note")).unwrap(), "letter");
 }

@@ -33,34 +33,34 @@ fn apply_guestbook(cluster: &Cluster) -> String {
 }
 
 /// Ensures that the guestbook runs with four web pods.
-fn guestbook(cluster: &Cluster) {
-    if ready_pods(cluster, 4).is_ok() {
+fn ensure_guestbook(cluster: &Cluster) {
+    if check_web_pods_ready(cluster, 4).is_ok() {
         return;
     }
     apply_guestbook(cluster);
     kubectl(cluster, "scale deployment/flask-app --replicas=4");
     kubectl(cluster, "rollout status deployment/redis --timeout=60s");
-    wait_for_pods(cluster, 4);
+    wait_for_ready_web_pods(cluster, 4);
 }
 
 /// Whether the guestbook has this number of web pods, all of them ready.
-fn ready_pods(cluster: &Cluster, count: usize) -> Result<(), String> {
+fn check_web_pods_ready(cluster: &Cluster, count: usize) -> Result<(), String> {
     let pods = cluster.kubectl(&["get", "pods", "-l", "app=flask-app", "--no-headers"]).result()?;
     let ready =
         pods.lines().filter(|line| line.contains("1/1") && line.contains("Running")).count();
     if ready == count && pods.lines().count() == count { Ok(()) } else { Err(pods) }
 }
 
-fn wait_for_pods(cluster: &Cluster, count: usize) {
-    eventually("pods of flask-app", LIMIT, || ready_pods(cluster, count));
+fn wait_for_ready_web_pods(cluster: &Cluster, count: usize) {
+    eventually("pods of flask-app", LIMIT, || check_web_pods_ready(cluster, count));
 }
 
-fn first_pod(cluster: &Cluster) -> String {
+fn first_web_pod_name(cluster: &Cluster) -> String {
     kubectl(cluster, "get pods -l app=flask-app -o jsonpath={.items[0].metadata.name}")
 }
 
 /// The guestbook's virtual address.
-fn service(cluster: &Cluster) -> SocketAddr {
+fn guestbook_service_address(cluster: &Cluster) -> SocketAddr {
     let address = kubectl(cluster, "get service flask-app -o jsonpath={.spec.clusterIP}");
     format!("{address}:80").parse().unwrap()
 }
@@ -71,11 +71,11 @@ fn skiff_down_leaves_nothing_behind() {
     CLUSTER.remove();
     let before = Footprint::take();
     let mut cluster = Cluster::up();
-    guestbook(&cluster);
+    ensure_guestbook(&cluster);
     assert_eq!(cluster.end(Signal::SIGTERM), Some(0));
     cluster.start();
-    let said = cluster.down().stderr;
-    assert!(said.contains("containers and the pod network; erased "), "{said}");
+    let report = cluster.down().stderr;
+    assert!(report.contains("containers and the pod network; erased "), "{report}");
     assert!(!cluster.data_dir().exists());
     assert_eq!(containers_of(&cluster.data_dir(), false), Vec::<String>::new());
     Footprint::take().assert_unchanged_since(&before);
@@ -98,11 +98,9 @@ fn a_second_skiff_up_is_refused() {
     assert_eq!(refused.lines().count(), 1, "{refused}");
     let other = tempfile::tempdir().unwrap();
     let port = cluster.port().to_string();
-    let taken = run(
-        skiff(&["up", "--api-port", &port, "--data-dir", other.path().to_str().unwrap()]),
-        None,
-    )
-    .refused();
+    let other_dir = other.path().to_str().unwrap();
+    let on_same_port = skiff(&["up", "--api-port", &port, "--data-dir", other_dir]);
+    let taken = run(on_same_port, None).refused();
     assert!(taken.contains(&port) && taken.contains("--api-port"), "{taken}");
 }
 
@@ -115,18 +113,19 @@ fn guestbook_is_reached_by_cluster_ip_node_port_and_name() {
     assert!(again.lines().all(|line| line.ends_with("unchanged")), "{again}");
     kubectl(&cluster, "rollout status deployment/redis --timeout=60s");
     // An earlier test may have scaled up to four pods, two of which are deleted now.
-    wait_for_pods(&cluster, 2);
+    wait_for_ready_web_pods(&cluster, 2);
 
     let node_ip = kubectl(&cluster, "get node solo -o jsonpath={.status.addresses[0].address}");
     let node_port: SocketAddr = format!("{node_ip}:30080").parse().unwrap();
-    let count = |answer: &str| answer.trim().rsplit_once('=').unwrap().1.parse::<u64>().unwrap();
-    let first = fetch(service(&cluster), "/").unwrap();
+    let count =
+        |response: &str| response.trim().rsplit_once('=').unwrap().1.parse::<u64>().unwrap();
+    let first = fetch(guestbook_service_address(&cluster), "/").unwrap();
     assert!(
         first.starts_with("[flask-app-") && first.contains("] Redis counter value="),
         "{first}"
     );
     let second = fetch(node_port, "/").unwrap();
-    let pod = first_pod(&cluster);
+    let pod = first_web_pod_name(&cluster);
     let third = kubectl(&cluster, &format!("exec {pod} -- wget -q -O - http://flask-app"));
     assert_eq!([count(&second), count(&third)], [count(&first) + 1, count(&first) + 2]);
 }
@@ -134,30 +133,30 @@ fn guestbook_is_reached_by_cluster_ip_node_port_and_name() {
 #[test]
 fn a_rolling_update_fails_no_request() {
     let cluster = CLUSTER.get();
-    guestbook(&cluster);
-    let vip = service(&cluster);
-    let load = Load::start(vip, 4, 300);
+    ensure_guestbook(&cluster);
+    let service_address = guestbook_service_address(&cluster);
+    let load = Load::start(service_address, 4, 300);
     kubectl(&cluster, "set image deployment/flask-app flask-app=skiff-example/flask-web:v2");
     kubectl(&cluster, "rollout status deployment/flask-app --timeout=120s");
-    wait_for_pods(&cluster, 4);
+    wait_for_ready_web_pods(&cluster, 4);
     let (good, failures) = load.stop();
     assert!(
         failures.is_empty() && good > 50,
         "{good} good, {} failed: {failures:?}",
         failures.len()
     );
-    assert_eq!(fetch(vip, "/version").unwrap().trim(), "v2");
+    assert_eq!(fetch(service_address, "/version").unwrap().trim(), "v2");
     kubectl(&cluster, "rollout undo deployment/flask-app");
     kubectl(&cluster, "rollout status deployment/flask-app --timeout=120s");
-    wait_for_pods(&cluster, 4);
-    assert_eq!(fetch(vip, "/version").unwrap().trim(), "v1");
+    wait_for_ready_web_pods(&cluster, 4);
+    assert_eq!(fetch(service_address, "/version").unwrap().trim(), "v1");
 }
 
 #[test]
 fn a_killed_container_is_restarted_and_a_deleted_pod_replaced() {
     let cluster = CLUSTER.get();
-    guestbook(&cluster);
-    let pod = first_pod(&cluster);
+    ensure_guestbook(&cluster);
+    let pod = first_web_pod_name(&cluster);
     let field = |path: &str| {
         let query = format!("jsonpath={{.status.containerStatuses[0].{path}}}");
         cluster.kubectl(&["get", "pod", &pod, "-o", &query]).result()
@@ -173,7 +172,7 @@ fn a_killed_container_is_restarted_and_a_deleted_pod_replaced() {
 
     kubectl(&cluster, &format!("delete pod {pod}"));
     assert!(cluster.kubectl(&["get", "pod", &pod]).refused().contains("NotFound"));
-    wait_for_pods(&cluster, 4);
+    wait_for_ready_web_pods(&cluster, 4);
     eventually("four endpoints", LIMIT, || {
         let query = "jsonpath={.subsets[*].addresses[*].ip}";
         let addresses =
@@ -185,26 +184,26 @@ fn a_killed_container_is_restarted_and_a_deleted_pod_replaced() {
 #[test]
 fn pods_run_on_while_skiff_restarts() {
     let mut cluster = CLUSTER.get();
-    guestbook(&cluster);
+    ensure_guestbook(&cluster);
     let running = containers_of(&cluster.data_dir(), true);
     assert_eq!(running.len(), 10, "five pods of a sandbox and a container each");
     let restarts = "get pods -o jsonpath={.items[*].status.containerStatuses[0].restartCount}";
-    let counted = kubectl(&cluster, restarts);
-    let vip = service(&cluster);
+    let restarts_before = kubectl(&cluster, restarts);
+    let service_address = guestbook_service_address(&cluster);
     assert_eq!(cluster.end(Signal::SIGTERM), Some(0));
     assert_eq!(containers_of(&cluster.data_dir(), true), running, "a stop leaves the pods alone");
     // Not the counter: it needs DNS, which the stopped process serves.
-    fetch(vip, "/version").expect("service addresses work without the control plane");
+    fetch(service_address, "/version").expect("service addresses work without the control plane");
     cluster.start();
-    wait_for_pods(&cluster, 4);
+    wait_for_ready_web_pods(&cluster, 4);
     assert_eq!(containers_of(&cluster.data_dir(), true), running, "a start leaves the pods alone");
-    assert_eq!(kubectl(&cluster, restarts), counted);
+    assert_eq!(kubectl(&cluster, restarts), restarts_before);
 }
 
 #[test]
 fn pods_without_a_recorded_id_are_adopted_under_another_spelling() {
     let mut cluster = CLUSTER.get();
-    guestbook(&cluster);
+    ensure_guestbook(&cluster);
     let data_dir = cluster.data_dir();
     let running = containers_of(&data_dir, true);
     let record = data_dir.join("agent/instance.json");
@@ -212,7 +211,7 @@ fn pods_without_a_recorded_id_are_adopted_under_another_spelling() {
     cluster.end(Signal::SIGTERM);
     std::fs::remove_file(&record).unwrap();
     cluster.start_at(data_dir.join("../data/"));
-    wait_for_pods(&cluster, 4);
+    wait_for_ready_web_pods(&cluster, 4);
     assert_eq!(std::fs::read_to_string(&record).unwrap(), recorded);
     assert_eq!(containers_of(&data_dir, true), running);
 }
@@ -220,14 +219,14 @@ fn pods_without_a_recorded_id_are_adopted_under_another_spelling() {
 #[test]
 fn a_killed_skiff_loses_nothing() {
     let mut cluster = CLUSTER.get();
-    guestbook(&cluster);
+    ensure_guestbook(&cluster);
     let running = containers_of(&cluster.data_dir(), true);
     let created = kubectl(&cluster, "create configmap kept --from-literal=a=1");
     assert_eq!(created, "configmap/kept created");
     assert_eq!(cluster.end(Signal::SIGKILL), None);
     cluster.start();
     assert_eq!(kubectl(&cluster, "get configmap kept -o jsonpath={.data.a}"), "1");
-    wait_for_pods(&cluster, 4);
+    wait_for_ready_web_pods(&cluster, 4);
     assert_eq!(containers_of(&cluster.data_dir(), true), running);
 }
 

@@ -6,22 +6,22 @@ use serde_json::Value;
 use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, Lab, containers_of, dashboard, eventually, run, skiffctl, step};
 
-const SOON: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// Takes steps up to the one whose actor and action begin with `sentence`.
-fn step_to(lab: &Lab, sentence: &str) -> Value {
-    eventually(sentence, SOON, || {
-        let said = lab.lab(&["step", "-o", "json"]).result()?;
-        let step: Value = serde_json::from_str(&said).map_err(|_| "nothing waits")?;
+fn step_until_action(lab: &Lab, sentence: &str) -> Value {
+    eventually(sentence, LIMIT, || {
+        let output = lab.lab(&["step", "-o", "json"]).result()?;
+        let step: Value = serde_json::from_str(&output).map_err(|_| "nothing waits")?;
         let [actor, action, file] =
             ["actor", "action", "file"].map(|key| step[key].as_str().unwrap());
-        assert!(file.ends_with(".rs"), "{said}");
-        if format!("{actor} {action}").starts_with(sentence) { Ok(step) } else { Err(said) }
+        assert!(file.ends_with(".rs"), "{output}");
+        if format!("{actor} {action}").starts_with(sentence) { Ok(step) } else { Err(output) }
     })
 }
 
 #[track_caller]
-fn assert_has(lines: &Value, text: &str) {
+fn assert_json_contains(lines: &Value, text: &str) {
     assert!(lines.to_string().contains(text), "no {text:?} in {lines}");
 }
 
@@ -33,15 +33,15 @@ fn a_deployment_comes_up_one_action_at_a_time() {
     let lab = Lab::up(1);
     let containers = || containers_of(&lab.path().join("node-1"), true).len();
     assert!(lab.lab(&["step"]).refused().contains("nothing is paused"));
-    lab.wait("the default account", SOON, &["get", "serviceaccount", "default"], |_| true);
+    lab.wait("the default account", LIMIT, &["get", "serviceaccount", "default"], |_| true);
 
     step("nothing happens before its step");
     lab.lab(&["pause"]).ok();
     lab.kubectl_line("create deployment web --image=skiff-example/flask-web:v1").ok();
     // `status` gives up on a master that is slow.
-    eventually("the status names the pause", SOON, || {
-        let said = lab.lab(&["status"]).ok();
-        if said.contains("The lab is paused") { Ok(()) } else { Err(said) }
+    eventually("the status names the pause", LIMIT, || {
+        let status = lab.lab(&["status"]).ok();
+        if status.contains("The lab is paused") { Ok(()) } else { Err(status) }
     });
     let trace = run(skiffctl(&lab.kubeconfig(), &["trace", "deployment/web"]), None);
     assert!(trace.stderr.contains("The lab is paused"), "{}", trace.stderr);
@@ -49,19 +49,23 @@ fn a_deployment_comes_up_one_action_at_a_time() {
     let waited = run(skiffctl(&lab.kubeconfig(), &arguments), None);
     assert!(waited.stderr.contains("The lab is paused"), "{}", waited.stderr);
     assert_eq!(lab.kubectl_line("get replicasets -o name").ok().trim(), "");
-    let set = step_to(&lab, "deployment controller creates ReplicaSet default/web-");
-    assert_has(&set["saw"], "it has no replicasets");
+    let replicaset_step =
+        step_until_action(&lab, "deployment controller creates ReplicaSet default/web-");
+    assert_json_contains(&replicaset_step["saw"], "it has no replicasets");
     assert_eq!(lab.kubectl_line("get pods -o name").ok().trim(), "");
-    assert_eq!(step_to(&lab, "replicaset controller creates Pod")["function"], "plan_pods");
-    let binding = step_to(&lab, "scheduler binds Pod default/web-");
-    assert_has(&binding["diff"], "+   nodeName: node-1");
-    assert_has(&binding["saw"], "Node node-1: fits");
+    assert_eq!(
+        step_until_action(&lab, "replicaset controller creates Pod")["function"],
+        "plan_pods"
+    );
+    let binding = step_until_action(&lab, "scheduler binds Pod default/web-");
+    assert_json_contains(&binding["diff"], "+   nodeName: node-1");
+    assert_json_contains(&binding["saw"], "Node node-1: fits");
 
     step("the pause outlasts its machines");
     lab.lab(&["kill", "master-1", "node-1"]).ok();
     lab.lab(&["up", "--nodes", "1"]).ok();
     assert_eq!(containers(), 0);
-    step_to(&lab, "agent of node-1 sets up the sandbox");
+    step_until_action(&lab, "agent of node-1 sets up the sandbox");
 
     step("the page shows the next action, and resumes");
     let (_relay, url) = dashboard(&lab.kubeconfig(), &[]);

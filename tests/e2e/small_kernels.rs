@@ -10,15 +10,15 @@ use serde_json::json;
 use skiff_tests::{Lab, Sandbox, eventually, run, scaled, skiff, step, words};
 use tempfile::TempDir;
 
-use crate::bystanders::await_text;
+use crate::bystanders::wait_for_kubectl_text;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// A directory with an `nft` that refuses every script that matches a pattern.
-struct Kernel(TempDir);
+struct LimitedKernel(TempDir);
 
-impl Kernel {
-    fn refusing(pattern: &str) -> Self {
+impl LimitedKernel {
+    fn rejecting_rules(pattern: &str) -> Self {
         let kernel = Self(tempfile::tempdir().unwrap());
         let script = r#"#!/bin/bash
             PATH=${PATH#*:}:/usr/sbin
@@ -28,41 +28,41 @@ impl Kernel {
         let nft = kernel.0.path().join("nft");
         std::fs::write(&nft, script).unwrap();
         std::fs::set_permissions(&nft, std::fs::Permissions::from_mode(0o755)).unwrap();
-        kernel.refuse(pattern);
+        kernel.set_rejected_pattern(pattern);
         kernel
     }
 
-    fn refuse(&self, pattern: &str) {
+    fn set_rejected_pattern(&self, pattern: &str) {
         std::fs::write(self.0.path().join("nft.refused"), pattern).unwrap();
     }
 
-    fn path(&self) -> String {
+    fn path_variable(&self) -> String {
         format!("{}:{}", self.0.path().display(), std::env::var("PATH").unwrap())
     }
 
-    fn lab(&self) -> Lab {
+    fn start_lab(&self) -> Lab {
         let mut lab = Lab::planned();
-        lab.set("PATH", self.path());
+        lab.set("PATH", self.path_variable());
         lab.begin(1, 1);
         lab
     }
 }
 
-fn call(client: &Sandbox, address: &str) -> Result<String, String> {
+fn connect_and_read(client: &Sandbox, address: &str) -> Result<String, String> {
     let address = address.parse().unwrap();
-    let patience = scaled(Duration::from_secs(1));
-    let called = client.run(|| {
-        let mut stream = TcpStream::connect_timeout(&address, patience)?;
+    let timeout = scaled(Duration::from_secs(1));
+    let result = client.run(|| {
+        let mut stream = TcpStream::connect_timeout(&address, timeout)?;
         let mut name = String::new();
         stream.read_to_string(&mut name).map(|_| name)
     });
-    called.map_err(|error| error.to_string())
+    result.map_err(|error| error.to_string())
 }
 
 #[test]
 fn services_and_policies_need_neither_fib_nor_numgen() {
-    let kernel = Kernel::refusing(r"\b(fib|numgen|socket)\b");
-    let lab = kernel.lab();
+    let kernel = LimitedKernel::rejecting_rules(r"\b(fib|numgen|socket)\b");
+    let lab = kernel.start_lab();
     let pod = |name, port| {
         let container = json!({"name": "c", "image": "skiff-example/busybox:latest",
             "imagePullPolicy": "Never", "command": ["sleep", "999"],
@@ -74,11 +74,11 @@ fn services_and_policies_need_neither_fib_nor_numgen() {
         "spec": {"type": "NodePort", "clusterIP": "10.96.0.80", "selector": {"app": "web"},
             "ports": [{"port": 80, "nodePort": 30080}]}});
     lab.apply(&[pod("a", 81), pod("b", 82), pod("c", 83), service]);
-    let [a, ..] = ["a", "b", "c"].map(|name| {
+    let [pod_a, ..] = ["a", "b", "c"].map(|name| {
         let sandbox = Sandbox::of(&lab, name);
         let listener = sandbox.run(|| TcpListener::bind("0.0.0.0:80").unwrap());
-        let answer = move |mut stream: TcpStream| drop(stream.write_all(name.as_bytes()));
-        std::thread::spawn(move || listener.incoming().flatten().for_each(answer));
+        let send_name = move |mut stream: TcpStream| drop(stream.write_all(name.as_bytes()));
+        std::thread::spawn(move || listener.incoming().flatten().for_each(send_name));
         sandbox
     });
 
@@ -86,12 +86,12 @@ fn services_and_policies_need_neither_fib_nor_numgen() {
     eventually("an even spread", LIMIT, || {
         let mut counts = BTreeMap::<_, u32>::new();
         for _ in 0..900 {
-            *counts.entry(call(&a, "10.96.0.80:80")?).or_default() += 1;
+            *counts.entry(connect_and_read(&pod_a, "10.96.0.80:80")?).or_default() += 1;
         }
         let is_even = counts.len() == 3 && counts.values().all(|count| count.abs_diff(300) < 60);
         if is_even { Ok(()) } else { Err(format!("{counts:?}")) }
     });
-    await_text(&lab, "exec a -- nslookup web.default.svc.cluster.local", "10.96.0.80");
+    wait_for_kubectl_text(&lab, "exec a -- nslookup web.default.svc.cluster.local", "10.96.0.80");
 
     step("node ports and host ports follow the node's addresses and local routes");
     let master = lab.machines()[0]["namespace"].as_str().unwrap().to_owned();
@@ -104,9 +104,10 @@ fn services_and_policies_need_neither_fib_nor_numgen() {
         for (verb, is_open) in [("add", true), ("del", false)] {
             lab.exec("node-1", &words(&change.replace("VERB", verb))).ok();
             eventually(&format!("{verb} {address}"), LIMIT, || {
-                let answers = [30080, 82].map(|port| call(&master, &format!("{address}:{port}")));
-                let fits = answers.iter().all(|answer| answer.is_ok() == is_open);
-                if fits { Ok(()) } else { Err(format!("{answers:?}")) }
+                let responses =
+                    [30080, 82].map(|port| connect_and_read(&master, &format!("{address}:{port}")));
+                let is_as_expected = responses.iter().all(|response| response.is_ok() == is_open);
+                if is_as_expected { Ok(()) } else { Err(format!("{responses:?}")) }
             });
         }
     }
@@ -114,42 +115,44 @@ fn services_and_policies_need_neither_fib_nor_numgen() {
     step("a policy is enforced, and a new pod's first packet passes the source check");
     lab.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"name": "deny"}, "spec": {"podSelector": {"matchLabels": {"app": "web"}}}})]);
-    eventually("the policy", LIMIT, || call(&a, "172.29.1.1:82").map_or(Ok(()), Err));
+    eventually("the policy", LIMIT, || {
+        connect_and_read(&pod_a, "172.29.1.1:82").map_or(Ok(()), Err)
+    });
     let image = "--image=skiff-example/busybox:latest --image-pull-policy=Never";
     lab.kubectl_line(&format!("run new {image} --restart=Never -- ping -c 1 172.29.1.1")).ok();
-    await_text(&lab, "get pod new", "Completed");
+    wait_for_kubectl_text(&lab, "get pod new", "Completed");
 }
 
 #[test]
 fn the_start_names_a_missing_module() {
-    let kernel = Kernel::refusing("jhash");
+    let kernel = LimitedKernel::rejecting_rules("jhash");
     let dir = tempfile::tempdir().unwrap();
     let mut command = skiff(&["agent", "--server", "https://127.0.0.1:1", "--data-dir"]);
-    command.arg(dir.path().join("data")).env("PATH", kernel.path());
-    let said = run(command, None).refused();
-    assert!(said.contains("lacks nft_hash, which") && said.lines().count() == 1, "{said}");
+    command.arg(dir.path().join("data")).env("PATH", kernel.path_variable());
+    let error = run(command, None).refused();
+    assert!(error.contains("lacks nft_hash, which") && error.lines().count() == 1, "{error}");
     assert!(!dir.path().join("data").exists());
 }
 
 #[test]
 fn a_node_that_cannot_enforce_policies_starts_and_says_so() {
-    let kernel = Kernel::refusing("inet skiff-policy .*add @");
-    let lab = kernel.lab();
+    let kernel = LimitedKernel::rejecting_rules("inet skiff-policy .*add @");
+    let lab = kernel.start_lab();
     let messages = "get node node-1 -o jsonpath={.status.conditions[?(@.type=='Ready')].message}$";
-    await_text(&lab, messages, "cannot enforce NetworkPolicies");
-    await_text(&lab, "get events", "NetworkPoliciesNotEnforced");
+    wait_for_kubectl_text(&lab, messages, "cannot enforce NetworkPolicies");
+    wait_for_kubectl_text(&lab, "get events", "NetworkPoliciesNotEnforced");
 
     step("the warning ends when a policy loads");
-    kernel.refuse("");
+    kernel.set_rejected_pattern("");
     lab.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"name": "deny"}, "spec": {"podSelector": {}}})]);
-    await_text(&lab, messages, "ready status$");
+    wait_for_kubectl_text(&lab, messages, "ready status$");
 }
 
 #[test]
 fn the_mesh_needs_no_socket_expression() {
-    let kernel = Kernel::refusing(r"\bsocket\b");
-    let lab = kernel.lab();
+    let kernel = LimitedKernel::rejecting_rules(r"\bsocket\b");
+    let lab = kernel.start_lab();
     let pod = |name, mesh| {
         let container = json!({"name": "c", "image": "skiff-example/busybox:latest",
             "imagePullPolicy": "Never", "command": ["httpd", "-f", "-h", "/etc"]});

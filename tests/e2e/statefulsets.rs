@@ -16,11 +16,11 @@ fn kubectl(lab: &Lab, line: &str) -> String {
 
 /// Runs `redis-cli` in a pod until it says this.
 #[track_caller]
-fn redis(lab: &Lab, pod: &str, command: &str, expected: &str) {
+fn wait_for_redis_reply(lab: &Lab, pod: &str, command: &str, expected: &str) {
     eventually(command, LIMIT, || {
         let line = format!("exec {pod} -- redis-cli {command}");
-        let said = lab.kubectl_line(&line).result()?;
-        if said.trim() == expected { Ok(()) } else { Err(said) }
+        let reply = lab.kubectl_line(&line).result()?;
+        if reply.trim() == expected { Ok(()) } else { Err(reply) }
     });
 }
 
@@ -31,15 +31,15 @@ fn pods_keep_their_names_and_data() {
     let example = example.to_str().unwrap();
     lab.kubectl(&["apply", "-f", example]).ok();
     kubectl(&lab, "rollout status statefulset/store --timeout=60s");
-    redis(&lab, "store-0", "set greeting hello", "OK");
+    wait_for_redis_reply(&lab, "store-0", "set greeting hello", "OK");
     // The replicas have found the primary by its name in the cluster DNS.
-    redis(&lab, "store-2", "get greeting", "hello");
+    wait_for_redis_reply(&lab, "store-2", "get greeting", "hello");
 
     let uid = ["get", "pod", "store-0", "-o", "jsonpath={.metadata.uid}"];
     let first = lab.kubectl(&uid).ok();
     kubectl(&lab, "delete pod store-0");
     lab.wait("another store-0", LIMIT, &uid, |uid| !uid.is_empty() && uid != first);
-    redis(&lab, "store-0", "get greeting", "hello");
+    wait_for_redis_reply(&lab, "store-0", "get greeting", "hello");
 
     kubectl(&lab, "scale statefulset/store --replicas=1");
     kubectl(&lab, "wait --for=delete pod/store-1 pod/store-2 --timeout=60s");
@@ -81,12 +81,12 @@ spec:
     let partition = r#"{"spec":{"updateStrategy":{"rollingUpdate":{"partition":1}}}}"#;
     lab.kubectl(&["patch", "statefulset", "web", "-p", partition]).ok();
     kubectl(&lab, "set env statefulset/web COLOUR=blue");
-    let said = kubectl(&lab, "rollout status statefulset/web --timeout=60s");
-    assert!(said.contains("partitioned roll out complete: 1 new pods"), "{said}");
+    let output = kubectl(&lab, "rollout status statefulset/web --timeout=60s");
+    assert!(output.contains("partitioned roll out complete: 1 new pods"), "{output}");
     assert_eq!((colour("web-0").trim(), colour("web-1").trim()), ("green", "blue"));
 
-    let whole = partition.replace(":1}", ":0}");
-    lab.kubectl(&["patch", "statefulset", "web", "-p", &whole]).ok();
+    let no_partition = partition.replace(":1}", ":0}");
+    lab.kubectl(&["patch", "statefulset", "web", "-p", &no_partition]).ok();
     kubectl(&lab, "rollout status statefulset/web --timeout=60s");
     assert_eq!(colour("web-0").trim(), "blue");
 

@@ -11,20 +11,20 @@ const NODES: [&str; 2] = ["node-1", "node-2"];
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
 /// Applies an example and waits for its workload.
-fn start(lab: &Lab, file: &str, workload: &str) {
+fn start_example(lab: &Lab, file: &str, workload: &str) {
     let text = std::fs::read_to_string(repository().join("examples").join(file)).unwrap();
     let root = docker(&["info", "--format", "{{.DockerRootDir}}"]).ok();
     lab.kubectl_with(&words("apply -f -"), &text.replace("/var/lib/docker", root.trim())).ok();
-    ready(lab, workload);
+    wait_for_one_ready_replica(lab, workload);
 }
 
-fn ready(lab: &Lab, workload: &str) {
+fn wait_for_one_ready_replica(lab: &Lab, workload: &str) {
     let query = ["get", workload, "-o", "jsonpath={.status.readyReplicas}"];
     lab.wait(workload, LIMIT, &query, |count| count == "1");
 }
 
 /// Starts a pod, named after its node, that prints `hello`.
-fn greet(lab: &Lab, node: &str, image: &str) {
+fn run_hello_pod(lab: &Lab, node: &str, image: &str) {
     let place = format!(r#"--overrides={{"apiVersion":"v1","spec":{{"nodeName":"{node}"}}}}"#);
     let flags = format!("--image={image} --image-pull-policy=IfNotPresent --restart=Never");
     lab.kubectl_line(&format!("run {node} {flags} {place} -- echo hello")).ok();
@@ -33,8 +33,8 @@ fn greet(lab: &Lab, node: &str, image: &str) {
 #[test]
 fn logs_of_all_nodes_reach_one_server() {
     let lab = LAB.get();
-    start(&lab, "logs/logs.yaml", "deploy/log-server");
-    NODES.iter().for_each(|node| greet(&lab, node, BUSYBOX));
+    start_example(&lab, "logs/logs.yaml", "deploy/log-server");
+    NODES.iter().for_each(|node| run_hello_pod(&lab, node, BUSYBOX));
     for node in NODES {
         let read = format!("exec deploy/log-server -- cat /logs/default/{node}.log");
         lab.wait("the pod's line, once", LIMIT, &words(&read), |text| {
@@ -50,16 +50,17 @@ fn all_nodes_pull_from_the_registry() {
     let mut lab = Dockers::up(&[false, false]);
     lab.docker(1).give("skiff-example/registry:v1");
     lab.kubectl_line("cordon node-2").ok();
-    start(&lab, "registry/registry.yaml", "deploy/registry");
+    start_example(&lab, "registry/registry.yaml", "deploy/registry");
     let pusher = lab.docker(2);
     pusher.give(BUSYBOX);
     pusher.docker(&["tag", BUSYBOX, IMAGE]).ok();
     eventually("the push", LIMIT, || pusher.docker(&["push", IMAGE]).result());
     // A name with a digest cannot come from another node.
-    let exact = pusher.docker(&["inspect", "-f", "{{index .RepoDigests 0}}", IMAGE]).ok();
-    let exact = format!("localhost:30500/hello@{}", exact.trim().split_once('@').unwrap().1);
+    let repo_digest = pusher.docker(&["inspect", "-f", "{{index .RepoDigests 0}}", IMAGE]).ok();
+    let digest_reference =
+        format!("localhost:30500/hello@{}", repo_digest.trim().split_once('@').unwrap().1);
     pusher.docker(&["rmi", BUSYBOX, IMAGE]).ok();
-    NODES.iter().for_each(|node| greet(&lab, node, &exact));
+    NODES.iter().for_each(|node| run_hello_pod(&lab, node, &digest_reference));
     for node in NODES {
         lab.wait("the greeting", LIMIT, &["logs", node], |log| log.trim() == "hello");
     }
@@ -68,7 +69,7 @@ fn all_nodes_pull_from_the_registry() {
 #[test]
 fn a_database_survives_the_drain_of_its_node() {
     let lab = LAB.get();
-    start(&lab, "database/postgres.yaml", "statefulset/db");
+    start_example(&lab, "database/postgres.yaml", "statefulset/db");
     let sql = |text| ["exec", "db-0", "--", "psql", "-Atc", text];
     lab.kubectl(&sql("create table notes as select 'kept' as note")).ok();
     let from = lab.kubectl_line("get pod db-0 -o jsonpath={.spec.nodeName}").ok();

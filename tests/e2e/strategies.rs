@@ -11,7 +11,7 @@ const LIMIT: Duration = Duration::from_secs(180);
 const USERS: [&str; 2] = ["ann", "bob"];
 /// Longer than a gateway avoids a peer that has not answered.
 const PEER_RECOVERY: Duration = Duration::from_secs(6);
-const REFUSAL: &str = "429 Too Many Requests";
+const RATE_LIMIT_RESPONSE: &str = "429 Too Many Requests";
 
 const POLICY: &str = "
 apiVersion: gateway.skiff.dev/v1alpha1
@@ -48,10 +48,10 @@ fn releases_lose_no_request_and_policies_span_nodes() {
             scope.spawn(|| assert!(run(script, None).ok().trim_end().ends_with(" 0 failed")));
         }
     });
-    policies_span_nodes(&lab, &api);
+    check_policies_span_nodes(&lab, &api);
 }
 
-fn policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
+fn check_policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
     step("policies");
     // The oldest Gateway has port 80 of each node.
     let get = |node: &str, key: &str| {
@@ -64,15 +64,18 @@ fn policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
     let mut refused = 1;
     let is_exact = USERS.iter().any(|user| {
         let nodes = ["node-1", "node-2"].into_iter().cycle().take(8);
-        let answers = Vec::from_iter(nodes.map(|node| get(node, &user.to_uppercase())));
+        let responses = Vec::from_iter(nodes.map(|node| get(node, &user.to_uppercase())));
         let page = format!(r#"{{"user":"{user}","version":"v1\n"}}"#);
-        assert_eq!(answers[..5], [page.as_str(); 5]);
-        assert!(answers.iter().all(|answer| *answer == page || answer == REFUSAL), "{answers:?}");
-        let refusals = answers.iter().filter(|answer| *answer == REFUSAL).count();
-        sent += answers.len();
+        assert_eq!(responses[..5], [page.as_str(); 5]);
+        assert!(
+            responses.iter().all(|response| *response == page || response == RATE_LIMIT_RESPONSE),
+            "{responses:?}"
+        );
+        let refusals = responses.iter().filter(|response| *response == RATE_LIMIT_RESPONSE).count();
+        sent += responses.len();
         refused += refusals;
         if refusals != 3 {
-            step(&format!("{user} got {answers:?}"));
+            step(&format!("{user} got {responses:?}"));
             std::thread::sleep(PEER_RECOVERY);
         }
         refusals == 3
@@ -84,11 +87,9 @@ fn policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
     let refused = refused.to_string();
     eventually("the counts of both nodes", LIMIT, || {
         let top = api.skiffctl("top routes --no-headers").result()?;
-        top.split_whitespace()
-            .take(4)
-            .eq(["httproute/app", sent.as_str(), refused.as_str(), "0"])
-            .then_some(())
-            .ok_or(top)
+        let expected = ["httproute/app", sent.as_str(), refused.as_str(), "0"];
+        let has_expected_counts = top.split_whitespace().take(4).eq(expected);
+        if has_expected_counts { Ok(()) } else { Err(top) }
     });
     let why = api.skiffctl("why GET http://shop.test/cart").ok();
     for part in

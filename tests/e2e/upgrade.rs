@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use skiff_tests::{Lab, Load, Namespace, eventually, fetch, run, skiff, step};
 
-use crate::cluster_id::{KEEPER, found_anew, logged};
+use crate::cluster_id::{POD_WITH_CLAIM, bootstrap_new_cluster, wait_for_log_line};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MACHINES: [&str; 6] = ["master-1", "master-2", "master-3", "node-1", "node-2", "node-3"];
@@ -69,50 +69,55 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
 
 #[test]
 fn an_upgrade_and_the_way_back_fail_no_request() {
-    let new = skiff(&[]).get_program().to_owned();
-    let old = std::env::var_os("TEST_OLD_PROGRAM").unwrap_or_else(|| new.clone());
+    let new_binary = skiff(&[]).get_program().to_owned();
+    let old_binary = std::env::var_os("TEST_OLD_PROGRAM").unwrap_or_else(|| new_binary.clone());
     let lab = Lab::planned();
-    up(&old, &lab);
+    lab_up_with_binary(&old_binary, &lab);
     let shop = Namespace::new(&lab, "shop");
     shop.kubectl_with("apply -f -", WORKLOAD).ok();
     shop.kubectl("rollout status daemonset/web --timeout=60s").ok();
     let logs = "logs -l app=web -c lookups";
-    let quiet = ["resolved"; 3].join("\n");
-    shop.wait("names on all nodes", logs, |said| said == quiet);
-    use_volume(&lab, "old", "first");
+    let logs_without_errors = ["resolved"; 3].join("\n");
+    shop.wait("names on all nodes", logs, |output| output == logs_without_errors);
+    append_to_volume_file(&lab, "old", "first");
     let backup = lab.path().with_file_name("backup").to_str().unwrap().to_owned();
     let master = lab.path().join("master-1").to_str().unwrap().to_owned();
-    lab.exec("master-1", &[old.to_str().unwrap(), "backup", &backup, "--data-dir", &master]).ok();
+    lab.exec("master-1", &[old_binary.to_str().unwrap(), "backup", &backup, "--data-dir", &master])
+        .ok();
     let containers = || shop.kubectl("get pods -o jsonpath={..containerID}").ok();
     let before = containers();
-    let rate = if old == new { RESTART_RATE } else { SERVICE_RATE };
+    let rate = if old_binary == new_binary { RESTART_RATE } else { SERVICE_RATE };
     let mut targets = vec![(service_address(&lab, "shop", "web"), rate)];
     // The first release has no gateway.
-    let has_gateway = old == new || shop.kubectl("get ingressclass skiff").code == 0;
+    let has_gateway = old_binary == new_binary || shop.kubectl("get ingressclass skiff").code == 0;
     if has_gateway {
         shop.kubectl("create ingress web --rule=test/*=web:80").ok();
         targets.push((service_address(&lab, "kube-system", "skiff-ingress"), INGRESS_RATE));
-        gateway_rollout(&lab, "status");
+        run_gateway_rollout_command(&lab, "status");
         let node = lab.machines().into_iter().find(|machine| machine["name"] == "node-1").unwrap();
         let address = node["address"].as_str().unwrap().parse().unwrap();
         targets.push((SocketAddr::new(address, 80), INGRESS_RATE));
     }
-    let loads =
-        Vec::from_iter(targets.into_iter().flat_map(|target| load_from_nodes(&lab, target)));
+    let loads = Vec::from_iter(
+        targets.into_iter().flat_map(|target| start_load_on_each_node(&lab, target)),
+    );
 
     let begun = Instant::now();
     let mut writes = 0;
     std::thread::scope(|scope| {
         let restarts = scope.spawn(|| {
-            MACHINES.iter().for_each(|machine| restart(&new, &lab, machine));
-            assert_eq!(use_volume(&lab, "old", "upgraded"), "first\nupgraded");
-            use_volume(&lab, "new", "first");
+            MACHINES.iter().for_each(|machine| restart_with_binary(&new_binary, &lab, machine));
+            assert_eq!(append_to_volume_file(&lab, "old", "upgraded"), "first\nupgraded");
+            append_to_volume_file(&lab, "new", "first");
             if has_gateway {
                 // As after a change of the nodes' version number.
-                gateway_rollout(&lab, "restart");
-                gateway_rollout(&lab, "status");
+                run_gateway_rollout_command(&lab, "restart");
+                run_gateway_rollout_command(&lab, "status");
             }
-            MACHINES.iter().rev().for_each(|machine| restart(&old, &lab, machine));
+            MACHINES
+                .iter()
+                .rev()
+                .for_each(|machine| restart_with_binary(&old_binary, &lab, machine));
         });
         while !restarts.is_finished() {
             shop.kubectl(&format!("create serviceaccount write-{writes}")).ok();
@@ -127,17 +132,17 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     assert_eq!(failures.concat(), [""; 0]);
     assert_eq!(shop.kubectl("get serviceaccounts").ok().matches("write-").count(), writes);
     assert_eq!(containers(), before, "no container was restarted");
-    assert_eq!(shop.kubectl(logs).ok(), quiet, "no lookup failed");
-    assert_eq!(use_volume(&lab, "old", "back"), "first\nupgraded\nback");
-    assert_eq!(use_volume(&lab, "new", "back"), "first\nback");
+    assert_eq!(shop.kubectl(logs).ok(), logs_without_errors, "no lookup failed");
+    assert_eq!(append_to_volume_file(&lab, "old", "back"), "first\nupgraded\nback");
+    assert_eq!(append_to_volume_file(&lab, "new", "back"), "first\nback");
 
     step("the nodes have learnt their cluster in the upgrade, and follow no new one");
     let nodes = &MACHINES[3..];
     lab.lab(&[&["stop"], &MACHINES[..]].concat()).ok();
-    found_anew(&lab);
+    bootstrap_new_cluster(&lab);
     lab.lab(&[&["start"], nodes].concat()).ok();
     for node in nodes {
-        logged(&lab, node, "`skiff move-node ");
+        wait_for_log_line(&lab, node, "`skiff move-node ");
     }
 
     step("they follow a restore of the old version's backup");
@@ -146,50 +151,50 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     run(skiff(&["restore", &backup, "--data-dir", &master]), None).ok();
     lab.lab(&["start", "master-1"]).ok();
     lab.wait("the restored master", LIMIT, &["get", "--raw", "/readyz"], |_| true);
-    assert_eq!(use_volume(&lab, "old", "restored"), "first\nupgraded\nback\nrestored");
+    assert_eq!(append_to_volume_file(&lab, "old", "restored"), "first\nupgraded\nback\nrestored");
     assert_eq!(containers(), before, "no container was restarted");
 }
 
 /// Lets a new pod add a line to a file on the volume of the claim `name`, and returns the file.
-fn use_volume(lab: &Lab, name: &str, line: &str) -> String {
+fn append_to_volume_file(lab: &Lab, name: &str, line: &str) -> String {
     lab.kubectl(&["delete", "pod", name, "--ignore-not-found", "--timeout=60s"]).ok();
-    lab.kubectl_with(&["apply", "-f", "-"], &KEEPER.replace("keeper", name)).ok();
+    lab.kubectl_with(&["apply", "-f", "-"], &POD_WITH_CLAIM.replace("keeper", name)).ok();
     lab.wait("the volume's pod", LIMIT, &["exec", name, "--", "true"], |_| true);
     let script = format!("echo {line} >> /data/file; cat /data/file");
     lab.kubectl(&["exec", name, "--", "sh", "-c", &script]).ok()
 }
 
 /// Runs `skiff lab up` of one version, which starts machines with the same version.
-fn up(program: &OsStr, lab: &Lab) {
+fn lab_up_with_binary(program: &OsStr, lab: &Lab) {
     let mut command = Command::new(program);
     command.args(["lab", "--dir"]).arg(lab.path()).args(["up", "--masters", "3", "--nodes", "3"]);
     run(command, None).ok();
 }
 
-fn restart(program: &OsStr, lab: &Lab, machine: &str) {
+fn restart_with_binary(program: &OsStr, lab: &Lab, machine: &str) {
     step(&format!("restart {machine} with {}", program.display()));
     lab.lab(&["stop", machine]).ok();
-    up(program, lab);
+    lab_up_with_binary(program, lab);
     eventually("all machines", LIMIT, || {
         let unready = lab.machines().into_iter().find(|machine| machine["ready"] != true);
         unready.map_or(Ok(()), |machine| Err(machine.to_string()))
     });
     if machine.starts_with("node") {
-        await_lookup(lab, machine);
+        wait_for_dns_lookup(lab, machine);
     }
 }
 
 /// Waits until the pod of a node has finished a lookup. One that the restart has
 /// interrupted is repeated after 5 seconds, and counts too.
-fn await_lookup(lab: &Lab, node: &str) {
+fn wait_for_dns_lookup(lab: &Lab, node: &str) {
     let on_node = format!("--field-selector=spec.nodeName={node}");
     let pod = lab.kubectl(&["-n", "shop", "get", "pods", "-o", "name", &on_node]).ok();
-    let turn = "rm -f /tmp/turn; until [ -e /tmp/turn ]; do sleep 0.05; done";
-    let exec = ["-n", "shop", "exec", &pod, "-c", "lookups", "--", "sh", "-c", turn];
+    let wait_script = "rm -f /tmp/turn; until [ -e /tmp/turn ]; do sleep 0.05; done";
+    let exec = ["-n", "shop", "exec", &pod, "-c", "lookups", "--", "sh", "-c", wait_script];
     eventually("a lookup", LIMIT, || lab.kubectl(&exec).result());
 }
 
-fn gateway_rollout(lab: &Lab, verb: &str) {
+fn run_gateway_rollout_command(lab: &Lab, verb: &str) {
     let line = ["-n", "kube-system", "rollout", verb, "daemonset/skiff-gateway"];
     // The limit ends a rollout that hangs.
     let limit = (verb == "status").then_some("--timeout=120s");
@@ -202,7 +207,7 @@ fn service_address(lab: &Lab, namespace: &str, name: &str) -> SocketAddr {
     SocketAddr::new(address.parse().unwrap(), 80)
 }
 
-fn load_from_nodes(lab: &Lab, (target, rate): (SocketAddr, u32)) -> Vec<Load> {
+fn start_load_on_each_node(lab: &Lab, (target, rate): (SocketAddr, u32)) -> Vec<Load> {
     let nodes = lab.machines().into_iter().filter(|machine| machine["role"] == "node");
     // New threads inherit the network namespace.
     let start = move || async move {

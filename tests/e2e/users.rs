@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use skiff_tests::{Master, eventually, kubectl_in, run, skiff, skiffctl, step, words};
 
-const SOON: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_user_has_one_namespace_until_removed() {
@@ -17,15 +17,15 @@ fn a_user_has_one_namespace_until_removed() {
         command.current_dir(&dir);
         run(command, None)
     };
-    let with = |file: &str, line: &str| {
+    let with_kubeconfig = |file: &str, line: &str| {
         // kubectl has that command since 1.24.
         let client = if line.starts_with("create token") { skiffctl } else { kubectl_in };
         run(client(&dir.join(file), &words(line)), None)
     };
-    let one = |line: &str| with("one.kubeconfig", line);
-    let is_refused = |line: &str, cause: &str| {
-        eventually(line, SOON, || match one(line).result() {
-            Err(said) if said.contains(cause) => Ok(()),
+    let as_user_one = |line: &str| with_kubeconfig("one.kubeconfig", line);
+    let wait_until_refused = |line: &str, cause: &str| {
+        eventually(line, LIMIT, || match as_user_one(line).result() {
+            Err(error) if error.contains(cause) => Ok(()),
             other => Err(format!("{other:?}")),
         });
     };
@@ -33,15 +33,15 @@ fn a_user_has_one_namespace_until_removed() {
     step("a bad name adds nobody");
     master.kubectl("create namespace shop").ok();
     for (line, cause) in [
-        ("add one shop", "is no user's"),
+        ("add one shop", "does not belong to a user"),
         ("add one Two", "small letters"),
         ("add one kube-system", "keeps this name"),
         ("add one --memory 512m", "512Mi"),
-        ("add one admin -o data", "holds something else"),
+        ("add one admin -o data", "holds something other than"),
         ("remove shop --purge", "there is no user shop"),
     ] {
-        let said = user(line).refused();
-        assert!(said.contains(cause), "{line}: {said}");
+        let error = user(line).refused();
+        assert!(error.contains(cause), "{line}: {error}");
     }
     assert_eq!(user("list").ok().lines().count(), 1);
 
@@ -56,57 +56,62 @@ fn a_user_has_one_namespace_until_removed() {
     let again = user("add one --cpu 1");
     again.ok();
     assert!(again.stderr.contains("1 user of the cluster in data"), "{}", again.stderr);
-    eventually("the first pod", SOON, || one("run a --image=any").result());
+    eventually("the first pod", LIMIT, || as_user_one("run a --image=any").result());
     let disk = "get pod a -o jsonpath={.spec.containers[0].resources.limits.ephemeral-storage}";
-    assert_eq!(one(disk).ok(), "1Gi");
+    assert_eq!(as_user_one(disk).ok(), "1Gi");
     let full = r#"patch quota skiff-user -n one -p {"spec":{"hard":{"count/secrets":"0"}}}"#;
     master.kubectl(full).ok();
-    is_refused("create secret generic b --dry-run=server", "count/secrets");
-    one("get nodes").ok();
+    wait_until_refused("create secret generic b --dry-run=server", "count/secrets");
+    as_user_one("get nodes").ok();
     // A try before the quota's status has the new amount must leave no pod.
-    is_refused("run b --image=any --dry-run=server", "exceeded quota");
-    is_refused("run b --image=any --privileged", "PodSecurity");
+    wait_until_refused("run b --image=any --dry-run=server", "exceeded quota");
+    wait_until_refused("run b --image=any --privileged", "PodSecurity");
     let critical =
         r#"run b --image=any --overrides={"spec":{"priorityClassName":"system-node-critical"}}"#;
-    is_refused(critical, "preempts the pods of others");
+    wait_until_refused(critical, "preempts the pods of others");
     for line in [
         "get pods -n two",
         "create token two -n skiff-users",
         "delete quota skiff-user",
         "label namespace one a=b",
     ] {
-        is_refused(line, "forbidden");
+        wait_until_refused(line, "forbidden");
     }
 
     step("removal ends the rights that were passed on, too");
-    one("create serviceaccount spare").ok();
-    one("create rolebinding a?b --clusterrole=admin --serviceaccount=one:spare").ok();
-    one(r#"patch rolebinding a?b -p {"metadata":{"finalizers":["example.test/stay"]}}"#).ok();
-    let spare = format!("get pods --token={}", one("create token spare").ok());
-    eventually("the spare account", SOON, || one(&spare).result());
+    as_user_one("create serviceaccount spare").ok();
+    as_user_one("create rolebinding a?b --clusterrole=admin --serviceaccount=one:spare").ok();
+    as_user_one(r#"patch rolebinding a?b -p {"metadata":{"finalizers":["example.test/stay"]}}"#)
+        .ok();
+    let spare = format!("get pods --token={}", as_user_one("create token spare").ok());
+    eventually("the spare account", LIMIT, || as_user_one(&spare).result());
     fs::copy(dir.join("one.kubeconfig"), dir.join("lost")).unwrap();
     user("add one --revoke").ok();
-    eventually("the end of the lost file", SOON, || match with("lost", "get pods").result() {
-        Err(said) if said.contains("logged in") => Ok(()),
-        other => Err(format!("{other:?}")),
+    eventually("the end of the lost file", LIMIT, || {
+        match with_kubeconfig("lost", "get pods").result() {
+            Err(error) if error.contains("logged in") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
-    one(&spare).ok();
-    eventually("the new file", SOON, || one("get pods").result());
+    as_user_one(&spare).ok();
+    eventually("the new file", LIMIT, || as_user_one("get pods").result());
     user("remove one").ok();
-    is_refused("get pods", "logged in");
-    is_refused(&spare, "forbidden");
-    with("two.kubeconfig", "get pods").ok();
+    wait_until_refused("get pods", "logged in");
+    wait_until_refused(&spare, "forbidden");
+    with_kubeconfig("two.kubeconfig", "get pods").ok();
     assert!(user("list").ok().contains("removed"));
 
     step("the work stays, and the old kubeconfig stays dead");
     fs::copy(dir.join("one.kubeconfig"), dir.join("old")).unwrap();
-    let said = user("add one").stderr;
-    assert!(said.contains("one was removed") && !said.contains("still work"), "{said}");
+    let report = user("add one").stderr;
+    assert!(report.contains("one was removed") && !report.contains("still work"), "{report}");
     assert!(user("add on --revoke").stderr.contains("nothing was revoked"));
-    eventually("the old pod", SOON, || one("get pod a").result());
-    assert!(with("old", "get pods").refused().contains("logged in"));
+    eventually("the old pod", LIMIT, || as_user_one("get pod a").result());
+    assert!(with_kubeconfig("old", "get pods").refused().contains("logged in"));
     assert_eq!(user("add pupil --count 10").ok().lines().count(), 10);
-    eventually("the last of a class", SOON, || with("pupil-10.kubeconfig", "get pods").result());
+    eventually("the last of a class", LIMIT, || {
+        with_kubeconfig("pupil-10.kubeconfig", "get pods").result()
+    });
 
     step("bindings that name a user are listed, and a purge takes the user out of them");
     let subjects = "--serviceaccount=skiff-users:two --serviceaccount=two:default --user=teacher";
@@ -114,8 +119,8 @@ fn a_user_has_one_namespace_until_removed() {
         master.kubectl(&format!("create {binding} --clusterrole=view {subjects}")).ok();
     }
     for line in ["remove two", "add two"] {
-        let said = user(line).stderr;
-        assert!(said.contains("tutors") && said.contains("shop/graders"), "{line}: {said}");
+        let report = user(line).stderr;
+        assert!(report.contains("tutors") && report.contains("shop/graders"), "{line}: {report}");
     }
     let purged = user("remove two --purge");
     for binding in ["clusterrolebinding tutors", "rolebinding graders -n shop"] {
@@ -124,8 +129,8 @@ fn a_user_has_one_namespace_until_removed() {
     }
     assert!(purged.stderr.contains("from the cluster in data"), "{}", purged.stderr);
     purged.ok();
-    eventually("the end of the namespace", 2 * SOON, || {
-        let left = master.kubectl("get namespace two --ignore-not-found").result()?;
-        left.is_empty().then_some(()).ok_or(left)
+    eventually("the end of the namespace", 2 * LIMIT, || {
+        let remaining = master.kubectl("get namespace two --ignore-not-found").result()?;
+        remaining.is_empty().then_some(()).ok_or(remaining)
     });
 }

@@ -12,27 +12,28 @@ use skiff_tests::{Lab, Output, Shared, SmallDisk, eventually, run, skiff, skiffc
 
 const LIMIT: Duration = Duration::from_secs(60);
 const NODES: [&str; 2] = ["node-1", "node-2"];
-const LIST: &str = "find . -printf '%p %y %m %U %n %T@\\n' -type f -exec cksum {} + | sort | cksum";
+const CHECKSUM_FILES: &str =
+    "find . -printf '%p %y %m %U %n %T@\\n' -type f -exec cksum {} + | sort | cksum";
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
-fn shell(dir: &Path, script: &str) -> String {
+fn run_shell_in_dir(dir: &Path, script: &str) -> String {
     let mut command = Command::new("sh");
     command.args(["-ec", script]).current_dir(dir);
     run(command, None).ok()
 }
 
 /// A claim with imported files, at first on node-1.
-struct Volume<'a> {
+struct TestVolume<'a> {
     lab: &'a Lab,
     claim: &'static str,
     name: String,
     /// Has `in.tgz`; commands run here.
     scratch: tempfile::TempDir,
-    listed: String,
+    expected_checksum: String,
 }
 
-impl<'a> Volume<'a> {
+impl<'a> TestVolume<'a> {
     fn new(lab: &'a Lab, claim: &'static str, class: &str) -> Self {
         lab.apply(&[json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
@@ -41,36 +42,42 @@ impl<'a> Volume<'a> {
         })]);
         let scratch = tempfile::tempdir().unwrap();
         let make = "mkdir in; cd in; seq 200000 | split -l 400; echo kept > file; chown 7 file";
-        let listed =
-            shell(scratch.path(), &format!("{make}; tar -H posix -czf ../in.tgz .; {LIST}"));
-        let mut volume = Self { lab, claim, name: String::new(), scratch, listed };
-        volume.ctl("import", "in.tgz").ok();
-        volume.ctl("move", "--to node-1").ok();
+        let expected_checksum = run_shell_in_dir(
+            scratch.path(),
+            &format!("{make}; tar -H posix -czf ../in.tgz .; {CHECKSUM_FILES}"),
+        );
+        let mut volume = Self { lab, claim, name: String::new(), scratch, expected_checksum };
+        volume.run_volume_command("import", "in.tgz").ok();
+        volume.run_volume_command("move", "--to node-1").ok();
         volume.name = lab.kubectl(&["get", "pvc", claim, "-o=jsonpath={.spec.volumeName}"]).ok();
         volume.assert_only_on("node-1");
         volume
     }
 
-    fn command(&self, action: &str, rest: &str) -> Command {
-        let line = format!("volume {action} {} {rest}", self.claim);
+    fn volume_command(&self, action: &str, arguments: &str) -> Command {
+        let line = format!("volume {action} {} {arguments}", self.claim);
         let mut command = skiffctl(&self.lab.kubeconfig(), &words(line.trim()));
         command.current_dir(self.scratch.path());
         command
     }
 
-    fn ctl(&self, action: &str, rest: &str) -> Output {
-        run(self.command(action, rest), None)
+    fn run_volume_command(&self, action: &str, arguments: &str) -> Output {
+        run(self.volume_command(action, arguments), None)
     }
 
-    fn dir(&self, node: &str) -> PathBuf {
+    fn dir_on_node(&self, node: &str) -> PathBuf {
         self.lab.path().join(node).join("volumes").join(&self.name)
     }
 
     #[track_caller]
     fn assert_only_on(&self, node: &str) {
-        assert_eq!(shell(&self.dir(node), LIST), self.listed);
-        let found = shell(&self.lab.path(), &format!("echo */volumes/{}*", self.name));
-        assert_eq!(found, format!("{node}/volumes/{}", self.name));
+        assert_eq!(
+            run_shell_in_dir(&self.dir_on_node(node), CHECKSUM_FILES),
+            self.expected_checksum
+        );
+        let directories =
+            run_shell_in_dir(&self.lab.path(), &format!("echo */volumes/{}*", self.name));
+        assert_eq!(directories, format!("{node}/volumes/{}", self.name));
         let rows =
             run(skiffctl(&self.lab.kubeconfig(), &["volume", "ls", "--node", node]), None).ok();
         assert!(
@@ -95,48 +102,52 @@ impl<'a> Volume<'a> {
         })]);
     }
 
-    fn wait_for_pod(&self, verb: &str, text: &str) {
+    fn wait_for_pod_output(&self, verb: &str, text: &str) {
         let pod = format!("pod/{}", self.claim);
-        self.lab.wait(text, LIMIT, &[verb, &pod], |said| said.contains(text));
+        self.lab.wait(text, LIMIT, &[verb, &pod], |output| output.contains(text));
     }
 }
 
 #[test]
 fn faults_during_a_move_lose_nothing() {
     let lab = LAB.get();
-    let volume = Volume::new(&lab, "faults", "local");
+    let volume = TestVolume::new(&lab, "faults", "local");
 
     step("a full disk");
     let disk = SmallDisk::mount(&lab.path().join("node-2/volumes"), 1);
-    let refused = volume.ctl("move", "--to node-2").refused();
+    let refused = volume.run_volume_command("move", "--to node-2").refused();
     assert!(refused.contains("No space left"), "{refused}");
     volume.assert_only_on("node-1");
     // The size of a compressed archive shows only while it is unpacked.
-    let other = Volume::new(&lab, "roomy", "local");
-    shell(other.scratch.path(), "tar -C in -cf one.tar file");
-    other.ctl("import", "one.tar --overwrite").ok();
-    other.ctl("move", "--to node-2").ok();
-    assert!(other.ctl("import", "in.tgz --overwrite").refused().contains("does not fit"));
-    assert_eq!(shell(&other.dir("node-2"), "cat ../pvc-*/*"), "kept");
-    other.ctl("move", "--to node-1").ok();
+    let other = TestVolume::new(&lab, "roomy", "local");
+    run_shell_in_dir(other.scratch.path(), "tar -C in -cf one.tar file");
+    other.run_volume_command("import", "one.tar --overwrite").ok();
+    other.run_volume_command("move", "--to node-2").ok();
+    assert!(
+        other.run_volume_command("import", "in.tgz --overwrite").refused().contains("does not fit")
+    );
+    assert_eq!(run_shell_in_dir(&other.dir_on_node("node-2"), "cat ../pvc-*/*"), "kept");
+    other.run_volume_command("move", "--to node-1").ok();
     drop(disk);
 
     let [mut old, mut new] = NODES;
-    let all = "skiffctl old new master-1";
-    let in_copy = all.split(' ').map(|victim| ("copy", victim));
-    for (moment, victims) in in_copy.chain(["mark", "switch", "removal"].map(|one| (one, all))) {
+    let all_victims = "skiffctl old new master-1";
+    let during_copy = all_victims.split(' ').map(|victim| ("copy", victim));
+    let at_other_moments = ["mark", "switch", "removal"].map(|moment| (moment, all_victims));
+    for (moment, victims) in during_copy.chain(at_other_moments) {
         step(&format!("kill -9 of {victims} at the {moment}"));
         let victims = victims.replace("old", old).replace("new", new);
-        let machines: Vec<&str> = victims.split(' ').filter(|one| *one != "skiffctl").collect();
+        let machines: Vec<&str> =
+            victims.split(' ').filter(|victim| *victim != "skiffctl").collect();
         let to = format!("--to {new}");
-        let mut command = volume.command("move", &to);
+        let mut command = volume.volume_command("move", &to);
         let mut moving = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         // Its first line precedes the mark. A kill that comes late must do no harm either.
         moving.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let is_reached = || match moment {
-            "copy" => volume.dir(new).with_extension("new").join("xaa").exists(),
-            "switch" => volume.dir(new).exists(),
-            "removal" => !volume.dir(old).join("xaa").exists(),
+            "copy" => volume.dir_on_node(new).with_extension("new").join("xaa").exists(),
+            "switch" => volume.dir_on_node(new).exists(),
+            "removal" => !volume.dir_on_node(old).join("xaa").exists(),
             _ => lab.kubectl(&["describe", "pv", &volume.name]).ok().contains("skiff.dev/copies"),
         };
         while !is_reached() && moving.try_wait().unwrap().is_none() {
@@ -154,33 +165,34 @@ fn faults_during_a_move_lose_nothing() {
         for action in ["kill", "start"].into_iter().filter(|_| !machines.is_empty()) {
             lab.lab(&[&[action], machines.as_slice()].concat()).ok();
         }
-        eventually("the second run", LIMIT, || volume.ctl("move", &to).result());
+        eventually("the second run", LIMIT, || volume.run_volume_command("move", &to).result());
         volume.assert_only_on(new);
         (old, new) = (new, old);
     }
 
     step("moves at the same time");
-    let moves = [new, new, old].map(|to| volume.command("move", &format!("--to {to}")).spawn());
+    let moves =
+        [new, new, old].map(|to| volume.volume_command("move", &format!("--to {to}")).spawn());
     for moving in moves {
         moving.unwrap().wait().unwrap();
     }
-    volume.ctl("move", "--to node-1").ok();
+    volume.run_volume_command("move", "--to node-1").ok();
     volume.assert_only_on("node-1");
 }
 
 #[test]
 fn an_outdated_object_destroys_and_hides_no_files() {
     let lab = LAB.get();
-    let volume = Volume::new(&lab, "outdated", "shared");
-    volume.ctl("move", "--to node-2").ok();
+    let volume = TestVolume::new(&lab, "outdated", "shared");
+    volume.run_volume_command("move", "--to node-2").ok();
     // The object as a backup during that move has it.
     let old = format!("{}=node-1 skiff.dev/copies=node-2", skiff_api::volume::HOME);
     lab.kubectl_line(&format!("annotate --overwrite pv {} {old}", volume.name)).ok();
-    for (action, rest) in [("move", "--to node-2"), ("cancel", ""), ("export", "out.tar")] {
-        let refused = volume.ctl(action, rest).refused();
+    for (action, arguments) in [("move", "--to node-2"), ("cancel", ""), ("export", "out.tar")] {
+        let refused = volume.run_volume_command(action, arguments).refused();
         assert!(refused.contains("--to node-2 --adopt"), "{action}: {refused}");
     }
-    volume.ctl("move", "--to node-2 --adopt").ok();
+    volume.run_volume_command("move", "--to node-2 --adopt").ok();
     volume.assert_only_on("node-2");
 }
 
@@ -188,22 +200,28 @@ fn an_outdated_object_destroys_and_hides_no_files() {
 fn pods_wait_for_a_move_and_follow_it() {
     let lab = LAB.get();
     let ctl = |line: &str| run(skiffctl(&lab.kubeconfig(), &words(line)), None);
-    let volume = Volume::new(&lab, "drained", "local");
-    let mark = format!("annotate pv {} skiff.dev/transfer=move:node-2:killed", volume.name);
-    ctl(&mark).ok();
+    let volume = TestVolume::new(&lab, "drained", "local");
+    let annotate_as_moving =
+        format!("annotate pv {} skiff.dev/transfer=move:node-2:killed", volume.name);
+    ctl(&annotate_as_moving).ok();
     volume.add_pod(Some("node-1"));
-    volume.wait_for_pod("describe", "is being moved to node node-2");
-    volume.ctl("cancel", "").ok();
-    volume.wait_for_pod("logs", "kept");
-    assert!(volume.ctl("move", "--to node-2").refused().contains("pod drained on node node-1"));
+    volume.wait_for_pod_output("describe", "is being moved to node node-2");
+    volume.run_volume_command("cancel", "").ok();
+    volume.wait_for_pod_output("logs", "kept");
+    assert!(
+        volume
+            .run_volume_command("move", "--to node-2")
+            .refused()
+            .contains("pod drained on node node-1")
+    );
 
     assert!(ctl("drain node-1 --force").stderr.contains("volume move --from node-1"));
-    ctl(&mark).ok();
+    ctl(&annotate_as_moving).ok();
     ctl("uncordon node-1").ok();
     volume.add_pod(None);
-    volume.wait_for_pod("describe", "FailedScheduling");
+    volume.wait_for_pod_output("describe", "FailedScheduling");
     ctl("volume move --from node-1").ok();
-    volume.wait_for_pod("logs", "kept");
+    volume.wait_for_pod_output("logs", "kept");
     volume.assert_only_on("node-2");
     ctl("delete pod drained").ok();
 }
@@ -213,38 +231,45 @@ fn a_lost_volume_is_not_an_empty_one() {
     let lab = LAB.get();
     let ctl = |line: &str| run(skiffctl(&lab.kubeconfig(), &words(line)), None);
     for (claim, class) in [("gone-local", "local"), ("gone-shared", "shared")] {
-        let volume = Volume::new(&lab, claim, class);
-        let lose = || {
+        let volume = TestVolume::new(&lab, claim, class);
+        let lose_files = || {
             let describe = ["describe", "pv", &volume.name];
-            lab.wait("the record", LIMIT, &describe, |said| said.contains("skiff.dev/created"));
-            shell(&lab.path(), &format!("rm -r node-1/volumes/{}", volume.name));
+            lab.wait("the record", LIMIT, &describe, |description| {
+                description.contains("skiff.dev/created")
+            });
+            run_shell_in_dir(&lab.path(), &format!("rm -r node-1/volumes/{}", volume.name));
         };
-        lose();
-        shell(volume.scratch.path(), "tar -cf none.tar -T /dev/null; tar -C in -cf one.tar file");
-        for (action, rest) in [("export", "out"), ("move", "--to node-2"), ("import", "none.tar")] {
-            let refused = volume.ctl(action, rest).refused();
+        lose_files();
+        run_shell_in_dir(
+            volume.scratch.path(),
+            "tar -cf none.tar -T /dev/null; tar -C in -cf one.tar file",
+        );
+        for (action, arguments) in
+            [("export", "out"), ("move", "--to node-2"), ("import", "none.tar")]
+        {
+            let refused = volume.run_volume_command(action, arguments).refused();
             assert!(refused.contains("files are missing"), "{action}: {refused}");
         }
         assert!(ctl("volume ls").ok().contains("Missing"));
         volume.add_pod(Some("node-1"));
-        volume.wait_for_pod("describe", "files are missing");
-        volume.ctl("import", "in.tgz").ok();
-        volume.wait_for_pod("logs", "kept");
+        volume.wait_for_pod_output("describe", "files are missing");
+        volume.run_volume_command("import", "in.tgz").ok();
+        volume.wait_for_pod_output("logs", "kept");
         ctl(&format!("delete pod {claim}")).ok();
 
         step("an archive without ./ leaves the directory's owner and mode");
-        shell(&volume.dir("node-1"), "chown 7 .; chmod 700 .");
-        volume.ctl("import", "one.tar --overwrite").ok();
-        assert_eq!(shell(&volume.dir("node-1"), "stat -c %u:%a ."), "7:700");
+        run_shell_in_dir(&volume.dir_on_node("node-1"), "chown 7 .; chmod 700 .");
+        volume.run_volume_command("import", "one.tar --overwrite").ok();
+        assert_eq!(run_shell_in_dir(&volume.dir_on_node("node-1"), "stat -c %u:%a ."), "7:700");
 
         step("start empty, and delete a lost volume");
-        lose();
+        lose_files();
         ctl(&format!("annotate pv {} skiff.dev/created-", volume.name)).ok();
         volume.add_pod(Some("node-1"));
-        volume.wait_for_pod("logs", "No such file");
-        lose();
+        volume.wait_for_pod_output("logs", "No such file");
+        lose_files();
         ctl(&format!("delete pod/{claim} pvc/{claim}")).ok();
-        lab.wait("the deletion", LIMIT, &["get", "pv"], |said| !said.contains(&volume.name));
+        lab.wait("the deletion", LIMIT, &["get", "pv"], |rows| !rows.contains(&volume.name));
     }
 }
 
@@ -252,32 +277,34 @@ fn a_lost_volume_is_not_an_empty_one() {
 fn saved_objects_find_their_files_again() {
     let lab = LAB.get();
     let ctl = |line: &str| run(skiffctl(&lab.kubeconfig(), &words(line)), None);
-    let volume = Volume::new(&lab, "saved", "local");
+    let volume = TestVolume::new(&lab, "saved", "local");
     let name = &volume.name;
     let file = volume.scratch.path().join("saved.json");
     std::fs::write(&file, ctl(&format!("get pv/{name} pvc/saved -o json")).ok()).unwrap();
-    shell(&lab.path(), &format!("mv node-1/volumes/{name} ."));
+    run_shell_in_dir(&lab.path(), &format!("mv node-1/volumes/{name} ."));
     ctl(&format!("delete pvc/saved pv/{name} --ignore-not-found")).ok();
-    shell(&lab.path(), &format!("mv {name} node-1/volumes"));
+    run_shell_in_dir(&lab.path(), &format!("mv {name} node-1/volumes"));
     assert!(ctl("volume ls -A").stderr.contains(&format!("{name}, which no volume uses")));
 
     lab.kubectl(&["create", "-f", file.to_str().unwrap()]).ok();
     let patch = r#"{"spec":{"claimRef":{"uid":null}}}"#;
-    lab.wait("the advice", LIMIT, &["describe", "pvc", "saved"], |said| said.contains(patch));
+    lab.wait("the advice", LIMIT, &["describe", "pvc", "saved"], |description| {
+        description.contains(patch)
+    });
     run(skiffctl(&lab.kubeconfig(), &["patch", "pv", name, "-p", patch]), None).ok();
-    lab.wait("the binding", LIMIT, &["get", "pvc", "saved"], |said| said.contains("Bound"));
+    lab.wait("the binding", LIMIT, &["get", "pvc", "saved"], |row| row.contains("Bound"));
     volume.assert_only_on("node-1");
 }
 
 /// Runs `skiff` for the lab's master.
-fn on_master(lab: &Lab, line: &str) -> Output {
+fn skiff_for_master(lab: &Lab, line: &str) -> Output {
     let mut command = skiff(&words(line));
     command.arg("--data-dir").arg(lab.path().join("master-1"));
     run(command, None)
 }
 
 /// Backs up one volume. Other tests leave volumes behind that cannot be saved.
-fn back_up_alone(volume: &Volume<'_>) -> String {
+fn back_up_single_volume(volume: &TestVolume<'_>) -> String {
     let file = volume.scratch.path().join("backup").display().to_string();
     let mut line = format!("backup --volumes {file}");
     for name in volume.lab.kubectl_line("get pv -o jsonpath={..metadata.name}").ok().split(' ') {
@@ -285,7 +312,7 @@ fn back_up_alone(volume: &Volume<'_>) -> String {
             line += &format!(" --skip-volume pv/{name}");
         }
     }
-    on_master(volume.lab, &line).ok();
+    skiff_for_master(volume.lab, &line).ok();
     file
 }
 
@@ -293,24 +320,33 @@ fn back_up_alone(volume: &Volume<'_>) -> String {
 fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
     let lab = LAB.get();
     // Its pod may belong to the same workload, so it must not be scaled to 0 either.
-    let neighbour = Volume::new(&lab, "neighbour", "local");
+    let neighbour = TestVolume::new(&lab, "neighbour", "local");
     neighbour.add_pod(None);
-    neighbour.wait_for_pod("logs", "kept");
+    neighbour.wait_for_pod_output("logs", "kept");
 
     for claim in ["by-restore", "by-import", "created-again"] {
         step(claim);
-        let volume = Volume::new(&lab, claim, "local");
-        let backup = back_up_alone(&volume);
-        let restore = || on_master(&lab, &format!("restore {backup} --volume default/{claim}"));
+        let volume = TestVolume::new(&lab, claim, "local");
+        let backup = back_up_single_volume(&volume);
+        let restore =
+            || skiff_for_master(&lab, &format!("restore {backup} --volume default/{claim}"));
         volume.add_pod(None);
-        volume.wait_for_pod("logs", "kept");
-        shell(&volume.dir("node-1"), "echo today > photo");
+        volume.wait_for_pod_output("logs", "kept");
+        run_shell_in_dir(&volume.dir_on_node("node-1"), "echo today > photo");
         lab.kubectl_line(&format!("delete pvc {claim} --wait=false")).ok();
 
         for used in [&volume, &neighbour] {
-            assert!(used.ctl("move", "--to node-2").refused().contains("do not stop that pod yet"));
+            assert!(
+                used.run_volume_command("move", "--to node-2")
+                    .refused()
+                    .contains("do not stop that pod yet")
+            );
         }
-        let first = if claim == "by-import" { volume.ctl("import", "in.tgz") } else { restore() };
+        let first = if claim == "by-import" {
+            volume.run_volume_command("import", "in.tgz")
+        } else {
+            restore()
+        };
         assert!(first.refused().contains("The files are safe now"));
         assert!(restore().refused().contains("is being deleted"));
         lab.kubectl_line(&format!("delete pod {claim}")).ok();
@@ -319,7 +355,7 @@ fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
         });
 
         if claim == "created-again" {
-            let successor = Volume::new(&lab, claim, "local");
+            let successor = TestVolume::new(&lab, claim, "local");
             let refused = restore().refused();
             assert!(refused.contains(&format!("volume export pv/{} ", volume.name)), "{refused}");
             lab.kubectl_line(&format!("delete pvc {claim}")).ok();
@@ -328,7 +364,7 @@ fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
         assert!(restore().ok().contains("is back with the files"));
         let bound = lab.kubectl(&["get", "pvc", claim, "-o=jsonpath={.spec.volumeName}"]).ok();
         assert_eq!(bound, volume.name);
-        assert_eq!(shell(&volume.dir("node-1"), "cat photo"), "today");
+        assert_eq!(run_shell_in_dir(&volume.dir_on_node("node-1"), "cat photo"), "today");
     }
     lab.kubectl_line("delete pod neighbour").ok();
 }
@@ -336,7 +372,7 @@ fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
 #[test]
 fn the_advice_for_a_deleted_claim_spares_the_claims_of_other_replicas() {
     let lab = LAB.get();
-    let volumes = ["data-db-0", "data-db-1"].map(|claim| Volume::new(&lab, claim, "local"));
+    let volumes = ["data-db-0", "data-db-1"].map(|claim| TestVolume::new(&lab, claim, "local"));
     let container = json!({
         "name": "c", "image": "skiff-example/busybox", "imagePullPolicy": "Never",
         "command": ["sleep", "3600"], "volumeMounts": [{"name": "data", "mountPath": "/data"}],
@@ -357,13 +393,19 @@ fn the_advice_for_a_deleted_claim_spares_the_claims_of_other_replicas() {
         },
     })]);
     lab.wait("the replicas", LIMIT, &["get", "statefulset", "db"], |row| row.contains("2/2"));
-    assert!(volumes[1].ctl("move", "--to node-2").refused().contains("do not stop that pod yet"));
+    assert!(
+        volumes[1]
+            .run_volume_command("move", "--to node-2")
+            .refused()
+            .contains("do not stop that pod yet")
+    );
 
     step("a backup without files still rescues them");
     let backup = volumes[0].scratch.path().join("plain").display().to_string();
-    on_master(&lab, &format!("backup {backup}")).ok();
+    skiff_for_master(&lab, &format!("backup {backup}")).ok();
     lab.kubectl_line("delete pvc data-db-0 --wait=false").ok();
-    let advice = on_master(&lab, &format!("restore {backup} --volume default/data-db-0")).refused();
+    let advice =
+        skiff_for_master(&lab, &format!("restore {backup} --volume default/data-db-0")).refused();
     lab.kubectl_line("scale statefulset db --replicas 0").ok();
     for volume in &volumes {
         lab.wait("the release", LIMIT, &["get", "pv", &volume.name], |row| {
@@ -386,18 +428,18 @@ fn the_advice_for_a_deleted_claim_spares_the_claims_of_other_replicas() {
 #[test]
 fn an_empty_copy_erases_files_only_after_a_warning() {
     let lab = LAB.get();
-    let volume = Volume::new(&lab, "emptied", "local");
-    let dir = volume.dir("node-1");
-    shell(&dir, "rm ./*; mkdir inbox");
-    let backup = back_up_alone(&volume);
-    volume.ctl("export", "empty.tgz").ok();
+    let volume = TestVolume::new(&lab, "emptied", "local");
+    let dir = volume.dir_on_node("node-1");
+    run_shell_in_dir(&dir, "rm ./*; mkdir inbox");
+    let backup = back_up_single_volume(&volume);
+    volume.run_volume_command("export", "empty.tgz").ok();
 
     let restore = |flags: &str| {
-        on_master(&lab, format!("restore {backup} --volume default/emptied {flags}").trim())
+        skiff_for_master(&lab, format!("restore {backup} --volume default/emptied {flags}").trim())
     };
-    let import = |flags: &str| volume.ctl("import", &format!("empty.tgz {flags}"));
+    let import = |flags: &str| volume.run_volume_command("import", &format!("empty.tgz {flags}"));
     for replace in [&restore as &dyn Fn(&str) -> Output, &import] {
-        shell(&dir, "echo today > photo");
+        run_shell_in_dir(&dir, "echo today > photo");
         let refused = replace("").refused();
         assert!(refused.contains("is empty") && !refused.contains("--overwrite"), "{refused}");
         assert!(dir.join("photo").exists());
@@ -412,121 +454,152 @@ fn an_empty_copy_erases_files_only_after_a_warning() {
 #[test]
 fn archives_and_backups_bring_data_back() {
     let lab = LAB.get();
-    let lost = Volume::new(&lab, "lost", "local");
-    let kept = Volume::new(&lab, "kept", "shared");
-    kept.ctl("move", "--to node-2").ok();
-    kept.ctl("export", "out.tar").ok();
-    shell(kept.scratch.path(), "head -c -1024 out.tar > cut.tar; tar -cf none.tar -T /dev/null");
-    assert!(kept.ctl("import", "out.tar").refused().contains("--overwrite"));
-    assert!(kept.ctl("import", "cut.tar --overwrite").refused().contains("truncated"));
-    assert!(kept.ctl("import", "none.tar --overwrite").refused().contains("keeps its files"));
-    kept.assert_only_on("node-2");
-    shell(&kept.dir("node-2"), "rm file; touch other");
-    kept.ctl("import", "out.tar --overwrite").ok();
-    kept.assert_only_on("node-2");
+    let lost_volume = TestVolume::new(&lab, "lost", "local");
+    let kept_volume = TestVolume::new(&lab, "kept", "shared");
+    kept_volume.run_volume_command("move", "--to node-2").ok();
+    kept_volume.run_volume_command("export", "out.tar").ok();
+    run_shell_in_dir(
+        kept_volume.scratch.path(),
+        "head -c -1024 out.tar > cut.tar; tar -cf none.tar -T /dev/null",
+    );
+    assert!(kept_volume.run_volume_command("import", "out.tar").refused().contains("--overwrite"));
+    assert!(
+        kept_volume
+            .run_volume_command("import", "cut.tar --overwrite")
+            .refused()
+            .contains("truncated")
+    );
+    assert!(
+        kept_volume
+            .run_volume_command("import", "none.tar --overwrite")
+            .refused()
+            .contains("keeps its files")
+    );
+    kept_volume.assert_only_on("node-2");
+    run_shell_in_dir(&kept_volume.dir_on_node("node-2"), "rm file; touch other");
+    kept_volume.run_volume_command("import", "out.tar --overwrite").ok();
+    kept_volume.assert_only_on("node-2");
 
     step("back up");
-    let empty = Volume::new(&lab, "empty", "local");
-    empty.ctl("move", "--to node-2").ok();
+    let empty_volume = TestVolume::new(&lab, "empty", "local");
+    empty_volume.run_volume_command("move", "--to node-2").ok();
     // This pod runs throughout the restore.
-    empty.add_pod(None);
-    empty.wait_for_pod("logs", "kept");
-    shell(&empty.dir("node-2"), "rm ./*");
-    lost.add_pod(None);
-    lost.wait_for_pod("logs", "kept");
+    empty_volume.add_pod(None);
+    empty_volume.wait_for_pod_output("logs", "kept");
+    run_shell_in_dir(&empty_volume.dir_on_node("node-2"), "rm ./*");
+    lost_volume.add_pod(None);
+    lost_volume.wait_for_pod_output("logs", "kept");
     let master = lab.path().join("master-1");
-    let file = lost.scratch.path().join("backup");
+    let file = lost_volume.scratch.path().join("backup");
     let master = master.to_str().unwrap();
     let file = file.to_str().unwrap();
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
-    let backup = |rest: &str| {
-        let line = format!("{program} backup --volumes --data-dir {master} {rest}");
+    let backup = |arguments: &str| {
+        let line = format!("{program} backup --volumes --data-dir {master} {arguments}");
         lab.exec("master-1", &["bash", "-o", "pipefail", "-c", &line])
     };
-    let moved = Volume::new(&lab, "moved-since", "local");
+    let moved_volume = TestVolume::new(&lab, "moved-since", "local");
     backup(file).ok();
-    let refused = kept.ctl("import", &format!("{file} --overwrite")).refused();
+    let refused =
+        kept_volume.run_volume_command("import", &format!("{file} --overwrite")).refused();
     assert!(refused.contains("restore BACKUP --volume default/kept --overwrite"), "{refused}");
-    moved.ctl("move", "--to node-2").ok();
-    shell(&moved.dir("node-2"), "echo newer > file");
+    moved_volume.run_volume_command("move", "--to node-2").ok();
+    run_shell_in_dir(&moved_volume.dir_on_node("node-2"), "echo newer > file");
     lab.kubectl_line("delete pod lost").ok();
 
     step("a backup that lacks a volume leaves the good one alone");
-    let good = std::fs::read(file).unwrap();
-    let away = lost.dir("node-1").with_file_name("away");
-    std::fs::rename(lost.dir("node-1"), &away).unwrap();
+    let complete_backup = std::fs::read(file).unwrap();
+    let away = lost_volume.dir_on_node("node-1").with_file_name("away");
+    std::fs::rename(lost_volume.dir_on_node("node-1"), &away).unwrap();
     assert!(backup(file).refused().contains("cannot save claim default/lost"));
-    assert!(std::fs::read(file).unwrap() == good);
-    let rest = shell(lost.scratch.path(), "tar -tf backup.incomplete");
-    assert!(rest.contains(&kept.name) && !rest.contains(&lost.name) && rest.ends_with("objects"));
-    assert_eq!(backup("--skip-volume default/lost /dev/fd/1 | tar -ti").ok(), rest);
+    assert!(std::fs::read(file).unwrap() == complete_backup);
+    let archive_entries = run_shell_in_dir(lost_volume.scratch.path(), "tar -tf backup.incomplete");
+    assert!(
+        archive_entries.contains(&kept_volume.name)
+            && !archive_entries.contains(&lost_volume.name)
+            && archive_entries.ends_with("objects")
+    );
+    assert_eq!(backup("--skip-volume default/lost /dev/fd/1 | tar -ti").ok(), archive_entries);
     backup(&format!("--skip-volume default/lost {file}")).ok();
-    shell(lost.scratch.path(), "mv backup.*Z backup");
-    assert!(std::fs::read(file).unwrap() == good, "the last copy of the volume stays");
-    std::fs::rename(away, lost.dir("node-1")).unwrap();
+    run_shell_in_dir(lost_volume.scratch.path(), "mv backup.*Z backup");
+    assert!(std::fs::read(file).unwrap() == complete_backup, "the last copy of the volume stays");
+    std::fs::rename(away, lost_volume.dir_on_node("node-1")).unwrap();
 
     step("a backup stops above the eviction threshold");
-    let small = kept.scratch.path().join("small");
+    let small = kept_volume.scratch.path().join("small");
     std::fs::create_dir(&small).unwrap();
     let disk = SmallDisk::mount(&small, 12);
-    shell(&small, &format!("cp -a {master}/pki {master}/api-url ."));
-    shell(&kept.dir("node-2"), "head -c 12M /dev/urandom > photos");
+    run_shell_in_dir(&small, &format!("cp -a {master}/pki {master}/api-url ."));
+    run_shell_in_dir(&kept_volume.dir_on_node("node-2"), "head -c 12M /dev/urandom > photos");
     let line = format!("{program} backup --volumes --data-dir {0} {0}/backup", small.display());
     assert!(lab.exec("master-1", &words(&line)).refused().contains("no pod is evicted"));
-    assert_eq!(shell(&small, "find . -name '*backup*' -o -name '*.part'"), "");
+    assert_eq!(run_shell_in_dir(&small, "find . -name '*backup*' -o -name '*.part'"), "");
     drop(disk);
 
     step("lose the store and a volume");
     lab.lab(&["stop", "master-1", "node-1"]).ok();
-    shell(&kept.dir("node-2"), "echo newer > file");
+    run_shell_in_dir(&kept_volume.dir_on_node("node-2"), "echo newer > file");
     // The note of the move goes with the disk.
-    shell(&lab.path(), &format!("rm -f node-1/volumes/.{}", moved.name));
-    shell(&lab.path(), &format!("mv master-1/store node-1/volumes/{} .", lost.name));
-    shell(lost.scratch.path(), "head -c 100000 backup > backup.cut");
+    run_shell_in_dir(&lab.path(), &format!("rm -f node-1/volumes/.{}", moved_volume.name));
+    run_shell_in_dir(
+        &lab.path(),
+        &format!("mv master-1/store node-1/volumes/{} .", lost_volume.name),
+    );
+    run_shell_in_dir(lost_volume.scratch.path(), "head -c 100000 backup > backup.cut");
     let restore = |file: &str| run(skiff(&["restore", file, "--data-dir", master]), None);
-    assert!(restore(&format!("{file}.cut")).refused().contains("use another one"));
+    assert!(restore(&format!("{file}.cut")).refused().contains("use another backup"));
     restore(file).ok();
 
     step("the volume waits for its node");
     lab.lab(&["start", "master-1"]).ok();
-    lab.wait("the report", LIMIT, &["describe", "pvc", "kept"], |said| said.contains("VolumeKept"));
-    assert_eq!(shell(&kept.dir("node-2"), "cat file"), "newer");
+    lab.wait("the report", LIMIT, &["describe", "pvc", "kept"], |description| {
+        description.contains("VolumeKept")
+    });
+    assert_eq!(run_shell_in_dir(&kept_volume.dir_on_node("node-2"), "cat file"), "newer");
     lab.kubectl_line("delete pod lost --force --grace-period=0").ok();
-    lost.add_pod(Some("node-1"));
+    lost_volume.add_pod(Some("node-1"));
     lab.lab(&["start", "node-1"]).ok();
-    lost.wait_for_pod("logs", "kept");
-    lost.assert_only_on("node-1");
-    lab.wait("the report", LIMIT, &["describe", "pvc", "empty"], |said| said.contains("Restored"));
+    lost_volume.wait_for_pod_output("logs", "kept");
+    lost_volume.assert_only_on("node-1");
+    lab.wait("the report", LIMIT, &["describe", "pvc", "empty"], |description| {
+        description.contains("Restored")
+    });
 
     step("a volume that was moved after the backup waits for a decision");
-    let describe = ["describe", "pvc", moved.claim];
-    lab.wait("the advice", LIMIT, &describe, |said| said.contains("--to node-2 --adopt"));
-    assert!(!moved.dir("node-1").exists());
-    let all =
+    let describe = ["describe", "pvc", moved_volume.claim];
+    lab.wait("the advice", LIMIT, &describe, |description| {
+        description.contains("--to node-2 --adopt")
+    });
+    assert!(!moved_volume.dir_on_node("node-1").exists());
+    let move_all =
         run(skiffctl(&lab.kubeconfig(), &words("volume move --from node-1 --to node-1")), None);
-    assert!(all.refused().contains("may be newer than the backup"));
-    moved.ctl("move", "--to node-2 --adopt").ok();
-    lab.wait("the report", LIMIT, &describe, |said| said.contains("VolumeKept"));
-    assert_eq!(shell(&moved.dir("node-2"), "cat file"), "newer");
+    assert!(move_all.refused().contains("may be newer than the backup"));
+    moved_volume.run_volume_command("move", "--to node-2 --adopt").ok();
+    lab.wait("the report", LIMIT, &describe, |description| description.contains("VolumeKept"));
+    assert_eq!(run_shell_in_dir(&moved_volume.dir_on_node("node-2"), "cat file"), "newer");
 
     step("one claim comes back");
-    let one = |rest: &str| {
-        run(skiff(&words(&format!("restore {file} --data-dir {master} {rest}"))), None)
+    let restore_with = |arguments: &str| {
+        run(skiff(&words(&format!("restore {file} --data-dir {master} {arguments}"))), None)
     };
-    let rows = one("--list").ok();
-    assert!(rows.lines().any(|row| row.starts_with("default/lost ") && row.contains(&lost.name)));
-    assert!(one("--volume default/lost --overwrite").refused().contains("delete pod lost"));
+    let rows = restore_with("--list").ok();
+    assert!(
+        rows.lines().any(|row| row.starts_with("default/lost ") && row.contains(&lost_volume.name))
+    );
+    assert!(
+        restore_with("--volume default/lost --overwrite").refused().contains("delete pod lost")
+    );
     lab.kubectl_line("delete pod lost empty").ok();
-    assert!(one("--volume default/kept --node node-1").refused().contains("--overwrite"));
-    one("--volume default/kept --node node-1 --overwrite").ok();
-    kept.assert_only_on("node-1");
+    assert!(restore_with("--volume default/kept --node node-1").refused().contains("--overwrite"));
+    restore_with("--volume default/kept --node node-1 --overwrite").ok();
+    kept_volume.assert_only_on("node-1");
 
     step("a deleted claim has its files before its pod starts");
     lab.kubectl_line("delete pvc lost").ok();
-    lab.wait("the deletion", LIMIT, &["get", "pv"], |said| !said.contains(&lost.name));
-    lost.add_pod(None);
-    one("--volume default/lost").ok();
-    lost.wait_for_pod("logs", "kept");
+    lab.wait("the deletion", LIMIT, &["get", "pv"], |rows| !rows.contains(&lost_volume.name));
+    lost_volume.add_pod(None);
+    restore_with("--volume default/lost").ok();
+    lost_volume.wait_for_pod_output("logs", "kept");
 
     step("a claim and its pod leave a dead node");
     lab.lab(&["stop", "node-1"]).ok();
@@ -534,12 +607,18 @@ fn archives_and_backups_bring_data_back() {
     let patch = ["patch", "node", "node-1", "--subresource=status", "-p", dead];
     run(skiffctl(&lab.kubeconfig(), &patch), None).ok();
     assert!(
-        one("--volume default/lost").refused().contains("default/lost --node node-2 --data-dir")
+        restore_with("--volume default/lost")
+            .refused()
+            .contains("default/lost --node node-2 --data-dir")
     );
-    one("--volume default/lost --node node-2").ok();
-    lost.wait_for_pod("logs", "kept");
+    restore_with("--volume default/lost --node node-2").ok();
+    lost_volume.wait_for_pod_output("logs", "kept");
     lab.lab(&["start", "node-1"]).ok();
-    assert_eq!(NODES.map(|node| shell(&lost.dir(node), LIST) == lost.listed), [true; 2]);
+    assert_eq!(
+        NODES.map(|node| run_shell_in_dir(&lost_volume.dir_on_node(node), CHECKSUM_FILES)
+            == lost_volume.expected_checksum),
+        [true; 2]
+    );
     lab.kubectl_line("delete pod lost").ok();
     lab.kubectl_line("wait node/node-1 --for=condition=Ready").ok();
 }

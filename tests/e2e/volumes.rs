@@ -5,20 +5,20 @@ use std::process::Command;
 
 use skiff_tests::{Lab, Namespace, Shared, docker, run, skiffctl};
 
-use crate::bystanders::Committed;
+use crate::bystanders::UserContainerAndImage;
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
-/// A claim of this name; `more` are further lines of its spec.
-fn claim(name: &str, more: &str) -> String {
+/// A claim of this name; `extra_spec` are further lines of its spec.
+fn claim_manifest(name: &str, extra_spec: &str) -> String {
     format!(
         "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata:\n  name: {name}\nspec:\n  \
-         accessModes: [ReadWriteOnce]\n  resources:\n    requests:\n      storage: 1Mi\n{more}"
+         accessModes: [ReadWriteOnce]\n  resources:\n    requests:\n      storage: 1Mi\n{extra_spec}"
     )
 }
 
 /// A pod that runs `script` with the claim's volume at `/data`.
-fn pod(name: &str, claim: &str, script: &str) -> String {
+fn pod_manifest(name: &str, claim: &str, script: &str) -> String {
     format!(
         "apiVersion: v1\nkind: Pod\nmetadata:\n  name: {name}\nspec:\n  restartPolicy: Never\n  \
          terminationGracePeriodSeconds: 0\n  containers:\n  - name: c\n    image: skiff-example/busybox:latest\n    \
@@ -27,15 +27,15 @@ fn pod(name: &str, claim: &str, script: &str) -> String {
     )
 }
 
-fn create(namespace: &Namespace<'_>, text: &str) {
+fn apply_manifest(namespace: &Namespace<'_>, text: &str) {
     namespace.kubectl_with("apply -f -", text).ok();
 }
 
-fn ready(namespace: &Namespace<'_>, pod: &str) {
+fn wait_until_ready(namespace: &Namespace<'_>, pod: &str) {
     namespace.kubectl(&format!("wait --for=condition=Ready pod/{pod} --timeout=60s")).ok();
 }
 
-fn field(namespace: &Namespace<'_>, object: &str, path: &str) -> String {
+fn get_field(namespace: &Namespace<'_>, object: &str, path: &str) -> String {
     namespace.run(&["get", object, "-o", &format!("jsonpath={{{path}}}")]).ok()
 }
 
@@ -43,29 +43,32 @@ fn field(namespace: &Namespace<'_>, object: &str, path: &str) -> String {
 fn local_volumes_are_provisioned_reused_and_deleted() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "local");
-    create(&namespace, &claim("data", ""));
-    assert_eq!(field(&namespace, "pvc/data", ".spec.storageClassName"), "local");
+    apply_manifest(&namespace, &claim_manifest("data", ""));
+    assert_eq!(get_field(&namespace, "pvc/data", ".spec.storageClassName"), "local");
     namespace.wait("the reason", "describe pvc data", |described| {
         described.contains("waiting for first consumer to be created before binding")
     });
 
     // The first pod decides about the node.
-    create(&namespace, &pod("writer", "data", "echo kept > /data/file; sleep 3600"));
-    ready(&namespace, "writer");
-    assert_eq!(field(&namespace, "pvc/data", ".status.phase"), "Bound");
-    let node = field(&namespace, "pod/writer", ".spec.nodeName");
-    let volume = field(&namespace, "pvc/data", ".spec.volumeName");
-    let directory = field(&namespace, &format!("pv/{volume}"), ".spec.local.path");
+    apply_manifest(
+        &namespace,
+        &pod_manifest("writer", "data", "echo kept > /data/file; sleep 3600"),
+    );
+    wait_until_ready(&namespace, "writer");
+    assert_eq!(get_field(&namespace, "pvc/data", ".status.phase"), "Bound");
+    let node = get_field(&namespace, "pod/writer", ".spec.nodeName");
+    let volume = get_field(&namespace, "pvc/data", ".spec.volumeName");
+    let directory = get_field(&namespace, &format!("pv/{volume}"), ".spec.local.path");
     assert_eq!(std::fs::read_to_string(format!("{directory}/file")).unwrap(), "kept\n");
     assert!(directory.contains(&node), "{directory} is not on {node}");
 
     // Later pods find the data, and only on that node.
-    create(&namespace, &pod("reader", "data", "cat /data/file; sleep 3600"));
-    ready(&namespace, "reader");
-    assert_eq!(field(&namespace, "pod/reader", ".spec.nodeName"), node);
+    apply_manifest(&namespace, &pod_manifest("reader", "data", "cat /data/file; sleep 3600"));
+    wait_until_ready(&namespace, "reader");
+    assert_eq!(get_field(&namespace, "pod/reader", ".spec.nodeName"), node);
     namespace.wait("its output", "logs reader", |log| log.trim() == "kept");
     namespace.kubectl(&format!("cordon {node}")).ok();
-    create(&namespace, &pod("stranger", "data", "true"));
+    apply_manifest(&namespace, &pod_manifest("stranger", "data", "true"));
     namespace.wait("the scheduler's reason", "describe pod stranger", |described| {
         described.contains("1 node(s) didn't match PersistentVolume's node affinity")
     });
@@ -73,11 +76,11 @@ fn local_volumes_are_provisioned_reused_and_deleted() {
 
     // A claim in use stays; then claim, volume and directory are deleted.
     namespace.kubectl("delete pvc data --wait=false").ok();
-    assert_ne!(field(&namespace, "pvc/data", ".metadata.deletionTimestamp"), "");
+    assert_ne!(get_field(&namespace, "pvc/data", ".metadata.deletionTimestamp"), "");
     assert!(Path::new(&directory).exists());
     namespace.kubectl("delete pod writer reader stranger --now").ok();
-    let left = format!("get pv/{volume} pvc/data --ignore-not-found --no-headers");
-    namespace.wait("no claim and no volume", &left, str::is_empty);
+    let get_remaining = format!("get pv/{volume} pvc/data --ignore-not-found --no-headers");
+    namespace.wait("no claim and no volume", &get_remaining, str::is_empty);
     assert!(!Path::new(&directory).exists(), "{directory} is left");
 }
 
@@ -85,27 +88,33 @@ fn local_volumes_are_provisioned_reused_and_deleted() {
 fn a_claim_for_many_nodes_is_shared_without_set_up() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "shared");
-    create(&namespace, &claim("data", "").replace("ReadWriteOnce", "ReadWriteMany"));
-    assert_eq!(field(&namespace, "pvc/data", ".spec.storageClassName"), "shared");
-    let nodes = field(&namespace, "nodes", ".items[*].metadata.name");
+    apply_manifest(
+        &namespace,
+        &claim_manifest("data", "").replace("ReadWriteOnce", "ReadWriteMany"),
+    );
+    assert_eq!(get_field(&namespace, "pvc/data", ".spec.storageClassName"), "shared");
+    let nodes = get_field(&namespace, "nodes", ".items[*].metadata.name");
     let mut expected = Vec::new();
     for node in nodes.split_whitespace() {
-        let pod = pod(node, "data", "hostname >> /data/file; cat /data/file; sleep 3600");
-        create(&namespace, &pod.replace("spec:\n", &format!("spec:\n  nodeName: {node}\n")));
-        ready(&namespace, node);
+        let pod = pod_manifest(node, "data", "hostname >> /data/file; cat /data/file; sleep 3600");
+        apply_manifest(
+            &namespace,
+            &pod.replace("spec:\n", &format!("spec:\n  nodeName: {node}\n")),
+        );
+        wait_until_ready(&namespace, node);
         expected.push(node);
         namespace
             .wait("all lines", &format!("logs {node}"), |log| log.trim() == expected.join("\n"));
     }
     assert_eq!(expected.len(), 2);
 
-    let volume = field(&namespace, "pvc/data", ".spec.volumeName");
+    let volume = get_field(&namespace, "pvc/data", ".spec.volumeName");
     let parent = r".items[0].metadata.annotations.skiff\.dev/local-volumes";
-    let directory = Path::new(&field(&namespace, "nodes", parent)).join(&volume);
+    let directory = Path::new(&get_field(&namespace, "nodes", parent)).join(&volume);
     // The agent refuses orders that the objects do not confirm.
     let agent = format!("/api/v1/nodes/{}/proxy", expected[0]);
-    let order = format!("delete --raw {agent}/localVolumes/{volume}");
-    let refusal = namespace.kubectl(&order).refused();
+    let delete_request = format!("delete --raw {agent}/localVolumes/{volume}");
+    let refusal = namespace.kubectl(&delete_request).refused();
     assert!(refusal.contains("does not confirm the deletion"), "{refusal}");
     assert!(directory.join("file").exists(), "{directory:?}");
     namespace.kubectl("delete pod,pvc --all --now").ok();
@@ -116,14 +125,14 @@ fn a_claim_for_many_nodes_is_shared_without_set_up() {
 #[test]
 fn an_images_volume_below_a_claim_is_on_the_claim() {
     let lab = LAB.get();
-    let own = Committed(format!("skiff-test-declared-{}", std::process::id()));
+    let committed = UserContainerAndImage(format!("skiff-test-declared-{}", std::process::id()));
     let base = "skiff-example/busybox:latest";
-    let image = format!("{}:1", own.0);
+    let image = format!("{}:1", committed.0);
     let build = "mkdir -p /data/db; echo image >/data/db/rows; chown -R 70:71 /data/db";
-    docker(&["run", "--network=none", "--name", &own.0, base, "sh", "-c", build]).ok();
-    docker(&["commit", "--change", "VOLUME /data/db/", &own.0, &image]).ok();
+    docker(&["run", "--network=none", "--name", &committed.0, base, "sh", "-c", build]).ok();
+    docker(&["commit", "--change", "VOLUME /data/db/", &committed.0, &image]).ok();
     let namespace = Namespace::new(&lab, "declared");
-    create(&namespace, &claim("data", ""));
+    apply_manifest(&namespace, &claim_manifest("data", ""));
     let script = "cd /data/db; exec 2>&-; hostname >>rows; echo $(stat -c %u:%g . rows; cat rows)";
     for (name, option, rows) in [
         ("a", "", "image a"),
@@ -131,8 +140,8 @@ fn an_images_volume_below_a_claim_is_on_the_claim() {
         ("c", "readOnly: true", "image a b"),
         ("d", "subPath: part", "image d"),
     ] {
-        let pod = pod(name, "data", script).replace(base, &image);
-        create(&namespace, &pod.replace("/data\n", &format!("/data\n      {option}\n")));
+        let pod = pod_manifest(name, "data", script).replace(base, &image);
+        apply_manifest(&namespace, &pod.replace("/data\n", &format!("/data\n      {option}\n")));
         namespace.wait("its end", &format!("get pod {name}"), |row| row.contains("Completed"));
         assert_eq!(
             namespace.kubectl(&format!("logs {name}")).ok().trim(),
@@ -146,17 +155,21 @@ fn an_images_volume_below_a_claim_is_on_the_claim() {
 fn an_event_reports_the_files_of_a_later_image_that_a_claim_hides() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "hidden-files");
-    create(&namespace, &claim("data", ""));
+    apply_manifest(&namespace, &claim_manifest("data", ""));
     let base = "skiff-example/busybox:latest";
     let mut images = Vec::new();
     for (name, version) in [("first", "1"), ("rebuilt", "1"), ("changed", "2")] {
-        let committed = Committed(format!("skiff-test-hidden-{name}-{}", std::process::id()));
+        let committed =
+            UserContainerAndImage(format!("skiff-test-hidden-{name}-{}", std::process::id()));
         let image = format!("{}:1", committed.0);
         let build = format!("mkdir -p /data/lib; echo {version} >/data/lib/version");
         docker(&["run", "--network=none", "--name", &committed.0, base, "sh", "-c", &build]).ok();
         docker(&["commit", "--change", "VOLUME /data/lib", &committed.0, &image]).ok();
         images.push(committed);
-        create(&namespace, &pod(name, "data", "cat /data/lib/version").replace(base, &image));
+        apply_manifest(
+            &namespace,
+            &pod_manifest(name, "data", "cat /data/lib/version").replace(base, &image),
+        );
         namespace.wait("its end", &format!("get pod {name}"), |row| row.contains("Completed"));
         assert_eq!(namespace.kubectl(&format!("logs {name}")).ok().trim(), "1");
     }
@@ -171,18 +184,21 @@ fn an_event_reports_the_files_of_a_later_image_that_a_claim_hides() {
 fn read_write_once_pod_claims_admit_one_pod() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "once-pod");
-    create(&namespace, &claim("alone", "").replace("ReadWriteOnce", "ReadWriteOncePod"));
-    create(&namespace, &pod("first", "alone", "sleep 3600"));
-    ready(&namespace, "first");
+    apply_manifest(
+        &namespace,
+        &claim_manifest("alone", "").replace("ReadWriteOnce", "ReadWriteOncePod"),
+    );
+    apply_manifest(&namespace, &pod_manifest("first", "alone", "sleep 3600"));
+    wait_until_ready(&namespace, "first");
     // The second pod bypasses the scheduler, so the agent has to hold it back.
-    let node = field(&namespace, "pod/first", ".spec.nodeName");
-    let second = pod("second", "alone", "sleep 3600");
-    create(&namespace, &second.replace("spec:\n", &format!("spec:\n  nodeName: {node}\n")));
+    let node = get_field(&namespace, "pod/first", ".spec.nodeName");
+    let second = pod_manifest("second", "alone", "sleep 3600");
+    apply_manifest(&namespace, &second.replace("spec:\n", &format!("spec:\n  nodeName: {node}\n")));
     namespace.wait("the agent's reason", "describe pod second", |described| {
         described.contains("ReadWriteOncePod access mode and is already in use by another pod")
     });
     namespace.kubectl("delete pod first --now").ok();
-    ready(&namespace, "second");
+    wait_until_ready(&namespace, "second");
 }
 
 #[test]
@@ -191,7 +207,7 @@ fn a_static_volume_binds_to_a_fitting_claim_and_is_retained() {
     let namespace = Namespace::new(&lab, "static");
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_str().unwrap();
-    create(
+    apply_manifest(
         &namespace,
         &format!(
             "apiVersion: v1\nkind: PersistentVolume\nmetadata:\n  name: disk\nspec:\n  capacity:\n    storage: 5Mi\n  \
@@ -200,15 +216,18 @@ fn a_static_volume_binds_to_a_fitting_claim_and_is_retained() {
          operator: In\n          values: [node-2]\n"
         ),
     );
-    create(&namespace, &claim("large", "  storageClassName: manual\n  volumeMode: Block\n"));
-    create(&namespace, &claim("fits", "  storageClassName: manual\n"));
+    apply_manifest(
+        &namespace,
+        &claim_manifest("large", "  storageClassName: manual\n  volumeMode: Block\n"),
+    );
+    apply_manifest(&namespace, &claim_manifest("fits", "  storageClassName: manual\n"));
     let volume = "get pv disk --no-headers";
     namespace
         .wait("the binding", volume, |row| row.contains("Bound") && row.contains("static/fits"));
-    assert_eq!(field(&namespace, "pvc/large", ".status.phase"), "Pending");
-    create(&namespace, &pod("user", "fits", "echo mine > /data/file"));
+    assert_eq!(get_field(&namespace, "pvc/large", ".status.phase"), "Pending");
+    apply_manifest(&namespace, &pod_manifest("user", "fits", "echo mine > /data/file"));
     namespace.wait("the pod's end", "get pod user --no-headers", |row| row.contains("Completed"));
-    assert_eq!(field(&namespace, "pod/user", ".spec.nodeName"), "node-2");
+    assert_eq!(get_field(&namespace, "pod/user", ".spec.nodeName"), "node-2");
     namespace.kubectl("delete pod/user pvc/fits pvc/large").ok();
     namespace.wait("the release", volume, |row| row.contains("Released"));
     assert_eq!(std::fs::read_to_string(directory.path().join("file")).unwrap(), "mine\n");
@@ -238,16 +257,17 @@ fn skiffctl_image_loads_lists_and_removes() {
     image(&["rm", &name]).ok();
     assert!(image(&["rm", &name]).refused().contains("no node has an image"));
     std::fs::write(&tar, "this is no tar").unwrap();
-    assert!(image(&["load", tar.to_str().unwrap()]).refused().contains("is not loaded"));
+    let refused = image(&["load", tar.to_str().unwrap()]).refused();
+    assert!(refused.contains(&format!("cannot load {} on node", tar.display())), "{refused}");
 }
 
 #[test]
 fn kubectl_top_shows_nodes_and_pods() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "top");
-    create(&namespace, &claim("busy", ""));
-    create(&namespace, &pod("busy", "busy", "while true; do :; done"));
-    ready(&namespace, "busy");
+    apply_manifest(&namespace, &claim_manifest("busy", ""));
+    apply_manifest(&namespace, &pod_manifest("busy", "busy", "while true; do :; done"));
+    wait_until_ready(&namespace, "busy");
     let nodes = namespace.kubectl("top nodes --no-headers").ok();
     assert_eq!(nodes.lines().count(), 2, "{nodes}");
     namespace.wait("its use of CPU", "top pod busy --no-headers", |row| {
@@ -258,7 +278,7 @@ fn kubectl_top_shows_nodes_and_pods() {
 }
 
 /// A pod with an ephemeral volume, an image volume and `hostPath` volumes.
-const OWN: &str = r#"
+const POD_WITH_MANY_VOLUMES: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: own}
@@ -294,14 +314,14 @@ struct NestedMounts(tempfile::TempDir);
 impl NestedMounts {
     fn new() -> Self {
         let mounts = Self(tempfile::tempdir().unwrap());
-        std::fs::create_dir(mounts.outer()).unwrap();
+        std::fs::create_dir(mounts.outer_mount_point()).unwrap();
         let mount = |words: &[&str]| {
             let mut command = Command::new("mount");
             command.args(words);
             run(command, None).ok()
         };
-        let outer = mounts.outer();
-        let inner = mounts.inner();
+        let outer = mounts.outer_mount_point();
+        let inner = mounts.inner_mount_point();
         mount(&["-t", "tmpfs", "skiff-e2e", outer.to_str().unwrap()]);
         mount(&["--make-shared", outer.to_str().unwrap()]);
         std::fs::create_dir(&inner).unwrap();
@@ -310,35 +330,35 @@ impl NestedMounts {
     }
 
     /// The pod `own`, which mounts them.
-    fn pod(&self) -> String {
-        OWN.replace("MOUNTED", self.0.path().to_str().unwrap())
+    fn manifest_of_mounting_pod(&self) -> String {
+        POD_WITH_MANY_VOLUMES.replace("MOUNTED", self.0.path().to_str().unwrap())
     }
 
-    fn outer(&self) -> PathBuf {
+    fn outer_mount_point(&self) -> PathBuf {
         self.0.path().join("outer")
     }
 
-    fn inner(&self) -> PathBuf {
-        self.outer().join("inner")
+    fn inner_mount_point(&self) -> PathBuf {
+        self.outer_mount_point().join("inner")
     }
 
-    fn is_intact(&self) -> bool {
+    fn is_inner_still_mounted(&self) -> bool {
         let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
         let mut points = table.lines().filter_map(|line| line.split(' ').nth(4));
-        points.any(|point| Path::new(point) == self.inner())
+        points.any(|point| Path::new(point) == self.inner_mount_point())
     }
 }
 
 impl Drop for NestedMounts {
     fn drop(&mut self) {
         let mut command = Command::new("umount");
-        command.arg("-R").arg(self.outer());
+        command.arg("-R").arg(self.outer_mount_point());
         run(command, None);
     }
 }
 
 /// Prints a key of a ConfigMap that it mounts by `subPath`, and ends once `/end` exists.
-const SHOWN: &str = r#"
+const SUB_PATH_POD: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: shown}
@@ -361,38 +381,45 @@ fn ephemeral_image_and_host_path_volumes() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "own-volumes");
     let mounts = NestedMounts::new();
-    let inside = |command: &str| namespace.run(&["exec", "own", "--", "sh", "-c", command]);
-    create(&namespace, &mounts.pod());
-    ready(&namespace, "own");
+    let shell_in_pod = |command: &str| namespace.run(&["exec", "own", "--", "sh", "-c", command]);
+    apply_manifest(&namespace, &mounts.manifest_of_mounting_pod());
+    wait_until_ready(&namespace, "own");
 
     // The pod owns the claim of its ephemeral volume.
-    assert_eq!(field(&namespace, "pvc/own-scratch", ".status.phase"), "Bound");
-    assert_eq!(field(&namespace, "pvc/own-scratch", ".metadata.labels.tier"), "scratch");
-    assert_eq!(field(&namespace, "pvc/own-scratch", ".metadata.ownerReferences[0].name"), "own");
+    assert_eq!(get_field(&namespace, "pvc/own-scratch", ".status.phase"), "Bound");
+    assert_eq!(get_field(&namespace, "pvc/own-scratch", ".metadata.labels.tier"), "scratch");
+    assert_eq!(
+        get_field(&namespace, "pvc/own-scratch", ".metadata.ownerReferences[0].name"),
+        "own"
+    );
 
     // An image's files are mounted unchanged and read-only.
-    assert!(inside("ls /tool/bin").ok().contains("busybox"));
-    assert_eq!(inside("ls /part").ok(), inside("ls /tool/bin").ok());
-    assert_eq!(inside("ls -a /tool | grep -c dockerenv").stdout.trim(), "0", "the engine's file");
-    assert!(inside("touch /tool/new").refused().contains("Read-only file system"));
+    assert!(shell_in_pod("ls /tool/bin").ok().contains("busybox"));
+    assert_eq!(shell_in_pod("ls /part").ok(), shell_in_pod("ls /tool/bin").ok());
+    assert_eq!(
+        shell_in_pod("ls -a /tool | grep -c dockerenv").stdout.trim(),
+        "0",
+        "the engine's file"
+    );
+    assert!(shell_in_pod("touch /tool/new").refused().contains("Read-only file system"));
 
     // A read-only mount includes the mounts below it only with `recursiveReadOnly`.
     let name = format!("skiff-e2e-{}", std::process::id());
-    inside(&format!("touch /plain/shm/{name} && rm /plain/shm/{name}")).ok();
-    assert!(inside("touch /plain/new").refused().contains("Read-only file system"));
-    let refused = inside(&format!("touch /deep/shm/{name}")).refused();
+    shell_in_pod(&format!("touch /plain/shm/{name} && rm /plain/shm/{name}")).ok();
+    assert!(shell_in_pod("touch /plain/new").refused().contains("Read-only file system"));
+    let refused = shell_in_pod(&format!("touch /deep/shm/{name}")).refused();
     assert!(refused.contains("Read-only file system"), "{refused}");
     for (path, expected) in [("/plain", "Disabled"), ("/deep", "Enabled")] {
         let mount = format!("volumeMounts[?(@.mountPath=='{path}')].recursiveReadOnly");
         let reported =
-            field(&namespace, "pod/own", &format!(".status.containerStatuses[0].{mount}"));
+            get_field(&namespace, "pod/own", &format!(".status.containerStatuses[0].{mount}"));
         assert_eq!(reported, expected);
     }
 
     // The claim is deleted with the pod; the host's mounts stay.
-    assert!(inside("ls /sub").ok().contains("inner") && mounts.is_intact());
+    assert!(shell_in_pod("ls /sub").ok().contains("inner") && mounts.is_inner_still_mounted());
     namespace.kubectl("delete pod own --now").ok();
-    assert!(mounts.is_intact());
+    assert!(mounts.is_inner_still_mounted());
     namespace.wait("no claim", "get pvc --no-headers", str::is_empty);
 }
 
@@ -401,7 +428,7 @@ fn a_restarted_container_sees_new_sub_path_files() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "sub-path");
     namespace.kubectl("create configmap conf --from-literal=key=old").ok();
-    create(&namespace, SHOWN);
+    apply_manifest(&namespace, SUB_PATH_POD);
     namespace.wait("the old value", "logs shown", |log| log.trim() == "old");
     let new = r#"{"data":{"key":"new"}}"#;
     namespace.kubectl(&format!("patch configmap conf --type=merge -p {new}")).ok();
@@ -414,14 +441,14 @@ fn a_restarted_container_sees_new_sub_path_files() {
 fn a_claim_without_a_class_gets_a_later_default() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "default-class");
-    let default = |is: &str| {
-        let annotation = format!("storageclass.kubernetes.io/is-default-class={is}");
+    let set_default_class = |value: &str| {
+        let annotation = format!("storageclass.kubernetes.io/is-default-class={value}");
         namespace.kubectl(&format!("annotate sc local --overwrite {annotation}")).ok();
     };
-    default("false");
-    create(&namespace, &claim("early", ""));
-    assert_eq!(field(&namespace, "pvc/early", ".spec.storageClassName"), "");
-    default("true");
+    set_default_class("false");
+    apply_manifest(&namespace, &claim_manifest("early", ""));
+    assert_eq!(get_field(&namespace, "pvc/early", ".spec.storageClassName"), "");
+    set_default_class("true");
     let class = "get pvc/early -o jsonpath={.spec.storageClassName}";
     namespace.wait("its class", class, |class| class == "local");
 }
@@ -431,15 +458,15 @@ fn an_ephemeral_volume_does_not_take_another_claim() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "taken");
     let mounts = NestedMounts::new();
-    create(&namespace, &claim("own-scratch", ""));
-    create(&namespace, &mounts.pod());
+    apply_manifest(&namespace, &claim_manifest("own-scratch", ""));
+    apply_manifest(&namespace, &mounts.manifest_of_mounting_pod());
     namespace.wait("the reason", "describe pod own", |described| {
         described
             .contains("PVC taken/own-scratch was not created for pod taken/own (pod is not owner)")
     });
-    assert_eq!(field(&namespace, "pod/own", ".status.phase"), "Pending");
+    assert_eq!(get_field(&namespace, "pod/own", ".status.phase"), "Pending");
     namespace.kubectl("delete pod own --now").ok();
-    assert_eq!(field(&namespace, "pvc/own-scratch", ".metadata.deletionTimestamp"), "");
+    assert_eq!(get_field(&namespace, "pvc/own-scratch", ".metadata.deletionTimestamp"), "");
 }
 
 #[test]
@@ -447,13 +474,17 @@ fn missing_images_and_paths_of_image_volumes_are_reported() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "missing");
     let mounts = NestedMounts::new();
-    let own = mounts.pod();
+    let valid_pod = mounts.manifest_of_mounting_pod();
     let cases = [
-        ("none", own.replace("\"skiff-example/busybox:latest\"", "none:1"), "ErrImageNeverPull"),
-        ("part", own.replace("subPath: bin", "subPath: none"), "CreateContainerError"),
+        (
+            "none",
+            valid_pod.replace("\"skiff-example/busybox:latest\"", "none:1"),
+            "ErrImageNeverPull",
+        ),
+        ("part", valid_pod.replace("subPath: bin", "subPath: none"), "CreateContainerError"),
     ];
     for (name, manifest, reason) in cases {
-        create(&namespace, &manifest.replace("name: own", &format!("name: {name}")));
+        apply_manifest(&namespace, &manifest.replace("name: own", &format!("name: {name}")));
         let status = format!("get pod {name} --no-headers");
         namespace.wait(reason, &status, |row| row.contains(reason));
     }
@@ -473,17 +504,18 @@ fn a_limited_volume_grows_and_is_cloned_to_another_node() {
         let script =
             "cd /data; ls; head -c 9000000 /dev/zero 2>/dev/null >big && echo fits || echo full";
         let place = format!("  nodeSelector: {{kubernetes.io/hostname: {node}}}\n");
-        create(&namespace, &format!("{}{place}", pod(name, claim, script)));
+        apply_manifest(&namespace, &format!("{}{place}", pod_manifest(name, claim, script)));
         namespace.wait(expected, &format!("logs {name}"), |log| log.trim() == expected);
     };
-    let data = claim("data", "  storageClassName: limited\n");
-    create(&namespace, &data);
+    let data = claim_manifest("data", "  storageClassName: limited\n");
+    apply_manifest(&namespace, &data);
     run_on("node-1", "small", "data", "full");
-    create(&namespace, &data.replace("1Mi", "32Mi"));
+    apply_manifest(&namespace, &data.replace("1Mi", "32Mi"));
     namespace.wait("the new size", "get pvc data", |row| row.contains("32Mi"));
     run_on("node-1", "grown", "data", "big\nfits");
-    let clone = claim("clone", "  dataSource: {kind: PersistentVolumeClaim, name: data}\n");
-    create(&namespace, &clone.replace("1Mi", "32Mi"));
+    let clone =
+        claim_manifest("clone", "  dataSource: {kind: PersistentVolumeClaim, name: data}\n");
+    apply_manifest(&namespace, &clone.replace("1Mi", "32Mi"));
     run_on("node-2", "cloned", "clone", "big\nfits");
     namespace.kubectl("delete pods,pvc --all").ok();
     namespace.kubectl("delete storageclass limited").ok();

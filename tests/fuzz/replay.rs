@@ -12,10 +12,10 @@ use standalone::{archive, certificates};
 
 macro_rules! fuzz_target {
     (|$data:ident: &[u8]| $body:expr) => {
-        pub(crate) const RUN: crate::Target = |$data| $body;
+        pub(crate) const RUN: crate::FuzzTarget = |$data| $body;
     };
     (|$text:ident: &str| $body:expr) => {
-        pub(crate) const RUN: crate::Target = |data| {
+        pub(crate) const RUN: crate::FuzzTarget = |data| {
             let Ok($text) = std::str::from_utf8(data) else { return };
             $body
         };
@@ -23,14 +23,14 @@ macro_rules! fuzz_target {
 }
 use fuzz_target;
 
-type Target = fn(&[u8]);
+type FuzzTarget = fn(&[u8]);
 
 macro_rules! targets {
     ($($name:ident)*) => {
         mod fuzz_targets {
             $(pub(crate) mod $name;)*
         }
-        const TARGETS: &[(&str, Target)] = &[$((stringify!($name), fuzz_targets::$name::RUN)),*];
+        const TARGETS: &[(&str, FuzzTarget)] = &[$((stringify!($name), fuzz_targets::$name::RUN)),*];
     };
 }
 
@@ -46,7 +46,7 @@ fn targets_pass_their_seeds() {
         let (_, run) = TARGETS.iter().find(|(name, _)| *name == target).unwrap();
         run(&parts.concat());
     };
-    seeds::each(replay);
+    seeds::for_each_seed(replay);
     standalone::seeds(replay);
     for sample in skiff_gateway::fuzzing::HOP_SAMPLES {
         replay("hop", &[&[0, 1, 2, 7, 30], sample.as_bytes()]);
@@ -60,9 +60,9 @@ fn standalone_seeds_reach_the_invariants_and_pass_them_when_damaged() {
             if target == "archive" { (archive::check, 257) } else { (certificates::check, 1) };
         let seed = parts.concat();
         assert!(check(&seed), "{target}");
-        let refused = (0..seed.len()).step_by(step).filter(|at| {
+        let refused = (0..seed.len()).step_by(step).filter(|index| {
             let mut damaged = seed.clone();
-            damaged[*at] ^= 1;
+            damaged[*index] ^= 1;
             !check(&damaged)
         });
         assert_ne!(refused.count(), 0, "{target}");

@@ -19,5 +19,5 @@ fn main() {
         write("hop", &[&[0, 1, 2, 7, 30], sample.as_bytes()]);
     }
     #[cfg(feature = "cluster")]
-    seeds::each(&mut write);
+    seeds::for_each_seed(&mut write);
 }

@@ -9,7 +9,7 @@ use skiff_api::untyped::Place as _;
 const SAMPLES: &str = include_str!("../../apiserver/tests/catalogue/samples.yaml");
 const EXPRESSIONS: &str = include_str!("../../api/cel/src/tests/results.rs");
 const INGRESS_MANUAL: &str = include_str!("../../docs/reference/annotations.md");
-const ANSWERS: [(&str, &str); 5] = [
+const RESPONSE_SEEDS: [(&str, &str); 5] = [
     (
         "admission_answer",
         concat!(
@@ -39,7 +39,7 @@ const ANSWERS: [(&str, &str); 5] = [
     ),
     ("aggregated_answer", "\n\x032.0\x4a\x07\n\x05\n\x01a\x12\0"),
 ];
-const ROUTES: [(&str, [&str; 2]); 2] = [
+const ROUTE_SEEDS: [(&str, [&str; 2]); 2] = [
     (
         "http://shop.test/next/a",
         [
@@ -57,7 +57,7 @@ const ROUTES: [(&str, [&str; 2]); 2] = [
 ];
 
 /// Calls `seed` with the target and the parts of each input.
-pub(crate) fn each(mut seed: impl FnMut(&str, &[&[u8]])) {
+pub(crate) fn for_each_seed(mut seed: impl FnMut(&str, &[&[u8]])) {
     for sample in serde_yaml::from_str::<Vec<Value>>(SAMPLES).expect("the samples are YAML") {
         let object = &sample["object"];
         let change = &sample["change"];
@@ -65,7 +65,8 @@ pub(crate) fn each(mut seed: impl FnMut(&str, &[&[u8]])) {
         skiff_api::patch::apply_merge(&mut changed, change);
         changed.put(&["status"], sample["status"].clone());
         let yaml = serde_yaml::to_string(object).expect("YAML");
-        let [old, new, patch] = [object, &changed, change].map(|one| one.to_string().into_bytes());
+        let [old, new, patch] =
+            [object, &changed, change].map(|value| value.to_string().into_bytes());
         let entries = (0u16..).zip(skiff_api::catalogue::all());
         for (number, entry) in entries.filter(|(_, entry)| object["kind"] == entry.kind) {
             let kind = number.to_be_bytes();
@@ -90,7 +91,7 @@ pub(crate) fn each(mut seed: impl FnMut(&str, &[&[u8]])) {
         random.fill_bytes(&mut choices);
         seed("cel_functions", &[&choices]);
     }
-    for (target, answer) in ANSWERS {
+    for (target, answer) in RESPONSE_SEEDS {
         seed(target, &[answer.as_bytes()]);
     }
     for format in ["date-time", "duration", "cidr", "hostname", "email", "isbn", "uuid", "uri"] {
@@ -102,10 +103,10 @@ pub(crate) fn each(mut seed: impl FnMut(&str, &[&[u8]])) {
             "x-kubernetes-validations": [{"rule": "self + oldSelf == self"}]});
         seed("schema", &[json!([schema, [{"a": "2026-01-01T00:00:00Z"}]]).to_string().as_bytes()]);
     }
-    for (url, files) in ROUTES {
+    for (url, files) in ROUTE_SEEDS {
         let documents = files.iter().flat_map(|text| serde_yaml::Deserializer::from_str(text));
         let mut objects =
-            Vec::from_iter(documents.map(|one| Value::deserialize(one).expect("YAML")));
+            Vec::from_iter(documents.map(|document| Value::deserialize(document).expect("YAML")));
         objects.retain(|object| object["kind"] != "Deployment");
         let ready = json!({"hostIPs": [{"ip": "192.0.2.1"}], "conditions": [{"type": "Ready", "status": "True"}]});
         let class = json!({"controllerName": "skiff.dev/gateway"});

@@ -15,7 +15,7 @@ use nix::sched::{CloneFlags, unshare};
 pub use port::Port;
 pub use time::{bounded, cpu_time, grows_linearly, scaled};
 
-const VARIABLE: &str = "SKIFF_TEST_SKIP";
+const SKIP_VARIABLE: &str = "SKIFF_TEST_SKIP";
 
 /// A requirement of a test.
 #[derive(Clone, Copy)]
@@ -79,14 +79,14 @@ pub const FAKE_GPUS: Need = Need {
 pub const OLD_KUBECTL: Need = Need {
     name: "kubectl-1.20",
     advice: "run `make test-deps` on Debian 12, or put that version at target/kubectl-1.20/kubectl",
-    is_met: || is_built("kubectl-1.20/kubectl"),
+    is_met: || exists_in_target_dir("kubectl-1.20/kubectl"),
 };
 
 /// Kubernetes' Python client, which `make test-deps` installs.
 pub const PYTHON_CLIENT: Need = Need {
     name: "python-client",
     advice: "run `make test-deps` with PyPI in reach",
-    is_met: || is_built("python-client/installed"),
+    is_met: || exists_in_target_dir("python-client/installed"),
 };
 
 /// Whether a test with this requirement has to be left out. Prints the reason.
@@ -96,8 +96,8 @@ pub const PYTHON_CLIENT: Need = Need {
 #[must_use]
 #[track_caller]
 pub fn skipped(need: Need) -> bool {
-    let skips = std::env::var(VARIABLE).unwrap_or_default();
-    let Some(reason) = reason_to_skip(need, &skips, is_set("SKIFF_TEST_STRICT")) else {
+    let skips = std::env::var(SKIP_VARIABLE).unwrap_or_default();
+    let Some(reason) = reason_to_skip(need, &skips, is_env_flag_set("SKIFF_TEST_STRICT")) else {
         return false;
     };
     let thread = std::thread::current();
@@ -109,23 +109,23 @@ pub fn skipped(need: Need) -> bool {
 
 /// The size of a search: `long` with `SKIFF_TEST_LONG=1`, which `make test-all` sets.
 pub fn search_size<T>(short: T, long: T) -> T {
-    if is_set("SKIFF_TEST_LONG") { long } else { short }
+    if is_env_flag_set("SKIFF_TEST_LONG") { long } else { short }
 }
 
 #[track_caller]
 fn reason_to_skip(need: Need, skips: &str, is_strict: bool) -> Option<String> {
     let Need { name, advice, is_met } = need;
     if skips.split(',').any(|skip| skip.trim() == name) {
-        return Some(format!("{VARIABLE} has {name}"));
+        return Some(format!("{SKIP_VARIABLE} has {name}"));
     }
     if is_met() {
         return None;
     }
-    assert!(!is_strict, "this test needs {name}: {advice}, or set {VARIABLE}={name}");
+    assert!(!is_strict, "this test needs {name}: {advice}, or set {SKIP_VARIABLE}={name}");
     Some(format!("it needs {name}; {advice}"))
 }
 
-fn is_set(variable: &str) -> bool {
+fn is_env_flag_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
 }
 
@@ -140,7 +140,7 @@ fn is_installed(program: &str) -> bool {
     std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
-fn is_built(file: &str) -> bool {
+fn exists_in_target_dir(file: &str) -> bool {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target").join(file).exists()
 }
 

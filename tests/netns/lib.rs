@@ -13,10 +13,10 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, setns};
 use skiff_test_needs::scaled;
 
-static NEXT: AtomicU32 = AtomicU32::new(0);
+static NEXT_NAMESPACE_NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// Time-out of clients.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A network namespace, removed on drop.
 pub struct Namespace {
@@ -28,7 +28,7 @@ impl Namespace {
     /// Creates a namespace with its loopback up.
     #[expect(clippy::new_without_default, reason = "it changes the machine")]
     pub fn new() -> Self {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_NAMESPACE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("skifft-{}-{number}", std::process::id());
         run("ip", &["netns", "add", &name]);
         let namespace = Self { name };
@@ -119,9 +119,9 @@ impl Namespace {
     pub fn connect(&self, to: &str) -> Result<(String, TcpStream), ErrorKind> {
         let to: SocketAddr = to.parse().unwrap();
         self.enter(move || {
-            let mut stream =
-                TcpStream::connect_timeout(&to, scaled(PATIENCE)).map_err(|err| err.kind())?;
-            stream.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
+            let mut stream = TcpStream::connect_timeout(&to, scaled(CLIENT_TIMEOUT))
+                .map_err(|err| err.kind())?;
+            stream.set_read_timeout(Some(scaled(CLIENT_TIMEOUT))).unwrap();
             let greeting = read_line(&mut stream).map_err(|err| err.kind())?;
             Ok((greeting, stream))
         })
@@ -136,7 +136,7 @@ impl Namespace {
     pub fn udp_client(&self) -> UdpSocket {
         self.enter(|| {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-            socket.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
+            socket.set_read_timeout(Some(scaled(CLIENT_TIMEOUT))).unwrap();
             socket
         })
     }

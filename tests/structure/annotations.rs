@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use crate::generated::{code_list, keep_current, plain, table};
+use crate::generated::{check_or_update_page, code_list, escape_markdown, markdown_table};
 
 /// The supported annotations of ingress-nginx by purpose. The gateway has no such table, since
 /// it reads each where it needs it; a test compares the two.
@@ -78,7 +78,7 @@ const DISCARDED: &str = "affinity-mode auth-keepalive auth-keepalive-requests \
     auth-keepalive-share-vars auth-keepalive-timeout proxy-ssl-protocols proxy-ssl-verify-depth";
 
 /// Parts of the names that the gateway puts together.
-const COMPUTED: [&str; 5] =
+const COMPUTED_NAME_PARTS: [&str; 5] =
     ["auth-keepalive", "redirect-code", "connect-timeout", "read-timeout", "send-timeout"];
 
 /// Skiff's own keys that only its components use. The page leaves them out.
@@ -90,38 +90,40 @@ const INTERNAL: &str = "account-uid applied assignments-from boot-id bundled exp
 const SET_BY_USERS: &str =
     "auth-ca-secret backup gateway ingress-ca ingress-ca-hosts ingress-nginx-defaults mesh tunnel";
 
-const INGRESS: &str = "gateway/control/src/ingress/";
+const INGRESS_SOURCE_DIR: &str = "gateway/control/src/ingress/";
 
 #[test]
 fn reference_is_current() {
-    let annotations = read(&format!("{INGRESS}annotations.rs"));
+    let annotations = read(&format!("{INGRESS_SOURCE_DIR}annotations.rs"));
     let keys = read("gateway/control/src/settings/keys.rs");
     let words = |text: &str| code_list(text.split_whitespace());
-    let list = |code: &str, name: &str| words(&strings(constant(code, name)).concat());
+    let list =
+        |code: &str, name: &str| words(&string_literals(constant_source(code, name)).concat());
 
     let supported = SUPPORTED.map(|(purpose, names)| [purpose.to_owned(), words(names)]);
-    let obeyed = constant(&keys, "OBEYED").split("Form::").skip(1).map(|group| {
+    let obeyed = constant_source(&keys, "OBEYED").split("Form::").skip(1).map(|group| {
         let form = group.split(',').next().unwrap();
-        [form.to_owned(), words(&strings(group).concat())]
+        [form.to_owned(), words(&string_literals(group).concat())]
     });
-    let fixed = strings(constant(&keys, "FIXED"));
+    let fixed = string_literals(constant_source(&keys, "FIXED"));
     let parts = [
-        ("supported", table(["Purpose", "Annotations"], supported)),
+        ("supported", markdown_table(["Purpose", "Annotations"], supported)),
         ("harmless", format!("{}, {}", list(&annotations, "HARMLESS"), words(DISCARDED))),
         ("guards", list(&annotations, "GUARDS")),
-        ("settings", table(["Value", "Keys"], obeyed)),
+        ("settings", markdown_table(["Value", "Keys"], obeyed)),
         ("harmless settings", list(&keys, "HARMLESS")),
         ("fixed settings", code_list(fixed.chunks(2).map(|pair| pair.join(": ")))),
         ("guard settings", list(&keys, "GUARDS")),
-        ("set by users", own_keys(true)),
-        ("set by Skiff", own_keys(false)),
+        ("set by users", skiff_keys_table(true)),
+        ("set by Skiff", skiff_keys_table(false)),
     ];
-    keep_current("annotations.md", &parts);
+    check_or_update_page("annotations.md", &parts);
 }
 
 #[test]
 fn the_listed_annotations_are_those_that_the_gateway_reads() {
-    let files = crate::product_files().into_iter().filter(|(path, _)| path.starts_with(INGRESS));
+    let files =
+        crate::product_files().into_iter().filter(|(path, _)| path.starts_with(INGRESS_SOURCE_DIR));
     let code: String = files.map(|(_, code)| String::from_iter(code.split_whitespace())).collect();
     let listed = SUPPORTED.iter().map(|(_, names)| *names).chain([DISCARDED]);
     let listed = Vec::from_iter(listed.flat_map(str::split_whitespace));
@@ -133,13 +135,13 @@ fn the_listed_annotations_are_those_that_the_gateway_reads() {
         assert!(!is_read || listed.contains(&name), "add {name} to SUPPORTED");
     }
     for name in listed {
-        let is_computed = COMPUTED.iter().any(|part| name.contains(part));
+        let is_computed = COMPUTED_NAME_PARTS.iter().any(|part| name.contains(part));
         assert!(is_computed || code.contains(&format!("\"{name}\"")), "nothing reads {name}");
     }
 }
 
 /// Lists the constants with a key of Skiff's own, with their doc comments.
-fn own_keys(by_users: bool) -> String {
+fn skiff_keys_table(by_users: bool) -> String {
     let mut rows = BTreeMap::new();
     for (path, code) in crate::product_files() {
         if !code.contains("skiff.dev/") {
@@ -158,18 +160,19 @@ fn own_keys(by_users: bool) -> String {
                 continue;
             };
             let others = ["Controller name", "provisioner", "loadBalancerClass"];
-            let is_key = !comment.is_empty() && !others.iter().any(|it| comment.contains(it));
-            let is_among = |names: &str| names.split(' ').any(|it| it == name);
+            let is_key = !comment.is_empty() && !others.iter().any(|word| comment.contains(word));
+            let is_among = |names: &str| names.split(' ').any(|listed| listed == name);
             if is_key && !is_among(INTERNAL) && is_among(SET_BY_USERS) == by_users {
-                rows.entry(code_list(key)).or_insert_with(|| plain(&resolved(&comment, &source)));
+                rows.entry(code_list(key))
+                    .or_insert_with(|| escape_markdown(&resolve_constant_links(&comment, &source)));
             }
         }
     }
-    table(["Key", "Meaning"], rows.into_iter().map(<[String; 2]>::from))
+    markdown_table(["Key", "Meaning"], rows.into_iter().map(<[String; 2]>::from))
 }
 
 /// Replaces a doc comment's links to constants by their values.
-fn resolved(comment: &str, source: &str) -> String {
+fn resolve_constant_links(comment: &str, source: &str) -> String {
     let mut text = comment.to_owned();
     for name in comment.split("[`").skip(1).filter_map(|rest| Some(rest.split_once("`]")?.0)) {
         let value = source.split(&format!("const {name}: &str = \"")).nth(1);
@@ -184,11 +187,11 @@ fn read(path: &str) -> String {
 }
 
 /// The source text of a constant's value.
-fn constant<'a>(code: &'a str, name: &str) -> &'a str {
+fn constant_source<'a>(code: &'a str, name: &str) -> &'a str {
     let (_, rest) = code.split_once(&format!("const {name}:")).expect(name);
     rest.split_once(";\n").unwrap().0
 }
 
-fn strings(code: &str) -> Vec<String> {
+fn string_literals(code: &str) -> Vec<String> {
     code.split('"').skip(1).step_by(2).map(|text| text.replace('\\', "")).collect()
 }

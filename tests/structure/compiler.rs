@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::files;
 
 /// Loses its addition at levels 2 and 3 (rust-lang/rust#158206).
-const PROGRAM: &str = "
+const MISCOMPILED_PROGRAM: &str = "
 enum Token { Word(u8), Space, End }
 fn takes_end(tokens: &[Token], at: &mut usize) -> bool {
     let is_end = matches!(tokens[*at], Token::End);
@@ -24,7 +24,7 @@ fn main() {
     assert_eq!(at, 3);
 }";
 
-fn levels(manifest: &str) -> impl Iterator<Item = char> {
+fn optimization_levels(manifest: &str) -> impl Iterator<Item = char> {
     let values = manifest.split("opt-level").skip(1);
     values.map(|rest| rest.chars().find(char::is_ascii_alphanumeric).unwrap())
 }
@@ -34,18 +34,18 @@ fn no_profile_has_a_level_that_drops_a_comparison() {
     let mut used = BTreeSet::new();
     for file in files(|name| name == "Cargo.toml") {
         let manifest = fs::read_to_string(&file).unwrap();
-        used.extend(levels(&manifest));
+        used.extend(optimization_levels(&manifest));
         if manifest.contains("[workspace]") {
             let release = manifest.split("\n[").find(|table| table.starts_with("profile.release]"));
             assert_eq!(
-                levels(release.unwrap_or_default()).count(),
+                optimization_levels(release.unwrap_or_default()).count(),
                 1,
                 "{file:?}: the default is 3"
             );
         }
     }
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("main.rs"), PROGRAM).unwrap();
+    fs::write(directory.path().join("main.rs"), MISCOMPILED_PROGRAM).unwrap();
     for level in used {
         assert!("01sz".contains(level), "level {level} is unsafe; see the profiles in Cargo.toml");
         let script = format!("rustc -Awarnings -Copt-level={level} main.rs && ./main");

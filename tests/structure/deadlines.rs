@@ -1,22 +1,29 @@
 //! Deadlines in unit and integration tests grow with `TEST_SLOWDOWN`.
 
 /// Texts that a deadline follows.
-const WAITS: &[&str] = &["timeout(", "timeout(Some(", "elapsed() <", "deadline = Instant::now() +"];
+const TIMEOUT_PREFIXES: &[&str] =
+    &["timeout(", "timeout(Some(", "elapsed() <", "deadline = Instant::now() +"];
 
 /// The deadlines that begin with a literal or a constant, in tests whose clock is real.
-fn unscaled(tests: &str) -> Vec<&str> {
-    let real = tests.split("#[tokio::test").filter(|test| !test.starts_with("(start_paused"));
-    let rests = real.flat_map(|test| WAITS.iter().flat_map(move |wait| test.split(*wait).skip(1)));
-    let limits = rests.filter_map(|rest| rest.trim_start().lines().next());
-    Vec::from_iter(limits.map(|limit| limit.trim_start_matches("std::time::")).filter(|limit| {
-        limit.starts_with(|first: char| first.is_ascii_uppercase() || first.is_ascii_digit())
+fn unscaled_timeouts(tests: &str) -> Vec<&str> {
+    let real_time_tests =
+        tests.split("#[tokio::test").filter(|test| !test.starts_with("(start_paused"));
+    let after_prefixes = real_time_tests.flat_map(|test| {
+        TIMEOUT_PREFIXES.iter().flat_map(move |prefix| test.split(*prefix).skip(1))
+    });
+    let limits = after_prefixes.filter_map(|code| code.trim_start().lines().next());
+    let limits = limits.map(|limit| limit.trim_start_matches("std::time::"));
+    Vec::from_iter(limits.filter(|limit| {
+        let is_fixed =
+            limit.starts_with(|first: char| first.is_ascii_uppercase() || first.is_ascii_digit());
+        is_fixed
             && !["Some(", "None", "Duration::ZERO"].iter().any(|start| limit.starts_with(start))
     }))
 }
 
 #[test]
 fn deadlines_are_scaled() {
-    assert_eq!(unscaled("timeout(scaled(LIMIT), a); timeout(\n LIMIT, b)"), ["LIMIT, b)"]);
+    assert_eq!(unscaled_timeouts("timeout(scaled(LIMIT), a); timeout(\n LIMIT, b)"), ["LIMIT, b)"]);
     for file in crate::files(|name| name.ends_with(".rs")) {
         let path = file.strip_prefix(crate::repository()).unwrap().to_str().unwrap();
         // End-to-end tests wait through `tests/support`.
@@ -25,7 +32,7 @@ fn deadlines_are_scaled() {
         }
         let text = std::fs::read_to_string(&file).unwrap();
         let start = if path.contains("tests") { Some(0) } else { text.find("mod tests {") };
-        let found = unscaled(&text[start.unwrap_or(text.len())..]);
+        let found = unscaled_timeouts(&text[start.unwrap_or(text.len())..]);
         assert!(found.is_empty(), "{path}: use skiff_test_needs::scaled for {found:?}");
     }
 }

@@ -5,7 +5,7 @@ fn every_feature_has_a_core_test() {
     let read = |file| std::fs::read_to_string(crate::repository().join(file)).unwrap();
     let readme = read("README.md");
     let core = read("tests/e2e/core.txt");
-    let section = readme.split("\n## ").find(|it| it.starts_with("Features")).unwrap();
+    let section = readme.split("\n## ").find(|section| section.starts_with("Features")).unwrap();
     let features = Vec::from_iter(section.lines().filter(|line| line.starts_with("- ")));
     assert!(features.len() > 4, "the features are found: {features:?}");
     for line in features {

@@ -5,16 +5,16 @@ use std::{env, fs};
 
 /// Compares the parts of a page with their texts, or rewrites them if `SKIFF_UPDATE_DOCS` is set.
 /// A part lies between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`.
-pub(crate) fn keep_current(page: &str, parts: &[(&str, String)]) {
+pub(crate) fn check_or_update_page(page: &str, parts: &[(&str, String)]) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(page);
     let observed = fs::read_to_string(&file).unwrap();
     let mut desired = observed.clone();
     for (name, text) in parts {
         let begin = format!("<!-- begin {name} -->");
         let end = format!("<!-- end {name} -->");
-        let (Some((before, _)), Some((_, after))) =
-            (desired.split_once(&begin), desired.split_once(&end))
-        else {
+        let before = desired.split_once(&begin).map(|(before, _)| before);
+        let after = desired.split_once(&end).map(|(_, after)| after);
+        let Some((before, after)) = before.zip(after) else {
             panic!("{page} needs the lines {begin} and {end}");
         };
         desired = format!("{before}{begin}\n\n{}\n\n{end}{after}", text.trim());
@@ -29,7 +29,7 @@ pub(crate) fn keep_current(page: &str, parts: &[(&str, String)]) {
 }
 
 /// Writes a Markdown table.
-pub(crate) fn table<const N: usize>(
+pub(crate) fn markdown_table<const N: usize>(
     head: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
@@ -46,7 +46,7 @@ pub(crate) fn code_list(names: impl IntoIterator<Item = impl AsRef<str>>) -> Str
 }
 
 /// Joins the lines of a text, and escapes Markdown's special characters outside backticks.
-pub(crate) fn plain(text: &str) -> String {
+pub(crate) fn escape_markdown(text: &str) -> String {
     let mut escaped = String::new();
     let mut is_code = false;
     for character in Vec::from_iter(text.split_whitespace()).join(" ").chars() {

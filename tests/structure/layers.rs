@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::code;
+use crate::read_product_code;
 
 /// Imports of each top-level module, without those of its tests.
-type Graph = BTreeMap<String, BTreeSet<String>>;
+type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 
 /// Modules that still import each other in a circle, by crate. This list only shrinks.
-const TOLERATED: &[(&str, &str)] = &[
+const TOLERATED_CYCLES: &[(&str, &str)] = &[
     ("api/src", "catalogue custom expressions kinds managed versions warnings"),
     ("api/cel/src", "ast check env estimate eval lexer parser program run types value"),
 ];
@@ -22,12 +22,12 @@ fn top_level_modules_have_no_circular_imports() {
     let mut complaints = Vec::new();
     for root in roots {
         let dir = root.parent().unwrap();
-        let graph = graph(&root, "crate::");
+        let graph = build_import_graph(&root, "crate::");
         if dir.ends_with("agent/src") {
             assert!(graph["agent"].contains("pod"), "imports are found: {graph:?}");
         }
-        let found = modules_in_circles(&graph);
-        let tolerated = TOLERATED.iter().find(|(known, _)| dir.ends_with(known));
+        let found = modules_in_cycles(&graph);
+        let tolerated = TOLERATED_CYCLES.iter().find(|(known, _)| dir.ends_with(known));
         let tolerated = tolerated.map_or("", |(_, modules)| modules);
         if found.join(" ") != tolerated {
             complaints.push(format!("{}: {:?}, not {tolerated:?}", dir.display(), found.join(" ")));
@@ -47,10 +47,15 @@ fn the_members_of_a_group_have_no_circular_imports() {
     let mut groups = 0;
     for source in ["apiserver/src", "controllers/src"] {
         for entry in std::fs::read_dir(crate::repository().join(source)).unwrap() {
-            let (name, root) = entry.map(|it| (it.file_name(), it.path().join("mod.rs"))).unwrap();
-            if root.exists() && code(&root).lines().all(|it| it.is_empty() || it.contains("mod ")) {
-                let graph = graph(&root, &format!("crate::{}::", name.display()));
-                assert!(modules_in_circles(&graph).is_empty(), "{root:?}: {graph:?}");
+            let (name, root) =
+                entry.map(|entry| (entry.file_name(), entry.path().join("mod.rs"))).unwrap();
+            if root.exists()
+                && read_product_code(&root)
+                    .lines()
+                    .all(|line| line.is_empty() || line.contains("mod "))
+            {
+                let graph = build_import_graph(&root, &format!("crate::{}::", name.display()));
+                assert!(modules_in_cycles(&graph).is_empty(), "{root:?}: {graph:?}");
                 groups += 1;
             }
         }
@@ -64,7 +69,7 @@ fn grouped_directories_stay_short() {
     for source in ["apiserver/src", "controllers/src", "store/src", "cli/src"] {
         let mut directories = vec![crate::repository().join(source)];
         while let Some(directory) = directories.pop() {
-            let entries = std::fs::read_dir(&directory).unwrap().map(|it| it.unwrap().path());
+            let entries = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
             let entries = Vec::from_iter(entries);
             assert!(entries.len() <= 25, "group the entries of {}", directory.display());
             directories.extend(entries.into_iter().filter(|entry| entry.is_dir()));
@@ -75,26 +80,26 @@ fn grouped_directories_stay_short() {
 #[test]
 fn a_circle_is_found_and_named() {
     let graph = |edges: &[(&str, &str)]| {
-        let mut graph = Graph::new();
+        let mut graph = ImportGraph::new();
         for (from, to) in edges {
             graph.entry((*from).into()).or_default().insert((*to).into());
         }
         graph
     };
-    assert!(modules_in_circles(&graph(&[("a", "b"), ("a", "c"), ("b", "c")])).is_empty());
-    assert_eq!(modules_in_circles(&graph(&[("a", "b"), ("b", "c"), ("c", "b")])), ["b", "c"]);
+    assert!(modules_in_cycles(&graph(&[("a", "b"), ("a", "c"), ("b", "c")])).is_empty());
+    assert_eq!(modules_in_cycles(&graph(&[("a", "b"), ("b", "c"), ("c", "b")])), ["b", "c"]);
 }
 
 #[test]
 fn each_path_of_a_nested_list_is_found() {
-    assert_eq!(first_names("a::b;"), ["a"]);
-    assert_eq!(first_names("{a::{b, c}, D,\n e}; f"), ["a", "D", "e"]);
+    assert_eq!(first_path_segments("a::b;"), ["a"]);
+    assert_eq!(first_path_segments("{a::{b, c}, D,\n e}; f"), ["a", "D", "e"]);
 }
 
 /// The graph of the crate or group whose root file is `root`, and whose paths begin with `prefix`.
-fn graph(root: &Path, prefix: &str) -> Graph {
-    let code = code(root);
-    let mut modules = modules(&code);
+fn build_import_graph(root: &Path, prefix: &str) -> ImportGraph {
+    let code = read_product_code(root);
+    let mut modules = declared_modules(&code);
     // It only gives old names to other modules' items.
     modules.retain(|module| module != "compat");
     // A name that the root exports again stands for the module that it comes from.
@@ -127,28 +132,29 @@ fn collect_imports(
 ) {
     let inner = dir.join(module);
     let file = dir.join(format!("{module}.rs"));
-    let code = code(&if file.exists() { file } else { inner.join("mod.rs") });
+    let code = read_product_code(&if file.exists() { file } else { inner.join("mod.rs") });
     for root in [prefix.to_owned(), "super::".repeat(depth)] {
-        imports.extend(code.split(&root).skip(1).flat_map(first_names).map(str::to_owned));
+        imports.extend(code.split(&root).skip(1).flat_map(first_path_segments).map(str::to_owned));
     }
-    for submodule in modules(&code) {
+    for submodule in declared_modules(&code) {
         collect_imports(&inner, &submodule, prefix, depth + 1, imports);
     }
 }
 
 /// The first name of the path that `text` begins with, or of each path in its braces.
-fn first_names(text: &str) -> Vec<&str> {
+fn first_path_segments(text: &str) -> Vec<&str> {
     let mut starts = vec![0];
     let mut depth = 0;
-    for (at, c) in text.char_indices() {
+    for (offset, c) in text.char_indices() {
         depth += i32::from(c == '{') - i32::from(c == '}');
         match (c, depth) {
             (_, 0) => break,
-            ('{' | ',', 1) => starts.push(at + 1),
+            ('{' | ',', 1) => starts.push(offset + 1),
             _ => {}
         }
     }
-    let names = starts.iter().filter_map(|&at| text[at..].trim_start().split(is_separator).next());
+    let names =
+        starts.iter().filter_map(|&start| text[start..].trim_start().split(is_separator).next());
     names.filter(|name| !name.is_empty()).collect()
 }
 
@@ -157,15 +163,15 @@ fn is_separator(c: char) -> bool {
 }
 
 /// Modules that are declared in files of their own.
-fn modules(code: &str) -> Vec<String> {
+fn declared_modules(code: &str) -> Vec<String> {
     let declared = code.lines().filter_map(|line| line.strip_suffix(';')?.split_once("mod "));
     let declared = declared.filter(|(before, _)| before.is_empty() || before.starts_with("pub"));
     declared.map(|(_, name)| name.to_owned()).collect()
 }
 
 /// The modules whose imports lead back to themselves.
-fn modules_in_circles(graph: &Graph) -> Vec<&str> {
-    let returns = |start: &&String| {
+fn modules_in_cycles(graph: &ImportGraph) -> Vec<&str> {
+    let imports_itself = |start: &&String| {
         let mut reached = BTreeSet::new();
         let mut open = vec![*start];
         while let Some(module) = open.pop() {
@@ -173,7 +179,7 @@ fn modules_in_circles(graph: &Graph) -> Vec<&str> {
         }
         reached.contains(start)
     };
-    graph.keys().filter(returns).map(String::as_str).collect()
+    graph.keys().filter(imports_itself).map(String::as_str).collect()
 }
 
 /// Learners read these files for Kubernetes' rules. Add-ons go through `agent/src/add_on.rs`.
@@ -184,6 +190,9 @@ fn the_life_cycle_of_a_pod_knows_no_mesh() {
     files.retain(|file| file.starts_with(&directory));
     assert!(files.len() > 20);
     for file in files {
-        assert!(!crate::code(&file).to_lowercase().contains("mesh"), "{file:?} names the mesh");
+        assert!(
+            !crate::read_product_code(&file).to_lowercase().contains("mesh"),
+            "{file:?} names the mesh"
+        );
     }
 }

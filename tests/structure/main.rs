@@ -32,12 +32,12 @@ fn files(is_wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let mut directories = vec![repository().to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
-            let own = entry.file_name().to_string_lossy().into_owned();
-            if is_wanted(&own) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if is_wanted(&name) {
                 found.push(entry.path());
             } else if entry.file_type().unwrap().is_dir()
-                && !own.starts_with('.')
-                && own != "target"
+                && !name.starts_with('.')
+                && name != "target"
             {
                 directories.push(entry.path());
             }
@@ -52,13 +52,14 @@ fn product_files() -> Vec<(String, String)> {
     let others = ["test", "bench/", "examples/", "fuzzing", "/sim/", "cli/src/reference/"];
     let with_code = |file: PathBuf| {
         let path = file.strip_prefix(repository()).unwrap().to_str().unwrap();
-        (!others.iter().any(|part| path.contains(part))).then(|| (path.to_owned(), code(&file)))
+        (!others.iter().any(|part| path.contains(part)))
+            .then(|| (path.to_owned(), read_product_code(&file)))
     };
     files(|name| name.ends_with(".rs")).into_iter().filter_map(with_code).collect()
 }
 
 /// The file without comments and items for tests.
-fn code(file: &Path) -> String {
+fn read_product_code(file: &Path) -> String {
     let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{file:?}: {error}"));
     let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
     let mut code = String::new();

@@ -3,7 +3,7 @@
 use std::fs;
 
 /// Crates that hold only programs or tests.
-const PROGRAMS: [&str; 4] = ["cli", "bench", "tests", "examples/operator"];
+const NON_LIBRARY_CRATES: [&str; 4] = ["cli", "bench", "tests", "examples/operator"];
 
 #[test]
 fn schemars_is_a_default_that_the_workspace_switches_off() {
@@ -17,7 +17,7 @@ fn schemars_is_a_default_that_the_workspace_switches_off() {
         let has_types = ["k8s-openapi", "skiff-api", "skiff-client", "skiff-codec"]
             .iter()
             .any(|name| needs.contains(&format!("\n{name}.workspace")));
-        if has_types && !PROGRAMS.contains(&directory) {
+        if has_types && !NON_LIBRARY_CRATES.contains(&directory) {
             assert!(manifest.contains(r#"default = ["schemars"]"#), "{file:?} lacks the feature");
             let with_defaults = format!(r#"{{ path = "{directory}" }}"#);
             assert!(

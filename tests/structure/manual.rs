@@ -112,7 +112,7 @@ fn prose(page: &Path) -> String {
     let mut fence = None;
     let mut prose = String::new();
     for line in text.split_inclusive('\n') {
-        let marks = line.trim_start().chars().take_while(|it| *it == '`').count();
+        let marks = line.trim_start().chars().take_while(|character| *character == '`').count();
         match fence {
             None if marks >= 3 => fence = Some(marks),
             None => prose += line,
@@ -135,12 +135,13 @@ fn links(page: &Path) -> Vec<String> {
 
 /// The paths of the manual's pages in any text, with their anchors.
 fn mentions(text: &str) -> impl Iterator<Item = &str> {
-    let is_path = |it: char| it.is_ascii_alphanumeric() || "/.-_#".contains(it);
-    text.match_indices("docs/").filter_map(move |(at, _)| {
-        let (before, rest) = text.split_at(at);
-        let parent = before.rsplit(|it| !is_path(it)).next()?;
+    let is_path =
+        |character: char| character.is_ascii_alphanumeric() || "/.-_#".contains(character);
+    text.match_indices("docs/").filter_map(move |(offset, _)| {
+        let (before, rest) = text.split_at(offset);
+        let parent = before.rsplit(|character| !is_path(character)).next()?;
         let is_ours = parent.is_empty() || parent.ends_with('/') && !parent.starts_with("//");
-        let link = rest.split(|it| !is_path(it)).next()?.trim_end_matches('.');
+        let link = rest.split(|character| !is_path(character)).next()?.trim_end_matches('.');
         (is_ours && link.split('#').next()?.ends_with(".md")).then_some(link)
     })
 }
@@ -158,9 +159,12 @@ fn anchors(page: &Path) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
     for heading in prose(page).lines().filter(|line| line.starts_with('#')) {
         let mut anchor = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-        anchor.retain(|it| it.is_alphanumeric() || "-_".contains(it));
+        anchor.retain(|character| character.is_alphanumeric() || "-_".contains(character));
         let numbered = (1..).map(|number| format!("{anchor}-{number}"));
-        let free = [anchor.clone()].into_iter().chain(numbered).find(|it| !anchors.contains(it));
+        let free = [anchor.clone()]
+            .into_iter()
+            .chain(numbered)
+            .find(|candidate| !anchors.contains(candidate));
         anchors.extend(free);
     }
     anchors

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::generated::{code_list, keep_current, plain, table};
+use crate::generated::{check_or_update_page, code_list, escape_markdown, markdown_table};
 
 /// Beginnings of paths, and the part of the page that lists their metrics. The first match counts.
 const PARTS: [(&str, &str); 11] = [
@@ -83,28 +83,34 @@ fn reference_is_current() {
         (uses_metrics || path.starts_with("lib/metrics/")) && !path.ends_with("/state_metrics.rs")
     });
     for (path, code) in &files {
-        for [name, kind, help] in declarations(code) {
+        for [name, kind, help] in metric_declarations(code) {
             let part = PARTS.iter().find(|(start, _)| path.starts_with(start));
             let part = part.unwrap_or_else(|| panic!("add {path} to PARTS for {name}")).1;
-            let labels = LABELS.iter().find(|(of, starts, _)| {
-                *of == part && starts.split(' ').any(|start| name.starts_with(start))
+            let labels = LABELS.iter().find(|(labelled_part, starts, _)| {
+                *labelled_part == part && starts.split(' ').any(|start| name.starts_with(start))
             });
             let labels = labels.unwrap_or_else(|| panic!("add {name} of {path} to LABELS")).2;
-            let row = [code_list([name]), kind, code_list(labels.split_whitespace()), plain(&help)];
+            let row = [
+                code_list([name]),
+                kind,
+                code_list(labels.split_whitespace()),
+                escape_markdown(&help),
+            ];
             rows.entry(part).or_default().push(row);
         }
     }
     let parts = Vec::from_iter(rows.into_iter().map(|(part, mut rows)| {
         rows.sort();
-        (part, table(["Metric", "Type", "Labels", "Help"], rows))
+        (part, markdown_table(["Metric", "Type", "Labels", "Help"], rows))
     }));
-    keep_current("metrics.md", &parts);
+    check_or_update_page("metrics.md", &parts);
 
     // A name that is computed, or that stands apart from its help text, is no declaration.
     let page = std::fs::read_to_string(crate::repository().join("docs/reference/metrics.md"));
     let page = page.unwrap();
     for (path, code) in &files {
-        for (_, name) in literals(code).iter().filter(|(_, text)| !text.contains(' ')) {
+        for (_, name) in literals_with_context(code).iter().filter(|(_, text)| !text.contains(' '))
+        {
             let has_unit = ["_total", "_seconds", "_bytes"].iter().any(|end| name.ends_with(end));
             let is_listed = name.starts_with('_') || page.contains(&format!("`{name}`"));
             assert!(!has_unit || is_listed, "{path}: write {name} in full, before its help text");
@@ -113,11 +119,12 @@ fn reference_is_current() {
 }
 
 /// Finds the name, type and help text of each metric.
-fn declarations(code: &str) -> Vec<[String; 3]> {
+fn metric_declarations(code: &str) -> Vec<[String; 3]> {
     let is_name = |text: &str| {
-        text.contains('_') && text.chars().all(|it| it.is_ascii_lowercase() || it == '_')
+        text.contains('_')
+            && text.chars().all(|character| character.is_ascii_lowercase() || character == '_')
     };
-    let literals = literals(code);
+    let literals = literals_with_context(code);
     let mut found = Vec::new();
     for ((call, name), (between, help)) in literals.iter().zip(literals.iter().skip(1)) {
         if !(is_name(name) && between == "," && (help.contains(' ') || help.ends_with('.'))) {
@@ -138,7 +145,7 @@ fn declarations(code: &str) -> Vec<[String; 3]> {
 
 /// Lists the string literals, each with the code before it, without spaces. A constant or
 /// variable that was set to a literal counts as that literal.
-fn literals(code: &str) -> Vec<(String, String)> {
+fn literals_with_context(code: &str) -> Vec<(String, String)> {
     let code = code.replace(r"\\", "").replace("'\"'", "").replace("\\\"", "'");
     let pieces = Vec::from_iter(code.split('"'));
     let mut found = Vec::new();

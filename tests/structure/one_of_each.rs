@@ -1,7 +1,7 @@
 //! Things that the product does in one place only. Tests and benchmarks may have their own.
 
 /// A text that gives a second copy away, and the path at which it may stand.
-const HOMES: &[(&str, &str)] = &[
+const ALLOWED_LOCATIONS: &[(&str, &str)] = &[
     ("InitDone", "api/client/src/"),
     ("source: Some(EventSource", "api/client/src/events.rs"),
     ("CertVerifier for", "lib/http/"),
@@ -48,14 +48,14 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 #[test]
 fn nothing_is_written_a_second_time() {
     let mut found = Vec::new();
-    let mut at_home = vec![false; HOMES.len()];
+    let mut at_home = vec![false; ALLOWED_LOCATIONS.len()];
     for (path, code) in crate::product_files() {
         let path = path.as_str();
-        for (at, (text, home)) in
-            HOMES.iter().enumerate().filter(|(_, (text, _))| code.contains(text))
+        for (index, (text, home)) in
+            ALLOWED_LOCATIONS.iter().enumerate().filter(|(_, (text, _))| code.contains(text))
         {
             match path.starts_with(home) {
-                true => at_home[at] = true,
+                true => at_home[index] = true,
                 false if EXCEPTIONS.contains(&(*text, path)) => {}
                 false => found.push(format!("{path} has `{text}`; use {home}")),
             }
@@ -78,7 +78,7 @@ fn locks_are_not_poisoned() {
 }
 
 /// Readers that follow a standard where Kubernetes is more lenient.
-const STRICT: &[&str] = &[
+const STRICT_PARSERS: &[&str] = &[
     "serde_json::from_slice",
     "serde_json::from_str",
     "STANDARD.decode",
@@ -87,7 +87,7 @@ const STRICT: &[&str] = &[
 ];
 
 /// Code that reads the text of clients, webhooks and manifests.
-const READERS: &[&str] = &[
+const INPUT_READERS: &[&str] = &[
     "api/cel/src/value/",
     "api/src/custom/format.rs",
     "api/src/jsonpath/",
@@ -105,25 +105,25 @@ const READERS: &[&str] = &[
 ];
 
 /// Files among these that read only Skiff's own output.
-const OWN_OUTPUT: &[&str] = &["registry/continue_token.rs", "registry/filter.rs"];
+const READERS_OF_OWN_OUTPUT: &[&str] = &["registry/continue_token.rs", "registry/filter.rs"];
 
 #[test]
 fn input_is_read_as_kubernetes_reads_it() {
-    assert!(READERS.iter().all(|path| crate::repository().join(path).exists()));
+    assert!(INPUT_READERS.iter().all(|path| crate::repository().join(path).exists()));
     for file in crate::files(|name| name.ends_with(".rs") && name != "tests.rs") {
         let path = file.strip_prefix(crate::repository()).unwrap();
-        if READERS.iter().any(|reader| path.starts_with(reader))
-            && !OWN_OUTPUT.iter().any(|own| path.ends_with(own))
+        if INPUT_READERS.iter().any(|reader| path.starts_with(reader))
+            && !READERS_OF_OWN_OUTPUT.iter().any(|exempt| path.ends_with(exempt))
         {
-            let code = crate::code(&file);
-            let strict = STRICT.iter().find(|text| code.contains(**text));
+            let code = crate::read_product_code(&file);
+            let strict = STRICT_PARSERS.iter().find(|text| code.contains(**text));
             assert_eq!(strict, None, "{}: use skiff_json or skiff_api::patch", path.display());
         }
     }
 }
 
 /// Whether code reads the wall clock, subtracts times, and sleeps for a computed time.
-fn sleeps_towards_a_date(code: &str) -> bool {
+fn sleeps_until_wall_clock_time(code: &str) -> bool {
     let has = |texts: &[&str]| texts.iter().any(|text| code.contains(text));
     let mut sleeps = ["sleep(", "sleep_until(", "timeout_at("]
         .into_iter()
@@ -143,12 +143,12 @@ fn sleeps_towards_a_date(code: &str) -> bool {
 
 #[test]
 fn deadlines_of_the_wall_clock_have_one_timer() {
-    assert!(sleeps_towards_a_date("sleep(left(due, Timestamp::now()))"));
+    assert!(sleeps_until_wall_clock_time("sleep(left(due, Timestamp::now()))"));
     for file in crate::files(|name| name.ends_with(".rs")) {
         let path = file.strip_prefix(crate::repository()).unwrap().to_str().unwrap();
         if !["test", "bench/", "skiffctl/", "lib/clock/"].iter().any(|part| path.contains(part)) {
             assert!(
-                !sleeps_towards_a_date(&crate::code(&file)),
+                !sleeps_until_wall_clock_time(&crate::read_product_code(&file)),
                 "{path}: Tokio's timers miss a suspend; wait for dates with skiff_clock::WallTimer"
             );
         }

@@ -29,7 +29,7 @@ fn a_program_that_is_not_compiled_for_tests_has_none() {
     let benches = manifest.lines().filter(|line| line.contains("test = false"));
     let benches = benches.map(|line| format!("bench/src/bin/{}", line.split('"').nth(1).unwrap()));
     let others = ["cli/src/bin", "examples/operator/src"].map(String::from);
-    let programs = Vec::from_iter(benches.chain(others).map(|it| crate::repository().join(it)));
+    let programs = Vec::from_iter(benches.chain(others).map(|path| crate::repository().join(path)));
     for file in crate::files(|name| name.ends_with(".rs")) {
         if programs.iter().any(|program| file.with_extension("").starts_with(program)) {
             let has_tests = fs::read_to_string(&file).unwrap().contains("test]");

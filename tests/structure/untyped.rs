@@ -4,7 +4,7 @@
 const UNTYPED: usize = 4394;
 
 /// The admission plug-ins that decide access, with the places that each may have.
-const DECIDE_ACCESS: &[(&str, usize)] = &[
+const ACCESS_PLUGINS: &[(&str, usize)] = &[
     ("node_restriction.rs", 0),
     ("gateway/restriction.rs", 0),
     ("rbac_escalation.rs", 0),
@@ -17,26 +17,27 @@ const DECIDE_ACCESS: &[(&str, usize)] = &[
 #[test]
 fn plugins_that_decide_access_read_typed_objects() {
     let plugins = crate::repository().join("apiserver/src/admission/plugins");
-    for (file, allowed) in DECIDE_ACCESS {
-        let found = untyped(&crate::code(&plugins.join(file)));
+    for (file, allowed) in ACCESS_PLUGINS {
+        let found = count_json_indexing(&crate::read_product_code(&plugins.join(file)));
         assert_eq!(found, *allowed, "{file}: use apiserver/src/admission/typed.rs");
     }
 }
 
 #[test]
 fn untyped_indexing_does_not_grow() {
-    let found: usize = crate::product_files().iter().map(|(_, code)| untyped(code)).sum();
+    let found: usize =
+        crate::product_files().iter().map(|(_, code)| count_json_indexing(code)).sum();
     assert!(found <= UNTYPED, "{found} times `value[\"field\"]`; decode a type in the new places");
     assert!(found + 20 > UNTYPED, "lower UNTYPED to {found} to keep the gain");
 }
 
 #[test]
 fn only_indexing_counts() {
-    assert_eq!(untyped(r#"pod["spec"]["nodeName"] get()?["a"] of(pod)["b"]"#), 4);
-    assert_eq!(untyped(r#"put(&["spec"], vec!["a"]); for it in ["a"] {}"#), 0);
+    assert_eq!(count_json_indexing(r#"pod["spec"]["nodeName"] get()?["a"] of(pod)["b"]"#), 4);
+    assert_eq!(count_json_indexing(r#"put(&["spec"], vec!["a"]); for it in ["a"] {}"#), 0);
 }
 
-fn untyped(code: &str) -> usize {
+fn count_json_indexing(code: &str) -> usize {
     let ends_a_value = |c: char| c.is_alphanumeric() || "_])?".contains(c);
-    code.match_indices("[\"").filter(|(at, _)| code[..*at].ends_with(ends_a_value)).count()
+    code.match_indices("[\"").filter(|(offset, _)| code[..*offset].ends_with(ends_a_value)).count()
 }

@@ -11,7 +11,9 @@ fn the_diagnosis_matches_no_literal_text() {
     let mut found = Vec::new();
     for (path, code) in crate::product_files() {
         if diagnosis.iter().any(|place| path.contains(place)) && path != exception {
-            found.extend(literal_matches(&code).iter().map(|text| format!("{path}: {text}")));
+            found.extend(
+                comparisons_with_literals(&code).iter().map(|text| format!("{path}: {text}")),
+            );
         }
     }
     assert!(found.is_empty(), "use {REASONS}, {MESSAGES} or trace/foreign.rs: {found:#?}");
@@ -19,9 +21,17 @@ fn the_diagnosis_matches_no_literal_text() {
 
 #[test]
 fn only_a_match_with_a_literal_counts() {
-    assert_eq!(literal_matches("event.message\n.contains(\"a\") || reason == \"B\"").len(), 2);
-    assert_eq!(literal_matches("match one.reason.as_str() {\n\"A\" => has(&[\"b\"])").len(), 2);
-    assert!(literal_matches("message.contains(DENIED) && name.contains(\"a\")").is_empty());
+    assert_eq!(
+        comparisons_with_literals("event.message\n.contains(\"a\") || reason == \"B\"").len(),
+        2
+    );
+    assert_eq!(
+        comparisons_with_literals("match one.reason.as_str() {\n\"A\" => has(&[\"b\"])").len(),
+        2
+    );
+    assert!(
+        comparisons_with_literals("message.contains(DENIED) && name.contains(\"a\")").is_empty()
+    );
 }
 
 #[test]
@@ -29,7 +39,7 @@ fn components_spell_no_shared_reason() {
     let components = ["agent/", "controllers/", "gateway/control/", "observability/src/"];
     // The first is also a phase. The garbage collector of pods spells the second.
     let exceptions = ["\"Failed\"", "\"DeadlineExceeded\""];
-    let home = crate::code(&crate::repository().join(REASONS));
+    let home = crate::read_product_code(&crate::repository().join(REASONS));
     let reasons = home.lines().filter_map(|line| line.split_once(" = ")?.1.strip_suffix(';'));
     let reasons = Vec::from_iter(reasons.filter(|reason| !exceptions.contains(reason)));
     assert!(reasons.contains(&"\"Evicted\""));
@@ -41,7 +51,7 @@ fn components_spell_no_shared_reason() {
     }
 }
 
-fn literal_matches(code: &str) -> Vec<String> {
+fn comparisons_with_literals(code: &str) -> Vec<String> {
     let code = code.replace(char::is_whitespace, "").replace(".as_str()", "");
     let subjects = ["reason", "message", "answer", "error", "result"];
     let methods = "contains starts_with ends_with strip_prefix find split rsplit split_once";

@@ -18,7 +18,7 @@ use crate::{eventually, scaled, skiffctl};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Keeps Chromium from all hosts but the loopback address.
-const FLAGS: [&str; 10] = [
+const CHROMIUM_FLAGS: [&str; 10] = [
     "--headless",
     "--disable-gpu",
     "--disable-quic",
@@ -106,7 +106,7 @@ impl Browser {
         let mut command = Command::new("sh");
         // Chromium expects the pipe at descriptors 3 and 4.
         command.args(["-c", "exec chromium \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", "sh"]);
-        command.args(FLAGS).args(Uid::effective().is_root().then_some("--no-sandbox"));
+        command.args(CHROMIUM_FLAGS).args(Uid::effective().is_root().then_some("--no-sandbox"));
         command.arg(format!("--user-data-dir={}", profile.path().display())).arg("about:blank");
         command.env("TMPDIR", profile.path());
         let mut browser =

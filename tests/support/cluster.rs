@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::command::skiff_at;
-use crate::read_back::note_started;
+use crate::read_back::register_started_cluster;
 use crate::{Output, eventually, kubectl_in, read_back, run, scaled, scaled_words, skiff, words};
 
 /// Time-out for the start of `skiff up` on a busy machine. `bench/` measures the usual
@@ -50,7 +50,7 @@ impl Cluster {
         let ready_line = String::new();
         let mut cluster = Self { dir, namespace, port, process: None, variables, ready_line };
         cluster.start();
-        note_started(cluster.kubeconfig(), cluster.namespace.clone());
+        register_started_cluster(cluster.kubeconfig(), cluster.namespace.clone());
         cluster
     }
 
@@ -102,11 +102,11 @@ impl Cluster {
             "--data-dir",
         ]);
         command.arg(data_dir);
-        self.within(command)
+        self.in_cluster_namespace(command)
     }
 
     /// `command` in the cluster's network namespace.
-    fn within(&self, mut command: Command) -> Command {
+    fn in_cluster_namespace(&self, mut command: Command) -> Command {
         command.envs(self.variables.iter().cloned());
         let Some(namespace) = &self.namespace else { return command };
         let mut entered = Command::new("nsenter");
@@ -143,19 +143,19 @@ impl Cluster {
 
     /// Runs `kubectl`.
     pub fn kubectl(&self, arguments: &[&str]) -> Output {
-        run(self.within(kubectl_in(&self.kubeconfig(), arguments)), None)
+        run(self.in_cluster_namespace(kubectl_in(&self.kubeconfig(), arguments)), None)
     }
 
     /// Runs `skiff` with this cluster's data directory.
     pub fn skiff(&self, arguments: &[&str]) -> Output {
         let mut command = skiff(arguments);
         command.env("SKIFF_DATA_DIR", self.data_dir());
-        run(self.within(command), None)
+        run(self.in_cluster_namespace(command), None)
     }
 
     /// Runs `kubectl` with `input` on its standard input.
     pub fn kubectl_with(&self, arguments: &[&str], input: &str) -> Output {
-        run(self.within(kubectl_in(&self.kubeconfig(), arguments)), Some(input))
+        run(self.in_cluster_namespace(kubectl_in(&self.kubeconfig(), arguments)), Some(input))
     }
 
     /// Sends the process a signal, waits for its end and returns its exit code.
@@ -171,7 +171,7 @@ impl Cluster {
         let read = self.read_back();
         let mut command = skiff(&["down", "--purge", "--data-dir"]);
         command.arg(self.data_dir());
-        let output = run(self.within(command), None);
+        let output = run(self.in_cluster_namespace(command), None);
         if let Some(mut process) = self.process.take() {
             process.wait().expect("it ends");
         }
@@ -201,7 +201,7 @@ impl Drop for Cluster {
                 "skiff's log, the last lines:\n{}",
                 tail.into_iter().rev().collect::<Vec<_>>().join("\n")
             );
-            eprintln!("{}", describe(&self.kubeconfig()));
+            eprintln!("{}", describe_cluster(&self.kubeconfig()));
         }
         let output = self.down();
         if output.code != 0 {
@@ -249,9 +249,9 @@ impl Lab {
         let masters = masters.to_string();
         let nodes = nodes.to_string();
         let output = self.lab(&["up", "--masters", &masters, "--nodes", &nodes]);
-        assert_eq!(output.code, 0, "lab up failed: {}\n{}", output.stderr, self.logs());
+        assert_eq!(output.code, 0, "lab up failed: {}\n{}", output.stderr, self.log_tails());
         self.ready_line = output.ok();
-        note_started(self.kubeconfig(), None);
+        register_started_cluster(self.kubeconfig(), None);
     }
 
     /// The lab's directory.
@@ -334,17 +334,17 @@ impl Lab {
         accept: impl Fn(&str) -> bool,
     ) -> String {
         eventually(what, limit, || {
-            let said = self.kubectl(arguments).result()?;
-            if accept(&said) { Ok(said) } else { Err(said) }
+            let output = self.kubectl(arguments).result()?;
+            if accept(&output) { Ok(output) } else { Err(output) }
         })
     }
 
-    fn logs(&self) -> String {
+    fn log_tails(&self) -> String {
         let mut text = String::new();
         for entry in std::fs::read_dir(self.path()).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.extension().is_some_and(|extension| extension == "log") {
-                text.push_str(&format!("== {}\n{}\n", path.display(), tail(&path)));
+                text.push_str(&format!("== {}\n{}\n", path.display(), last_log_lines(&path)));
             }
         }
         text
@@ -352,24 +352,24 @@ impl Lab {
 }
 
 /// Objects and events of a cluster, for the output of a failed test.
-fn describe(kubeconfig: &Path) -> String {
+fn describe_cluster(kubeconfig: &Path) -> String {
     // Without the file, kubectl would ask whatever listens on localhost:8080.
     if !kubeconfig.exists() {
         return String::new();
     }
-    let ask = |line: &str| {
-        let said = run(kubectl_in(kubeconfig, &words(line)), None);
-        format!("== kubectl {line}\n{}{}\n", said.stdout, said.stderr)
+    let run_kubectl = |line: &str| {
+        let output = run(kubectl_in(kubeconfig, &words(line)), None);
+        format!("== kubectl {line}\n{}{}\n", output.stdout, output.stderr)
     };
     [
         "get nodes,pods,deployments,replicasets -A -o wide --request-timeout=5s",
         "get events -A --sort-by=.metadata.creationTimestamp --request-timeout=5s",
     ]
-    .map(ask)
+    .map(run_kubectl)
     .concat()
 }
 
-fn tail(path: &Path) -> String {
+fn last_log_lines(path: &Path) -> String {
     let log = std::fs::read_to_string(path).unwrap_or_default();
     let lines: Vec<&str> = log.lines().rev().take(40).collect();
     lines.into_iter().rev().collect::<Vec<_>>().join("\n")
@@ -378,8 +378,8 @@ fn tail(path: &Path) -> String {
 impl Drop for Lab {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("the lab's logs, the last lines:\n{}", self.logs());
-            eprintln!("{}", describe(&self.kubeconfig()));
+            eprintln!("the lab's logs, the last lines:\n{}", self.log_tails());
+            eprintln!("{}", describe_cluster(&self.kubeconfig()));
         }
         let output = self.lab(&["down"]);
         if output.code != 0 {

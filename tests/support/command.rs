@@ -13,7 +13,7 @@ use skiff_test_needs::{OLD_KUBECTL, skipped};
 use crate::{repository, scaled, scaled_words};
 
 /// Longest time for one program. `kubectl delete`, for one, would wait for a week.
-const LIMIT: Duration = Duration::from_secs(360);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(360);
 
 /// Output and exit code of a program.
 #[derive(Debug, Clone)]
@@ -82,10 +82,10 @@ pub fn run(mut command: Command, input: Option<&str>) -> Output {
         let _ = stdin.write_all(input.as_bytes());
     }
     let pid = Pid::from_raw(child.id().cast_signed());
-    let (ended, end) = mpsc::channel();
-    std::thread::spawn(move || ended.send(child.wait_with_output()));
-    let limit = scaled(LIMIT);
-    let Ok(output) = end.recv_timeout(limit) else {
+    let (output_tx, output_rx) = mpsc::channel();
+    std::thread::spawn(move || output_tx.send(child.wait_with_output()));
+    let limit = scaled(COMMAND_TIMEOUT);
+    let Ok(output) = output_rx.recv_timeout(limit) else {
         let _ = kill(pid, Signal::SIGKILL);
         panic!("{shown} has not ended after {limit:?}");
     };
@@ -112,7 +112,7 @@ pub fn words(line: &str) -> Vec<&str> {
 
 /// Path of a release binary, or of one in the directory `TEST_BINARIES`
 /// (`target/debug`).
-fn binary(name: &str) -> PathBuf {
+fn binary_path(name: &str) -> PathBuf {
     let directory = std::env::var_os("TEST_BINARIES").filter(|path| !path.is_empty());
     let directory = directory.unwrap_or("target/release".into());
     let path = repository().join(directory).join(name);
@@ -122,7 +122,7 @@ fn binary(name: &str) -> PathBuf {
 
 /// `skiff` with arguments, from the release build.
 pub fn skiff(arguments: &[&str]) -> Command {
-    skiff_at(&binary("skiff"), arguments)
+    skiff_at(&binary_path("skiff"), arguments)
 }
 
 /// Another `skiff`, such as that of a release, with arguments.
@@ -140,7 +140,7 @@ pub(crate) fn skiff_at(program: &Path, arguments: &[&str]) -> Command {
 
 /// `skiffctl` with arguments, from the release build.
 pub fn skiffctl(kubeconfig: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(binary("skiffctl"));
+    let mut command = Command::new(binary_path("skiffctl"));
     command.env("KUBECONFIG", kubeconfig).args(scaled_words(arguments));
     command
 }
@@ -172,22 +172,22 @@ pub struct Kubectl {
 impl Kubectl {
     /// The machine's own.
     pub fn machines() -> Self {
-        Self::at("kubectl".into())
+        Self::from_binary("kubectl".into())
     }
 
     /// The machine's own, and the oldest supported one.
     pub fn all() -> Vec<Self> {
         let oldest = repository().join("target/kubectl-1.20/kubectl");
-        let oldest = (!skipped(OLD_KUBECTL)).then(|| Self::at(oldest));
+        let oldest = (!skipped(OLD_KUBECTL)).then(|| Self::from_binary(oldest));
         [Self::machines()].into_iter().chain(oldest).collect()
     }
 
-    fn at(program: PathBuf) -> Self {
+    fn from_binary(program: PathBuf) -> Self {
         let mut command = Command::new(&program);
         command.args(["version", "--client", "-o", "json"]);
-        let said: serde_json::Value =
+        let version: serde_json::Value =
             serde_json::from_str(&run(command, None).ok()).expect("the version is JSON");
-        let minor = said["clientVersion"]["minor"].as_str().unwrap_or_default();
+        let minor = version["clientVersion"]["minor"].as_str().unwrap_or_default();
         // Some builds report `20+`.
         let minor = minor.trim_end_matches('+').parse().expect("the minor version is a number");
         Self { program, minor }

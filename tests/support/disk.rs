@@ -21,14 +21,14 @@ impl SmallDisk {
         Self { path: path.to_owned() }
     }
 
-    fn filler(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.path.join("filler")
     }
 
     /// Fills the file system to the last byte.
     pub fn fill(&self) {
         let mut filler =
-            File::options().create(true).append(true).open(self.filler()).expect("a file");
+            File::options().create(true).append(true).open(self.filler_path()).expect("a file");
         // First in large steps, then to the last byte.
         for size in [1 << 20, 4096, 1] {
             while filler.write_all(&vec![b'f'; size]).is_ok() {}
@@ -37,7 +37,7 @@ impl SmallDisk {
 
     /// Frees the space that `fill` took.
     pub fn free(&self) {
-        match std::fs::remove_file(self.filler()) {
+        match std::fs::remove_file(self.filler_path()) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => panic!("{error}"),
             _ => {}
         }

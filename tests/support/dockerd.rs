@@ -94,7 +94,7 @@ impl Drop for Dockers {
         for node in &mut self.nodes {
             node.resume();
             if !node.is_running()
-                && let Err(error) = node.launch()
+                && let Err(error) = node.try_start()
             {
                 eprintln!("{error}");
             }
@@ -134,10 +134,10 @@ impl Dockerd {
 
     /// Starts the daemon, also after a stop, and waits until it answers.
     pub fn start(&mut self) {
-        self.launch().expect("a Docker");
+        self.try_start().expect("a Docker");
     }
 
-    fn launch(&mut self) -> Result<(), String> {
+    fn try_start(&mut self) -> Result<(), String> {
         let path = |name: &str| self.directory.join(name);
         let log = File::options().create(true).append(true).open(path("log")).expect("its log");
         // A killed daemon leaves its PID file, and another process may have the PID now.
@@ -176,16 +176,17 @@ impl Dockerd {
 
     /// Stops the daemon, as for an upgrade.
     pub fn stop(&mut self) {
-        self.end(Signal::SIGTERM);
+        self.signal_and_wait(Signal::SIGTERM);
     }
 
     /// Kills the daemon and waits for the end of its containerd, which the next daemon
     /// would otherwise use.
     pub fn kill(&mut self) {
-        let noted = std::fs::read_to_string(self.directory.join("exec/containerd/containerd.pid"));
-        self.end(Signal::SIGKILL);
+        let containerd_pid =
+            std::fs::read_to_string(self.directory.join("exec/containerd/containerd.pid"));
+        self.signal_and_wait(Signal::SIGKILL);
         // With a containerd of the machine, Docker starts none.
-        let Ok(pid) = noted else { return };
+        let Ok(pid) = containerd_pid else { return };
         let process = PathBuf::from(format!("/proc/{}", pid.trim()));
         eventually("containerd ends", START_LIMIT, || {
             if process.exists() { Err(format!("{} is there", process.display())) } else { Ok(()) }
@@ -211,7 +212,7 @@ impl Dockerd {
         }
     }
 
-    fn end(&mut self, signal: Signal) {
+    fn signal_and_wait(&mut self, signal: Signal) {
         self.signal(signal);
         if let Some(mut process) = self.process.take() {
             process.wait().expect("it ends");
@@ -235,8 +236,8 @@ impl Dockerd {
 
     /// Its containers in this format, sorted.
     pub fn containers(&self, format: &str) -> Vec<String> {
-        let said = self.docker(&["ps", "--all", "--no-trunc", "--format", format]).ok();
-        let mut lines: Vec<String> = said.lines().map(str::to_owned).collect();
+        let output = self.docker(&["ps", "--all", "--no-trunc", "--format", format]).ok();
+        let mut lines: Vec<String> = output.lines().map(str::to_owned).collect();
         lines.sort();
         lines
     }

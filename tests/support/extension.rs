@@ -14,11 +14,11 @@ pub fn deploy_extension(kubeconfig: &Path) {
     let example = repository().join("examples/extension");
     let files = tempfile::tempdir().expect("a directory");
     let names = vec!["extension.kube-system.svc".to_owned()];
-    let made = rcgen::generate_simple_self_signed(names).expect("a certificate");
+    let generated = rcgen::generate_simple_self_signed(names).expect("a certificate");
     let certificate = files.path().join("tls.crt");
     let key = files.path().join("tls.key");
-    std::fs::write(&certificate, made.cert.pem()).expect("the certificate's file");
-    std::fs::write(&key, made.signing_key.serialize_pem()).expect("the key's file");
+    std::fs::write(&certificate, generated.cert.pem()).expect("the certificate's file");
+    std::fs::write(&key, generated.signing_key.serialize_pem()).expect("the key's file");
     let certificate = certificate.display();
     let key = key.display();
     kubectl(&format!("create secret tls extension --cert {certificate} --key {key}")).ok();

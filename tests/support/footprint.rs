@@ -21,7 +21,7 @@ impl Footprint {
             ("namespaces", &["ip", "netns", "list"]),
             ("mounts", &["cat", "/proc/self/mounts"]),
         ];
-        Self(commands.map(|(name, words)| (name, normal(name, &output(words)))).into())
+        Self(commands.map(|(name, words)| (name, normalize_output(name, &stdout_of(words)))).into())
     }
 
     /// Panics with the first difference.
@@ -60,23 +60,23 @@ pub fn containers_of(data_dir: &Path, running: bool) -> Vec<String> {
 #[track_caller]
 pub fn assert_no_sandbox_image() {
     crate::eventually("no unused sandbox image", std::time::Duration::from_secs(10), || {
-        let images = output(&["docker", "images", "--quiet", "--no-trunc", "skiff/pause"]);
+        let images = stdout_of(&["docker", "images", "--quiet", "--no-trunc", "skiff/pause"]);
         let unused = images.lines().find(|image| {
             let filter = format!("ancestor={image}");
-            output(&["docker", "ps", "--all", "--quiet", "--filter", &filter]).is_empty()
+            stdout_of(&["docker", "ps", "--all", "--quiet", "--filter", &filter]).is_empty()
         });
         unused.map_or(Ok(()), |image| Err(format!("{image} is left")))
     });
 }
 
-fn output(words: &[&str]) -> String {
+fn stdout_of(words: &[&str]) -> String {
     let mut command = Command::new(words[0]);
     command.args(&words[1..]);
     run(command, None).stdout
 }
 
 /// Removes differences without meaning: counters, and the order of lines.
-fn normal(name: &str, text: &str) -> String {
+fn normalize_output(name: &str, text: &str) -> String {
     let mut lines: Vec<String> = text
         .lines()
         .map(str::trim_end)

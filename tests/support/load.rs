@@ -12,9 +12,9 @@ use k8s_openapi::jiff::Timestamp;
 use crate::scaled;
 
 /// Time-out of a single request.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time-out of a request under load. It outlasts a stall of the machine.
-const PATIENT_TIMEOUT: Duration = Duration::from_secs(30);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Threads that send requests.
 pub struct Load {
@@ -26,7 +26,7 @@ impl Load {
     /// Starts `clients` threads that fetch `/` from `target`, together `rate` times
     /// a second. A client that falls behind catches up.
     pub fn start(target: SocketAddr, clients: u32, rate: u32) -> Self {
-        Self::start_with(target, clients, rate, PATIENT_TIMEOUT)
+        Self::start_with(target, clients, rate, LOAD_TIMEOUT)
     }
 
     /// [`Self::start`] with another time-out for each request.
@@ -37,12 +37,12 @@ impl Load {
             .map(|_| {
                 let stop = stop.clone();
                 std::thread::spawn(move || {
-                    let mut good = 0;
+                    let mut successes = 0;
                     let mut failures = Vec::new();
                     let mut due = Instant::now();
                     while !stop.load(Ordering::Relaxed) {
                         match fetch_within(target, "/", timeout) {
-                            Ok(_) => good += 1,
+                            Ok(_) => successes += 1,
                             // With the time, a failure can be found in the machines' logs.
                             Err(error) => {
                                 failures.push(format!("{} {target}: {error}", Timestamp::now()));
@@ -51,7 +51,7 @@ impl Load {
                         due += period;
                         std::thread::sleep(due.saturating_duration_since(Instant::now()));
                     }
-                    (good, failures)
+                    (successes, failures)
                 })
             })
             .collect();
@@ -64,8 +64,8 @@ impl Load {
         self.stop.store(true, Ordering::Relaxed);
         let mut total = (0, Vec::new());
         for thread in self.threads {
-            let (good, failures) = thread.join().expect("the load's thread ends");
-            total.0 += good;
+            let (successes, failures) = thread.join().expect("the load's thread ends");
+            total.0 += successes;
             total.1.extend(failures);
         }
         total
@@ -74,19 +74,19 @@ impl Load {
 
 /// Fetches a page. Everything but status 200 with a body is an error.
 pub fn fetch(target: SocketAddr, path: &str) -> Result<String, String> {
-    fetch_within(target, path, TIMEOUT)
+    fetch_within(target, path, FETCH_TIMEOUT)
 }
 
 fn fetch_within(target: SocketAddr, path: &str, timeout: Duration) -> Result<String, String> {
     let timeout = scaled(timeout);
-    let say = |what: &str, error: std::io::Error| format!("{what}: {error}");
-    let mut stream =
-        TcpStream::connect_timeout(&target, timeout).map_err(|error| say("connect", error))?;
-    stream.set_read_timeout(Some(timeout)).map_err(|error| say("socket", error))?;
+    let describe_error = |what: &str, error: std::io::Error| format!("{what}: {error}");
+    let mut stream = TcpStream::connect_timeout(&target, timeout)
+        .map_err(|error| describe_error("connect", error))?;
+    stream.set_read_timeout(Some(timeout)).map_err(|error| describe_error("socket", error))?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: test\r\n\r\n");
-    stream.write_all(request.as_bytes()).map_err(|error| say("send", error))?;
+    stream.write_all(request.as_bytes()).map_err(|error| describe_error("send", error))?;
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).map_err(|error| say("receive", error))?;
+    stream.read_to_string(&mut answer).map_err(|error| describe_error("receive", error))?;
     let (head, body) =
         answer.split_once("\r\n\r\n").ok_or_else(|| format!("broken off: {answer:?}"))?;
     let status = head.lines().next().unwrap_or_default();

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use crate::read_back::{note_started, read_back};
+use crate::read_back::{read_back, register_started_cluster};
 use crate::{Kubectl, Output, run, skiff};
 
 /// One `skiff server` on the loopback address.
@@ -33,13 +33,13 @@ impl Master {
             skiff(&["server", "--node-ip", "127.0.0.1", "--api-port", &port.to_string()]);
         command.arg("--data-dir").arg(dir.path().join("data"));
         let mut process = command.stdout(Stdio::piped()).stderr(log).spawn().expect("skiff starts");
-        let mut said = String::new();
+        let mut first_line = String::new();
         let stdout = process.stdout.take().expect("it is piped");
         // If the process ends, the read ends too.
-        BufReader::new(stdout).read_line(&mut said).expect("a line");
+        BufReader::new(stdout).read_line(&mut first_line).expect("a line");
         let master = Self { dir, process, client };
-        assert!(said.starts_with("skiff: serving on"), "{said:?}\n{}", master.log());
-        note_started(master.kubeconfig(), None);
+        assert!(first_line.starts_with("skiff: serving on"), "{first_line:?}\n{}", master.log());
+        register_started_cluster(master.kubeconfig(), None);
         master
     }
 

@@ -36,7 +36,7 @@ impl<'a> Namespace<'a> {
     }
 
     /// `words` after the flag for this namespace, unless they name one themselves.
-    fn scoped<'b>(&'b self, words: &[&'b str]) -> Vec<&'b str> {
+    fn with_namespace_flag<'b>(&'b self, words: &[&'b str]) -> Vec<&'b str> {
         let flag = ["-n", self.name];
         let flag = if words.contains(&"-n") { &[][..] } else { &flag };
         [flag, words].concat()
@@ -44,7 +44,7 @@ impl<'a> Namespace<'a> {
 
     /// `kubectl` with these words.
     pub fn command(&self, words: &[&str]) -> Command {
-        kubectl_in(&self.lab.kubeconfig(), &self.scoped(words))
+        kubectl_in(&self.lab.kubeconfig(), &self.with_namespace_flag(words))
     }
 
     /// Runs `kubectl` with these words.
@@ -64,18 +64,18 @@ impl<'a> Namespace<'a> {
 
     /// Runs `skiffctl`, its words separated by spaces.
     pub fn skiffctl(&self, line: &str) -> Output {
-        run(skiffctl(&self.lab.kubeconfig(), &self.scoped(&words(line))), None)
+        run(skiffctl(&self.lab.kubeconfig(), &self.with_namespace_flag(&words(line))), None)
     }
 
     /// Runs `skiffctl` with `input` on its standard input.
     pub fn skiffctl_with(&self, line: &str, input: &str) -> Output {
-        run(skiffctl(&self.lab.kubeconfig(), &self.scoped(&words(line))), Some(input))
+        run(skiffctl(&self.lab.kubeconfig(), &self.with_namespace_flag(&words(line))), Some(input))
     }
 
     /// Waits until a `kubectl` command prints what `accept` accepts.
     #[track_caller]
     pub fn wait(&self, what: &str, line: &str, accept: impl Fn(&str) -> bool) -> String {
-        self.lab.wait(what, LIMIT, &self.scoped(&words(line)), accept)
+        self.lab.wait(what, LIMIT, &self.with_namespace_flag(&words(line)), accept)
     }
 }
 

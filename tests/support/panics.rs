@@ -17,7 +17,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The master's counters that are not zero, and the log lines of panics. The logs also cover
 /// the counters of other processes, and of those that have ended.
-pub(crate) async fn find(
+pub(crate) async fn find_recovered_panics(
     client: &Client,
     kubeconfig: &Path,
 ) -> Result<Vec<String>, Box<dyn Error>> {

@@ -18,16 +18,16 @@ use skiff_test_netns::run_in;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Kubeconfig and network namespace of each cluster that this program has started.
-static STARTED: Mutex<Vec<(PathBuf, Option<String>)>> = Mutex::new(Vec::new());
+static STARTED_CLUSTERS: Mutex<Vec<(PathBuf, Option<String>)>> = Mutex::new(Vec::new());
 
 /// Notes a cluster for [`read_back_all`].
-pub(crate) fn note_started(kubeconfig: PathBuf, namespace: Option<String>) {
-    STARTED.lock().expect("nothing panics with the lock").push((kubeconfig, namespace));
+pub(crate) fn register_started_cluster(kubeconfig: PathBuf, namespace: Option<String>) {
+    STARTED_CLUSTERS.lock().expect("nothing panics with the lock").push((kubeconfig, namespace));
 }
 
 /// [`read_back`] for the clusters that outlive a test.
 pub(crate) fn read_back_all() -> Result<(), String> {
-    let started = STARTED.lock().expect("nothing panics with the lock").clone();
+    let started = STARTED_CLUSTERS.lock().expect("nothing panics with the lock").clone();
     started
         .iter()
         .try_for_each(|(kubeconfig, namespace)| read_back(kubeconfig, namespace.as_deref()))
@@ -44,7 +44,7 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
         let runtime = runtime.expect("a runtime");
         let begun = Instant::now();
         loop {
-            match runtime.block_on(faults(kubeconfig)) {
+            match runtime.block_on(find_problems(kubeconfig)) {
                 Ok(wrong) if wrong.is_empty() => return Ok(()),
                 Ok(wrong) => return Err(wrong.join("; ")),
                 Err(error) if begun.elapsed() > scaled(LIMIT) => {
@@ -64,16 +64,18 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
     }
 }
 
-async fn faults(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>> {
+async fn find_problems(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>> {
     let file = Kubeconfig::read_from(kubeconfig)?;
     let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
     config.read_timeout = Some(scaled(LIMIT) / 4);
     let client = Client::try_from(config)?;
     let discovery = Discovery::new(client.clone()).run_aggregated().await?;
-    let mut wrong = crate::panics::find(&client, kubeconfig).await?;
-    for (resource, can) in discovery.groups().flat_map(|group| group.resources_by_stability()) {
+    let mut wrong = crate::panics::find_recovered_panics(&client, kubeconfig).await?;
+    for (resource, capabilities) in
+        discovery.groups().flat_map(|group| group.resources_by_stability())
+    {
         // Only stored kinds can be watched.
-        if !can.supports_operation(verbs::WATCH) {
+        if !capabilities.supports_operation(verbs::WATCH) {
             continue;
         }
         let path = DynamicObject::url_path(&resource, None);
@@ -81,14 +83,18 @@ async fn faults(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>> {
         let mut list = list.map_err(|error| format!("{path}: {error}"))?;
         for object in list["items"].as_array_mut().ok_or("a list has no items")? {
             let name = object["metadata"]["name"].clone();
-            wrong.extend(check(&resource, object).err().map(|why| format!("{path} {name}: {why}")));
+            wrong.extend(
+                check_matches_kind(&resource, object)
+                    .err()
+                    .map(|why| format!("{path} {name}: {why}")),
+            );
         }
     }
     Ok(wrong)
 }
 
 /// Checks the type of an object, and for a built-in kind all its fields.
-fn check(resource: &ApiResource, object: &mut Value) -> Result<(), String> {
+fn check_matches_kind(resource: &ApiResource, object: &mut Value) -> Result<(), String> {
     if object["kind"] != resource.kind || object["apiVersion"] != resource.api_version {
         return Err(format!("it is a {} of {}", object["kind"], object["apiVersion"]));
     }
@@ -114,7 +120,11 @@ mod tests {
         ];
         for (kind, spec, is_right) in cases {
             let mut object = json!({"apiVersion": "policy/v1", "kind": kind, "spec": spec});
-            assert_eq!(check(&budgets, &mut object).is_ok(), is_right, "{kind} {spec}");
+            assert_eq!(
+                check_matches_kind(&budgets, &mut object).is_ok(),
+                is_right,
+                "{kind} {spec}"
+            );
         }
     }
 }

@@ -23,7 +23,7 @@ impl Registry {
     /// The user's password.
     pub const PASSWORD: &str = "open sesame";
     /// The password as `htpasswd -B` writes it.
-    const HASH: &str = "$2y$05$GDG5N5vz2xYqGrIWX21HqOKK9j5jOoLbrL/iK9QrRKiY3tC/6NKJe";
+    const PASSWORD_HASH: &str = "$2y$05$GDG5N5vz2xYqGrIWX21HqOKK9j5jOoLbrL/iK9QrRKiY3tC/6NKJe";
 
     /// Starts the registry and waits until it answers.
     pub fn start(docker: &Dockerd) -> Self {
@@ -31,7 +31,7 @@ impl Registry {
             tempfile::Builder::new().prefix("skiff-registry-").tempdir().expect("a directory");
         let path = |name: &str| dir.path().join(name);
         let write = |path: &Path, text: &str| std::fs::write(path, text).expect("a file");
-        write(&path("users"), &format!("{}:{}\n", Self::USER, Self::HASH));
+        write(&path("users"), &format!("{}:{}\n", Self::USER, Self::PASSWORD_HASH));
         let config = serde_json::json!({
             "version": 0.1,
             "log": {"level": "warn"},
@@ -48,10 +48,10 @@ impl Registry {
         let process = command.spawn().expect("docker-registry starts");
         let registry = Self { dir, process };
         eventually("the registry answers", Duration::from_secs(30), || {
-            let mut asked = docker.beside("curl");
-            asked.args(["--silent", &format!("http://{}/v2/", Self::HOST)]);
-            let said = run(asked, None);
-            if said.code == 0 { Ok(()) } else { Err(registry.log()) }
+            let mut curl = docker.beside("curl");
+            curl.args(["--silent", &format!("http://{}/v2/", Self::HOST)]);
+            let output = run(curl, None);
+            if output.code == 0 { Ok(()) } else { Err(registry.log()) }
         });
         registry
     }

@@ -19,8 +19,8 @@ impl Sandbox {
     pub fn of(lab: &Lab, pod: &str) -> Self {
         lab.kubectl(&["wait", "--for=condition=Ready", "--timeout=90s", "pod", pod]).ok();
         let query = "jsonpath={.metadata.uid} {.status.podIPs[*].ip}";
-        let said = lab.kubectl(&["get", "pod", pod, "-o", query]).ok();
-        let (uid, addresses) = said.split_once(' ').expect("the pod has an address");
+        let output = lab.kubectl(&["get", "pod", pod, "-o", query]).ok();
+        let (uid, addresses) = output.split_once(' ').expect("the pod has an address");
         let docker = |line: String| docker(&words(&line)).ok();
         let id =
             docker(format!("ps -q -f label=skiff.pod.uid={uid} -f label=skiff.container=/sandbox"));

@@ -70,19 +70,19 @@ impl<T> Drop for InUse<T> {
     }
 }
 
-type Task = Box<dyn FnOnce() + Send>;
+type ExitTask = Box<dyn FnOnce() + Send>;
 
 /// Tasks for the exit of the process.
-static TASKS: Mutex<Vec<Task>> = Mutex::new(Vec::new());
+static EXIT_TASKS: Mutex<Vec<ExitTask>> = Mutex::new(Vec::new());
 
 /// Runs `task` when the process exits: statics are never dropped.
 fn at_exit(task: impl FnOnce() + Send + 'static) {
     extern "C" fn run_all() {
-        let tasks = std::mem::take(&mut *TASKS.lock().unwrap_or_else(PoisonError::into_inner));
+        let tasks = std::mem::take(&mut *EXIT_TASKS.lock().unwrap_or_else(PoisonError::into_inner));
         tasks.into_iter().for_each(|task| task());
     }
     static REGISTERED: Once = Once::new();
     // SAFETY: `run_all` is a function without arguments, as `atexit` expects.
     REGISTERED.call_once(|| assert_eq!(unsafe { nix::libc::atexit(run_all) }, 0));
-    TASKS.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(task));
+    EXIT_TASKS.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(task));
 }

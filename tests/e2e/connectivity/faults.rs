@@ -7,51 +7,52 @@ use skiff_tests::eventually;
 
 use super::matrix::{self, LIMIT};
 use super::probe;
-use super::world::{OUTSIDE, World, open};
+use super::world::{OUTSIDE_MACHINE, TestCluster, open_lab};
 
 /// Routes between the lab's network and that of a moved node. They stand for a router:
 /// the agent sees a peer outside its own networks.
-const ROUTES: &str =
+const ADD_ROUTES_SCRIPT: &str =
     "for to in 172.28.0.0/14 fd00:172::/32; do ip route replace $to dev eth0; done";
 
-const INTERFACES: &str = "$(ip -o link | grep -oE '^[0-9]+: skiff[0-9a-z]+' | cut -d' ' -f2)";
+const SKIFF_INTERFACES: &str = "$(ip -o link | grep -oE '^[0-9]+: skiff[0-9a-z]+' | cut -d' ' -f2)";
 
 /// Enables ufw with the ports that the documentation names. Its files are private copies.
-const UFW: &str = "unshare --mount sh -ec '
+const ENABLE_UFW_SCRIPT: &str = "unshare --mount sh -ec '
     mount -t tmpfs none /run; cp -a /etc/ufw /run/etc; mount --bind /run/etc /etc/ufw
     ufw logging off; ufw allow 10250/tcp; ufw allow 8472/udp; ufw allow 8100/tcp; ufw --force enable'";
 
 /// Waits until the matrix holds, and pod `a` answers on a closed port or does not.
 #[track_caller]
-fn holds_with(world: &World, what: &str, answers: bool) {
-    matrix::holds(world, what);
+fn wait_for_matrix_and_closed_port(world: &TestCluster, what: &str, expect_refusal: bool) {
+    matrix::wait_until_all_connect(world, what);
     eventually(what, LIMIT, || {
-        let refused = matrix::refusals(world)?;
-        if refused.iter().all(|one| *one == answers) { Ok(()) } else { Err(format!("{refused:?}")) }
+        let refused = matrix::closed_port_refusals(world)?;
+        let all_as_expected = refused.iter().all(|is_refused| *is_refused == expect_refusal);
+        if all_as_expected { Ok(()) } else { Err(format!("{refused:?}")) }
     });
 }
 
 #[track_caller]
-fn holds(world: &World, what: &str) {
-    holds_with(world, what, false);
+fn wait_for_matrix_with_policy(world: &TestCluster, what: &str) {
+    wait_for_matrix_and_closed_port(world, what, false);
 }
 
-pub(crate) fn each(world: &mut World) {
-    holds_with(world, "without a policy", true);
+pub(crate) fn inject_each_fault(world: &mut TestCluster) {
+    wait_for_matrix_and_closed_port(world, "without a policy", true);
     let ports = ["TCP", "UDP"].map(|protocol| json!({"protocol": protocol, "port": probe::PORT}));
     let policy = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "only"},
         "spec": {"podSelector": {}, "ingress": [{"ports": ports}]},
     });
-    world.send("create --validate=false -f -", &policy).ok();
-    holds(world, "with a policy");
+    world.kubectl_with_input("create --validate=false -f -", &policy).ok();
+    wait_for_matrix_with_policy(world, "with a policy");
 
     restart_agent(world);
-    holds(world, "agent killed");
+    wait_for_matrix_with_policy(world, "agent killed");
 
     world.lab.docker(1).stop();
     world.lab.docker(1).start();
-    holds(world, "Docker restarted");
+    wait_for_matrix_with_policy(world, "Docker restarted");
 
     let containers = "get pods -o jsonpath={..podIPs}{..containerID}";
     let before = world.kubectl(containers).ok();
@@ -60,72 +61,75 @@ pub(crate) fn each(world: &mut World) {
     let scripts = [
         ("rules flushed", "nft flush ruleset".to_owned()),
         ("routes flushed", flush.to_owned()),
-        ("links down and up", format!("for l in eth0 {INTERFACES}; {flap}; {ROUTES}")),
-        ("interfaces deleted", format!("for l in {INTERFACES}; do ip link delete $l; done")),
+        (
+            "links down and up",
+            format!("for l in eth0 {SKIFF_INTERFACES}; {flap}; {ADD_ROUTES_SCRIPT}"),
+        ),
+        ("interfaces deleted", format!("for l in {SKIFF_INTERFACES}; do ip link delete $l; done")),
     ];
     for (what, script) in scripts {
         world.sh("node-1", &format!("set -e; {script}"));
-        holds(world, what);
+        wait_for_matrix_with_policy(world, what);
     }
 
     world.lab.lab(&["partition", "node-1"]).ok();
-    let agent = (world.named("node-1").address, 10250).into();
-    let cut_off = world
-        .network(OUTSIDE)
-        .run(|| std::net::TcpStream::connect_timeout(&agent, probe::PATIENCE));
-    assert!(cut_off.is_err());
+    let agent = (world.machine_named("node-1").address, 10250).into();
+    let connection = world
+        .machine_network(OUTSIDE_MACHINE)
+        .run(|| std::net::TcpStream::connect_timeout(&agent, probe::ATTEMPT_TIMEOUT));
+    assert!(connection.is_err());
     world.lab.lab(&["heal"]).ok();
-    holds(world, "partition healed");
+    wait_for_matrix_with_policy(world, "partition healed");
 
-    world.sh("node-1", UFW);
+    world.sh("node-1", ENABLE_UFW_SCRIPT);
     let policies = world.sh("node-1", "iptables -S; ip6tables -S");
     for closed in ["-P INPUT DROP", "-P FORWARD DROP"] {
         assert_eq!(policies.matches(closed).count(), 2, "{policies}");
     }
-    holds(world, "ufw enabled");
+    wait_for_matrix_with_policy(world, "ufw enabled");
     assert_eq!(world.kubectl(containers).ok(), before, "no repair restarts or renumbers a pod");
 }
 
-fn restart_agent(world: &mut World) {
-    let Some(cluster) = &mut world.alone else { return restart_node(world) };
+fn restart_agent(world: &mut TestCluster) {
+    let Some(cluster) = &mut world.standalone else { return restart_node(world) };
     cluster.end(Signal::SIGKILL);
     cluster.start();
 }
 
-pub(crate) fn restart_node(world: &World) {
+pub(crate) fn restart_node(world: &TestCluster) {
     world.lab.lab(&["kill", "node-1"]).ok();
     world.lab.lab(&["start", "node-1"]).ok();
 }
 
 /// Gives node-3 addresses of another network.
-pub(crate) fn move_behind_a_router(world: &mut World) {
+pub(crate) fn move_behind_a_router(world: &mut TestCluster) {
     world.lab.lab(&["stop", "node-3"]).ok();
     let node = world.plan.machines.last_mut().unwrap();
     for ip in [&mut node.address].into_iter().chain(&mut node.second_address) {
         *ip = ip.to_string().replace("29", "30").parse().unwrap();
     }
-    readdress(world, "node-3");
+    apply_planned_addresses(world, "node-3");
     for machine in &world.plan.machines {
-        world.sh(&machine.name, ROUTES);
+        world.sh(&machine.name, ADD_ROUTES_SCRIPT);
     }
     world.lab.lab(&["start", "node-3"]).ok();
 }
 
 /// Gives the only machine another IPv6 address, which the running daemon must notice.
-pub(crate) fn renumber(world: &mut World) {
+pub(crate) fn change_ipv6_address(world: &mut TestCluster) {
     let address = "fd00:172:29::1:77";
     world.plan.machines.last_mut().unwrap().address = address.parse().unwrap();
-    readdress(world, "node-1");
-    world.route_outer_ips();
+    apply_planned_addresses(world, "node-1");
+    world.route_external_ips_to_node_1();
     eventually("the new address", LIMIT, || {
-        let said = world.kubectl("get pod a -o jsonpath={.status.hostIPs[*].ip}").result()?;
-        if said == address { Ok(()) } else { Err(said) }
+        let host_ips = world.kubectl("get pod a -o jsonpath={.status.hostIPs[*].ip}").result()?;
+        if host_ips == address { Ok(()) } else { Err(host_ips) }
     });
 }
 
-fn readdress(world: &World, machine: &str) {
+fn apply_planned_addresses(world: &TestCluster, machine: &str) {
     world.sh(machine, "ip address flush dev eth0 scope global");
-    let mut lab = open(&world.lab);
+    let mut lab = open_lab(&world.lab);
     lab.plan = world.plan.clone();
     lab.ensure_network().unwrap();
     lab.save().unwrap();

@@ -13,84 +13,84 @@ mod world;
 use nix::sys::signal::Signal;
 use skiff_tests::step;
 
-use world::World;
+use world::TestCluster;
 
-const DUAL: &str = "10.244.0.0/16,fd00:10:244::/56";
-const IPV6: &str = "fd00:10:244::/56";
+const DUAL_STACK_CIDR: &str = "10.244.0.0/16,fd00:10:244::/56";
+const IPV6_CIDR: &str = "fd00:10:244::/56";
 
 #[test]
 fn three_nodes_in_both_families() {
-    three_nodes(DUAL);
+    check_three_node_lab(DUAL_STACK_CIDR);
 }
 
 #[test]
 #[ignore = "the same again with VXLAN over IPv6, for changes of the tunnel"]
 fn three_nodes_with_ipv6_first() {
-    three_nodes("fd00:10:244::/56,10.244.0.0/16");
+    check_three_node_lab("fd00:10:244::/56,10.244.0.0/16");
 }
 
-fn three_nodes(cluster_cidr: &str) {
-    let mut world = World::lab(cluster_cidr);
-    matrix::holds(&world, "routed");
-    services::check(&world);
+fn check_three_node_lab(cluster_cidr: &str) {
+    let mut world = TestCluster::start_lab(cluster_cidr);
+    matrix::wait_until_all_connect(&world, "routed");
+    services::check_service_fields(&world);
     faults::move_behind_a_router(&mut world);
-    matrix::holds(&world, "another address, and VXLAN");
+    matrix::wait_until_all_connect(&world, "another address, and VXLAN");
     for family in ["-4", "-6"] {
         let routes = world.sh("node-1", &format!("ip {family} route show proto 115"));
         assert!(routes.contains("dev eth0") && routes.contains("dev skiffvx0"), "{routes}");
     }
-    faults::each(&mut world);
+    faults::inject_each_fault(&mut world);
 }
 
 #[test]
 fn one_node_with_ipv6_only() {
-    let mut world = World::machine(IPV6);
-    let footprint = |world: &World| {
+    let mut world = TestCluster::prepare_single_machine(IPV6_CIDR);
+    let footprint = |world: &TestCluster| {
         let settings = "cd /proc/sys/net/ipv6/conf; grep . all/forwarding eth0/accept_ra";
-        let ours =
+        let skiff_routes_and_rules =
             "ip -6 route show table all | grep 'proto 11[56]'; nft list ruleset | grep skiff";
-        world.sh("node-1", &format!("{ours}; {settings}"))
+        world.sh("node-1", &format!("{skiff_routes_and_rules}; {settings}"))
     };
     let before = footprint(&world);
-    world.start_alone(IPV6);
-    matrix::holds(&world, "at first");
+    world.start_standalone(IPV6_CIDR);
+    matrix::wait_until_all_connect(&world, "at first");
     let advertisements = world.sh("node-1", "cat /proc/sys/net/ipv6/conf/eth0/accept_ra");
     assert_eq!(advertisements, "2", "the host keeps the default route of its router");
     // A restart needs no flags.
-    world.alone.as_mut().unwrap().variables.retain(|(name, _)| !name.contains("CIDR"));
-    faults::renumber(&mut world);
-    matrix::holds(&world, "another address");
-    faults::each(&mut world);
-    world.alone.as_mut().unwrap().down().ok();
+    world.standalone.as_mut().unwrap().variables.retain(|(name, _)| !name.contains("CIDR"));
+    faults::change_ipv6_address(&mut world);
+    matrix::wait_until_all_connect(&world, "another address");
+    faults::inject_each_fault(&mut world);
+    world.standalone.as_mut().unwrap().down().ok();
     assert_eq!(footprint(&world), before);
 }
 
 #[test]
 fn a_running_cluster_gains_ipv6_on_a_machine_without_it() {
-    let mut world = World::machine("10.244.0.0/16");
+    let mut world = TestCluster::prepare_single_machine("10.244.0.0/16");
     let ipv6 = "cd /proc/sys/net/ipv6/conf; grep -s . all/* default/* eth0/*; nft list tables ip6";
     let before = world.sh("node-1", ipv6);
-    world.start_alone("10.244.0.0/16");
-    matrix::holds(&world, "IPv4");
+    world.start_standalone("10.244.0.0/16");
+    matrix::wait_until_all_connect(&world, "IPv4");
     assert_eq!(world.sh("node-1", ipv6), before, "IPv4 leaves IPv6 alone");
     let pods = "get pods -o jsonpath={..podIP}{..containerID}";
     skiff_tests::eventually("an ExternalIP is added", matrix::LIMIT, || {
         let mut node = world.get("node solo")?;
         let external = serde_json::json!({"type": "ExternalIP", "address": "172.29.9.9"});
         node["status"]["addresses"].as_array_mut().unwrap().push(external);
-        world.send("replace --raw /api/v1/nodes/solo/status -f -", &node).result()
+        world.kubectl_with_input("replace --raw /api/v1/nodes/solo/status -f -", &node).result()
     });
     let running = world.kubectl(pods).ok();
 
     step("restart with both families");
-    let cluster = world.alone.as_mut().unwrap();
+    let cluster = world.standalone.as_mut().unwrap();
     cluster.end(Signal::SIGTERM);
-    cluster.variables.push(("SKIFF_CLUSTER_CIDR", DUAL.into()));
+    cluster.variables.push(("SKIFF_CLUSTER_CIDR", DUAL_STACK_CIDR.into()));
     cluster.variables.push(("SKIFF_DENY_SERVICE_EXTERNAL_IPS", "true".into()));
     cluster.start();
     world.families = 2;
     world.kubectl(r#"patch service a b -p {"spec":{"ipFamilyPolicy":"RequireDualStack"}}"#).ok();
-    matrix::holds(&world, "dual stack");
+    matrix::wait_until_all_connect(&world, "dual stack");
     assert_eq!(world.kubectl(pods).ok(), running);
     assert!(world.kubectl("get nodes -o wide").ok().contains("172.29.9.9"), "the agent keeps it");
     assert_eq!(
@@ -99,9 +99,9 @@ fn a_running_cluster_gains_ipv6_on_a_machine_without_it() {
     );
 
     step("external IPs can only be removed");
-    let set = |ips: &str| {
+    let set_external_ips = |ips: &str| {
         world.kubectl(&format!(r#"patch service a -p {{"spec":{{"externalIPs":[{ips}]}}}}"#))
     };
-    assert!(set(r#""172.29.9.99""#).refused().contains("denies new external IPs"));
-    set("").ok();
+    assert!(set_external_ips(r#""172.29.9.99""#).refused().contains("denies new external IPs"));
+    set_external_ips("").ok();
 }

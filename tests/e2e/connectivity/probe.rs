@@ -14,10 +14,12 @@ use tokio::runtime::Runtime;
 pub(crate) const PORT: u16 = 8080;
 
 /// Time-out of one attempt. Callers repeat failed ones.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Answers TCP and UDP in each pod, until the runtime is dropped.
-pub(crate) fn serve<'a>(pods: impl Iterator<Item = (&'static str, &'a Sandbox)>) -> Runtime {
+pub(crate) fn start_servers<'a>(
+    pods: impl Iterator<Item = (&'static str, &'a Sandbox)>,
+) -> Runtime {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     for (name, pod) in pods {
@@ -42,31 +44,31 @@ pub(crate) fn serve<'a>(pods: impl Iterator<Item = (&'static str, &'a Sandbox)>)
     runtime
 }
 
-pub(crate) fn tcp(to: SocketAddr) -> io::Result<String> {
-    request(to, "")
+pub(crate) fn query_tcp(to: SocketAddr) -> io::Result<String> {
+    send_tcp_request(to, "")
 }
 
-pub(crate) fn request(to: SocketAddr, text: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&to, scaled(PATIENCE))?;
-    stream.set_read_timeout(Some(scaled(PATIENCE)))?;
+pub(crate) fn send_tcp_request(to: SocketAddr, text: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&to, scaled(ATTEMPT_TIMEOUT))?;
+    stream.set_read_timeout(Some(scaled(ATTEMPT_TIMEOUT)))?;
     stream.write_all(text.as_bytes())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     Ok(answer.trim_end().to_owned())
 }
 
-pub(crate) fn udp(to: SocketAddr) -> io::Result<String> {
-    Ok(String::from_utf8(exchange(&udp_client(to)?, b"?")?).unwrap())
+pub(crate) fn query_udp(to: SocketAddr) -> io::Result<String> {
+    Ok(String::from_utf8(send_and_receive(&udp_client(to)?, b"?")?).unwrap())
 }
 
 pub(crate) fn udp_client(to: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-    socket.set_read_timeout(Some(scaled(PATIENCE)))?;
+    socket.set_read_timeout(Some(scaled(ATTEMPT_TIMEOUT)))?;
     socket.connect(to)?;
     Ok(socket)
 }
 
-pub(crate) fn exchange(socket: &UdpSocket, question: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) fn send_and_receive(socket: &UdpSocket, question: &[u8]) -> io::Result<Vec<u8>> {
     socket.send(question)?;
     let mut answer = [0; 1500];
     let length = socket.recv(&mut answer)?;
@@ -77,7 +79,7 @@ pub(crate) fn exchange(socket: &UdpSocket, question: &[u8]) -> io::Result<Vec<u8
 pub(crate) fn resolve(server: IpAddr, name: Name, kind: RecordType) -> io::Result<Vec<String>> {
     let mut question = Message::new(7, MessageType::Query, OpCode::Query);
     question.add_query(Query::query(name, kind));
-    let answer = exchange(&udp_client((server, 53).into())?, &question.to_vec().unwrap())?;
+    let answer = send_and_receive(&udp_client((server, 53).into())?, &question.to_vec().unwrap())?;
     let answer = Message::from_vec(&answer).unwrap();
     Ok(answer.answers.iter().map(|record| record.data.to_string()).collect())
 }

@@ -10,101 +10,105 @@ use skiff_tests::{Sandbox, eventually, scaled, step};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::faults::restart_node;
-use super::matrix::{LIMIT, holds};
-use super::probe::{self, PATIENCE, PORT};
-use super::world::{OUTSIDE, World, cluster_ips, outer_ips};
+use super::matrix::{LIMIT, wait_until_all_connect};
+use super::probe::{self, ATTEMPT_TIMEOUT, PORT};
+use super::world::{OUTSIDE_MACHINE, TestCluster, cluster_ips, externally_routed_ips};
 
-pub(crate) fn check(world: &World) {
+pub(crate) fn check_service_fields(world: &TestCluster) {
     let pods = world.pod_networks().unwrap();
-    let serve = || probe::serve(world.pods().map(|pod| pod.name).zip(&pods));
+    let serve = || probe::start_servers(world.pods().map(|pod| pod.name).zip(&pods));
     let servers = serve();
-    topology(world, &pods);
-    local_balancer(world, &pods);
-    terminating(world, &pods);
-    headless(world, &pods);
-    sctp(world, &pods);
+    check_traffic_distribution(world, &pods);
+    check_local_load_balancer(world, &pods);
+    check_terminating_endpoints(world, &pods);
+    check_headless_service(world, &pods);
+    check_sctp(world, &pods);
 
     step("session affinity outlasts the agent");
     let spec = json!({"selector": {"app": "all"}, "sessionAffinity": "ClientIP"});
-    let ips = cluster_ips(&world.service("sticky", None, spec));
+    let ips = cluster_ips(&world.create_service("sticky", None, spec));
     let chosen = || {
-        let of = |pod: &Sandbox, ip| eventually("affinity", LIMIT, || answering(pod, ip));
-        Vec::from_iter(ips.iter().flat_map(|ip| pods[..2].iter().map(move |pod| of(pod, *ip))))
+        let responders =
+            |pod: &Sandbox, ip| eventually("affinity", LIMIT, || responding_pods(pod, ip));
+        Vec::from_iter(
+            ips.iter().flat_map(|ip| pods[..2].iter().map(move |pod| responders(pod, *ip))),
+        )
     };
     let before = chosen();
     assert!(before.iter().all(|names| names.len() == 1), "{before:?}");
     drop(servers);
     restart_node(world);
-    holds(world, "agent restarted");
+    wait_until_all_connect(world, "agent restarted");
     let _servers = serve();
     // A new Service shows that the new agent has loaded its tables.
-    let later = world.service("later", None, json!({"selector": {"pod": "a"}}));
-    reaches(&pods[0], &cluster_ips(&later), "a");
+    let later = world.create_service("later", None, json!({"selector": {"pod": "a"}}));
+    wait_for_responding_pods(&pods[0], &cluster_ips(&later), "a");
     assert_eq!(chosen(), before);
 }
 
 /// The names of the pods that answer forty connections.
-fn answering(client: &Sandbox, ip: IpAddr) -> Result<String, String> {
-    let name = |_| Ok(probe::tcp((ip, 80).into())?.chars().next());
+fn responding_pods(client: &Sandbox, ip: IpAddr) -> Result<String, String> {
+    let name = |_| Ok(probe::query_tcp((ip, 80).into())?.chars().next());
     let names: std::io::Result<BTreeSet<_>> = client.run(|| (0..40).map(name).collect());
     Ok(names.map_err(|error| error.to_string())?.into_iter().flatten().collect())
 }
 
 #[track_caller]
-fn reaches(client: &Sandbox, ips: &[IpAddr], expected: &str) {
+fn wait_for_responding_pods(client: &Sandbox, ips: &[IpAddr], expected: &str) {
     for ip in ips {
         eventually(&format!("{ip} leads to {expected}"), LIMIT, || {
-            let names = answering(client, *ip)?;
+            let names = responding_pods(client, *ip)?;
             if names == expected { Ok(()) } else { Err(names) }
         });
     }
 }
 
-fn topology(world: &World, pods: &[Sandbox]) {
+fn check_traffic_distribution(world: &TestCluster, pods: &[Sandbox]) {
     step("traffic distribution");
     let create = |name, distribution| {
         let spec = json!({"selector": {"app": "all"}, "trafficDistribution": distribution});
-        cluster_ips(&world.service(name, None, spec))
+        cluster_ips(&world.create_service(name, None, spec))
     };
     let zone = create("zone", "PreferSameZone");
     let node = create("node", "PreferSameNode");
-    reaches(&pods[2], &node, "c");
-    reaches(&pods[2], &zone, "abcd");
+    wait_for_responding_pods(&pods[2], &node, "c");
+    wait_for_responding_pods(&pods[2], &zone, "abcd");
     world.kubectl("label node node-1 node-2 topology.kubernetes.io/zone=east").ok();
     world.kubectl("label node node-3 topology.kubernetes.io/zone=west").ok();
-    reaches(&pods[2], &zone, "abc");
-    reaches(&pods[3], &zone, "d");
+    wait_for_responding_pods(&pods[2], &zone, "abc");
+    wait_for_responding_pods(&pods[3], &zone, "d");
     // Four endpoints cannot be shared two to one.
     world.kubectl("annotate service node service.kubernetes.io/topology-mode=Auto").ok();
-    reaches(&pods[2], &node, "abcd");
+    wait_for_responding_pods(&pods[2], &node, "abcd");
     world.kubectl("label node node-1 node-role.kubernetes.io/control-plane=").ok();
-    reaches(&pods[3], &node, "cd");
+    wait_for_responding_pods(&pods[3], &node, "cd");
 }
 
-fn local_balancer(world: &World, pods: &[Sandbox]) {
+fn check_local_load_balancer(world: &TestCluster, pods: &[Sandbox]) {
     step("source ranges and the health check node port");
-    let outside = world.network(OUTSIDE);
+    let outside = world.machine_network(OUTSIDE_MACHINE);
     let spec = json!({
         "selector": {"pod": "a"}, "externalTrafficPolicy": "Local", "healthCheckNodePort": 30021,
         "loadBalancerSourceRanges": ["172.29.0.0/24", "fd00:172:29::/112"],
     });
-    let ips = outer_ips(20);
-    world.balancer("local", 30020, ips, spec);
-    reaches(&outside, &ips, "a");
+    let ips = externally_routed_ips(20);
+    world.create_load_balancer("local", 30020, ips, spec);
+    wait_for_responding_pods(&outside, &ips, "a");
     for ip in ips {
-        let seen = eventually("an answer", LIMIT, || {
-            outside.run(|| probe::tcp((ip, 80).into())).map_err(|error| error.to_string())
+        let response = eventually("an answer", LIMIT, || {
+            outside.run(|| probe::query_tcp((ip, 80).into())).map_err(|error| error.to_string())
         });
-        assert!(outside.addresses.contains(&seen[2..].parse().unwrap()), "{seen}");
-        assert!(answering(&pods[1], ip).is_err(), "a client outside the ranges");
+        assert!(outside.addresses.contains(&response[2..].parse().unwrap()), "{response}");
+        assert!(responding_pods(&pods[1], ip).is_err(), "a client outside the ranges");
     }
     let health = |node, expected: &str| {
-        for ip in world.named(node).ips().iter() {
+        for ip in world.machine_named(node).ips().iter() {
             eventually(expected, LIMIT, || {
-                let said = outside
-                    .run(|| probe::request((ip, 30021).into(), "GET /healthz HTTP/1.1\r\n\r\n"));
-                let said = said.unwrap_or_else(|error| error.to_string());
-                if said.contains(expected) { Ok(()) } else { Err(said) }
+                let result = outside.run(|| {
+                    probe::send_tcp_request((ip, 30021).into(), "GET /healthz HTTP/1.1\r\n\r\n")
+                });
+                let response = result.unwrap_or_else(|error| error.to_string());
+                if response.contains(expected) { Ok(()) } else { Err(response) }
             });
         }
     };
@@ -117,9 +121,11 @@ fn local_balancer(world: &World, pods: &[Sandbox]) {
     health("node-2", "refused");
 }
 
-fn terminating(world: &World, pods: &[Sandbox]) {
+fn check_terminating_endpoints(world: &TestCluster, pods: &[Sandbox]) {
     step("a terminating endpoint serves until another is ready, and keeps its UDP flows");
-    for (at, ip) in cluster_ips(&world.service("manual", None, json!({}))).into_iter().enumerate() {
+    for (family_index, ip) in
+        cluster_ips(&world.create_service("manual", None, json!({}))).into_iter().enumerate()
+    {
         let add = |pod: &Sandbox, ready: bool| {
             let slice = json!({
                 "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
@@ -127,17 +133,17 @@ fn terminating(world: &World, pods: &[Sandbox]) {
                 "addressType": if ip.is_ipv4() { "IPv4" } else { "IPv6" },
                 "ports": [{"name": "tcp", "port": PORT}, {"name": "udp", "protocol": "UDP", "port": PORT}],
                 "endpoints": [{
-                    "addresses": [pod.addresses[at]],
+                    "addresses": [pod.addresses[family_index]],
                     "conditions": {"ready": ready, "serving": true, "terminating": !ready},
                 }],
             });
-            world.send("create --validate=false -f -", &slice).ok();
+            world.kubectl_with_input("create --validate=false -f -", &slice).ok();
         };
         let flow = pods[0].run(|| probe::udp_client((ip, 80).into())).unwrap();
         for (pod, name, ready) in [(&pods[2], "c", false), (&pods[3], "d", true)] {
             add(pod, ready);
-            reaches(&pods[0], &[ip], name);
-            eventually("the flow", LIMIT, || match probe::exchange(&flow, b"?") {
+            wait_for_responding_pods(&pods[0], &[ip], name);
+            eventually("the flow", LIMIT, || match probe::send_and_receive(&flow, b"?") {
                 Ok(answer) if answer.starts_with(b"c") => Ok(()),
                 other => Err(format!("{other:?}")),
             });
@@ -145,9 +151,13 @@ fn terminating(world: &World, pods: &[Sandbox]) {
     }
 }
 
-fn headless(world: &World, pods: &[Sandbox]) {
+fn check_headless_service(world: &TestCluster, pods: &[Sandbox]) {
     step("a headless Service names each pod once per family");
-    world.service("headless", None, json!({"selector": {"app": "all"}, "clusterIP": "None"}));
+    world.create_service(
+        "headless",
+        None,
+        json!({"selector": {"app": "all"}, "clusterIP": "None"}),
+    );
     let dns = cluster_ips(&world.get("service kube-dns -n kube-system").unwrap())[0];
     for (prefix, kind) in
         [("", RecordType::A), ("", RecordType::AAAA), ("_tcp._tcp.", RecordType::SRV)]
@@ -163,7 +173,7 @@ fn headless(world: &World, pods: &[Sandbox]) {
 }
 
 /// Raw sockets stand for client and server, because many kernels have no SCTP sockets.
-fn sctp(world: &World, pods: &[Sandbox]) {
+fn check_sctp(world: &TestCluster, pods: &[Sandbox]) {
     step("an SCTP INIT reaches the target port");
     // From port 5000 to port 80, with its CRC32c.
     let init = [0x13880050_00000000_27642e9c_01000014, 0x00000001_00010000_00010001_00000001]
@@ -178,7 +188,7 @@ fn sctp(world: &World, pods: &[Sandbox]) {
         };
         let client = pods[0].run(open);
         let server = pods[2].run(open);
-        server.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
+        server.set_read_timeout(Some(scaled(ATTEMPT_TIMEOUT))).unwrap();
         let mut packet = [0; 100];
         let length = eventually("the INIT", LIMIT, || {
             client.send_to(&init, to).unwrap();

@@ -15,12 +15,12 @@ const IMAGE: &str = "skiff-example/busybox:latest";
 pub(crate) const GATEWAY_PORT: u16 = 8100;
 
 /// The machine that runs no pods and has no rules: a client outside the cluster.
-pub(crate) const OUTSIDE: &str = "master-1";
+pub(crate) const OUTSIDE_MACHINE: &str = "master-1";
 
 /// A lab, or one `skiff up` on a lab's machine.
-pub(crate) struct World {
+pub(crate) struct TestCluster {
     // Dropped first, because it needs its Docker.
-    pub(crate) alone: Option<Cluster>,
+    pub(crate) standalone: Option<Cluster>,
     pub(crate) lab: Dockers,
     pub(crate) plan: Plan,
     /// Number of IP families of pods and Services.
@@ -51,66 +51,71 @@ impl Pod {
     }
 
     pub(crate) fn external_ips(&self) -> [IpAddr; 2] {
-        outer_ips(self.number)
+        externally_routed_ips(self.number)
     }
 
     pub(crate) fn balancer_ips(&self) -> [IpAddr; 2] {
-        outer_ips(self.number + 10)
+        externally_routed_ips(self.number + 10)
     }
 }
 
 /// Addresses that the machine outside routes to node-1.
-pub(crate) fn outer_ips(number: u16) -> [IpAddr; 2] {
+pub(crate) fn externally_routed_ips(number: u16) -> [IpAddr; 2] {
     [format!("172.29.9.{number}"), format!("fd00:172:29::9:{number}")].map(|ip| ip.parse().unwrap())
 }
 
-impl World {
+impl TestCluster {
     /// A running lab of three nodes.
-    pub(crate) fn lab(cluster_cidr: &str) -> Self {
-        let mut world = Self::planned(3, cluster_cidr);
+    pub(crate) fn start_lab(cluster_cidr: &str) -> Self {
+        let mut world = Self::prepare_machines(3, cluster_cidr);
         world.lab.set("SKIFF_CLUSTER_CIDR", cluster_cidr);
         world.lab.begin(1, 3);
-        world.plan = open(&world.lab).plan;
-        world.deploy();
+        world.plan = open_lab(&world.lab).plan;
+        world.deploy_objects();
         world
     }
 
     /// One machine, with addresses of only these families.
-    pub(crate) fn machine(families: &str) -> Self {
-        let mut world = Self::planned(1, families);
+    pub(crate) fn prepare_single_machine(families: &str) -> Self {
+        let mut world = Self::prepare_machines(1, families);
         world.sh("node-1", "ip -4 address flush dev eth0");
-        let mut lab = open(&world.lab);
+        let mut lab = open_lab(&world.lab);
         lab.plan.set_ranges(families.parse().unwrap(), families.parse().unwrap());
         lab.ensure_network().unwrap();
         world.plan = lab.plan;
         world
     }
 
-    fn planned(nodes: usize, cluster_cidr: &str) -> Self {
+    fn prepare_machines(nodes: usize, cluster_cidr: &str) -> Self {
         let mut lab = Dockers::planned(&vec![false; nodes], None);
         (1..=nodes).for_each(|number| lab.docker(number).give(IMAGE));
-        Self { alone: None, plan: open(&lab).plan, lab, families: cluster_cidr.split(',').count() }
+        Self {
+            standalone: None,
+            plan: open_lab(&lab).plan,
+            lab,
+            families: cluster_cidr.split(',').count(),
+        }
     }
 
     /// Runs `skiff up` on the machine.
-    pub(crate) fn start_alone(&mut self, cluster_cidr: &str) {
+    pub(crate) fn start_standalone(&mut self, cluster_cidr: &str) {
         let variables = vec![
             ("SKIFF_DOCKER_SOCKET", self.docker_socket("node-1")),
             ("SKIFF_CLUSTER_CIDR", cluster_cidr.to_owned()),
         ];
-        let namespace = self.named("node-1").namespace.clone();
-        self.alone = Some(Cluster::up_where(Some(namespace), variables));
-        self.deploy();
+        let namespace = self.machine_named("node-1").namespace.clone();
+        self.standalone = Some(Cluster::up_where(Some(namespace), variables));
+        self.deploy_objects();
     }
 
-    fn deploy(&self) {
+    fn deploy_objects(&self) {
         for pod in self.pods() {
             let ports = ["TCP", "UDP"].map(|protocol| json!({"protocol": protocol, "containerPort": PORT, "hostPort": pod.host_port()}));
             let object = json!({
                 "apiVersion": "v1", "kind": "Pod",
                 "metadata": {"name": pod.name, "labels": {"pod": pod.name, "app": "all"}},
                 "spec": {
-                    "nodeName": if self.alone.is_some() { "solo" } else { pod.node },
+                    "nodeName": if self.standalone.is_some() { "solo" } else { pod.node },
                     "hostname": pod.name, "subdomain": "headless",
                     "containers": [{
                         "name": "main", "image": IMAGE, "imagePullPolicy": "Never", "ports": ports,
@@ -118,11 +123,11 @@ impl World {
                     }],
                 },
             });
-            self.send("create --validate=false -f -", &object).ok();
+            self.kubectl_with_input("create --validate=false -f -", &object).ok();
             let spec = json!({"selector": {"pod": pod.name}, "externalIPs": pod.external_ips()});
-            self.balancer(pod.name, pod.node_port(), pod.balancer_ips(), spec);
+            self.create_load_balancer(pod.name, pod.node_port(), pod.balancer_ips(), spec);
         }
-        self.route_outer_ips();
+        self.route_external_ips_to_node_1();
         let group = "gateway.networking.k8s.io/v1";
         let gateway = json!({
             "apiVersion": group, "kind": "Gateway",
@@ -134,12 +139,17 @@ impl World {
             "spec": {"parentRefs": [{"name": "front"}], "rules": [{"backendRefs": [{"name": "a", "port": 80}]}]},
         });
         for object in [gateway, route] {
-            self.send("create --validate=false -f -", &object).ok();
+            self.kubectl_with_input("create --validate=false -f -", &object).ok();
         }
     }
 
     /// Creates a Service for port 80 in all protocols and families.
-    pub(crate) fn service(&self, name: &str, node_port: Option<u16>, mut spec: Value) -> Value {
+    pub(crate) fn create_service(
+        &self,
+        name: &str,
+        node_port: Option<u16>,
+        mut spec: Value,
+    ) -> Value {
         spec["ipFamilyPolicy"] = json!("PreferDualStack");
         spec["ports"] = Value::from_iter(["TCP", "UDP", "SCTP"].map(|protocol| {
             json!({
@@ -148,14 +158,14 @@ impl World {
             })
         }));
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
-        self.send("create --raw /api/v1/namespaces/default/services -f -", &service)
+        self.kubectl_with_input("create --raw /api/v1/namespaces/default/services -f -", &service)
             .ok()
             .parse()
             .unwrap()
     }
 
     /// Creates a LoadBalancer Service, and assigns `ips` as its controller would.
-    pub(crate) fn balancer(
+    pub(crate) fn create_load_balancer(
         &self,
         name: &str,
         node_port: u16,
@@ -164,17 +174,17 @@ impl World {
     ) -> Value {
         spec["type"] = json!("LoadBalancer");
         spec["loadBalancerClass"] = json!("example.com/test");
-        let mut service = self.service(name, Some(node_port), spec);
+        let mut service = self.create_service(name, Some(node_port), spec);
         service["status"] = json!({"loadBalancer": {"ingress": ips.map(|ip| json!({"ip": ip}))}});
         let path = format!("/api/v1/namespaces/default/services/{name}/status");
-        self.send(&format!("replace --raw {path} -f -"), &service).ok();
+        self.kubectl_with_input(&format!("replace --raw {path} -f -"), &service).ok();
         service
     }
 
-    pub(crate) fn route_outer_ips(&self) {
-        for ip in self.named("node-1").ips().iter() {
+    pub(crate) fn route_external_ips_to_node_1(&self) {
+        for ip in self.machine_named("node-1").ips().iter() {
             let network = if ip.is_ipv4() { "172.29.9.0/24" } else { "fd00:172:29::9:0/112" };
-            self.sh(OUTSIDE, &format!("ip route replace {network} via {ip}"));
+            self.sh(OUTSIDE_MACHINE, &format!("ip route replace {network} via {ip}"));
         }
     }
 
@@ -182,12 +192,12 @@ impl World {
         PODS.iter().filter(|pod| self.plan.machine(pod.node).is_some())
     }
 
-    pub(crate) fn named(&self, machine: &str) -> &Machine {
+    pub(crate) fn machine_named(&self, machine: &str) -> &Machine {
         self.plan.machine(machine).unwrap()
     }
 
-    pub(crate) fn network(&self, machine: &str) -> Sandbox {
-        let machine = self.named(machine);
+    pub(crate) fn machine_network(&self, machine: &str) -> Sandbox {
+        let machine = self.machine_named(machine);
         Sandbox::at(netns::path(&machine.namespace), machine.ips().iter().collect()).unwrap()
     }
 
@@ -203,7 +213,7 @@ impl World {
             let mut inspect = std::process::Command::new("docker");
             inspect.arg(format!("--host=unix://{}", self.docker_socket(pod.node)));
             inspect.args(["inspect", "-f", "/proc/{{.State.Pid}}/ns/net", id]);
-            let ips = ips.iter().map(|one| one["ip"].as_str().unwrap().parse().unwrap());
+            let ips = ips.iter().map(|entry| entry["ip"].as_str().unwrap().parse().unwrap());
             Sandbox::at(skiff_tests::run(inspect, None).result().ok()?, ips.collect()).ok()
         };
         let objects = list["items"].as_array().unwrap();
@@ -213,7 +223,7 @@ impl World {
     }
 
     fn docker_socket(&self, node: &str) -> String {
-        self.plan.docker_socket(self.named(node)).display().to_string()
+        self.plan.docker_socket(self.machine_named(node)).display().to_string()
     }
 
     #[track_caller]
@@ -226,19 +236,19 @@ impl World {
     }
 
     pub(crate) fn kubectl(&self, line: &str) -> Output {
-        self.send(line, &Value::Null)
+        self.kubectl_with_input(line, &Value::Null)
     }
 
-    pub(crate) fn send(&self, line: &str, input: &Value) -> Output {
+    pub(crate) fn kubectl_with_input(&self, line: &str, input: &Value) -> Output {
         let words: Vec<_> = line.split(' ').collect();
-        match &self.alone {
+        match &self.standalone {
             Some(cluster) => cluster.kubectl_with(&words, &input.to_string()),
             None => self.lab.kubectl_with(&words, &input.to_string()),
         }
     }
 }
 
-pub(crate) fn open(lab: &Dockers) -> skiff_lab::Lab {
+pub(crate) fn open_lab(lab: &Dockers) -> skiff_lab::Lab {
     skiff_lab::Lab::open(&lab.path(), Path::new("skiff")).unwrap()
 }
 

@@ -30,7 +30,7 @@ use skiff_tests::{client_of, scaled};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::record::{Answer, Range, Recorder, Summary};
+use super::record::{Answer, Recorder, Summary, WatchedRange};
 
 /// Namespace of the ConfigMaps.
 pub(crate) const NAMESPACE: &str = "faults";
@@ -40,11 +40,11 @@ pub(crate) const LABEL: &str = "faults=yes";
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 /// Time-out of a call.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before a retry.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time-out of watches and last writes after the repair of all faults.
-const CONVERGENCE: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A network namespace and the masters that a client uses from there.
 #[derive(Debug, Clone)]
@@ -56,14 +56,14 @@ pub(crate) struct Location {
     pub(crate) masters: Vec<String>,
     /// Whether a watch may have to list again: a master that received a snapshot from
     /// others has no earlier history.
-    pub(crate) lists_again: bool,
+    pub(crate) may_list_again: bool,
     /// Limit of the random pause between two calls, which leaves CPU time to the masters.
     pub(crate) longest_pause: Duration,
 }
 
 impl Location {
     /// Runs `work` from here, on a thread of its own.
-    fn take<T, F>(
+    fn spawn_client<T, F>(
         &self,
         work: impl FnOnce(Vec<Api<ConfigMap>>) -> F + Send + 'static,
     ) -> JoinHandle<T>
@@ -126,7 +126,7 @@ impl Call {
     }
 
     /// The same call as an operation of the store.
-    fn asked(self, key: &str, number: usize) -> Operation {
+    fn to_store_operation(self, key: &str, number: usize) -> Operation {
         let condition = match self {
             Self::Get => return Operation::Get(key.into()),
             Self::List(_) => return Operation::Read,
@@ -148,14 +148,17 @@ impl Call {
 
     async fn send(self, api: &Api<ConfigMap>, key: &str, number: usize) -> kube::Result<Answer> {
         let written = |map: ConfigMap| {
-            Answer::Outcome(Outcome::Written { revision: revision(&map.metadata), changed: true })
+            Answer::Outcome(Outcome::Written {
+                revision: revision_of(&map.metadata),
+                changed: true,
+            })
         };
         Ok(match self {
-            Self::Create => {
-                written(api.create(&PostParams::default(), &object(key, number, None)).await?)
-            }
+            Self::Create => written(
+                api.create(&PostParams::default(), &build_config_map(key, number, None)).await?,
+            ),
             Self::Replace(seen) => {
-                let map = object(key, number, seen);
+                let map = build_config_map(key, number, seen);
                 written(api.replace(key, &PostParams::default(), &map).await?)
             }
             Self::Patch => {
@@ -167,31 +170,34 @@ impl Call {
                     resource_version: Some(seen.to_string()),
                     uid: None,
                 });
-                let how = DeleteParams { preconditions, ..DeleteParams::default() };
-                let said = api.delete(key, &how).await?;
-                let uid = said.right().and_then(|status| status.details).map(|about| about.uid);
+                let params = DeleteParams { preconditions, ..DeleteParams::default() };
+                let response = api.delete(key, &params).await?;
+                let uid =
+                    response.right().and_then(|status| status.details).map(|details| details.uid);
                 Answer::Deleted(uid.unwrap_or_default())
             }
-            Self::Get => Answer::Outcome(Outcome::Got(api.get_opt(key).await?.as_ref().map(entry))),
+            Self::Get => Answer::Outcome(Outcome::Got(
+                api.get_opt(key).await?.as_ref().map(revision_and_writer),
+            )),
             Self::List(freshness) => {
-                let ours = ListParams::default().labels(LABEL);
+                let params = ListParams::default().labels(LABEL);
                 let list = match freshness {
-                    Freshness::Newest => api.list(&ours).await?,
-                    Freshness::Any => api.list(&ours.match_any()).await?,
+                    Freshness::Newest => api.list(&params).await?,
+                    Freshness::Any => api.list(&params.match_any()).await?,
                 };
                 let entries = list.items.iter().map(|map| {
-                    let (revision, value) = entry(map);
+                    let (revision, value) = revision_and_writer(map);
                     (map.metadata.name.clone().unwrap_or_default(), revision, value)
                 });
                 let entries = entries.collect();
-                let revision = list.metadata.resource_version.as_deref().map_or(0, number_in);
+                let revision = list.metadata.resource_version.as_deref().map_or(0, parse_revision);
                 Answer::Outcome(Outcome::Read { revision, entries })
             }
         })
     }
 
     /// The effect of a call that failed, or an error if the answer is never valid.
-    fn refused(self, error: kube::Error) -> Result<Outcome, String> {
+    fn outcome_of_error(self, error: kube::Error) -> Result<Outcome, String> {
         let kube::Error::Api(status) = error else {
             // The connection broke, before or after the request arrived.
             return Ok(Outcome::Unknown);
@@ -208,7 +214,7 @@ impl Call {
 }
 
 /// A ConfigMap that names the call that wrote it.
-fn object(key: &str, number: usize, seen: Option<u64>) -> ConfigMap {
+fn build_config_map(key: &str, number: usize, seen: Option<u64>) -> ConfigMap {
     let (label, value) = LABEL.split_once('=').unwrap_or_default();
     // Padding makes the log grow, so that the test reaches full disks and snapshots.
     let data = [("call", number.to_string()), ("padding", "x".repeat(10_000))];
@@ -224,18 +230,18 @@ fn object(key: &str, number: usize, seen: Option<u64>) -> ConfigMap {
     }
 }
 
-fn number_in(text: &str) -> u64 {
+fn parse_revision(text: &str) -> u64 {
     text.parse().expect("revisions are numbers")
 }
 
-fn revision(metadata: &ObjectMeta) -> u64 {
-    metadata.resource_version.as_deref().map_or(0, number_in)
+fn revision_of(metadata: &ObjectMeta) -> u64 {
+    metadata.resource_version.as_deref().map_or(0, parse_revision)
 }
 
 /// The revision of an object, and the call that wrote it.
-fn entry(map: &ConfigMap) -> (u64, Vec<u8>) {
+fn revision_and_writer(map: &ConfigMap) -> (u64, Vec<u8>) {
     let call = map.data.as_ref().and_then(|data| data.get("call"));
-    (revision(&map.metadata), call.cloned().unwrap_or_default().into_bytes())
+    (revision_of(&map.metadata), call.cloned().unwrap_or_default().into_bytes())
 }
 
 /// A client that sends one call after another.
@@ -244,7 +250,7 @@ struct Caller {
     recorder: Arc<Recorder>,
     rng: StdRng,
     /// Last known revision of each key.
-    modified: BTreeMap<String, u64>,
+    known_revisions: BTreeMap<String, u64>,
 }
 
 impl Caller {
@@ -257,63 +263,65 @@ impl Caller {
     ) {
         while !stop.load(Ordering::Relaxed) {
             let key = KEYS[self.rng.random_range(0..KEYS.len())];
-            let call = choose(&mut self.rng, self.modified.get(key).copied());
-            self.call(call, key).await;
+            let call = choose(&mut self.rng, self.known_revisions.get(key).copied());
+            self.send_and_record(call, key).await;
             sleep(self.rng.random_range(Duration::from_millis(1)..longest_pause)).await;
         }
     }
 
     /// Retries a call until it is answered, and returns the revision in the answer.
     async fn retry(&mut self, call: Call, key: impl Fn(usize) -> String) -> Result<u64, String> {
-        let deadline = Instant::now() + scaled(CONVERGENCE);
+        let deadline = Instant::now() + scaled(CONVERGENCE_TIMEOUT);
         for attempt in 0.. {
-            if let Some(revision) = self.call(call, &key(attempt)).await {
+            if let Some(revision) = self.send_and_record(call, &key(attempt)).await {
                 return Ok(revision);
             }
             if Instant::now() > deadline {
                 break;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         Err(format!("{call:?} was not answered in time"))
     }
 
     /// Sends one call for a key, or for all, and returns the revision in the answer.
-    async fn call(&mut self, call: Call, key: &str) -> Option<u64> {
-        let number = self.recorder.begin(|number| call.asked(key, number));
+    async fn send_and_record(&mut self, call: Call, key: &str) -> Option<u64> {
+        let number = self.recorder.record_call_start(|number| call.to_store_operation(key, number));
         let api = self.apis.choose(&mut self.rng).expect("somebody to ask").clone();
-        let answer = match timeout(scaled(PATIENCE), call.send(&api, key, number)).await {
+        let answer = match timeout(scaled(REQUEST_TIMEOUT), call.send(&api, key, number)).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(error)) => Answer::Outcome(call.refused(error).unwrap_or_else(|wrong| {
-                self.recorder.wrong(wrong);
-                Outcome::Unknown
-            })),
+            Ok(Err(error)) => {
+                Answer::Outcome(call.outcome_of_error(error).unwrap_or_else(|wrong| {
+                    self.recorder.record_invalid_response(wrong);
+                    Outcome::Unknown
+                }))
+            }
             Err(_) => Answer::Outcome(Outcome::Unknown),
         };
-        self.hear(key, &answer);
-        let shown = match &answer {
+        self.update_known_revisions(key, &answer);
+        let response_revision = match &answer {
             Answer::Outcome(Outcome::Written { revision, .. } | Outcome::Read { revision, .. }) => {
                 Some(*revision)
             }
             _ => None,
         };
-        self.recorder.answer(number, answer);
-        shown
+        self.recorder.record_answer(number, answer);
+        response_revision
     }
 
-    fn hear(&mut self, key: &str, answer: &Answer) {
+    fn update_known_revisions(&mut self, key: &str, answer: &Answer) {
         match answer {
             Answer::Outcome(
                 Outcome::Written { revision, .. } | Outcome::Got(Some((revision, _))),
             ) => {
-                self.modified.insert(key.to_owned(), *revision);
+                self.known_revisions.insert(key.to_owned(), *revision);
             }
             Answer::Deleted(_) | Answer::Outcome(Outcome::Got(None)) => {
-                self.modified.remove(key);
+                self.known_revisions.remove(key);
             }
             Answer::Outcome(Outcome::Read { entries, .. }) => {
                 let entries = entries.iter().map(|(key, revision, _)| (key.clone(), *revision));
-                self.modified = entries.collect();
+                self.known_revisions = entries.collect();
             }
             Answer::Outcome(_) => {}
         }
@@ -322,7 +330,7 @@ impl Caller {
 
 /// The revision that all watches must reach, and the deadline.
 #[derive(Debug, Clone, Copy)]
-struct Goal {
+struct WatchTarget {
     revision: u64,
     deadline: Instant,
 }
@@ -332,11 +340,11 @@ struct Watcher {
     apis: Vec<Api<ConfigMap>>,
     recorder: Arc<Recorder>,
     /// The changes since the last complete range.
-    range: Range,
-    goal: watch::Receiver<Option<Goal>>,
+    range: WatchedRange,
+    goal: watch::Receiver<Option<WatchTarget>>,
     lists_again: bool,
     /// Reason for the end of the last watch.
-    complaint: String,
+    last_end_reason: String,
 }
 
 impl Watcher {
@@ -344,48 +352,50 @@ impl Watcher {
     async fn run(mut self) -> Result<(), String> {
         let apis = self.apis.clone();
         for api in apis.iter().cycle() {
-            if self.follow(api).await? {
+            if self.watch_once(api).await? {
                 return Ok(());
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         Err("there is nobody to ask".into())
     }
 
     /// Runs one watch until it ends, and returns whether it reached the goal.
-    async fn follow(&mut self, api: &Api<ConfigMap>) -> Result<bool, String> {
+    async fn watch_once(&mut self, api: &Api<ConfigMap>) -> Result<bool, String> {
         let params = WatchParams::default().labels(LABEL);
         let from = self.range.to.to_string();
-        let stream = match timeout(scaled(PATIENCE), api.watch(&params, &from)).await {
+        let stream = match timeout(scaled(REQUEST_TIMEOUT), api.watch(&params, &from)).await {
             Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return self.ended(error.to_string()),
-            Err(_) => return self.ended("no answer".into()),
+            Ok(Err(error)) => return self.end_watch(error.to_string()),
+            Err(_) => return self.end_watch("no answer".into()),
         };
         pin_mut!(stream);
         loop {
-            if self.is_there()? {
-                self.complete(self.range.to);
+            if self.has_reached_target()? {
+                self.record_range_up_to(self.range.to);
                 return Ok(true);
             }
-            let event = match timeout(scaled(PATIENCE), stream.next()).await {
+            let event = match timeout(scaled(REQUEST_TIMEOUT), stream.next()).await {
                 Ok(Some(Ok(event))) => event,
-                Ok(Some(Err(error))) => return self.ended(error.to_string()),
-                Ok(None) => return self.ended("it ended".into()),
+                Ok(Some(Err(error))) => return self.end_watch(error.to_string()),
+                Ok(None) => return self.end_watch("it ended".into()),
                 // A client with several masters tries the next one.
-                Err(_) if self.apis.len() > 1 => return self.ended("silence".into()),
+                Err(_) if self.apis.len() > 1 => return self.end_watch("silence".into()),
                 Err(_) => continue,
             };
             match event {
-                WatchEvent::Added(map) | WatchEvent::Modified(map) => self.tell(&map, false),
-                WatchEvent::Deleted(map) => self.tell(&map, true),
-                WatchEvent::Bookmark(mark) => {
-                    self.complete(number_in(&mark.metadata.resource_version));
+                WatchEvent::Added(map) | WatchEvent::Modified(map) => {
+                    self.record_change(&map, false)
+                }
+                WatchEvent::Deleted(map) => self.record_change(&map, true),
+                WatchEvent::Bookmark(bookmark) => {
+                    self.record_range_up_to(parse_revision(&bookmark.metadata.resource_version));
                 }
                 WatchEvent::Error(status) if status.code == 410 && self.lists_again => {
-                    self.complete(self.range.to);
+                    self.record_range_up_to(self.range.to);
                     return self.list_again(api).await;
                 }
-                WatchEvent::Error(status) => return self.ended(format!("{status:?}")),
+                WatchEvent::Error(status) => return self.end_watch(format!("{status:?}")),
             }
         }
     }
@@ -393,45 +403,46 @@ impl Watcher {
     /// Lists again and skips the changes since, which other watchers have seen.
     async fn list_again(&mut self, api: &Api<ConfigMap>) -> Result<bool, String> {
         let list = Call::List(Freshness::Newest);
-        let number = self.recorder.begin(|number| list.asked("", number));
-        let answer = match timeout(scaled(PATIENCE), list.send(api, "", number)).await {
+        let number = self.recorder.record_call_start(|number| list.to_store_operation("", number));
+        let answer = match timeout(scaled(REQUEST_TIMEOUT), list.send(api, "", number)).await {
             Ok(Ok(answer)) => answer,
             _ => Answer::Outcome(Outcome::Unknown),
         };
         if let Answer::Outcome(Outcome::Read { revision, .. }) = &answer {
             println!("        a watch is too old at {}, goes on at {revision}", self.range.to);
-            self.range = Range { after: *revision, to: *revision, told: Vec::new() };
+            self.range = WatchedRange { after: *revision, to: *revision, changes: Vec::new() };
         }
-        self.recorder.answer(number, answer);
-        self.ended("the list did not help".into())
+        self.recorder.record_answer(number, answer);
+        self.end_watch("the list did not help".into())
     }
 
-    fn tell(&mut self, map: &ConfigMap, deleted: bool) {
-        let (revision, value) = entry(map);
+    fn record_change(&mut self, map: &ConfigMap, deleted: bool) {
+        let (revision, value) = revision_and_writer(map);
         let change = Change {
             key: map.metadata.name.clone().unwrap_or_default(),
             value: (!deleted).then_some(value),
         };
-        self.range.told.push((revision, change.clone()));
+        self.range.changes.push((revision, change.clone()));
         self.range.to = self.range.to.max(revision);
         let uid = map.metadata.uid.clone().filter(|_| deleted);
-        self.recorder.watched(revision, change, uid);
+        self.recorder.record_watch_event(revision, change, uid);
     }
 
     /// Records that the watch has reported every change up to `to`.
-    fn complete(&mut self, to: u64) {
-        let next = Range { after: to, to, told: Vec::new() };
-        self.recorder.range(Range { to, ..std::mem::replace(&mut self.range, next) });
+    fn record_range_up_to(&mut self, to: u64) {
+        let next = WatchedRange { after: to, to, changes: Vec::new() };
+        self.recorder
+            .record_watched_range(WatchedRange { to, ..std::mem::replace(&mut self.range, next) });
     }
 
     /// Ends a watch. The next one continues at the same revision.
-    fn ended(&mut self, why: String) -> Result<bool, String> {
-        self.complaint = why;
-        self.complete(self.range.to);
-        self.is_there()
+    fn end_watch(&mut self, reason: String) -> Result<bool, String> {
+        self.last_end_reason = reason;
+        self.record_range_up_to(self.range.to);
+        self.has_reached_target()
     }
 
-    fn is_there(&self) -> Result<bool, String> {
+    fn has_reached_target(&self) -> Result<bool, String> {
         let Some(goal) = *self.goal.borrow() else { return Ok(false) };
         if self.range.to >= goal.revision {
             return Ok(true);
@@ -439,7 +450,7 @@ impl Watcher {
         if Instant::now() < goal.deadline {
             return Ok(false);
         }
-        let Self { range, complaint, .. } = self;
+        let Self { range, last_end_reason: complaint, .. } = self;
         Err(format!("a watch stays at {} of {}: {complaint}", range.to, goal.revision))
     }
 }
@@ -448,7 +459,7 @@ pub(crate) struct Clients {
     locations: Vec<Location>,
     recorder: Arc<Recorder>,
     stop: Arc<AtomicBool>,
-    goal: watch::Sender<Option<Goal>>,
+    goal: watch::Sender<Option<WatchTarget>>,
     callers: Vec<JoinHandle<()>>,
     watchers: Vec<JoinHandle<Result<(), String>>>,
 }
@@ -464,16 +475,19 @@ impl Clients {
             let recorder = recorder.clone();
             let stop = stop.clone();
             let pause = location.longest_pause;
-            location.take(move |apis| caller(apis, recorder, seed).run(stop, Call::choose, pause))
+            location.spawn_client(move |apis| {
+                new_caller(apis, recorder, seed).run(stop, Call::choose, pause)
+            })
         });
         let watchers = locations.iter().map(|location| {
             let recorder = recorder.clone();
             let goal = goal_rx.clone();
-            let range = Range { after: from, to: from, told: Vec::new() };
-            let lists_again = location.lists_again;
-            location.take(move |apis| {
+            let range = WatchedRange { after: from, to: from, changes: Vec::new() };
+            let lists_again = location.may_list_again;
+            location.spawn_client(move |apis| {
                 let complaint = String::new();
-                Watcher { apis, recorder, range, goal, lists_again, complaint }.run()
+                Watcher { apis, recorder, range, goal, lists_again, last_end_reason: complaint }
+                    .run()
             })
         });
         let callers = callers.collect();
@@ -488,8 +502,8 @@ impl Clients {
         let stop = self.stop.clone();
         let any_state = |_: &mut StdRng, _| Call::List(Freshness::Any);
         let pause = location.longest_pause;
-        let read = move |apis| caller(apis, recorder, 0).run(stop, any_state, pause);
-        self.callers.push(location.take(read));
+        let read = move |apis| new_caller(apis, recorder, 0).run(stop, any_state, pause);
+        self.callers.push(location.spawn_client(read));
     }
 
     /// Number of acknowledged writes so far.
@@ -508,8 +522,8 @@ impl Clients {
         let last: Vec<_> = (self.locations.iter().enumerate())
             .map(|(number, location)| {
                 let recorder = self.recorder.clone();
-                location.take(move |apis| async move {
-                    let mut caller = caller(apis, recorder, number as u64);
+                location.spawn_client(move |apis| async move {
+                    let mut caller = new_caller(apis, recorder, number as u64);
                     let key = |attempt| format!("last-{number}-{attempt}");
                     caller.retry(Call::Create, key).await?;
                     caller.retry(Call::List(Freshness::Newest), |_| String::new()).await
@@ -523,13 +537,15 @@ impl Clients {
         // Watches need an event at or after the goal, and other objects may have moved
         // the revision beyond the last ConfigMap.
         let recorder = self.recorder.clone();
-        let last = self.locations[0].take(move |apis| async move {
-            caller(apis, recorder, 0).retry(Call::Create, |attempt| format!("end-{attempt}")).await
+        let last = self.locations[0].spawn_client(move |apis| async move {
+            new_caller(apis, recorder, 0)
+                .retry(Call::Create, |attempt| format!("end-{attempt}"))
+                .await
         });
         let end = last.join().map_err(|_| "the last caller panicked")??;
         assert!(end > revision, "{end} comes after {revision}");
-        let deadline = Instant::now() + scaled(CONVERGENCE);
-        self.goal.send_replace(Some(Goal { revision: end, deadline }));
+        let deadline = Instant::now() + scaled(CONVERGENCE_TIMEOUT);
+        self.goal.send_replace(Some(WatchTarget { revision: end, deadline }));
         for watcher in self.watchers {
             watcher.join().map_err(|_| "a watcher panicked")??;
         }
@@ -538,6 +554,6 @@ impl Clients {
     }
 }
 
-fn caller(apis: Vec<Api<ConfigMap>>, recorder: Arc<Recorder>, seed: u64) -> Caller {
-    Caller { apis, recorder, rng: StdRng::seed_from_u64(seed), modified: BTreeMap::new() }
+fn new_caller(apis: Vec<Api<ConfigMap>>, recorder: Arc<Recorder>, seed: u64) -> Caller {
+    Caller { apis, recorder, rng: StdRng::seed_from_u64(seed), known_revisions: BTreeMap::new() }
 }

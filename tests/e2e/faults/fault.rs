@@ -14,7 +14,7 @@ use skiff_tests::{Lab, SmallDisk};
 
 /// Time after which a full disk is freed even if the master still runs: it may need no
 /// new space for a while.
-const FULL: Duration = Duration::from_secs(6);
+const FULL_DISK_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
@@ -32,93 +32,94 @@ pub(crate) enum Fault {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Round {
     pub(crate) faults: Vec<(Fault, String)>,
-    pub(crate) lasts: Duration,
+    pub(crate) fault_duration: Duration,
     /// Time without faults afterwards.
-    pub(crate) rests: Duration,
+    pub(crate) rest_duration: Duration,
 }
 
 impl Round {
     /// Chooses the next faults.
-    pub(crate) fn choose(rng: &mut StdRng, machines: &[String], small: &str) -> Self {
-        let one = |rng: &mut StdRng| {
+    pub(crate) fn choose(rng: &mut StdRng, machines: &[String], small_disk_machine: &str) -> Self {
+        let random_fault = |rng: &mut StdRng| {
             let machine = machines.choose(rng).cloned().unwrap_or_default();
             match rng.random_range(0..10) {
                 0..4 => (Fault::Kill, machine),
                 4..6 => (Fault::Pause, machine),
                 6..8 => (Fault::Cut, machine),
-                _ => (Fault::FullDisk, small.to_owned()),
+                _ => (Fault::FullDisk, small_disk_machine.to_owned()),
             }
         };
-        let mut faults = vec![one(rng)];
+        let mut faults = vec![random_fault(rng)];
         match rng.random_range(0..10) {
             // A second fault of the same machine or of another.
-            0..2 => faults.push(one(rng)),
+            0..2 => faults.push(random_fault(rng)),
             // A power cut.
             2 => faults = machines.iter().map(|name| (Fault::Kill, name.clone())).collect(),
             _ => {}
         }
         Self {
             faults,
-            lasts: Duration::from_millis(rng.random_range(200..3500)),
-            rests: Duration::from_millis(rng.random_range(200..2500)),
+            fault_duration: Duration::from_millis(rng.random_range(200..3500)),
+            rest_duration: Duration::from_millis(rng.random_range(200..2500)),
         }
     }
 
-    fn of(&self, machine: &str, kinds: &[Fault]) -> bool {
+    fn has_fault(&self, machine: &str, kinds: &[Fault]) -> bool {
         self.faults.iter().any(|(kind, name)| name == machine && kinds.contains(kind))
     }
 
     /// Injects the faults and repairs them. Panics if a master without a fault ends.
     pub(crate) fn run(&self, lab: &Lab, machines: &[String], disk: &SmallDisk) {
-        let cut: Vec<&str> = self.names(Fault::Cut);
+        let cut: Vec<&str> = self.machines_with_fault(Fault::Cut);
         if !cut.is_empty() {
             lab.lab(&[&["partition"], &cut[..]].concat()).ok();
         }
-        for name in self.names(Fault::Pause) {
-            signal(lab, name, Signal::SIGSTOP);
+        for name in self.machines_with_fault(Fault::Pause) {
+            send_signal(lab, name, Signal::SIGSTOP);
         }
-        for name in self.names(Fault::Kill) {
+        for name in self.machines_with_fault(Fault::Kill) {
             lab.lab(&["kill", name]).ok();
         }
-        if let Some(name) = self.names(Fault::FullDisk).first() {
-            self.fill(lab, name, disk);
+        if let Some(name) = self.machines_with_fault(Fault::FullDisk).first() {
+            self.keep_disk_full(lab, name, disk);
         }
-        std::thread::sleep(self.lasts);
+        std::thread::sleep(self.fault_duration);
         disk.free();
-        for name in self.names(Fault::Pause) {
-            signal(lab, name, Signal::SIGCONT);
+        for name in self.machines_with_fault(Fault::Pause) {
+            send_signal(lab, name, Signal::SIGCONT);
         }
         lab.lab(&["heal"]).ok();
         for name in machines {
-            if self.of(name, &[Fault::FullDisk]) {
+            if self.has_fault(name, &[Fault::FullDisk]) {
                 // It may be about to end, which must not look like a new failure.
                 lab.lab(&["kill", name]).ok();
-            } else if !self.of(name, &[Fault::Kill]) {
-                assert!(pid(lab, name).is_some(), "{name} has ended by itself in {self:?}");
+            } else if !self.has_fault(name, &[Fault::Kill]) {
+                assert!(running_pid(lab, name).is_some(), "{name} has ended by itself in {self:?}");
             }
             // This does not affect running masters.
             lab.lab(&["start", name]).ok();
         }
-        std::thread::sleep(self.rests);
+        std::thread::sleep(self.rest_duration);
     }
 
-    fn names(&self, kind: Fault) -> Vec<&str> {
+    fn machines_with_fault(&self, kind: Fault) -> Vec<&str> {
         let of_kind = self.faults.iter().filter(|(fault, _)| *fault == kind);
         of_kind.map(|(_, name)| name.as_str()).collect()
     }
 
     /// Keeps the disk full until the master has ended, or for the time `FULL`.
-    fn fill(&self, lab: &Lab, name: &str, disk: &SmallDisk) {
+    fn keep_disk_full(&self, lab: &Lab, name: &str, disk: &SmallDisk) {
         let begin = Instant::now();
         // A master that another fault keeps from writing needs no space.
-        let writes = !self.of(name, &[Fault::Kill, Fault::Pause]);
-        while writes && begin.elapsed() < FULL && pid(lab, name).is_some() {
+        let is_writing = !self.has_fault(name, &[Fault::Kill, Fault::Pause]);
+        while is_writing && begin.elapsed() < FULL_DISK_TIMEOUT && running_pid(lab, name).is_some()
+        {
             // The master deletes old files, which frees space.
             disk.fill();
             std::thread::sleep(Duration::from_millis(50));
         }
-        if writes && pid(lab, name).is_none() {
-            let log = log(lab, name);
+        if is_writing && running_pid(lab, name).is_none() {
+            let log = read_machine_log(lab, name);
             let last = log.lines().last().unwrap_or_default();
             println!("        {name} ended after {:.1?}: {last}", begin.elapsed());
         }
@@ -126,18 +127,18 @@ impl Round {
 }
 
 /// The log of a machine's processes.
-pub(crate) fn log(lab: &Lab, machine: &str) -> String {
+pub(crate) fn read_machine_log(lab: &Lab, machine: &str) -> String {
     std::fs::read_to_string(lab.path().join(format!("{machine}.log"))).expect("a log")
 }
 
 /// The process of a machine, if it runs.
-fn pid(lab: &Lab, machine: &str) -> Option<u32> {
+fn running_pid(lab: &Lab, machine: &str) -> Option<u32> {
     skiff_lab::process::running(&lab.path().join(format!("{machine}.pid")))
 }
 
-fn signal(lab: &Lab, machine: &str, signal: Signal) {
+fn send_signal(lab: &Lab, machine: &str, signal: Signal) {
     // Another fault may have ended it.
-    if let Some(pid) = pid(lab, machine) {
+    if let Some(pid) = running_pid(lab, machine) {
         kill(Pid::from_raw(pid.cast_signed()), signal).expect("it can be signalled");
     }
 }

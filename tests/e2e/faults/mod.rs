@@ -29,65 +29,66 @@ const PORT: u16 = 6443;
 /// so that the disk is full only when the test fills it.
 const SMALL_DISK_MEGABYTES: u32 = 160;
 
-pub(crate) fn number(variable: &str, default: u64) -> u64 {
+pub(crate) fn number_from_env(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
 /// The seed of this run, from a variable or the clock, printed.
-pub(crate) fn seed(variable: &str) -> u64 {
+pub(crate) fn choose_seed(variable: &str) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    let seed = number(variable, now.as_millis() as u64 % 1_000_000);
+    let seed = number_from_env(variable, now.as_millis() as u64 % 1_000_000);
     step(&format!("seed {seed}"));
     seed
 }
 
-pub(crate) fn plan(lab: &Lab) -> Plan {
+pub(crate) fn read_lab_plan(lab: &Lab) -> Plan {
     serde_json::from_slice(&std::fs::read(lab.path().join("lab.json")).unwrap()).unwrap()
 }
 
 /// A location beside each master, and `roaming` ones at the switch, which use all
 /// masters.
-pub(crate) fn locations(lab: &Lab, roaming: usize) -> Vec<Location> {
-    let plan = plan(lab);
+pub(crate) fn client_locations(lab: &Lab, roaming: usize) -> Vec<Location> {
+    let plan = read_lab_plan(lab);
     let url = |master: &skiff_lab::Machine| format!("https://{}:{PORT}", master.address);
     let all: Vec<String> = plan.masters().map(url).collect();
-    let alone = all.len() == 1;
+    let is_single_master = all.len() == 1;
     let location = |namespace: &str, masters: Vec<String>| Location {
         namespace: namespace.to_owned(),
         kubeconfig: lab.kubeconfig(),
         // With several masters, one of them has the history that a watch needs.
-        lists_again: masters.len() == 1 && !alone,
+        may_list_again: masters.len() == 1 && !is_single_master,
         masters,
         longest_pause: Duration::from_millis(10),
     };
-    let beside = plan.masters().map(|master| location(&master.namespace, vec![url(master)]));
+    let on_masters = plan.masters().map(|master| location(&master.namespace, vec![url(master)]));
     let roaming = std::iter::repeat_n(location(&plan.switch, all.clone()), roaming);
-    beside.chain(roaming).collect()
+    on_masters.chain(roaming).collect()
 }
 
 /// Creates the namespace and returns the revision at which watches begin.
-fn prepare(lab: &Lab) -> u64 {
+fn create_test_namespace(lab: &Lab) -> u64 {
     let query = ["create", "namespace", NAMESPACE, "-o", "jsonpath={.metadata.resourceVersion}"];
     lab.kubectl(&query).ok().parse().unwrap()
 }
 
 /// Waits until all masters serve.
-fn all_serve(lab: &Lab) {
+fn wait_for_all_masters(lab: &Lab) {
     lab.wait_for_machines(LIMIT);
 }
 
 #[test]
 fn three_masters_stay_consistent_under_faults() {
-    let seed = seed(SEED);
+    let seed = choose_seed(SEED);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut lab = Lab::planned();
     // Declared after the lab, so that it is dropped first: the lab removes its directory.
     let disk = SmallDisk::mount(&lab.path().join("master-3"), SMALL_DISK_MEGABYTES);
     lab.begin(3, 0);
-    let machines: Vec<String> = plan(&lab).masters().map(|master| master.name.clone()).collect();
-    let clients = Clients::start(&locations(&lab, 2), prepare(&lab), seed);
+    let machines: Vec<String> =
+        read_lab_plan(&lab).masters().map(|master| master.name.clone()).collect();
+    let clients = Clients::start(&client_locations(&lab, 2), create_test_namespace(&lab), seed);
 
-    let end = Instant::now() + Duration::from_secs(number("SKIFF_FAULT_SECONDS", 30));
+    let end = Instant::now() + Duration::from_secs(number_from_env("SKIFF_FAULT_SECONDS", 30));
     let mut rounds: usize = 0;
     while Instant::now() < end {
         let round = Round::choose(&mut rng, &machines, "master-3");
@@ -95,15 +96,15 @@ fn three_masters_stay_consistent_under_faults() {
         round.run(&lab, &machines, &disk);
         rounds += 1;
         // A slow machine needs a longer rest for its share of the writes.
-        some_writes(&clients, (10 * rounds + 1).saturating_sub(clients.acknowledged()));
+        wait_for_more_writes(&clients, (10 * rounds + 1).saturating_sub(clients.acknowledged()));
     }
     step("repaired");
-    all_serve(&lab);
+    wait_for_all_masters(&lab);
     let summary = clients.finish().unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     println!("{rounds} rounds, {summary:?}");
     for machine in &machines {
         // Every fault must lead to an orderly exit, never to a panic.
-        let log = fault::log(&lab, machine);
+        let log = fault::read_machine_log(&lab, machine);
         assert!(!log.contains("panicked at"), "{machine}: {log}");
     }
     // A cluster that serves nobody is consistent, too.
@@ -111,7 +112,7 @@ fn three_masters_stay_consistent_under_faults() {
 }
 
 /// Waits for this number of further acknowledged writes.
-fn some_writes(clients: &Clients, count: usize) {
+fn wait_for_more_writes(clients: &Clients, count: usize) {
     let enough = clients.acknowledged() + count;
     eventually("writes", LIMIT, || {
         let now = clients.acknowledged();
@@ -122,35 +123,35 @@ fn some_writes(clients: &Clients, count: usize) {
 #[test]
 fn the_checker_detects_stale_reads() {
     let lab = Lab::up_with(3, 0);
-    let locations = locations(&lab, 1);
-    let mut clients = Clients::start(&locations, prepare(&lab), seed(SEED));
+    let locations = client_locations(&lab, 1);
+    let mut clients = Clients::start(&locations, create_test_namespace(&lab), choose_seed(SEED));
     clients.start_stale_reader(&locations[2]);
-    some_writes(&clients, 20);
+    wait_for_more_writes(&clients, 20);
     lab.lab(&["partition", "master-3"]).ok();
     // Its state stays the same while the others continue.
-    some_writes(&clients, 50);
+    wait_for_more_writes(&clients, 50);
     lab.lab(&["heal"]).ok();
-    all_serve(&lab);
-    let found = clients.finish();
+    wait_for_all_masters(&lab);
+    let verdict = clients.finish();
     assert!(
-        found.as_ref().is_err_and(|why| why.contains("was known before it began")),
-        "{found:?}"
+        verdict.as_ref().is_err_and(|why| why.contains("was known before it began")),
+        "{verdict:?}"
     );
 }
 
 #[test]
 fn repeated_kills_of_a_single_master_lose_nothing() {
-    let seed = seed(SEED);
+    let seed = choose_seed(SEED);
     let mut rng = StdRng::seed_from_u64(seed);
     let lab = Lab::up_with(1, 0);
-    let clients = Clients::start(&locations(&lab, 3), prepare(&lab), seed);
-    let rounds = number("SKIFF_KILL_ROUNDS", 10);
+    let clients = Clients::start(&client_locations(&lab, 3), create_test_namespace(&lab), seed);
+    let rounds = number_from_env("SKIFF_KILL_ROUNDS", 10);
     for _ in 0..rounds {
-        some_writes(&clients, rng.random_range(1..80));
+        wait_for_more_writes(&clients, rng.random_range(1..80));
         lab.lab(&["kill", "master-1"]).ok();
         lab.lab(&["start", "master-1"]).ok();
     }
-    all_serve(&lab);
+    wait_for_all_masters(&lab);
     let summary = clients.finish().unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     println!("{rounds} rounds, {summary:?}");
 }

@@ -22,10 +22,10 @@ pub(crate) enum Answer {
 
 /// All changes that a watch reported between two revisions.
 #[derive(Debug, Clone)]
-pub(crate) struct Range {
+pub(crate) struct WatchedRange {
     pub(crate) after: u64,
     pub(crate) to: u64,
-    pub(crate) told: Vec<(u64, Change)>,
+    pub(crate) changes: Vec<(u64, Change)>,
 }
 
 #[derive(Debug)]
@@ -38,13 +38,13 @@ enum Event {
 #[derive(Default)]
 struct Record {
     events: Vec<Event>,
-    ranges: Vec<Range>,
+    ranges: Vec<WatchedRange>,
     /// The revisions at which objects were deleted, by uid.
     deletions: BTreeMap<String, u64>,
     calls: usize,
     acknowledged: usize,
     /// Answers that are never valid.
-    wrong: Vec<String>,
+    invalid_responses: Vec<String>,
 }
 
 /// The record of one run, shared by all clients.
@@ -65,15 +65,18 @@ impl Recorder {
     }
 
     /// Adds the begin of a call and returns its number.
-    pub(crate) fn begin(&self, asked: impl FnOnce(usize) -> Operation) -> usize {
+    pub(crate) fn record_call_start(
+        &self,
+        operation_for: impl FnOnce(usize) -> Operation,
+    ) -> usize {
         let mut record = self.lock();
         let number = record.calls;
         record.calls += 1;
-        record.events.push(Event::Began(asked(number)));
+        record.events.push(Event::Began(operation_for(number)));
         number
     }
 
-    pub(crate) fn answer(&self, call: usize, answer: Answer) {
+    pub(crate) fn record_answer(&self, call: usize, answer: Answer) {
         let mut record = self.lock();
         if matches!(answer, Answer::Deleted(_) | Answer::Outcome(Outcome::Written { .. })) {
             record.acknowledged += 1;
@@ -82,22 +85,27 @@ impl Recorder {
     }
 
     /// Adds a change that a watch reported, for a deletion with the object's uid.
-    pub(crate) fn watched(&self, revision: u64, change: Change, deleted: Option<String>) {
+    pub(crate) fn record_watch_event(
+        &self,
+        revision: u64,
+        change: Change,
+        deleted_uid: Option<String>,
+    ) {
         let mut record = self.lock();
-        if let Some(uid) = deleted {
+        if let Some(uid) = deleted_uid {
             record.deletions.insert(uid, revision);
         }
         record.events.push(Event::Watched(revision, change));
     }
 
     /// Adds a range of revisions that a watch has covered.
-    pub(crate) fn range(&self, range: Range) {
+    pub(crate) fn record_watched_range(&self, range: WatchedRange) {
         self.lock().ranges.push(range);
     }
 
     /// Adds an answer that is never valid.
-    pub(crate) fn wrong(&self, what: String) {
-        self.lock().wrong.push(what);
+    pub(crate) fn record_invalid_response(&self, what: String) {
+        self.lock().invalid_responses.push(what);
     }
 
     /// Number of acknowledged writes so far.
@@ -108,14 +116,14 @@ impl Recorder {
     /// Checks the whole record.
     pub(crate) fn check(self) -> Result<Summary, String> {
         let record = self.0.into_inner().expect("nobody panics while writing");
-        if let Some(wrong) = record.wrong.first() {
-            return Err(format!("{wrong} ({} such answers)", record.wrong.len()));
+        if let Some(wrong) = record.invalid_responses.first() {
+            return Err(format!("{wrong} ({} such answers)", record.invalid_responses.len()));
         }
         let mut history = History::of_some_keys();
         for event in record.events {
             match event {
-                Event::Began(asked) => drop(history.begin(asked)),
-                Event::Answered(call, Answer::Outcome(told)) => history.complete(call, told),
+                Event::Began(operation) => drop(history.begin(operation)),
+                Event::Answered(call, Answer::Outcome(outcome)) => history.complete(call, outcome),
                 Event::Answered(call, Answer::Deleted(uid)) => {
                     let revision = *record.deletions.get(&uid).ok_or_else(|| {
                         format!("call {call} deleted {uid}, of which no watch told")
@@ -127,14 +135,14 @@ impl Recorder {
                 }
             }
         }
-        for Range { after, to, told } in &record.ranges {
+        for WatchedRange { after, to, changes: told } in &record.ranges {
             history.check_watch("", *after, *to, told)?;
         }
         history.check()?;
         Ok(Summary {
             calls: record.calls,
             acknowledged: record.acknowledged,
-            watched: record.ranges.iter().map(|range| range.told.len()).sum(),
+            watched: record.ranges.iter().map(|range| range.changes.len()).sum(),
         })
     }
 }
@@ -145,114 +153,120 @@ mod planted {
 
     use super::*;
 
-    fn put(recorder: &Recorder, key: &str) -> usize {
-        recorder.begin(|number| {
+    fn begin_put(recorder: &Recorder, key: &str) -> usize {
+        recorder.record_call_start(|number| {
             let bytes = number.to_string().into_bytes().into();
             let draft = Draft { bytes, revision_at: None, encrypted: false };
             Operation::Write(Txn::default().write(Write::Put(key.into(), draft)))
         })
     }
 
-    fn written(call: usize, key: &str) -> Change {
+    fn change_written_by(call: usize, key: &str) -> Change {
         Change { key: key.into(), value: Some(call.to_string().into_bytes()) }
     }
 
-    fn delete(recorder: &Recorder) -> usize {
-        recorder.begin(|_| Operation::Write(Txn::default().write(Write::Delete("a".into()))))
+    fn begin_delete(recorder: &Recorder) -> usize {
+        recorder.record_call_start(|_| {
+            Operation::Write(Txn::default().write(Write::Delete("a".into())))
+        })
     }
 
-    const GONE: fn() -> Change = || Change { key: "a".into(), value: None };
+    const DELETION_OF_A: fn() -> Change = || Change { key: "a".into(), value: None };
 
     /// A run before a fault is planted.
-    struct Run {
+    struct SampleHistory {
         recorder: Recorder,
         watched: Vec<(u64, Change, Option<String>)>,
         /// Changes reported by one of two watches; the other reported all.
-        told: Vec<(u64, Change)>,
+        second_watch: Vec<(u64, Change)>,
     }
 
     /// Two writes and a deletion, all acknowledged and all watched; then a read.
-    fn run(plant: impl FnOnce(&mut Run)) -> Result<Summary, String> {
+    fn check_sample_history(plant: impl FnOnce(&mut SampleHistory)) -> Result<Summary, String> {
         let recorder = Recorder::default();
         let answers = [(10, "a"), (12, "b")].map(|(revision, key)| {
-            let call = put(&recorder, key);
-            let told = Outcome::Written { revision, changed: true };
-            recorder.answer(call, Answer::Outcome(told));
-            (revision, written(call, key))
+            let call = begin_put(&recorder, key);
+            let outcome = Outcome::Written { revision, changed: true };
+            recorder.record_answer(call, Answer::Outcome(outcome));
+            (revision, change_written_by(call, key))
         });
-        recorder.answer(delete(&recorder), Answer::Deleted("uid".into()));
-        let told: Vec<_> = answers.into_iter().chain([(15, GONE())]).collect();
+        recorder.record_answer(begin_delete(&recorder), Answer::Deleted("uid".into()));
+        let told: Vec<_> = answers.into_iter().chain([(15, DELETION_OF_A())]).collect();
         let watched = told.iter().map(|(revision, change)| {
             (*revision, change.clone(), change.value.is_none().then(|| "uid".to_owned()))
         });
-        let mut run = Run { recorder, watched: watched.collect(), told };
+        let mut run = SampleHistory { recorder, watched: watched.collect(), second_watch: told };
         plant(&mut run);
-        let Run { recorder, watched, told } = run;
+        let SampleHistory { recorder, watched, second_watch: told } = run;
         let all = watched.iter().map(|(revision, change, _)| (*revision, change.clone()));
-        recorder.range(Range { after: 5, to: 15, told: all.collect() });
+        recorder.record_watched_range(WatchedRange { after: 5, to: 15, changes: all.collect() });
         for (revision, change, uid) in watched {
-            recorder.watched(revision, change, uid);
+            recorder.record_watch_event(revision, change, uid);
         }
-        recorder.range(Range { after: 5, to: 15, told });
-        let read = recorder.begin(|_| Operation::Read);
+        recorder.record_watched_range(WatchedRange { after: 5, to: 15, changes: told });
+        let read = recorder.record_call_start(|_| Operation::Read);
         let entries = vec![("b".to_owned(), 12, b"1".to_vec())];
-        recorder.answer(read, Answer::Outcome(Outcome::Read { revision: 15, entries }));
+        recorder.record_answer(read, Answer::Outcome(Outcome::Read { revision: 15, entries }));
         recorder.check()
     }
 
     #[test]
     fn a_complete_record_passes() {
         let expected = Summary { calls: 4, acknowledged: 3, watched: 6 };
-        assert_eq!(run(|_| {}), Ok(expected));
+        assert_eq!(check_sample_history(|_| {}), Ok(expected));
     }
 
     #[test]
     fn each_planted_fault_is_found() {
-        type Plant = fn(&mut Run);
+        type Plant = fn(&mut SampleHistory);
         let plants: [(&str, Plant); 9] = [
             ("an acknowledged write is lost", |run| {
                 run.watched.remove(0);
-                run.told.remove(0);
+                run.second_watch.remove(0);
             }),
             ("an acknowledged deletion is lost", |run| {
                 run.watched.pop();
-                run.told.pop();
+                run.second_watch.pop();
             }),
             ("an acknowledged write has another value", |run| {
                 run.watched[0].1.value = Some(b"7".to_vec());
-                run.told[0].1.value = Some(b"7".to_vec());
+                run.second_watch[0].1.value = Some(b"7".to_vec());
             }),
-            ("one watch misses a change", |run| drop(run.told.remove(1))),
-            ("one watch repeats a change", |run| run.told.insert(1, run.told[0].clone())),
-            ("one watch changes the order", |run| run.told.swap(0, 1)),
+            ("one watch misses a change", |run| drop(run.second_watch.remove(1))),
+            ("one watch repeats a change", |run| {
+                run.second_watch.insert(1, run.second_watch[0].clone())
+            }),
+            ("one watch changes the order", |run| run.second_watch.swap(0, 1)),
             ("a write takes effect twice", |run| {
-                let again = (13, run.told[1].1.clone());
+                let again = (13, run.second_watch[1].1.clone());
                 run.watched.insert(2, (13, again.1.clone(), None));
-                run.told.insert(2, again);
+                run.second_watch.insert(2, again);
             }),
             ("one deletion is acknowledged twice", |run| {
-                run.recorder.answer(delete(&run.recorder), Answer::Deleted("uid".into()));
+                run.recorder
+                    .record_answer(begin_delete(&run.recorder), Answer::Deleted("uid".into()));
             }),
-            ("an answer is never valid", |run| run.recorder.wrong("418".into())),
+            ("an answer is never valid", |run| run.recorder.record_invalid_response("418".into())),
         ];
         for (name, plant) in plants {
-            let found = run(plant);
+            let found = check_sample_history(plant);
             assert!(found.is_err(), "{name}: {found:?}");
         }
     }
 
     #[test]
     fn unanswered_writes_are_allowed_and_stale_reads_are_not() {
-        let late = run(|run| {
-            let call = put(&run.recorder, "c");
-            run.recorder.answer(call, Answer::Outcome(Outcome::Unknown));
+        let late = check_sample_history(|run| {
+            let call = begin_put(&run.recorder, "c");
+            run.recorder.record_answer(call, Answer::Outcome(Outcome::Unknown));
             // No watch reported it, so it had no effect so far.
         });
         assert!(late.is_ok(), "{late:?}");
-        let stale = run(|run| {
-            let read = run.recorder.begin(|_| Operation::Read);
+        let stale = check_sample_history(|run| {
+            let read = run.recorder.record_call_start(|_| Operation::Read);
             let entries = vec![("a".to_owned(), 10, b"0".to_vec())];
-            run.recorder.answer(read, Answer::Outcome(Outcome::Read { revision: 11, entries }));
+            run.recorder
+                .record_answer(read, Answer::Outcome(Outcome::Read { revision: 11, entries }));
         });
         assert!(stale.is_err(), "{stale:?}");
     }

@@ -12,9 +12,9 @@ use skiff_test_netns::Namespace;
 use skiff_tests::{Cluster, Output, eventually, run, step, words};
 
 /// Less than the time in which keep-alive ends a connection that has lost its address.
-const RECOVERY: Duration = Duration::from_secs(25);
-const START: Duration = Duration::from_secs(120);
-const OFFLINE: &str = "192.0.0.115";
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(25);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const OFFLINE_ADDRESS: &str = "192.0.0.115";
 
 struct Laptop {
     cluster: Cluster,
@@ -22,27 +22,27 @@ struct Laptop {
     tools: &'static str,
     router: Namespace,
     checks: u32,
-    _own: Namespace,
+    _namespace: Namespace,
 }
 
 impl Laptop {
     /// Starts a cluster after the line `before`.
     fn start(before: &str, variables: Vec<(&'static str, String)>) -> Self {
-        let own = Namespace::new();
+        let namespace = Namespace::new();
         let (name, tools) = match std::env::var("TEST_LAPTOP") {
             Ok(name) => (name, concat!(include_str!("stand-ins"), include_str!("real-tools"))),
-            Err(_) => (own.name.clone(), include_str!("stand-ins")),
+            Err(_) => (namespace.name.clone(), include_str!("stand-ins")),
         };
         let router = Namespace::new();
-        run(shell(&name, tools, &router, before), None).ok();
+        run(shell_command(&name, tools, &router, before), None).ok();
         let cluster = Cluster::up_where(Some(name.clone()), variables);
         cluster.kubectl_with(&words("apply -f -"), include_str!("shop.yaml")).ok();
-        Self { cluster, name, tools, router, checks: 0, _own: own }
+        Self { cluster, name, tools, router, checks: 0, _namespace: namespace }
     }
 
     /// Runs a line that may call the functions of the tools.
     fn sh(&self, line: &str) -> Output {
-        let mut command = shell(&self.name, self.tools, &self.router, line);
+        let mut command = shell_command(&self.name, self.tools, &self.router, line);
         command.env("KUBECONFIG", self.cluster.kubeconfig());
         run(command, None)
     }
@@ -51,38 +51,38 @@ impl Laptop {
         self.cluster.kubectl(&words(line)).result()
     }
 
-    fn after(&mut self, change: &str, address: &str) {
+    fn change_network_and_check(&mut self, change: &str, address: &str) {
         step(change);
         self.sh(change).ok();
-        self.works(address, RECOVERY);
+        self.wait_until_cluster_works(address, RECOVERY_TIMEOUT);
     }
 
     fn restart(&mut self, address: &str) {
         step("restart");
         self.cluster.end(Signal::SIGTERM);
         self.cluster.start();
-        self.works(address, RECOVERY);
+        self.wait_until_cluster_works(address, RECOVERY_TIMEOUT);
     }
 
     /// Each check gives the Ingress a new host, which only a gateway with a live watch learns.
-    fn works(&mut self, address: &str, limit: Duration) {
+    fn wait_until_cluster_works(&mut self, address: &str, limit: Duration) {
         self.checks += 1;
         let host = format!("shop-{}.test", self.checks);
         let begun = Instant::now();
         let patch = format!(r#"[{{"op":"replace","path":"/spec/rules/0/host","value":"{host}"}}]"#);
         let [web, node_port] =
             [80, 30080].map(|port| SocketAddr::new(address.parse().unwrap(), port).to_string());
-        let says = |text: &str, said: Result<String, String>| match said? {
-            said if said.contains(text) => Ok(()),
-            said => Err(format!("expected {text:?}, not {said:?}")),
+        let says = |text: &str, result: Result<String, String>| match result? {
+            output if output.contains(text) => Ok(()),
+            output => Err(format!("expected {text:?}, not {output:?}")),
         };
         eventually("the cluster", limit, || {
             says(address, self.kubectl("get node solo -o wide"))?;
             self.kubectl(&format!("patch ingress shop --type=json -p {patch}"))?;
             says("started", self.kubectl("logs shop"))?;
             says("10.96.0.80 ok", self.kubectl("exec shop -- python3 /shop/look-around.py"))?;
-            for at in ["localhost", "localhost:30080", &web, &node_port, "10.96.0.80"] {
-                let curl = format!("curl --noproxy '*' -fsS -m 2 -H Host:{host} {at}");
+            for target in ["localhost", "localhost:30080", &web, &node_port, "10.96.0.80"] {
+                let curl = format!("curl --noproxy '*' -fsS -m 2 -H Host:{host} {target}");
                 says("open", self.sh(&curl).result())?;
             }
             self.sh("ask_outside").result()
@@ -98,7 +98,7 @@ impl Laptop {
     }
 }
 
-fn shell(namespace: &str, tools: &str, router: &Namespace, line: &str) -> Command {
+fn shell_command(namespace: &str, tools: &str, router: &Namespace, line: &str) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net=/run/netns/{namespace}")).env("ROUTER", &router.name);
     command.args(["bash", "-ec", &format!("{tools}\n{line}")]);
@@ -112,23 +112,23 @@ fn a_day() {
     let vpn = "10.8.0.2";
     step("start offline");
     let mut laptop = Laptop::start(":", Vec::new());
-    laptop.works(OFFLINE, START);
-    laptop.after("add_card; join 1", home);
+    laptop.wait_until_cluster_works(OFFLINE_ADDRESS, START_TIMEOUT);
+    laptop.change_network_and_check("add_card; join 1", home);
     assert!(laptop.is_exposed(home, "10.96.0.1", 443));
-    assert!(!laptop.is_exposed(home, OFFLINE, laptop.cluster.port()));
+    assert!(!laptop.is_exposed(home, OFFLINE_ADDRESS, laptop.cluster.port()));
     let ca = laptop.cluster.data_dir().join("pki/ca.crt");
     laptop
         .sh(&format!("curl --noproxy '*' -fsS --cacert {ca:?} https://{home}:10250/healthz"))
         .ok();
 
-    laptop.after("leave; join 2", office);
-    laptop.after("vpn_up", office);
+    laptop.change_network_and_check("leave; join 2", office);
+    laptop.change_network_and_check("vpn_up", office);
     laptop.restart(vpn);
-    laptop.after("vpn_down", office);
-    laptop.after("close_firewall", office);
-    laptop.after("save_and_reload_firewall", office);
-    laptop.after("leave", OFFLINE);
-    laptop.restart(OFFLINE);
+    laptop.change_network_and_check("vpn_down", office);
+    laptop.change_network_and_check("close_firewall", office);
+    laptop.change_network_and_check("save_and_reload_firewall", office);
+    laptop.change_network_and_check("leave", OFFLINE_ADDRESS);
+    laptop.restart(OFFLINE_ADDRESS);
 
     let restarts = laptop.kubectl("get pods -A -o jsonpath={..restartCount}").unwrap();
     assert_eq!(restarts, "0 0");
@@ -150,8 +150,8 @@ fn with_a_bind_address() {
     let home = "172.30.1.7";
     step("pods reach an API that other machines do not");
     let mut laptop = Laptop::start(":", vec![("SKIFF_BIND_ADDRESS", "127.0.0.1".to_owned())]);
-    laptop.works("127.0.0.1", START);
-    laptop.after("add_card; join 1", "127.0.0.1");
+    laptop.wait_until_cluster_works("127.0.0.1", START_TIMEOUT);
+    laptop.change_network_and_check("add_card; join 1", "127.0.0.1");
     assert!(laptop.is_exposed(home, "10.96.0.80", 80));
     assert!(!laptop.is_exposed(home, "10.96.0.1", 443));
 
@@ -161,15 +161,15 @@ fn with_a_bind_address() {
     step("the private address outlasts the given one");
     laptop.sh("leave").ok();
     let server = format!("--server https://127.0.0.115:{}", laptop.cluster.port());
-    eventually("exec, DNS and the API", RECOVERY, || {
+    eventually("exec, DNS and the API", RECOVERY_TIMEOUT, || {
         laptop.kubectl(&format!("{server} exec shop -- python3 /shop/look-around.py"))
     });
-    laptop.after("join 1", home);
+    laptop.change_network_and_check("join 1", home);
 
     step("the agent reports a kill switch, and keeps the lock of its directory");
     let chain = "chain forward { type filter hook forward priority 0; policy drop; }";
     laptop.sh(&format!("nft 'table inet acme-vpn {{ {chain}; }}'")).ok();
-    eventually("the warning", RECOVERY, || {
+    eventually("the warning", RECOVERY_TIMEOUT, || {
         let log = laptop.cluster.log();
         if log.contains("kill switch") { Ok(()) } else { Err(log) }
     });
@@ -186,7 +186,7 @@ fn with_ipv6_first() {
         ("SKIFF_SERVICE_CIDR", "fd00:10:96::/112,10.96.0.0/16".to_owned()),
     ];
     let mut laptop = Laptop::start("add_card; join 1; join_v6 1", ranges);
-    laptop.works("fd00:30:1::7", START);
-    laptop.after("leave; join 2; join_v6 2", "fd00:30:2::7");
-    laptop.after("leave", "fd73:6b69:6666::2");
+    laptop.wait_until_cluster_works("fd00:30:1::7", START_TIMEOUT);
+    laptop.change_network_and_check("leave; join 2; join_v6 2", "fd00:30:2::7");
+    laptop.change_network_and_check("leave", "fd73:6b69:6666::2");
 }

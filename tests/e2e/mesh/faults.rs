@@ -11,21 +11,21 @@ use serde_json::Value;
 use skiff_tests::{Sandbox, eventually, step, words};
 
 use super::load::Load;
-use super::world::{LIMIT, WEB, World, connect};
+use super::world::{LIMIT, MeshLab, WEB_PORT, connect};
 
 /// No HTTP, so it takes no pooled connection and needs a handshake. `server` answers it with 400.
-const OPAQUE: &str = "\x01\r\n\r\n";
+const OPAQUE_REQUEST: &str = "\x01\r\n\r\n";
 
 /// The time depends on Docker and on the tests beside this one, so it is only printed.
 #[test]
 fn connections_wait_for_a_killed_process_which_has_no_back_off() {
-    let world = World::get();
+    let world = MeshLab::get();
     let before = world.plain_packets();
-    let client = world.pod("client");
-    let to = world.service("server", WEB)[0];
+    let client = world.pod_network("client");
+    let to = world.service_addresses("server", WEB_PORT)[0];
     for _ in 0..3 {
-        let killed = kill_process(&world);
-        let answer = exchange(&client, to, "GET / HTTP/1.0\r\n\r\n");
+        let killed = kill_mesh_proxy(&world);
+        let answer = send_on_new_connection(&client, to, "GET / HTTP/1.0\r\n\r\n");
         assert!(answer.ends_with("\r\n\r\nserver\n"), "{answer}");
         println!("served again after {:?}", killed.elapsed());
     }
@@ -39,16 +39,16 @@ fn connections_wait_for_a_killed_process_which_has_no_back_off() {
 
 #[test]
 fn requests_need_no_agent_no_node_rules_and_no_master() {
-    let world = World::get();
+    let world = MeshLab::get();
     let before = world.plain_packets();
-    let client = world.pod("client");
-    let to = world.service("server", WEB)[0];
-    Load::during(&world, "undisturbed", |load| {
+    let client = world.pod_network("client");
+    let to = world.service_addresses("server", WEB_PORT)[0];
+    Load::run_during(&world, "undisturbed", |load| {
         for machine in ["node-1", "master-1"] {
             step(&format!("{machine} is killed"));
             world.lab.lab(&["kill", machine]).ok();
             (0..2).for_each(|_| load.wait_for_new_connections());
-            assert!(exchange(&client, to, OPAQUE).contains("400"));
+            assert!(send_on_new_connection(&client, to, OPAQUE_REQUEST).contains("400"));
             world.lab.lab(&["start", machine]).ok();
             world.lab.wait_for_machines(LIMIT);
             load.wait_for_new_connections();
@@ -58,19 +58,20 @@ fn requests_need_no_agent_no_node_rules_and_no_master() {
         (0..2).for_each(|_| load.wait_for_new_connections());
     });
     step("the new agent has the listeners for the next process");
-    kill_process(&world);
+    kill_mesh_proxy(&world);
     world.wait_for_encryption();
     assert_eq!(world.plain_packets(), before);
 }
 
 #[test]
 fn pods_return_as_members_after_docker_and_the_machine_restart() {
-    let mut world = World::get();
+    let mut world = MeshLab::get();
     let before = world.plain_packets();
-    let to = world.service("client", WEB)[0];
+    let to = world.service_addresses("client", WEB_PORT)[0];
     // These requests fail for a while; none may be readable.
     let timeout = Duration::from_secs(5);
-    let calls = world.pod("server").run(|| skiff_tests::Load::start_with(to, 4, 20, timeout));
+    let calls =
+        world.pod_network("server").run(|| skiff_tests::Load::start_with(to, 4, 20, timeout));
     step("Docker restarts");
     world.lab.docker(1).stop();
     world.lab.docker(1).start();
@@ -91,16 +92,16 @@ fn pods_return_as_members_after_docker_and_the_machine_restart() {
 
 #[test]
 fn expired_certificates_refuse_until_a_master_returns() {
-    let world = World::get();
+    let world = MeshLab::get();
     let before = world.plain_packets();
-    let client = world.pod("client");
-    let to = world.service("server", WEB)[0];
+    let client = world.pod_network("client");
+    let to = world.service_addresses("server", WEB_PORT)[0];
     let settings = "configmap skiff-mesh -n kube-system";
     world.kubectl(&format!("create {settings} --from-literal certificate-lifetime=10s"));
-    kill_process(&world);
+    kill_mesh_proxy(&world);
     let wait_until_answered = |expected: bool| {
         eventually(&format!("answered: {expected}"), LIMIT, || {
-            let answer = exchange(&client, to, OPAQUE);
+            let answer = send_on_new_connection(&client, to, OPAQUE_REQUEST);
             if answer.contains("400") == expected { Ok(()) } else { Err(answer) }
         });
     };
@@ -113,11 +114,11 @@ fn expired_certificates_refuse_until_a_master_returns() {
     assert_eq!(world.plain_packets(), before);
     // The other tests need certificates that outlast a master's absence.
     world.kubectl(&format!("delete {settings}"));
-    kill_process(&world);
+    kill_mesh_proxy(&world);
 }
 
 /// The answer on a new connection, up to its end or reset.
-fn exchange(from: &Sandbox, to: SocketAddr, request: &str) -> String {
+fn send_on_new_connection(from: &Sandbox, to: SocketAddr, request: &str) -> String {
     let mut answer = String::new();
     let _ = connect(from, to).and_then(|mut stream| {
         stream.write_all(request.as_bytes())?;
@@ -127,14 +128,16 @@ fn exchange(from: &Sandbox, to: SocketAddr, request: &str) -> String {
 }
 
 /// Sends SIGKILL to the process of node-1, waits for its end, and returns the time of the signal.
-fn kill_process(world: &World) -> Instant {
+fn kill_mesh_proxy(world: &MeshLab) -> Instant {
     let query = "-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh \
                  --field-selector spec.nodeName=node-1 -o json";
     let pid = eventually("the process runs", LIMIT, || {
         let pods: Value = world.kubectl(query).parse().unwrap();
         let mut pods = pods["items"].as_array().unwrap().iter();
         // A process of an earlier test may still drain.
-        world.pid(pods.find(|pod| pod["metadata"]["deletionTimestamp"].is_null()).ok_or("no pod")?)
+        world.container_pid(
+            pods.find(|pod| pod["metadata"]["deletionTimestamp"].is_null()).ok_or("no pod")?,
+        )
     });
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
     let killed = Instant::now();

@@ -8,20 +8,21 @@ use skiff_api::mesh::spiffe_id;
 use skiff_tests::{Sandbox, scaled, words};
 use socket2::{Domain, Socket, Type};
 
-use super::world::{LIMIT, WEB, World, accept, connect, wait_for_refusal};
+use super::world::{LIMIT, MeshLab, WEB_PORT, accept, connect, wait_for_refusal};
 
 /// The packet marks of the mesh's outbound sockets and of replies to the mesh.
-const OWN: u32 = 0x751;
-const REPLY: u32 = 0x752;
+const OUTBOUND_MARK: u32 = 0x751;
+const REPLY_MARK: u32 = 0x752;
 /// The time to live of the mesh's sockets.
 const TTL: u32 = 192;
 
 #[test]
 fn marks_addresses_and_headers_give_no_identity() {
-    let world = World::get();
-    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
-    let direct = (server.addresses[0], WEB).into();
-    let service = world.service("server", WEB)[0];
+    let world = MeshLab::get();
+    let [client, server, outsider] =
+        ["client", "server", "outsider"].map(|name| world.pod_network(name));
+    let direct = (server.addresses[0], WEB_PORT).into();
+    let service = world.service_addresses("server", WEB_PORT)[0];
 
     // The node disguises the outsider as the client, so that even the replies arrive.
     let real = outsider.addresses[0];
@@ -35,15 +36,17 @@ fn marks_addresses_and_headers_give_no_identity() {
     let _open = connect(&outsider, listener.local_addr().unwrap()).unwrap();
     assert_eq!(accept(&listener).peer_addr().unwrap().ip(), forged);
 
-    world.guard(json!({"authorization": {"allow": [{"serviceAccounts": ["client"]}]}}));
+    world.apply_traffic_policy(
+        json!({"authorization": {"allow": [{"serviceAccounts": ["client"]}]}}),
+    );
     wait_for_refusal(&outsider, direct, "403");
-    let node = world.machine("node-2").0;
+    let node = world.machine_network_and_ip("node-2").0;
     for (case, from, to, mark, status) in [
         ("the account itself", &client, direct, None, "200"),
-        ("its pod without its certificate", &client, direct, Some(OWN), "403"),
+        ("its pod without its certificate", &client, direct, Some(OUTBOUND_MARK), "403"),
         ("its address", &outsider, direct, None, "403"),
-        ("its address and the mesh's mark", &outsider, direct, Some(OWN), "403"),
-        ("the mark of replies", &outsider, direct, Some(REPLY), "403"),
+        ("its address and the mesh's mark", &outsider, direct, Some(OUTBOUND_MARK), "403"),
+        ("the mark of replies", &outsider, direct, Some(REPLY_MARK), "403"),
         ("the address of probes", &node, direct, None, "403"),
         ("another member", &server, service, None, "403"),
     ] {

@@ -7,42 +7,44 @@ use serde_json::json;
 use skiff_api::mesh::{ADMIN_PORT, METRICS_PORT};
 use skiff_tests::{eventually, fetch, step};
 
-use super::world::{LIMIT, WEB, World, accept, connect, pass};
+use super::world::{LIMIT, MeshLab, WEB_PORT, accept, assert_transmits, connect};
 
 #[test]
 fn strict_mode_ends_open_plain_connections() {
-    let world = World::get();
-    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
-    let (listener, to) = world.expose("early");
+    let world = MeshLab::get();
+    let [client, server, outsider] =
+        ["client", "server", "outsider"].map(|name| world.pod_network(name));
+    let (listener, to) = world.listen_behind_service("early");
     let open = |from| {
         let near = connect(from, (server.addresses[0], to[0].port()).into()).unwrap();
         let far = accept(&listener);
-        pass(&far, &near, "hello");
+        assert_transmits(&far, &near, "hello");
         (near, far)
     };
-    world.switch("disable");
+    world.switch_mesh("disable");
     let from_before = open(&client);
-    world.switch("enable");
+    world.switch_mesh("enable");
     world.wait_for_encryption();
     let plain = open(&outsider);
     let mutual = open(&client);
-    world.guard(json!({"mutualTLS": "Strict"}));
+    world.apply_traffic_policy(json!({"mutualTLS": "Strict"}));
     for (case, (mut near, _far)) in [("from before", from_before), ("an outsider's", plain)] {
         eventually(case, LIMIT, || near.write_all(b"x").err().ok_or_else(|| "open".to_owned()));
     }
-    pass(&mutual.0, &mutual.1, "still there");
+    assert_transmits(&mutual.0, &mutual.1, "still there");
 }
 
 #[test]
 fn garbage_ends_one_connection() {
-    let world = World::get();
-    let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
-    let (listener, to) = world.expose("bystander");
+    let world = MeshLab::get();
+    let [client, server, outsider] =
+        ["client", "server", "outsider"].map(|name| world.pod_network(name));
+    let (listener, to) = world.listen_behind_service("bystander");
     let near = connect(&client, to[0]).unwrap();
     let far = accept(&listener);
-    pass(&far, &near, "hello");
-    let web = SocketAddr::new(server.addresses[0], WEB);
-    let node = world.machine("node-2").1;
+    assert_transmits(&far, &near, "hello");
+    let web = SocketAddr::new(server.addresses[0], WEB_PORT);
+    let node = world.machine_network_and_ip("node-2").1;
     let noise = Vec::from_iter((0..20_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 9) as u8));
     let beginnings: [&[u8]; 5] = [
         b"",
@@ -55,14 +57,17 @@ fn garbage_ends_one_connection() {
     for (from, to) in [(&client, web), (&outsider, web), (&client, admin), (&client, metrics)] {
         step(&to.to_string());
         for beginning in beginnings {
-            assert_ends(connect(from, to).unwrap(), &[beginning, &noise].concat());
+            assert_garbage_closes_connection(
+                connect(from, to).unwrap(),
+                &[beginning, &noise].concat(),
+            );
         }
     }
-    pass(&near, &far, "still there");
+    assert_transmits(&near, &far, "still there");
     assert_eq!(client.run(|| fetch(web, "/")).unwrap(), "server\n");
 }
 
-fn assert_ends(mut stream: TcpStream, garbage: &[u8]) {
+fn assert_garbage_closes_connection(mut stream: TcpStream, garbage: &[u8]) {
     // The other end may reset it at any point.
     let _ = stream.write_all(garbage).and_then(|()| stream.shutdown(Shutdown::Write));
     let ended = stream.read_to_end(&mut Vec::new()).map_err(|error| error.kind());

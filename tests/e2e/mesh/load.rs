@@ -10,36 +10,36 @@ use std::time::{Duration, Instant};
 
 use skiff_tests::{Sandbox, eventually};
 
-use super::world::{LIMIT, World, connect};
+use super::world::{LIMIT, MeshLab, connect};
 
 /// The number of requests on each connection, for each client.
-const REUSE: [u64; 10] = [1, 7, 20, 23, 26, 29, 32, 35, 38, 41];
-const PERIOD: Duration = Duration::from_millis(10);
-const BODY: usize = 1024;
+const REQUESTS_PER_CONNECTION: [u64; 10] = [1, 7, 20, 23, 26, 29, 32, 35, 38, 41];
+const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
+const BODY_BYTES: usize = 1024;
 
 #[derive(Default)]
 pub(super) struct Load {
     is_over: AtomicBool,
-    finished_connections: [AtomicU64; REUSE.len()],
+    finished_connections: [AtomicU64; REQUESTS_PER_CONNECTION.len()],
     answers: AtomicU64,
     failures: Mutex<Vec<String>>,
 }
 
 impl Load {
     /// Runs `work` under load on a new Service, and asserts that no request failed.
-    pub(super) fn during(world: &World, service: &str, work: impl FnOnce(&Self)) {
-        let (listener, addresses) = &world.expose(service);
-        let client = &world.pod("client");
+    pub(super) fn run_during(world: &MeshLab, service: &str, work: impl FnOnce(&Self)) {
+        let (listener, addresses) = &world.listen_behind_service(service);
+        let client = &world.pod_network("client");
         let load = &Self::default();
         let began = Instant::now();
         let outcome = std::thread::scope(|scope| {
             scope.spawn(|| {
                 while let Ok((stream, _)) = listener.accept() {
-                    std::thread::spawn(move || answer(stream));
+                    std::thread::spawn(move || serve_connection(stream));
                 }
             });
-            let clients: [_; REUSE.len()] = std::array::from_fn(|number| {
-                scope.spawn(move || load.send(number, client, addresses[number % 2]))
+            let clients: [_; REQUESTS_PER_CONNECTION.len()] = std::array::from_fn(|number| {
+                scope.spawn(move || load.run_client(number, client, addresses[number % 2]))
             });
             let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(load)));
             load.is_over.store(true, Relaxed);
@@ -71,18 +71,20 @@ impl Load {
         assert!(failures.is_empty(), "{} requests failed: {first:#?}", failures.len());
     }
 
-    fn send(&self, number: usize, from: &Sandbox, to: SocketAddr) {
+    fn run_client(&self, number: usize, from: &Sandbox, to: SocketAddr) {
         let mut due = Instant::now();
         while !self.is_over.load(Relaxed) {
-            if let Err(error) = self.converse(from, to, REUSE[number], &mut due) {
+            if let Err(error) =
+                self.send_on_one_connection(from, to, REQUESTS_PER_CONNECTION[number], &mut due)
+            {
                 self.failures.lock().unwrap().push(format!("client {number}, {to}: {error}"));
-                std::thread::sleep(PERIOD);
+                std::thread::sleep(REQUEST_INTERVAL);
             }
             self.finished_connections[number].fetch_add(1, Relaxed);
         }
     }
 
-    fn converse(
+    fn send_on_one_connection(
         &self,
         from: &Sandbox,
         to: SocketAddr,
@@ -92,14 +94,14 @@ impl Load {
         let mut stream = BufReader::new(connect(from, to)?);
         for number in 0..requests {
             // A client that falls behind catches up.
-            *due += PERIOD;
+            *due += REQUEST_INTERVAL;
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             stream.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: server\r\n\r\n")?;
             let head = match read_head(&mut stream) {
                 Ok(head) if head.starts_with("HTTP/1.1 200") => head,
                 other => return Err(io::Error::other(format!("request {number}: {other:?}"))),
             };
-            stream.read_exact(&mut [0; BODY])?;
+            stream.read_exact(&mut [0; BODY_BYTES])?;
             self.answers.fetch_add(1, Relaxed);
             if head.to_lowercase().contains("connection: close") {
                 break;
@@ -109,8 +111,11 @@ impl Load {
     }
 }
 
-fn answer(stream: TcpStream) -> io::Result<()> {
-    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {BODY}\r\n\r\n{}", "x".repeat(BODY));
+fn serve_connection(stream: TcpStream) -> io::Result<()> {
+    let response = format!(
+        "HTTP/1.1 200 OK\r\nContent-Length: {BODY_BYTES}\r\n\r\n{}",
+        "x".repeat(BODY_BYTES)
+    );
     let mut stream = BufReader::new(stream);
     loop {
         read_head(&mut stream)?;

@@ -7,20 +7,20 @@ use skiff_api::mesh::METRICS_PORT;
 use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, dashboard, eventually, fetch, run, skiffctl, step, words};
 
-use super::world::{LIMIT, WEB, World, connect};
+use super::world::{LIMIT, MeshLab, WEB_PORT, connect};
 
 const REQUEST: &[u8] = b"GET /seen?key=SECRET HTTP/1.0\r\nAuthorization: Bearer SECRET\r\n\
     Cookie: id=SECRET\r\nUser-Agent: test\r\n\r\n";
-const TAP: &str = "mesh tap --as jane pod/server --path /seen --count 1 -o wide";
+const TAP_COMMAND: &str = "mesh tap --as jane pod/server --path /seen --count 1 -o wide";
 
 #[test]
 fn calls_are_seen_and_a_tap_needs_its_own_right() {
     if skipped(CHROMIUM) {
         return;
     }
-    let world = World::get();
-    let client = world.pod("client");
-    let server = world.service("server", WEB)[0];
+    let world = MeshLab::get();
+    let client = world.pod_network("client");
+    let server = world.service_addresses("server", WEB_PORT)[0];
     let kubeconfig = world.lab.kubeconfig();
     let ctl = |line: &str| run(skiffctl(&kubeconfig, &words(line)), None);
 
@@ -39,12 +39,13 @@ fn calls_are_seen_and_a_tap_needs_its_own_right() {
         });
     }
     assert!(ctl("mesh edges --as jane -A").refused().contains("cannot list"));
-    assert!(ctl(TAP).refused().contains("pods/tap"));
+    assert!(ctl(TAP_COMMAND).refused().contains("pods/tap"));
 
     step("the role allows a tap in its namespace, without credentials");
     world.kubectl("create rolebinding jane-taps --clusterrole skiff:mesh-tap --user jane");
     let tapped = std::thread::scope(|scope| {
-        let tap = scope.spawn(|| eventually("the role applies", LIMIT, || ctl(TAP).result()));
+        let tap =
+            scope.spawn(|| eventually("the role applies", LIMIT, || ctl(TAP_COMMAND).result()));
         eventually("a tapped request", LIMIT, || {
             let mut stream = connect(&client, server).unwrap();
             stream.write_all(REQUEST).unwrap();
@@ -57,10 +58,10 @@ fn calls_are_seen_and_a_tap_needs_its_own_right() {
     for part in [line, "authorization: ***", "user-agent: test"] {
         assert!(tapped.contains(part) && !tapped.contains("SECRET"), "{tapped}");
     }
-    assert!(ctl(&format!("{TAP} -A")).refused().contains("pods/tap"));
+    assert!(ctl(&format!("{TAP_COMMAND} -A")).refused().contains("pods/tap"));
 
     step("Prometheus and the dashboard");
-    let port = (world.machine("node-2").1, METRICS_PORT).into();
+    let port = (world.machine_network_and_ip("node-2").1, METRICS_PORT).into();
     let page = eventually("the metrics", LIMIT, || client.run(|| fetch(port, "/metrics")));
     let labels = r#"_account="client",destination_account="server",security="mTLS",code="404"}"#;
     assert!(page.contains(labels), "{page}");

@@ -11,23 +11,23 @@ use skiff_tests::{
 
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 /// The port on which every pod serves its name.
-pub(super) const WEB: u16 = 8080;
+pub(super) const WEB_PORT: u16 = 8080;
 const IMAGE: &str = "skiff-example/busybox:latest";
 
-static WORLD: Shared<World> = Shared::new(World::start);
+static MESH_LAB: Shared<MeshLab> = Shared::new(MeshLab::start);
 
-pub(super) struct World {
+pub(super) struct MeshLab {
     pub(super) lab: Dockers,
 }
 
-impl World {
+impl MeshLab {
     /// The lab with the mesh on and without policies.
     pub(super) fn get() -> InUse<Self> {
-        let world = WORLD.get();
+        let world = MESH_LAB.get();
         world.kubectl("delete trafficpolicies,networkpolicies --all");
-        world.switch("enable");
-        let outsider = world.pod("outsider");
-        let server = world.service("server", WEB)[0];
+        world.switch_mesh("enable");
+        let outsider = world.pod_network("outsider");
+        let server = world.service_addresses("server", WEB_PORT)[0];
         eventually("the policies end", LIMIT, || outsider.run(|| fetch(server, "/")));
         world.wait_for_encryption();
         world
@@ -38,27 +38,34 @@ impl World {
         (1..=2).for_each(|number| lab.docker(number).give(IMAGE));
         lab.set("SKIFF_CLUSTER_CIDR", "10.244.0.0/16,fd00:10:244::/56");
         lab.begin(1, 2);
-        let [client, mut server, mut outsider] =
-            [pod("client", "node-1"), pod("server", "node-2"), pod("outsider", "node-2")];
+        let [client, mut server, mut outsider] = [
+            pod_manifest("client", "node-1"),
+            pod_manifest("server", "node-2"),
+            pod_manifest("outsider", "node-2"),
+        ];
         server["spec"]["containers"][0]["ports"] =
-            json!([{"containerPort": WEB, "hostPort": 8888}]);
+            json!([{"containerPort": WEB_PORT, "hostPort": 8888}]);
         outsider["metadata"]["labels"]["skiff.dev/mesh"] = json!("disabled");
         for (name, pod) in [("server", server), ("client", client), ("outsider", outsider)] {
-            lab.apply(&[account(name), service(name, name, WEB), pod]);
+            lab.apply(&[
+                service_account_manifest(name),
+                service_manifest(name, name, WEB_PORT),
+                pod,
+            ]);
         }
         let world = Self { lab };
         world.kubectl("wait --for=condition=Ready --timeout=90s pods --all");
-        assert_eq!(world.processes(), "", "nothing runs while nobody uses it");
-        world.count_plain_packets();
+        assert_eq!(world.proxy_pods(), "", "nothing runs while nobody uses it");
+        world.install_plain_packet_counter();
         world
     }
 
     /// Counts the packets with data on connections that have no TLS handshake. Every pair of
     /// members has an end on node-2, which no fault hits.
-    fn count_plain_packets(&self) {
+    fn install_plain_packet_counter(&self) {
         // These count also on ports that an encrypted connection has used before.
         let [get, http] = [*b"GET ", *b"HTTP"].map(u32::from_be_bytes);
-        let [v4, v6] = self.pod("outsider").addresses[..] else { panic!("two addresses") };
+        let [v4, v6] = self.pod_network("outsider").addresses[..] else { panic!("two addresses") };
         let table = format!(
             "table inet test {{ counter plain {{ }}
             set tls {{ type inet_service . inet_service; flags dynamic; size 1000000; }}
@@ -77,8 +84,8 @@ impl World {
     }
 
     pub(super) fn plain_packets(&self) -> u64 {
-        let said = self.lab.exec("node-2", &words("nft -j list counter inet test plain")).ok();
-        said.parse::<Value>().unwrap()["nftables"][1]["counter"]["packets"].as_u64().unwrap()
+        let output = self.lab.exec("node-2", &words("nft -j list counter inet test plain")).ok();
+        output.parse::<Value>().unwrap()["nftables"][1]["counter"]["packets"].as_u64().unwrap()
     }
 
     #[track_caller]
@@ -88,7 +95,7 @@ impl World {
 
     /// Runs `skiffctl mesh enable` or `disable`.
     #[track_caller]
-    pub(super) fn switch(&self, verb: &str) {
+    pub(super) fn switch_mesh(&self, verb: &str) {
         run(skiffctl(&self.lab.kubeconfig(), &["mesh", verb, "default"]), None).ok();
     }
 
@@ -98,8 +105,8 @@ impl World {
         eventually("members reach each other", LIMIT, || {
             let before = self.plain_packets();
             for (from, to) in [("client", "server"), ("server", "client")] {
-                let from = self.try_pod(from)?;
-                for address in self.service(to, WEB) {
+                let from = self.try_pod_network(from)?;
+                for address in self.service_addresses(to, WEB_PORT) {
                     from.run(|| fetch(address, "/")).map_err(|err| format!("{address}: {err}"))?;
                 }
             }
@@ -108,71 +115,72 @@ impl World {
     }
 
     /// The names of the mesh's pods.
-    pub(super) fn processes(&self) -> String {
+    pub(super) fn proxy_pods(&self) -> String {
         self.kubectl("-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh -o name")
     }
 
     /// A port on both cluster IPs of a Service.
-    pub(super) fn service(&self, name: &str, port: u16) -> Vec<SocketAddr> {
-        let service = self.object("services", name).unwrap();
+    pub(super) fn service_addresses(&self, name: &str, port: u16) -> Vec<SocketAddr> {
+        let service = self.get_object("services", name).unwrap();
         let ips = service["spec"]["clusterIPs"].as_array().unwrap().iter();
         ips.map(|ip| SocketAddr::new(ip.as_str().unwrap().parse().unwrap(), port)).collect()
     }
 
     /// Reads an object with `skiffctl`, which starts faster than `kubectl`.
-    fn object(&self, plural: &str, name: &str) -> Result<Value, String> {
+    fn get_object(&self, plural: &str, name: &str) -> Result<Value, String> {
         let path = format!("/api/v1/namespaces/default/{plural}/{name}");
         let get = skiffctl(&self.lab.kubeconfig(), &["get", "--raw", &path]);
         Ok(run(get, None).result()?.parse().unwrap())
     }
 
     /// Listens in `server` behind a new Service, and returns the Service's addresses.
-    pub(super) fn expose(&self, name: &str) -> (TcpListener, Vec<SocketAddr>) {
-        let listener = self.pod("server").run(|| TcpListener::bind("[::]:0").unwrap());
+    pub(super) fn listen_behind_service(&self, name: &str) -> (TcpListener, Vec<SocketAddr>) {
+        let listener = self.pod_network("server").run(|| TcpListener::bind("[::]:0").unwrap());
         let port = listener.local_addr().unwrap().port();
         // A second port tells when the Service works, without a connection to the listener.
-        let mut object = service(name, "server", WEB);
+        let mut object = service_manifest(name, "server", WEB_PORT);
         object["spec"]["ports"].as_array_mut().unwrap().push(json!({"name": "test", "port": port}));
         self.lab.apply(&[object]);
-        let client = self.pod("client");
-        for web in self.service(name, WEB) {
+        let client = self.pod_network("client");
+        for web in self.service_addresses(name, WEB_PORT) {
             eventually("the new Service", LIMIT, || client.run(|| fetch(web, "/")));
         }
-        (listener, self.service(name, port))
+        (listener, self.service_addresses(name, port))
     }
 
     #[track_caller]
-    pub(super) fn pod(&self, name: &str) -> Sandbox {
-        eventually(name, LIMIT, || self.try_pod(name))
+    pub(super) fn pod_network(&self, name: &str) -> Sandbox {
+        eventually(name, LIMIT, || self.try_pod_network(name))
     }
 
-    fn try_pod(&self, name: &str) -> Result<Sandbox, String> {
-        let pod = self.object("pods", name)?;
+    fn try_pod_network(&self, name: &str) -> Result<Sandbox, String> {
+        let pod = self.get_object("pods", name)?;
         let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
         let addresses = addresses.map(|entry| entry["ip"].as_str().unwrap().parse().unwrap());
-        let path = format!("/proc/{}/ns/net", self.pid(&pod)?);
+        let path = format!("/proc/{}/ns/net", self.container_pid(&pod)?);
         Sandbox::at(path, addresses.collect()).map_err(|error| error.to_string())
     }
 
     /// The process of a pod's first container.
-    pub(super) fn pid(&self, pod: &Value) -> Result<i32, String> {
+    pub(super) fn container_pid(&self, pod: &Value) -> Result<i32, String> {
         let id = pod["status"]["containerStatuses"][0]["containerID"].as_str();
         let id = id.and_then(|id| id.strip_prefix("docker://")).ok_or("no container")?;
         let node = if pod["spec"]["nodeName"] == "node-1" { 1 } else { 2 };
-        let said = self.lab.docker_on(node, &["inspect", "-f", "{{.State.Pid}}", id]).result()?;
-        said.parse().ok().filter(|pid| *pid > 0).ok_or_else(|| "it does not run".to_owned())
+        let output = self.lab.docker_on(node, &["inspect", "-f", "{{.State.Pid}}", id]).result()?;
+        output.parse().ok().filter(|pid| *pid > 0).ok_or_else(|| "it does not run".to_owned())
     }
 
     /// The network and the first address of a machine.
-    pub(super) fn machine(&self, name: &str) -> (Sandbox, IpAddr) {
-        let machine = self.lab.machines().into_iter().find(|it| it["name"] == name).unwrap();
+    pub(super) fn machine_network_and_ip(&self, name: &str) -> (Sandbox, IpAddr) {
+        let machine =
+            self.lab.machines().into_iter().find(|machine| machine["name"] == name).unwrap();
         let path = skiff_lab::netns::path(machine["namespace"].as_str().unwrap());
         let address = machine["address"].as_str().unwrap().parse().unwrap();
         (Sandbox::at(path, Vec::new()).unwrap(), address)
     }
 
     /// Replaces the TrafficPolicy of the namespace.
-    pub(super) fn guard(&self, mut spec: Value) {
+    pub(super) fn apply_traffic_policy(&self, mut spec: Value) {
         spec["targetRefs"] = json!([{"kind": "Namespace", "name": "default"}]);
         self.lab.apply(&[json!({
             "apiVersion": "gateway.skiff.dev/v1alpha1", "kind": "TrafficPolicy",
@@ -182,7 +190,7 @@ impl World {
 }
 
 /// A pod with an account of its name. Its first act is a request to `server`.
-pub(super) fn pod(name: &str, node: &str) -> Value {
+pub(super) fn pod_manifest(name: &str, node: &str) -> Value {
     let script = "trap 'exit 0' TERM; wget -qO- server:8080 &
         mkdir /www; hostname > /www/index.html; httpd -f -p 8080 -h /www & wait";
     json!({
@@ -190,16 +198,16 @@ pub(super) fn pod(name: &str, node: &str) -> Value {
         "spec": {"nodeName": node, "serviceAccountName": name, "containers": [{
             "name": "main", "image": IMAGE, "imagePullPolicy": "Never",
             "command": ["sh", "-c", script],
-            "readinessProbe": {"httpGet": {"port": WEB}, "periodSeconds": 1, "timeoutSeconds": 10},
+            "readinessProbe": {"httpGet": {"port": WEB_PORT}, "periodSeconds": 1, "timeoutSeconds": 10},
         }]},
     })
 }
 
-pub(super) fn account(name: &str) -> Value {
+pub(super) fn service_account_manifest(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}})
 }
 
-pub(super) fn service(name: &str, app: &str, port: u16) -> Value {
+pub(super) fn service_manifest(name: &str, app: &str, port: u16) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
         "spec": {
@@ -224,13 +232,13 @@ pub(super) fn accept(listener: &TcpListener) -> TcpStream {
 
 /// Asserts that a text arrives unchanged.
 #[track_caller]
-pub(super) fn pass(mut from: &TcpStream, to: &TcpStream, text: &str) {
+pub(super) fn assert_transmits(mut from: &TcpStream, to: &TcpStream, text: &str) {
     from.write_all(text.as_bytes()).unwrap();
-    expect(to, text);
+    assert_receives(to, text);
 }
 
 #[track_caller]
-pub(super) fn expect(stream: &TcpStream, text: &str) {
+pub(super) fn assert_receives(stream: &TcpStream, text: &str) {
     let mut arrived = String::new();
     let result = stream.take(text.len() as u64).read_to_string(&mut arrived);
     assert_eq!(arrived, text, "{result:?}");

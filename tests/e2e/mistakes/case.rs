@@ -32,7 +32,7 @@ pub(super) struct Case {
 }
 
 impl Case {
-    pub(super) fn question(&self) -> &str {
+    pub(super) fn diagnosis_command(&self) -> &str {
         self.ask.as_deref().unwrap_or("trace deploy/app")
     }
 
@@ -42,9 +42,9 @@ impl Case {
         if parts.iter().any(|part| part.is_some()) {
             let [container, mut pod, mut spec] =
                 parts.map(|part| part.clone().unwrap_or(json!({})));
-            fill(&mut pod, json!({"containers": [container]}));
+            add_missing_fields(&mut pod, json!({"containers": [container]}));
             let template = json!({"metadata": {"labels": {"app": "app"}}, "spec": pod});
-            fill(
+            add_missing_fields(
                 &mut spec,
                 json!({"selector": {"matchLabels": {"app": "app"}}, "template": template}),
             );
@@ -52,32 +52,28 @@ impl Case {
                 "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "app"}, "spec": spec,
             }));
         }
-        items.iter_mut().for_each(complete_pods);
+        items.iter_mut().for_each(add_pod_defaults);
         json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string()
     }
 
     /// The output, as an error unless it is the expected diagnosis.
-    pub(super) fn judge(&self, output: &Output) -> Result<String, String> {
+    pub(super) fn check_diagnosis(&self, output: &Output) -> Result<String, String> {
         let text = format!("{}{}", output.stdout, output.stderr);
         let is_alarm = |line: &str| line.contains(" ✗ ") || line.contains(" ! ");
         let is_right = match &self.cause {
             None => output.code == 0 && !is_alarm(&text) && !text.contains(" … "),
             Some(cause) if text.starts_with("TIME") => {
-                let mut rest =
-                    text.lines().skip_while(|line| !(is_alarm(line) && line.contains(cause)));
-                rest.next().is_some()
-                    && rest
-                        .find(|line| line.contains(" → "))
-                        .unwrap_or_default()
-                        .contains(&self.remedy)
+                // In a trace, the remedy must be in the first advice after the step with the cause.
+                let mut lines = text.lines();
+                let has_cause = lines.any(|line| is_alarm(line) && line.contains(cause));
+                let advice = lines.find(|line| line.contains(" → ")).unwrap_or_default();
+                has_cause && advice.contains(&self.remedy)
             }
             Some(cause) => text.contains(cause) && text.contains(&self.remedy),
         };
         let is_spared = output.code == 0 && text.contains("See the warning about");
-        if is_right
-            && (is_spared || !self.spared)
-            && !self.never.iter().any(|part| text.contains(part))
-        {
+        let has_forbidden_text = self.never.iter().any(|part| text.contains(part));
+        if is_right && (is_spared || !self.spared) && !has_forbidden_text {
             Ok(text)
         } else {
             Err(text)
@@ -86,13 +82,13 @@ impl Case {
 }
 
 /// Gives all pod specs in an object the fields that a case need not repeat.
-fn complete_pods(value: &mut Value) {
+fn add_pod_defaults(value: &mut Value) {
     if value.get("containers").is_some() {
-        fill(value, json!({"terminationGracePeriodSeconds": 0}));
+        add_missing_fields(value, json!({"terminationGracePeriodSeconds": 0}));
     }
     for (key, field) in value.as_object_mut().into_iter().flatten() {
         if key != "containers" && key != "initContainers" {
-            complete_pods(field);
+            add_pod_defaults(field);
             continue;
         }
         for container in field.as_array_mut().unwrap() {
@@ -100,12 +96,12 @@ fn complete_pods(value: &mut Value) {
                 "name": "main", "image": "skiff-example/busybox:latest", "imagePullPolicy": "Never",
                 "command": ["httpd", "-f", "-p", "8080", "-h", "/etc"],
             });
-            fill(container, defaults);
+            add_missing_fields(container, defaults);
         }
     }
 }
 
-fn fill(object: &mut Value, defaults: Value) {
+fn add_missing_fields(object: &mut Value, defaults: Value) {
     for (key, value) in defaults.as_object().unwrap() {
         object.as_object_mut().unwrap().entry(key).or_insert_with(|| value.clone());
     }

@@ -20,14 +20,14 @@ use case::Case;
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// Number of cases that run at once.
-const AT_ONCE: usize = 8;
+const PARALLEL_CASES: usize = 8;
 /// Pause after an attempt, which leaves the processors to the cluster.
-const PAUSE: Duration = Duration::from_millis(400);
+const RETRY_DELAY: Duration = Duration::from_millis(400);
 
 #[test]
 fn each_gets_its_cause_and_remedy() {
     let registry = TcpListener::bind("127.0.0.1:0").unwrap();
-    let cases = Mutex::new(cases(&registry.local_addr().unwrap().to_string()));
+    let cases = Mutex::new(load_cases(&registry.local_addr().unwrap().to_string()));
     crate::observe::fake_server(registry, "404 Not Found");
     let mut lab = None;
     let kubeconfig = std::env::var_os("MISTAKES_KUBECONFIG")
@@ -36,7 +36,7 @@ fn each_gets_its_cause_and_remedy() {
     let failed = Mutex::new(Vec::new());
     let work = || {
         while let Some((name, case)) = next() {
-            if std::panic::catch_unwind(|| check(&kubeconfig, &name, &case)).is_err() {
+            if std::panic::catch_unwind(|| run_case(&kubeconfig, &name, &case)).is_err() {
                 failed.lock().unwrap().push(name.clone());
             }
             run(skiffctl(&kubeconfig, &["delete", "namespace", &name, "--wait=false"]), None);
@@ -47,11 +47,11 @@ fn each_gets_its_cause_and_remedy() {
             }
         }
     };
-    std::thread::scope(|scope| (0..AT_ONCE).for_each(|_| drop(scope.spawn(work))));
+    std::thread::scope(|scope| (0..PARALLEL_CASES).for_each(|_| drop(scope.spawn(work))));
     assert_eq!(*failed.lock().unwrap(), [""; 0], "these cases failed");
 }
 
-fn cases(registry: &str) -> BTreeMap<String, Case> {
+fn load_cases(registry: &str) -> BTreeMap<String, Case> {
     let directory = std::env::var_os("MISTAKES_DIR")
         .map_or_else(|| repository().join("tests/e2e/mistakes"), PathBuf::from);
     let wanted = std::env::var("MISTAKES").unwrap_or_default();
@@ -73,7 +73,7 @@ fn cases(registry: &str) -> BTreeMap<String, Case> {
     all
 }
 
-fn check(kubeconfig: &Path, name: &str, case: &Case) {
+fn run_case(kubeconfig: &Path, name: &str, case: &Case) {
     let call = |line: &str, input: Option<&str>| {
         if let ["docker", arguments @ ..] = &words(line)[..] {
             return docker(arguments);
@@ -81,15 +81,15 @@ fn check(kubeconfig: &Path, name: &str, case: &Case) {
         let scope = if line.contains(" -n ") { vec![] } else { vec!["-n", name] };
         run(skiffctl(kubeconfig, &[scope, words(line)].concat()), input)
     };
-    let until = |attempt: &dyn Fn() -> Result<String, String>| {
-        eventually(name, LIMIT, || attempt().inspect_err(|_| std::thread::sleep(PAUSE)))
+    let retry = |attempt: &dyn Fn() -> Result<String, String>| {
+        eventually(name, LIMIT, || attempt().inspect_err(|_| std::thread::sleep(RETRY_DELAY)))
     };
-    until(&|| call(&format!("create namespace {name}"), None).result());
+    retry(&|| call(&format!("create namespace {name}"), None).result());
     // Pods are refused until the namespace has its account and quotas have a status.
-    until(&|| call("apply -f -", Some(&case.manifest())).result());
+    retry(&|| call("apply -f -", Some(&case.manifest())).result());
     for line in &case.then {
-        until(&|| call(line, None).result());
+        retry(&|| call(line, None).result());
     }
-    let printed = until(&|| case.judge(&call(case.question(), None)));
+    let printed = retry(&|| case.check_diagnosis(&call(case.diagnosis_command(), None)));
     println!("{name} {}\n{printed}", case.source);
 }

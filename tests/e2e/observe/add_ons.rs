@@ -32,7 +32,7 @@ fn a_pod_finds_logs_volumes_and_figures_of_its_node() {
     ];
     let volumes = paths.map(|(name, path, _)| json!({"name": name, "hostPath": {"path": path}}));
     let mounts = paths
-        .map(|(name, path, way)| json!({"name": name, "mountPath": path, "mountPropagation": way}));
+        .map(|(name, path, propagation)| json!({"name": name, "mountPath": path, "mountPropagation": propagation}));
     create("reader", "true", json!(volumes), json!(mounts));
     let claim =
         json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
@@ -45,8 +45,8 @@ fn a_pod_finds_logs_volumes_and_figures_of_its_node() {
 
     let read = "cd /var/log; cat containers/writer_add-ons_c-*.log pods/add-ons_writer_*/c/0.log; \
                 cd /var/lib/kubelet/pods; cat */volumes/*/a/greeting */volumes/*/pvc-*/greeting";
-    let found = namespace.run(&["exec", "reader", "--", "sh", "-c", read]).ok();
-    assert_eq!(found.matches("ahoy").count(), 4, "{found}");
+    let contents = namespace.run(&["exec", "reader", "--", "sh", "-c", read]).ok();
+    assert_eq!(contents.matches("ahoy").count(), 4, "{contents}");
     for (page, part) in [
         ("metrics", r#"stats_used_bytes{namespace="add-ons",persistentvolumeclaim="writer-b"}"#),
         ("metrics/cadvisor", r#"container_cpu_cfs_periods_total{container="c""#),

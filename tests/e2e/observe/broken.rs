@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, Namespace, dashboard, eventually};
 
-use super::{LAB, LIMIT, WEB, fake_server};
+use super::{LAB, LIMIT, WEB_MANIFESTS, fake_server};
 
 #[test]
 fn each_shows_its_step_and_advice() {
@@ -21,8 +21,8 @@ fn each_shows_its_step_and_advice() {
         .replace("REGISTRY", &registry.local_addr().unwrap().to_string());
     fake_server(registry, "404 Not Found");
     let cases: BTreeMap<String, Value> = serde_yaml::from_str(&text).unwrap();
-    let objects: Vec<Value> = cases.iter().map(|(name, case)| manifest(name, case)).collect();
-    namespace.kubectl_with("create -f -", WEB).ok();
+    let objects: Vec<Value> = cases.iter().map(|(name, case)| case_manifest(name, case)).collect();
+    namespace.kubectl_with("create -f -", WEB_MANIFESTS).ok();
     namespace
         .kubectl_with(
             "create -f -",
@@ -33,7 +33,8 @@ fn each_shows_its_step_and_advice() {
     let mut browser = Browser::open(&url.replace("=default", "=broken"));
 
     for ((name, case), object) in cases.iter().zip(&objects) {
-        let [stage, message, advice] = [0, 1, 2].map(|at| case["expect"][at].as_str().unwrap());
+        let [stage, message, advice] =
+            [0, 1, 2].map(|index| case["expect"][index].as_str().unwrap());
         let kind = object["kind"].as_str().unwrap();
         let printed = eventually(name, LIMIT, || {
             let output = namespace.skiffctl(&format!("trace {}/{name}", kind.to_lowercase()));
@@ -58,8 +59,8 @@ fn each_shows_its_step_and_advice() {
     browser.until("document.querySelector('main td .cause[data-state=Failed]') !== null");
 }
 
-fn manifest(name: &str, case: &Value) -> Value {
-    let with = |mut base: Value, part: &str| {
+fn case_manifest(name: &str, case: &Value) -> Value {
+    let with_overrides = |mut base: Value, part: &str| {
         base.as_object_mut().unwrap().extend(case[part].as_object().cloned().unwrap_or_default());
         base
     };
@@ -67,15 +68,14 @@ fn manifest(name: &str, case: &Value) -> Value {
         "name": "main", "image": "skiff-example/busybox:latest", "imagePullPolicy": "Never",
         "command": ["sleep", "3600"],
     });
-    let pod =
-        json!({"terminationGracePeriodSeconds": 0, "containers": [with(container, "container")]});
+    let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [with_overrides(container, "container")]});
     let spec = json!({
         "selector": {"matchLabels": {"app": name}},
-        "template": {"metadata": {"labels": {"app": name}}, "spec": with(pod, "pod")},
+        "template": {"metadata": {"labels": {"app": name}}, "spec": with_overrides(pod, "pod")},
     });
     let deployment = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
-        "spec": with(spec, "spec"),
+        "spec": with_overrides(spec, "spec"),
     });
-    with(deployment, "object")
+    with_overrides(deployment, "object")
 }

@@ -7,7 +7,7 @@ use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
 use skiff_tests::{Namespace, client_of, eventually, scaled};
 
-use super::{COLLECTOR, LAB, LIMIT, PASSWORD, WEB, fake_server};
+use super::{COLLECTOR, LAB, LIMIT, PASSWORD, WEB_MANIFESTS, fake_server};
 
 #[test]
 fn steps_reach_a_collector_as_one_trace() {
@@ -20,7 +20,7 @@ fn steps_reach_a_collector_as_one_trace() {
     };
     let requests_rx = fake_server(std::thread::spawn(listen).join().unwrap(), "200 OK");
     let namespace = Namespace::new(&lab, "exported");
-    namespace.kubectl_with("create -f -", WEB).ok();
+    namespace.kubectl_with("create -f -", WEB_MANIFESTS).ok();
 
     let stages = ["Controller", "Scheduler", "Image", "Container", "Probe", "Endpoint", "Rule"];
     let mut spans = BTreeMap::new();

@@ -25,7 +25,7 @@ const QUERIES: [&str; 10] = [
 #[test]
 fn the_example_is_scraped_and_promtool_accepts_all() {
     let lab = LAB.get();
-    lab.kubectl_with(&["create", "-f", "-"], &example()).ok();
+    lab.kubectl_with(&["create", "-f", "-"], &example_manifests()).ok();
     for query in QUERIES {
         let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let path = format!(
@@ -48,7 +48,7 @@ fn the_example_is_scraped_and_promtool_accepts_all() {
 
 /// The example with the machine's VictoriaMetrics in place of the image: tests reach no
 /// registry, and Debian's Prometheus has no Kubernetes discovery.
-fn example() -> String {
+fn example_manifests() -> String {
     let text = std::fs::read_to_string(repository().join("examples/monitoring/prometheus.yaml"));
     let text = text.unwrap().replace("15s", "2s");
     let mut objects: Vec<Value> = serde_yaml::Deserializer::from_str(&text)

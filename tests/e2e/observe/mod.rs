@@ -16,7 +16,7 @@ use skiff_tests::{Lab, Shared};
 
 const LIMIT: Duration = Duration::from_secs(90);
 /// A Deployment and a Service that work.
-const WEB: &str = include_str!("web.yaml");
+const WEB_MANIFESTS: &str = include_str!("web.yaml");
 /// A value in `WEB` that no trace may contain.
 const PASSWORD: &str = "swordfish";
 /// Address of the collector in the master's network namespace.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, Lab, Namespace, dashboard, eventually, run, step};
 
-use super::{LAB, LIMIT, WEB};
+use super::{LAB, LIMIT, WEB_MANIFESTS};
 
 #[test]
 fn a_deployment_is_applied_scaled_and_entered() {
@@ -24,7 +24,7 @@ fn a_deployment_is_applied_scaled_and_entered() {
 
     step("apply and scale");
     browser.click("#apply");
-    browser.fill(".editor", WEB);
+    browser.fill(".editor", WEB_MANIFESTS);
     browser.click("aside .primary");
     browser.see("aside [role=status]", "2 of 2 objects applied");
     browser.click(".results [data-id='Deployment/page/web']");
@@ -78,7 +78,7 @@ fn a_deployment_is_applied_scaled_and_entered() {
     roll_out_and_open(&mut browser, &namespace);
     edit_and_delete(&mut browser, &namespace);
     apply_with_and_without_skiffctl(&mut browser, &namespace);
-    apply_anything(&mut browser, &namespace);
+    apply_unusual_manifests(&mut browser, &namespace);
 }
 
 /// The search takes text, not a pattern, and the saved file has all lines in spite of it.
@@ -138,7 +138,7 @@ fn roll_out_and_open(browser: &mut Browser, namespace: &Namespace<'_>) {
     assert!(run(curl, None).ok().contains("hello"));
 }
 
-fn apply_anything(browser: &mut Browser, namespace: &Namespace<'_>) {
+fn apply_unusual_manifests(browser: &mut Browser, namespace: &Namespace<'_>) {
     step("JSON, a List, indented text and an old version, around a failure");
     let text = r#"---
 {"apiVersion": "v1", "kind": "List", "items": [
@@ -266,12 +266,12 @@ fn a_pod_is_found_among_a_thousand() {
 fn the_local_port_refuses_other_users_and_sites() {
     let lab = LAB.get();
     let (_relay, url) = dashboard(&lab.kubeconfig(), &[]);
-    let (origin, rest) = url.split_once("/ui/#token=").unwrap();
-    let token = &*format!("Authorization: Bearer {}", rest.split('&').next().unwrap());
-    let own = &*format!("Origin: {origin}");
+    let (origin, url_fragment) = url.split_once("/ui/#token=").unwrap();
+    let token = &*format!("Authorization: Bearer {}", url_fragment.split('&').next().unwrap());
+    let same_origin = &*format!("Origin: {origin}");
     let cases: [(&str, &[&str], &str); 12] = [
         ("/ui/", &[], "content-security-policy: default-src 'none'"),
-        ("/api", &[token, own], "200 OK"),
+        ("/api", &[token, same_origin], "200 OK"),
         ("/api", &[], "401 Unauthorized"),
         ("/api", &["Authorization: Bearer wrong"], "401 Unauthorized"),
         ("/api", &["Sec-WebSocket-Protocol: v4.channel.k8s.io, token."], "401 Unauthorized"),

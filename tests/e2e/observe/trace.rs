@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use skiff_tests::{Background, Namespace, eventually, skiffctl};
 
-use super::{LAB, LIMIT, PASSWORD, WEB};
+use super::{LAB, LIMIT, PASSWORD, WEB_MANIFESTS};
 
 #[test]
 fn a_watch_follows_a_request_to_packets() {
@@ -17,7 +17,7 @@ fn a_watch_follows_a_request_to_packets() {
         skiffctl(&lab.kubeconfig(), &["trace", "deploy/web", "-w", "-n", "watched"]),
         b'\n',
     );
-    let see = |parts: &[&str]| {
+    let wait_for_lines = |parts: &[&str]| {
         let mut missing: BTreeSet<&str> = parts.iter().copied().collect();
         while !missing.is_empty() {
             let line = watch.read();
@@ -25,15 +25,21 @@ fn a_watch_follows_a_request_to_packets() {
             missing.retain(|part| !line.contains(part));
         }
     };
-    see(&["does not exist"]);
-    namespace.kubectl_with("create -f -", WEB).ok();
-    see(&["Created by kubectl", "✓ Probe", "node-1 loaded", "node-2 loaded", "None yet"]);
+    wait_for_lines(&["does not exist"]);
+    namespace.kubectl_with("create -f -", WEB_MANIFESTS).ok();
+    wait_for_lines(&[
+        "Created by kubectl",
+        "✓ Probe",
+        "node-1 loaded",
+        "node-2 loaded",
+        "None yet",
+    ]);
     let ip = namespace.kubectl("get service web -o jsonpath={.spec.clusterIP}").ok();
     lab.exec("node-1", &["curl", "-sf", "--noproxy", "*", &format!("http://{ip}")]).ok();
-    see(&["packets counted"]);
+    wait_for_lines(&["packets counted"]);
 
     // A trace does not wait for a node that stalls.
-    let complete = |line: &str| {
+    let complete_trace = |line: &str| {
         eventually(line, LIMIT, || {
             let text = namespace.skiffctl(line).ok();
             let parts =
@@ -41,15 +47,15 @@ fn a_watch_follows_a_request_to_packets() {
             if parts.iter().all(|part| text.contains(part)) { Ok(text) } else { Err(text) }
         })
     };
-    assert!(complete("trace service/web").contains("packets counted: "));
+    assert!(complete_trace("trace service/web").contains("packets counted: "));
 
     // A later trace has the same steps, from the store's history.
-    let text = complete("trace deploy/web -o json");
+    let text = complete_trace("trace deploy/web -o json");
     assert!(!text.contains(PASSWORD));
     let trace: Value = serde_json::from_str(&text).unwrap();
     // The Service gets a request of its own if a slow kubectl creates it after the pod is ready.
     let steps = trace["steps"].as_array().unwrap().iter().enumerate();
-    let steps = steps.filter(|(place, step)| *place != 7 || step["stage"] != "Request");
+    let steps = steps.filter(|(index, step)| *index != 7 || step["stage"] != "Request");
     let steps = Vec::from_iter(steps.map(|(_, step)| step));
     let stages: Vec<&str> = steps.iter().map(|step| step["stage"].as_str().unwrap()).collect();
     assert_eq!(
@@ -68,14 +74,14 @@ fn a_watch_follows_a_request_to_packets() {
     );
 
     namespace.kubectl("scale deploy/web --replicas=2").ok();
-    see(&["Scaled to 2 replicas by kubectl", "2 ready endpoints"]);
+    wait_for_lines(&["Scaled to 2 replicas by kubectl", "2 ready endpoints"]);
 }
 
 #[test]
 fn a_trace_has_only_objects_that_the_user_may_list() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "rights");
-    namespace.kubectl_with("create -f -", WEB).ok();
+    namespace.kubectl_with("create -f -", WEB_MANIFESTS).ok();
     namespace.kubectl("rollout status deploy/web").ok();
     let as_jane = |line: &str| namespace.skiffctl(&format!("{line} --as jane"));
     assert!(as_jane("trace deploy/web").refused().contains("cannot list resource \"deployments\""));

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
 /// Forwards connections to `server`, and resets the open ones at a notification.
-async fn relay(listener: TcpListener, server: String, reset: Arc<Notify>) {
+async fn relay_connections(listener: TcpListener, server: String, reset: Arc<Notify>) {
     while let Ok((mut near, _)) = listener.accept().await {
         socket2::SockRef::from(&near).set_linger(Some(Duration::ZERO)).unwrap();
         let mut far = TcpStream::connect(&server).await.unwrap();
@@ -33,7 +33,7 @@ fn a_wait_probes_its_connection_and_outlives_a_reset() {
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let reset = Arc::new(Notify::new());
-    runtime.spawn(relay(listener, server.replace("https://", ""), reset.clone()));
+    runtime.spawn(relay_connections(listener, server.replace("https://", ""), reset.clone()));
 
     let mut command =
         skiffctl(&master.kubeconfig(), &["rollout", "status", "deploy/web", "--timeout=90s"]);
@@ -54,12 +54,12 @@ fn a_wait_probes_its_connection_and_outlives_a_reset() {
 
 #[test]
 fn a_closed_output_ends_a_command_quietly() {
-    let master = super::master();
+    let master = super::master_with_fresh_objects();
     for line in ["get pods", "get pods -w", "get --raw /version", "completion bash"] {
         let (_, closed) = std::io::pipe().unwrap();
         let mut command = skiffctl(&master.kubeconfig(), &line.split(' ').collect::<Vec<_>>());
         let output = command.stdout(closed).stderr(Stdio::piped()).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!((output.status.code(), &*said), (Some(141), ""), "{line}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((output.status.code(), &*stderr), (Some(141), ""), "{line}");
     }
 }

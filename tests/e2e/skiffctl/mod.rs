@@ -38,7 +38,7 @@ spec:
 "#;
 
 /// Commands that print the same, and end with the same code.
-const SAME: &str = "\
+const COMPARED_COMMANDS: &str = "\
 api-resources -o name
 auth can-i create pods
 auth can-i get pods --as=nobody
@@ -71,14 +71,19 @@ wait --for=condition=Ready pod/web-0 --timeout=0
 wait --for=delete pod/nobody
 wait --for=jsonpath={.spec.nodeName}=node-1 pod/web-0";
 
-fn ctl(master: &Master, line: &str, input: Option<&str>) -> Output {
+fn run_skiffctl(master: &Master, line: &str, input: Option<&str>) -> Output {
     run(skiffctl(&master.kubeconfig(), &line.split(' ').collect::<Vec<_>>()), input)
 }
 
 /// A master with the objects.
 static MASTER: Shared<Master> = Shared::new(|| {
     let master = Master::up();
-    ctl(&master, "create -f -", Some("apiVersion: v1\nkind: Node\nmetadata: {name: node-1}")).ok();
+    run_skiffctl(
+        &master,
+        "create -f -",
+        Some("apiVersion: v1\nkind: Node\nmetadata: {name: node-1}"),
+    )
+    .ok();
     eventually("the default service account", std::time::Duration::from_secs(30), || {
         master.kubectl("get serviceaccount default").result()
     });
@@ -86,26 +91,27 @@ static MASTER: Shared<Master> = Shared::new(|| {
 });
 
 /// The master, with the objects as they were written.
-fn master() -> InUse<Master> {
+fn master_with_fresh_objects() -> InUse<Master> {
     let master = MASTER.get();
-    ctl(&master, "delete -f - --ignore-not-found --force", Some(OBJECTS)).ok();
-    ctl(&master, "create -f -", Some(OBJECTS)).ok();
+    run_skiffctl(&master, "delete -f - --ignore-not-found --force", Some(OBJECTS)).ok();
+    run_skiffctl(&master, "create -f -", Some(OBJECTS)).ok();
     master
 }
 
 #[test]
 fn reading_prints_the_same_as_kubectl() {
-    let master = master();
+    let master = master_with_fresh_objects();
     let mut differences = String::new();
-    for line in SAME.lines() {
-        let theirs = master.kubectl(line);
-        let ours = ctl(&master, line, None);
+    for line in COMPARED_COMMANDS.lines() {
+        let kubectl_output = master.kubectl(line);
+        let skiffctl_output = run_skiffctl(&master, line, None);
         // Older versions of `kubectl` word this line of a projected volume differently.
-        let printed = theirs
+        let printed = kubectl_output
             .stdout
             .replace("ConfigMapOptional:       <nil>", "Optional:                false");
-        if (ours.code, &ours.stdout) != (theirs.code, &printed) {
-            differences += &format!("{line}\nkubectl: {theirs:?}\nskiffctl: {ours:?}\n\n");
+        if (skiffctl_output.code, &skiffctl_output.stdout) != (kubectl_output.code, &printed) {
+            differences +=
+                &format!("{line}\nkubectl: {kubectl_output:?}\nskiffctl: {skiffctl_output:?}\n\n");
         }
     }
     assert!(differences.is_empty(), "{differences}");
@@ -114,25 +120,27 @@ fn reading_prints_the_same_as_kubectl() {
 /// The expected objects are recorded, because each version of `kubectl` prints other fields.
 #[test]
 fn generated_objects_have_the_fields_of_kubectl() {
-    let master = master();
-    ctl(&master, "create deployment plain --image=busybox:1 --replicas=0", None).ok();
-    ctl(&master, "create service clusterip plain --tcp=80", None).ok();
+    let master = master_with_fresh_objects();
+    run_skiffctl(&master, "create deployment plain --image=busybox:1 --replicas=0", None).ok();
+    run_skiffctl(&master, "create service clusterip plain --tcp=80", None).ok();
     let cron = "create cronjob plain --image=busybox:1 --schedule=@yearly -o jsonpath={..uid}";
-    let rows = include_str!("generators.txt").replace("UID", &ctl(&master, cron, None).ok());
+    let rows =
+        include_str!("generators.txt").replace("UID", &run_skiffctl(&master, cron, None).ok());
     for row in Vec::from_iter(rows.lines().skip(1)).chunks(2) {
         let (flags, command) = row[0].split_at(row[0].find(" -- ").unwrap_or(row[0].len()));
-        let text = ctl(&master, &format!("{flags} --dry-run=client -o json{command}"), None).ok();
+        let text =
+            run_skiffctl(&master, &format!("{flags} --dry-run=client -o json{command}"), None).ok();
         let objects = serde_json::Deserializer::from_str(&text).into_iter::<Value>();
         let expected: Value = serde_json::from_str(row[1]).unwrap();
         assert_eq!(Value::from_iter(objects.map(Result::unwrap)), expected, "{}", row[0]);
     }
-    ctl(&master, "delete deployment,service,cronjob plain", None).ok();
+    run_skiffctl(&master, "delete deployment,service,cronjob plain", None).ok();
 }
 
 #[test]
 fn kubectl_sees_the_changes() {
-    let master = master();
-    for (line, said) in [
+    let master = master_with_fresh_objects();
+    for (line, expected) in [
         ("label pod web-0 tier=front", "pod/web-0 labeled"),
         ("label pod web-0 tier-", "pod/web-0 unlabeled"),
         ("annotate pod web-0 note=x", "pod/web-0 annotated"),
@@ -149,7 +157,7 @@ fn kubectl_sees_the_changes() {
         ("set image pod/web-0 httpd=nginx:2", "pod/web-0 image updated"),
         ("delete service web --wait=false", "service \"web\" deleted"),
     ] {
-        assert_eq!(ctl(&master, line, None).ok(), said);
+        assert_eq!(run_skiffctl(&master, line, None).ok(), expected);
     }
     let changed = master.kubectl("get pod web-0 -o jsonpath={.spec.containers[0].image}").ok();
     assert_eq!(changed, "nginx:2");
@@ -157,7 +165,7 @@ fn kubectl_sees_the_changes() {
 
 #[test]
 fn mistakes_in_files_are_named_with_their_line() {
-    let master = master();
+    let master = master_with_fresh_objects();
     let all = ["apply", "apply --server-side", "create", "replace", "diff", "delete"];
     let cases = [
         ("kind: Service", "kind:\u{a0}Service", &all[..], "line 8, column 6: found a no-break"),
@@ -170,34 +178,34 @@ fn mistakes_in_files_are_named_with_their_line() {
         let text = OBJECTS.replace(from, to).replace('\n', "\r\n");
         for verb in verbs {
             let flag = if *verb == "diff" { "" } else { " --dry-run=server" };
-            let ended = ctl(&master, &format!("{verb} -f -{flag}"), Some(&text));
+            let output = run_skiffctl(&master, &format!("{verb} -f -{flag}"), Some(&text));
             assert!(
-                ended.stderr.contains(&format!("standard input: {expected}")),
-                "{verb}: {ended:?}"
+                output.stderr.contains(&format!("standard input: {expected}")),
+                "{verb}: {output:?}"
             );
         }
     }
 }
 
-const MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: map}\ndata: {a: b}\n";
+const CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: map}\ndata: {a: b}\n";
 
 #[test]
 fn diff_ends_with_0_1_and_2() {
-    let master = master();
-    ctl(&master, "delete configmap map --ignore-not-found", None).ok();
-    let diff = |text: &str| ctl(&master, "diff -f -", Some(text)).code;
-    assert_eq!(diff(MAP), 1);
-    ctl(&master, "apply --server-side -f -", Some(MAP)).ok();
-    assert_eq!(diff(MAP), 0, "the last-applied annotation is no difference");
-    ctl(&master, "apply -f -", Some(MAP)).ok();
-    assert_eq!(diff(MAP), 0);
+    let master = master_with_fresh_objects();
+    run_skiffctl(&master, "delete configmap map --ignore-not-found", None).ok();
+    let diff = |text: &str| run_skiffctl(&master, "diff -f -", Some(text)).code;
+    assert_eq!(diff(CONFIG_MAP), 1);
+    run_skiffctl(&master, "apply --server-side -f -", Some(CONFIG_MAP)).ok();
+    assert_eq!(diff(CONFIG_MAP), 0, "the last-applied annotation is no difference");
+    run_skiffctl(&master, "apply -f -", Some(CONFIG_MAP)).ok();
+    assert_eq!(diff(CONFIG_MAP), 0);
     assert_eq!(diff("kind: ["), 2);
 }
 
 #[test]
 fn edit_keeps_what_is_refused() {
-    let master = master();
-    ctl(&master, "apply -f -", Some(MAP)).ok();
+    let master = master_with_fresh_objects();
+    run_skiffctl(&master, "apply -f -", Some(CONFIG_MAP)).ok();
     let edit = |script: &str| {
         let mut edit = skiffctl(&master.kubeconfig(), &["edit", "configmap", "map"]);
         edit.env("KUBE_EDITOR", script);

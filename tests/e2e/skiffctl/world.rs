@@ -18,14 +18,14 @@ type Objects = BTreeMap<(String, String), Value>;
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Types that rows change.
-const TYPES: [(&str, &str); 4] = [
+const CHANGED_RESOURCES: [(&str, &str); 4] = [
     ("/api/v1", "namespaces nodes configmaps secrets services pods"),
     ("/apis/apps/v1", "deployments"),
     ("/apis/autoscaling/v2", "horizontalpodautoscalers"),
     ("/apis/rbac.authorization.k8s.io/v1", "rolebindings"),
 ];
 
-pub(crate) struct World {
+pub(crate) struct ResettableCluster {
     runtime: tokio::runtime::Runtime,
     client: kube::Client,
     manifests: Vec<Value>,
@@ -33,7 +33,7 @@ pub(crate) struct World {
     revision: Value,
 }
 
-impl World {
+impl ResettableCluster {
     pub(crate) fn new(master: &Master) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let server = master.kubectl("config view -o jsonpath={.clusters[0].cluster.server}").ok();
@@ -45,17 +45,17 @@ impl World {
         let manifests = documents.map(|document| Value::deserialize(document).unwrap()).collect();
         let mut world =
             Self { runtime, client, manifests, before: Objects::new(), revision: Value::Null };
-        world.fill();
+        world.create_missing_objects();
         world
     }
 
     /// Returns the changes since the last call, and undoes them.
-    pub(crate) fn undo(&mut self) -> Changes {
+    pub(crate) fn undo_changes(&mut self) -> Changes {
         let mut changes = Changes::new();
-        if self.revision() == self.revision {
+        if self.current_revision() == self.revision {
             return changes;
         }
-        let after = self.read();
+        let after = self.read_user_objects();
         for (collection, name) in self.before.keys().filter(|key| !after.contains_key(key)) {
             changes.insert(format!("{collection}/{name}"), Value::Null);
         }
@@ -63,8 +63,10 @@ impl World {
         for (key, object) in after {
             let uid = &object["metadata"]["uid"];
             let old = before.get(&key).filter(|old| old["metadata"]["uid"] == *uid);
-            let Some(change) = difference(&old.map_or(Value::Null, essence), &essence(&object))
-            else {
+            let Some(change) = changed_fields(
+                &old.map_or(Value::Null, normalize_object),
+                &normalize_object(&object),
+            ) else {
                 self.before.insert(key, object);
                 continue;
             };
@@ -83,16 +85,17 @@ impl World {
                 self.runtime.block_on(self.client.request_text(delete.unwrap())).unwrap();
             }
         }
-        self.fill();
+        self.create_missing_objects();
         changes
     }
 
     /// Creates the missing objects as `apply` would.
-    fn fill(&mut self) {
+    fn create_missing_objects(&mut self) {
         for mut object in self.manifests.clone() {
-            let plural = text(&object["kind"]).to_lowercase() + "s";
-            let (root, _) = TYPES.iter().find(|(_, plurals)| plurals.contains(&plural)).unwrap();
-            let key = key(root, &plural, &object);
+            let plural = str_or_empty(&object["kind"]).to_lowercase() + "s";
+            let (root, _) =
+                CHANGED_RESOURCES.iter().find(|(_, plurals)| plurals.contains(&plural)).unwrap();
+            let key = object_key(root, &plural, &object);
             if !self.before.contains_key(&key) {
                 object["metadata"]["annotations"] = json!({});
                 object["metadata"]["annotations"][LAST_APPLIED] = format!("{object}\n").into();
@@ -106,7 +109,7 @@ impl World {
                 self.await_replica_sets(&object, true);
             }
         }
-        self.revision = self.revision();
+        self.revision = self.current_revision();
     }
 
     /// If `object` is a Deployment, waits until its name owns at least one ReplicaSet, or none.
@@ -123,13 +126,18 @@ impl World {
         });
     }
 
-    fn read(&self) -> Objects {
+    fn read_user_objects(&self) -> Objects {
         let mut objects = Objects::new();
-        for (root, plurals) in TYPES {
+        for (root, plurals) in CHANGED_RESOURCES {
             for plural in plurals.split(' ') {
                 let list = self.list(&format!("{root}/{plural}"));
-                for object in list["items"].as_array().unwrap().iter().filter(|one| is_users(one)) {
-                    objects.insert(key(root, plural, object), object.clone());
+                for object in list["items"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .filter(|object| is_created_by_client(object))
+                {
+                    objects.insert(object_key(root, plural, object), object.clone());
                 }
             }
         }
@@ -137,7 +145,7 @@ impl World {
     }
 
     /// Revision of the whole store.
-    fn revision(&self) -> Value {
+    fn current_revision(&self) -> Value {
         self.list("/api/v1/limitranges")["metadata"]["resourceVersion"].take()
     }
 
@@ -147,17 +155,17 @@ impl World {
     }
 }
 
-fn key(root: &str, plural: &str, object: &Value) -> (String, String) {
+fn object_key(root: &str, plural: &str, object: &Value) -> (String, String) {
     let namespace = object["metadata"]["namespace"].as_str();
     let namespace = namespace.map(|name| format!("/namespaces/{name}")).unwrap_or_default();
-    (format!("{root}{namespace}/{plural}"), text(&object["metadata"]["name"]).into())
+    (format!("{root}{namespace}/{plural}"), str_or_empty(&object["metadata"]["name"]).into())
 }
 
 /// Whether a client has made the object, not the master.
-fn is_users(object: &Value) -> bool {
+fn is_created_by_client(object: &Value) -> bool {
     let metadata = &object["metadata"];
-    let name = text(&metadata["name"]);
-    let namespace = text(&metadata["namespace"]);
+    let name = str_or_empty(&metadata["name"]);
+    let namespace = str_or_empty(&metadata["namespace"]);
     ["", "default", "shop"].contains(&namespace)
         && !name.starts_with("kube")
         && name != "default"
@@ -165,7 +173,7 @@ fn is_users(object: &Value) -> bool {
 }
 
 /// An object without the fields that depend on chance, time or the client's name.
-pub(crate) fn essence(object: &Value) -> Value {
+pub(crate) fn normalize_object(object: &Value) -> Value {
     let mut object = object.clone();
     for field in ["apiVersion", "kind", "status"] {
         object[field] = Value::Null;
@@ -185,17 +193,18 @@ pub(crate) fn essence(object: &Value) -> Value {
         }
     }
     if let Value::Array(taints) = object["spec"]["taints"].take() {
-        let own = taints.into_iter().filter(|taint| !text(&taint["key"]).starts_with("node."));
+        let user_taints =
+            taints.into_iter().filter(|taint| !str_or_empty(&taint["key"]).starts_with("node."));
         object["spec"]["taints"] =
-            own.map(|taint| (text(&taint["key"]).to_owned(), taint)).collect();
+            user_taints.map(|taint| (str_or_empty(&taint["key"]).to_owned(), taint)).collect();
     }
-    without_chance(object)
+    without_generated_fields(object)
 }
 
 /// Removes what the server chooses anew for every object, and empty fields, which
 /// `kubectl` adds to known types.
-fn without_chance(value: Value) -> Value {
-    const CHOSEN: [&str; 10] = [
+fn without_generated_fields(value: Value) -> Value {
+    const GENERATED_FIELDS: [&str; 10] = [
         "batch.kubernetes.io/controller-uid",
         "clusterIP",
         "clusterIPs",
@@ -209,11 +218,12 @@ fn without_chance(value: Value) -> Value {
     ];
     match value {
         Value::Object(fields) => {
-            let kept = fields.into_iter().filter(|(name, _)| !CHOSEN.contains(&name.as_str()));
-            let kept = kept.map(|(name, value)| (name, without_chance(value)));
+            let kept =
+                fields.into_iter().filter(|(name, _)| !GENERATED_FIELDS.contains(&name.as_str()));
+            let kept = kept.map(|(name, value)| (name, without_generated_fields(value)));
             kept.filter(|(_, value)| ![Value::Null, json!({}), json!([])].contains(value)).collect()
         }
-        Value::Array(items) => items.into_iter().map(without_chance).collect(),
+        Value::Array(items) => items.into_iter().map(without_generated_fields).collect(),
         // A volume whose name ends with random letters.
         Value::String(text) if text.starts_with("kube-api-access-") => json!("kube-api-access"),
         plain => plain,
@@ -221,15 +231,15 @@ fn without_chance(value: Value) -> Value {
 }
 
 /// The fields of `after` that differ; removed ones are null.
-fn difference(before: &Value, after: &Value) -> Option<Value> {
+fn changed_fields(before: &Value, after: &Value) -> Option<Value> {
     (before != after).then(|| match (before.as_object(), after.as_object()) {
         (Some(old), Some(new)) => (old.keys().chain(new.keys()))
-            .filter_map(|key| Some((key.clone(), difference(&before[key], &after[key])?)))
+            .filter_map(|key| Some((key.clone(), changed_fields(&before[key], &after[key])?)))
             .collect(),
         _ => after.clone(),
     })
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

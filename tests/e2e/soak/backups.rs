@@ -10,12 +10,12 @@ use nix::mount::{MntFlags, umount2};
 use skiff_lab::process;
 use skiff_tests::{run, skiff, skiffctl};
 
-use super::ledger::{Entries, assert_complete, parse};
-use super::machines::lock;
-use super::objects::name;
+use super::ledger::{Entries, assert_complete, parse_entries};
+use super::machines::lock_ignoring_poison;
+use super::objects::name_of;
 use super::plan::Step;
-use super::shop::{READ_SECRETS, Shop, home_of, scale};
-use super::world::{LIMIT, World};
+use super::shop::{READ_SECRETS, Shop, home_node_of, scale};
+use super::world::{LIMIT, SoakLab};
 
 /// A backup that has reported success, with the entries that were acknowledged before it.
 pub(super) struct Backup {
@@ -25,31 +25,35 @@ pub(super) struct Backup {
     volumes: Option<(Entries, Entries)>,
 }
 
-pub(super) fn back_up_store(world: &World, shop: &Shop, step: &Step) {
+pub(super) fn back_up_store(world: &SoakLab, shop: &Shop, step: &Step) {
     let objects = shop.objects.acknowledged();
     let file = back_up(world, step, &[]);
-    lock(&shop.backups).push(Backup { file, objects, volumes: None });
+    lock_ignoring_poison(&shop.backups).push(Backup { file, objects, volumes: None });
 }
 
 /// Dumps the database into its volume, and backs up while all pods run.
-pub(super) fn back_up_volumes(world: &World, shop: &Shop, step: &Step) {
+pub(super) fn back_up_volumes(world: &SoakLab, shop: &Shop, step: &Step) {
     let rows = shop.rows.acknowledged();
     let dump = "pg_dump -f /data/dump.new; mv /data/dump.new /data/dump.sql";
-    world.insist("pg_dump", || world.shell("db-0", dump));
+    world.retry_until_success("pg_dump", || world.shell("db-0", dump));
     let objects = shop.objects.acknowledged();
     let files = shop.files.acknowledged();
     let file = back_up(world, step, &["--volumes"]);
-    lock(&shop.backups).push(Backup { file, objects, volumes: Some((rows, files)) });
+    lock_ignoring_poison(&shop.backups).push(Backup {
+        file,
+        objects,
+        volumes: Some((rows, files)),
+    });
 }
 
 /// Repeats `skiff backup` on one master until it succeeds.
-fn back_up(world: &World, step: &Step, flags: &[&str]) -> PathBuf {
-    let file = world.scratch("backups").join(step.kind.to_string());
-    world.insist("backup", || {
+fn back_up(world: &SoakLab, step: &Step, flags: &[&str]) -> PathBuf {
+    let file = world.scratch_path("backups").join(step.kind.to_string());
+    world.retry_until_success("backup", || {
         let master = step.choose(&world.machines.members("master"));
-        let program = world.program_of(&master);
+        let program = world.binary_of(&master);
         let dir = world.lab.path().join(&master);
-        let line = [plain(&program), "backup", plain(&file), "--data-dir", plain(&dir)];
+        let line = [path_str(&program), "backup", path_str(&file), "--data-dir", path_str(&dir)];
         let result = world.lab.exec(&master, &[&line, flags].concat()).result();
         assert_eq!(file.exists(), result.is_ok(), "only a success makes the file: {result:?}");
         result
@@ -59,7 +63,7 @@ fn back_up(world: &World, step: &Step, flags: &[&str]) -> PathBuf {
 
 /// Backs up with the database stopped. Then loses all stores and the database's volume, and
 /// restores them as `docs/operate/backup.md` says.
-pub(super) fn restore(world: &World, shop: &Shop, step: &Step) {
+pub(super) fn lose_data_and_restore(world: &SoakLab, shop: &Shop, step: &Step) {
     scale(world, "statefulset/db", 0);
     let objects = shop.objects.acknowledged();
     let rows = shop.rows.acknowledged();
@@ -69,9 +73,9 @@ pub(super) fn restore(world: &World, shop: &Shop, step: &Step) {
     let later_object = shop.objects.wait_for_more(world, 2, LIMIT).pop_last().unwrap();
     scale(world, "statefulset/db", 0);
 
-    let all = world.hold(|| world.machines.members(""));
+    let reservation = world.reserve_machines(|| world.machines.members(""));
     let masters = world.machines.members("master");
-    let home = home_of(world, &shop.database_volume);
+    let home = home_node_of(world, &shop.database_volume);
     for machine in masters.iter().chain([&home]) {
         world.lab.lab(&["stop", machine]).ok();
     }
@@ -88,46 +92,54 @@ pub(super) fn restore(world: &World, shop: &Shop, step: &Step) {
             skiff_files::remove_tree(&dir.join("master.json")).unwrap();
         }
     }
-    run(skiff(&["restore", plain(&file), "--data-dir", plain(&first)]), None).ok();
-    world.insist("lab up", || world.lab.lab(&["up"]).result());
-    drop(all);
+    run(skiff(&["restore", path_str(&file), "--data-dir", path_str(&first)]), None).ok();
+    world.retry_until_success("lab up", || world.lab.lab(&["up"]).result());
+    drop(reservation);
 
     scale(world, "statefulset/db", 1);
-    let found = world.until("the rows", || read_rows(world, "postgres"));
-    assert!(!found.contains(&later_rows), "the database is not that of the backup");
-    let found = world.until("the Secrets", || world.skiffctl(&READ_SECRETS, None).result());
-    assert!(!parse(&found).contains(&later_object), "the store is not that of the backup");
+    let restored_rows = world.wait_for("the rows", || read_rows(world, "postgres"));
+    assert!(!restored_rows.contains(&later_rows), "the database is not that of the backup");
+    let restored_secrets =
+        world.wait_for("the Secrets", || world.skiffctl(&READ_SECRETS, None).result());
+    assert!(
+        !parse_entries(&restored_secrets).contains(&later_object),
+        "the store is not that of the backup"
+    );
     remove_newer_volumes(world);
     std::fs::remove_file(file).unwrap();
 }
 
 /// Deletes the directories of volumes from after the backup, which stay until a person does that.
-fn remove_newer_volumes(world: &World) {
+fn remove_newer_volumes(world: &SoakLab) {
     let dirs = world.machines.members("node").into_iter();
     let dirs = dirs.flat_map(|node| std::fs::read_dir(world.lab.path().join(node).join("volumes")));
     let dirs = Vec::from_iter(dirs.flatten().flatten().map(|entry| entry.path()));
-    let known = world.until("the volumes", || world.list("/api/v1/persistentvolumes"));
+    let known = world.wait_for("the volumes", || world.list("/api/v1/persistentvolumes"));
     for dir in dirs {
-        if !known.iter().any(|volume| plain(&dir).contains(&name(volume))) {
+        if !known.iter().any(|volume| path_str(&dir).contains(&name_of(volume))) {
             skiff_files::remove_tree(&dir).unwrap();
         }
     }
 }
 
-pub(super) fn read_rows(world: &World, database: &str) -> Result<Entries, String> {
-    world.shell("db-0", &format!("psql -d {database} -Atc 'table orders'")).map(|it| parse(&it))
+pub(super) fn read_rows(world: &SoakLab, database: &str) -> Result<Entries, String> {
+    world
+        .shell("db-0", &format!("psql -d {database} -Atc 'table orders'"))
+        .map(|output| parse_entries(&output))
 }
 
 /// Restores each new backup on a spare machine, and looks for the entries from before it.
-pub(super) fn try_all(world: &World, shop: &Shop) {
-    for Backup { file, objects, volumes } in std::mem::take(&mut *lock(&shop.backups)) {
+pub(super) fn verify_new_backups(world: &SoakLab, shop: &Shop) {
+    for Backup { file, objects, volumes } in
+        std::mem::take(&mut *lock_ignoring_poison(&shop.backups))
+    {
         world.note(&format!("check: {} restores", file.file_name().unwrap().display()));
-        assert_complete("Secrets in a backup", &objects, &restore_objects(world, &file));
+        assert_complete("Secrets in a backup", &objects, &restore_and_read_secrets(world, &file));
         if let Some((rows, files)) = volumes {
-            let found = parse(&extract(&file, &shop.files_volume, "."));
+            let found = parse_entries(&extract_from_volume(&file, &shop.files_volume, "."));
             assert_complete("files in a backup", &files, &found);
             world.shell("db-0", "createdb trial").unwrap();
-            let dump = extract(&file, &shop.database_volume, "./dump.sql") + "\n";
+            let dump = extract_from_volume(&file, &shop.database_volume, "./dump.sql") + "\n";
             let load = skiff_tests::words("-n shop exec -i db-0 -- psql -v ON_ERROR_STOP=1 trial");
             world.skiffctl(&load, Some(&dump)).ok();
             assert_complete("rows in a backup", &rows, &read_rows(world, "trial").unwrap());
@@ -138,45 +150,51 @@ pub(super) fn try_all(world: &World, shop: &Shop) {
 }
 
 /// A master of a trial restore, which ends when this is dropped.
-struct Spare(tempfile::TempDir);
+struct SpareMaster(tempfile::TempDir);
 
-impl Drop for Spare {
+impl Drop for SpareMaster {
     fn drop(&mut self) {
         let _ = process::kill_now(&self.0.path().join("pid"));
     }
 }
 
 /// Starts a master from a backup, and reads its Secrets.
-fn restore_objects(world: &World, file: &Path) -> Entries {
+fn restore_and_read_secrets(world: &SoakLab, file: &Path) -> Entries {
     let network = skiff_test_netns::Namespace::new();
-    let spare = Spare(tempfile::tempdir().unwrap());
+    let spare = SpareMaster(tempfile::tempdir().unwrap());
     let [data, pid] = ["data", "pid"].map(|name| spare.0.path().join(name));
     let pki = world.lab.path().join(&world.machines.members("master")[0]).join("pki");
-    let line = ["restore", plain(file), "--data-dir", plain(&data), "--pki", plain(&pki)];
+    let line = ["restore", path_str(file), "--data-dir", path_str(&data), "--pki", path_str(&pki)];
     run(skiff(&line), None).ok();
-    let apart = |outer: Command| {
+    let in_spare_network = |outer: Command| {
         let mut command = process::command(&network.name, outer.get_program().as_ref()).unwrap();
         command.args(outer.get_args()).env("KUBECONFIG", data.join("admin.kubeconfig"));
         command
     };
-    let server = apart(skiff(&["server", "--node-ip", "127.0.0.1", "--data-dir", plain(&data)]));
-    process::start(server, &world.scratch("removed").join("trials.log"), &pid).unwrap();
-    parse(&world.until("the restored master", || {
+    let server = in_spare_network(skiff(&[
+        "server",
+        "--node-ip",
+        "127.0.0.1",
+        "--data-dir",
+        path_str(&data),
+    ]));
+    process::start(server, &world.scratch_path("removed").join("trials.log"), &pid).unwrap();
+    parse_entries(&world.wait_for("the restored master", || {
         assert!(process::running(&pid).is_some(), "the restored master has ended; see trials.log");
         let kubeconfig = data.join("admin.kubeconfig");
         std::fs::metadata(&kubeconfig).map_err(|error| error.to_string())?;
-        run(apart(skiffctl(&kubeconfig, &READ_SECRETS)), None).result()
+        run(in_spare_network(skiffctl(&kubeconfig, &READ_SECRETS)), None).result()
     }))
 }
 
 /// The content of the files at a path of a volume in a backup.
-fn extract(file: &Path, volume: &str, path: &str) -> String {
+fn extract_from_volume(file: &Path, volume: &str, path: &str) -> String {
     let script = r#"tar -xOf "$0" "volumes/$1.tar.gz" | tar -xzO "$2""#;
     let mut command = Command::new("bash");
-    command.args(["-o", "pipefail", "-c", script, plain(file), volume, path]);
+    command.args(["-o", "pipefail", "-c", script, path_str(file), volume, path]);
     run(command, None).ok()
 }
 
-fn plain(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }

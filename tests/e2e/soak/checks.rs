@@ -9,89 +9,103 @@ use std::sync::atomic::Ordering::Relaxed;
 use skiff_tests::read_back;
 
 use super::backups::read_rows;
-use super::ledger::{assert_complete, parse};
-use super::objects::{ensure, items, name, text};
-use super::operations::{restart_visitor, warnings};
+use super::ledger::{assert_complete, parse_entries};
+use super::objects::{array_items, name_of, require, string_or_empty};
+use super::operations::{restart_visitor, warning_messages};
 use super::settle::wait_for_workloads;
-use super::shop::{READ_SECRETS, Shop, as_student, browse};
-use super::world::{LIMIT, World};
+use super::shop::{READ_SECRETS, Shop, fetch_through_ingress, kubectl_as_student};
+use super::world::{LIMIT, SoakLab};
 
 /// The probes that may reach `web`, as `PROBER:TARGET`. All of them have to.
-const PERMITTED: [&str; 5] =
+const PERMITTED_PROBES: [&str; 5] =
     ["orders:admin", "orders:private", "orders:public", "student:public", "visitor:public"];
 
 /// Waits until a Job has used its claim since the last check.
-pub(super) fn cron_job_has_run(world: &World, shop: &Shop) {
-    let count = world.until("a run of the CronJob", || {
-        let count = recorded(world, "reports").len() as u64;
-        ensure(count > shop.reports.load(Relaxed), || "no new report".into()).map(|()| count)
+pub(super) fn wait_for_cron_job_run(world: &SoakLab, shop: &Shop) {
+    let count = world.wait_for("a run of the CronJob", || {
+        let count = recorded_lines(world, "reports").len() as u64;
+        require(count > shop.reports.load(Relaxed), || "no new report".into()).map(|()| count)
     });
     shop.reports.store(count, Relaxed);
 }
 
 /// Each writer succeeds again, and all that was acknowledged is there.
-pub(super) fn nothing_is_lost(world: &World, shop: &Shop) {
+pub(super) fn assert_nothing_is_lost(world: &SoakLab, shop: &Shop) {
     let [objects, rows, files] = [&shop.objects, &shop.rows, &shop.files].map(|ledger| {
         ledger.wait_for_more(world, 1, LIMIT);
         ledger.acknowledged()
     });
-    let found = world.until("the Secrets", || world.skiffctl(&READ_SECRETS, None).result());
-    assert_complete("Secrets", &objects, &parse(&found));
-    assert_complete("rows", &rows, &world.until("the rows", || read_rows(world, "postgres")));
-    for found in in_each_pod(world, "web", "find /files -name '[0-9]*' -exec cat {} +") {
-        assert_complete("files", &files, &parse(&found));
+    let found = world.wait_for("the Secrets", || world.skiffctl(&READ_SECRETS, None).result());
+    assert_complete("Secrets", &objects, &parse_entries(&found));
+    assert_complete("rows", &rows, &world.wait_for("the rows", || read_rows(world, "postgres")));
+    for found in run_in_each_pod(world, "web", "find /files -name '[0-9]*' -exec cat {} +") {
+        assert_complete("files", &files, &parse_entries(&found));
     }
     let counts = [objects, rows, files].map(|entries| entries.len());
     world.note(&format!("check: all Secrets, rows and files are there, {counts:?}"));
 }
 
 /// No forbidden probe has ever arrived, although all probers still reach `web`.
-pub(super) fn policies_have_held(world: &World) {
-    let before = recorded(world, "requests").len();
-    let count = world.until("the permitted probes", || {
-        let all = recorded(world, "requests");
-        let forbidden = BTreeSet::from_iter(all.iter().filter(|it| !PERMITTED.contains(&&***it)));
+pub(super) fn assert_policies_were_enforced(world: &SoakLab) {
+    let before = recorded_lines(world, "requests").len();
+    let count = world.wait_for("the permitted probes", || {
+        let all = recorded_lines(world, "requests");
+        let forbidden =
+            BTreeSet::from_iter(all.iter().filter(|probe| !PERMITTED_PROBES.contains(&&***probe)));
         assert!(forbidden.is_empty(), "forbidden requests got through: {forbidden:?}");
         let new = BTreeSet::from_iter(&all[before..]);
-        ensure(new.len() == PERMITTED.len(), || format!("only {new:?}")).map(|()| all.len())
+        require(new.len() == PERMITTED_PROBES.len(), || format!("only {new:?}")).map(|()| all.len())
     });
-    world.until("the student's own pods", || as_student(world, "get pods", None).result());
-    let refusal = as_student(world, "-n ledger get secrets", None).refused();
+    world.wait_for("the student's own pods", || {
+        kubectl_as_student(world, "get pods", None).result()
+    });
+    let refusal = kubectl_as_student(world, "-n ledger get secrets", None).refused();
     assert!(refusal.contains("forbidden"), "{refusal}");
     world.note(&format!("check: {count} permitted probes have arrived, and no other"));
 }
 
 /// The complete lines that pods have added to a file of the test.
-fn recorded(world: &World, file: &str) -> Vec<String> {
-    let all = std::fs::read_to_string(world.scratch("record").join(file)).unwrap_or_default();
+fn recorded_lines(world: &SoakLab, file: &str) -> Vec<String> {
+    let all = std::fs::read_to_string(world.scratch_path("record").join(file)).unwrap_or_default();
     all.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(Into::into).collect()
 }
 
 /// Pods run the versions that the steps have asked for, and every node's gateway serves them.
-pub(super) fn images_are_as_asked(world: &World, shop: &Shop) {
+pub(super) fn assert_requested_versions_run(world: &SoakLab, shop: &Shop) {
     let [web, latest, site] =
         [&shop.web, &shop.latest, &shop.site].map(|version| version.load(Relaxed).to_string());
-    assert_eq!(in_each_pod(world, "web", "cat /version"), [&*web; 2], "the versions of web");
-    if in_each_pod(world, "visitor", "cat /version") != [&*latest] {
+    assert_eq!(run_in_each_pod(world, "web", "cat /version"), [&*web; 2], "the versions of web");
+    if run_in_each_pod(world, "visitor", "cat /version") != [&*latest] {
         // A pod may run an older image while the registry fails, but not in silence.
-        let said = world.until("the warnings", || warnings(world, &world.pods("visitor")?[0]));
-        assert!(said.contains("/shop:latest"), "an old image runs, with the warnings {said:?}");
-        world.note(&format!("    the visitor is restarted after: {}", said.trim()));
+        let messages = world.wait_for("the warnings", || {
+            warning_messages(world, &world.active_pods("visitor")?[0])
+        });
+        assert!(
+            messages.contains("/shop:latest"),
+            "an old image runs, with the warnings {messages:?}"
+        );
+        world.note(&format!("    the visitor is restarted after: {}", messages.trim()));
         restart_visitor(world);
         wait_for_workloads(world, shop);
-        assert_eq!(in_each_pod(world, "visitor", "cat /version"), [&*latest], "the newest push");
+        assert_eq!(
+            run_in_each_pod(world, "visitor", "cat /version"),
+            [&*latest],
+            "the newest push"
+        );
     }
     let plan = world.plan();
     for node in plan.nodes() {
         let address = SocketAddr::new(node.address, 80);
-        let page = world.until("the Ingress", || browse(&plan.switch, address, "/version".into()));
+        let page = world.wait_for("the Ingress", || {
+            fetch_through_ingress(&plan.switch, address, "/version".into())
+        });
         assert_eq!(page.trim(), web, "the page on {}", node.name);
     }
     let mut was_late = false;
-    world.until("the operator's page", || {
+    world.wait_for("the operator's page", || {
         let line = ["exec", "deployment/hello", "--", "cat", "/tmp/index.html"];
         let page = world.skiffctl(&line, None).result();
-        ensure(page.as_ref() == Ok(&site), || format!("{page:?}")).inspect_err(|_| was_late = true)
+        require(page.as_ref() == Ok(&site), || format!("{page:?}")).inspect_err(|_| was_late = true)
     });
     if was_late {
         wait_for_workloads(world, shop);
@@ -100,16 +114,16 @@ pub(super) fn images_are_as_asked(world: &World, shop: &Shop) {
 }
 
 /// Runs a script in the pods of an application of the shop.
-fn in_each_pod(world: &World, app: &str, script: &str) -> Vec<String> {
-    world.until(script, || {
-        let pods = world.pods(app)?;
-        ensure(!pods.is_empty(), || format!("{app} has no pods"))?;
-        pods.iter().map(|pod| world.shell(&name(pod), script)).collect()
+fn run_in_each_pod(world: &SoakLab, app: &str, script: &str) -> Vec<String> {
+    world.wait_for(script, || {
+        let pods = world.active_pods(app)?;
+        require(!pods.is_empty(), || format!("{app} has no pods"))?;
+        pods.iter().map(|pod| world.shell(&name_of(pod), script)).collect()
     })
 }
 
 /// No process has ended in a panic or recovered from one, and all objects can be read.
-pub(super) fn nothing_has_panicked(world: &World) {
+pub(super) fn assert_nothing_has_panicked(world: &SoakLab) {
     read_back(&world.lab.kubeconfig(), None).expect("no panics, no damaged objects");
     let logs = world.log_files();
     assert!(logs.len() >= 6, "{logs:?}");
@@ -120,13 +134,18 @@ pub(super) fn nothing_has_panicked(world: &World) {
         assert_eq!(log.lines().find(is_panic), None, "{}", file.display());
     }
     for pod in
-        world.until("the system's pods", || world.list("/api/v1/namespaces/kube-system/pods"))
+        world.wait_for("the system's pods", || world.list("/api/v1/namespaces/kube-system/pods"))
     {
-        for container in items(&pod["status"]["containerStatuses"]) {
+        for container in array_items(&pod["status"]["containerStatuses"]) {
             // Rust's exit code after a panic, and SIGABRT.
             let end = &container["lastState"]["terminated"];
             let has_panicked = end["exitCode"] == 101 || end["exitCode"] == 134;
-            assert!(!has_panicked, "{} has panicked: {}", name(&pod), text(&end["message"]));
+            assert!(
+                !has_panicked,
+                "{} has panicked: {}",
+                name_of(&pod),
+                string_or_empty(&end["message"])
+            );
         }
     }
 }

@@ -13,17 +13,17 @@ use serde_json::json;
 use skiff_tests::{Lab, client_of, eventually, step};
 
 use super::bounds::{disk_kib, resident_kib};
-use super::objects::ensure;
-use crate::faults::{number, plan};
+use super::objects::require;
+use crate::faults::{number_from_env, read_lab_plan};
 
 /// Number of ConfigMaps, each with a client of its own, and the size of their data.
 const OBJECTS: u64 = 32;
 const OBJECT_BYTES: usize = 1000;
 /// Pods of one Job, which are deleted with it, and the number of those that run at once.
-const BATCH: u64 = 50;
-const AT_ONCE: u64 = 6;
+const PODS_PER_JOB: u64 = 50;
+const PARALLEL_PODS: u64 = 6;
 /// Growth in KiB that counts as none: a node's directory has only a few blocks.
-const SLACK: u64 = 256;
+const TOLERATED_GROWTH_KIB: u64 = 256;
 const LIMIT: Duration = Duration::from_secs(600);
 
 /// KiB by machine and resource.
@@ -32,8 +32,8 @@ type Usage = BTreeMap<String, u64>;
 #[test]
 #[ignore = "make endurance"]
 fn updates_and_pods_leave_memory_and_disk_flat() {
-    let updates = number("SKIFF_ENDURANCE_UPDATES", 1_000_000) / 10;
-    let pods = number("SKIFF_ENDURANCE_PODS", 5_000) / 10;
+    let updates = number_from_env("SKIFF_ENDURANCE_UPDATES", 1_000_000) / 10;
+    let pods = number_from_env("SKIFF_ENDURANCE_PODS", 5_000) / 10;
     let lab = Lab::up_with(3, 2);
     for object in 0..OBJECTS {
         lab.kubectl_line(&format!("create configmap object-{object}")).ok();
@@ -43,7 +43,11 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
     let begun = Instant::now();
     let mut first_peak = Usage::new();
     for tenth in 1..=10 {
-        let peak = with_peak(&lab, || update(&lab, tenth, updates), || run_pods(&lab, tenth, pods));
+        let peak = peak_usage_during(
+            &lab,
+            || update_config_maps(&lab, tenth, updates),
+            || run_pods(&lab, tenth, pods),
+        );
         lab.kubectl_line("delete --raw /api/v1/namespaces/default/events").ok();
         step(&format!("tenth {tenth} after {:.0?}, peaks in KiB: {peak:?}", begun.elapsed()));
         if tenth == 1 {
@@ -52,12 +56,11 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
     }
     // A checkpoint may be under way, and the allocator trims with a delay.
     let last = eventually("memory and disk", Duration::from_secs(60), || {
-        let last = measure(&lab);
-        let grown =
-            Vec::from_iter(last.iter().filter(|(what, now)| {
-                **now > first_peak[*what] + (first_peak[*what] / 5).max(SLACK)
-            }));
-        ensure(grown.is_empty(), || format!("{grown:?} KiB, after peaks of {first_peak:?}"))?;
+        let last = measure_usage(&lab);
+        let grown = Vec::from_iter(last.iter().filter(|(what, now)| {
+            **now > first_peak[*what] + (first_peak[*what] / 5).max(TOLERATED_GROWTH_KIB)
+        }));
+        require(grown.is_empty(), || format!("{grown:?} KiB, after peaks of {first_peak:?}"))?;
         Ok(last)
     });
     println!("| KiB | peak in the first tenth | at the end |\n|---|---|---|");
@@ -65,13 +68,17 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
 }
 
 /// Does both pieces of work at once, and returns the highest usage meanwhile.
-fn with_peak(lab: &Lab, one: impl FnOnce() + Send, other: impl FnOnce() + Send) -> Usage {
+fn peak_usage_during(
+    lab: &Lab,
+    first_work: impl FnOnce() + Send,
+    second_work: impl FnOnce() + Send,
+) -> Usage {
     std::thread::scope(|scope| {
-        let threads = [scope.spawn(one), scope.spawn(other)];
-        let mut peak = measure(lab);
+        let threads = [scope.spawn(first_work), scope.spawn(second_work)];
+        let mut peak = measure_usage(lab);
         while !threads.iter().all(|thread| thread.is_finished()) {
             std::thread::sleep(Duration::from_millis(500));
-            for (what, now) in measure(lab) {
+            for (what, now) in measure_usage(lab) {
                 peak.entry(what).and_modify(|most| *most = now.max(*most));
             }
         }
@@ -79,9 +86,9 @@ fn with_peak(lab: &Lab, one: impl FnOnce() + Send, other: impl FnOnce() + Send) 
     })
 }
 
-fn measure(lab: &Lab) -> Usage {
+fn measure_usage(lab: &Lab) -> Usage {
     let mut usage = Usage::new();
-    for name in plan(lab).machines.iter().map(|machine| &machine.name) {
+    for name in read_lab_plan(lab).machines.iter().map(|machine| &machine.name) {
         let pid = skiff_lab::process::running(&lab.path().join(format!("{name}.pid")));
         let pid = pid.unwrap_or_else(|| panic!("{name} has ended"));
         usage.insert(format!("{name} memory"), resident_kib(pid));
@@ -92,19 +99,19 @@ fn measure(lab: &Lab) -> Usage {
 }
 
 /// Makes at least `count` updates, each with a new value.
-fn update(lab: &Lab, tenth: u32, count: u64) {
-    let server = format!("https://127.0.0.1:{}", plan(lab).port);
+fn update_config_maps(lab: &Lab, tenth: u32, count: u64) {
+    let server = format!("https://127.0.0.1:{}", read_lab_plan(lab).port);
     let write = async |object: u64| {
         let client = client_of(&lab.kubeconfig(), &server).await;
         let api = Api::<ConfigMap>::namespaced(client, "default");
         let name = format!("object-{object}");
-        let how = PatchParams::default();
+        let params = PatchParams::default();
         let mut failures = 0;
-        for turn in 0..count.div_ceil(OBJECTS) {
-            let value = format!("{tenth}-{turn:x<OBJECT_BYTES$}");
+        for iteration in 0..count.div_ceil(OBJECTS) {
+            let value = format!("{tenth}-{iteration:x<OBJECT_BYTES$}");
             let patch = Patch::Merge(json!({"data": {"value": value}}));
             // A busy machine can cause an election.
-            while let Err(error) = api.patch_metadata(&name, &how, &patch).await {
+            while let Err(error) = api.patch_metadata(&name, &params, &patch).await {
                 failures += 1;
                 assert!(failures < 20, "{name}: {error}");
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -117,12 +124,12 @@ fn update(lab: &Lab, tenth: u32, count: u64) {
 
 /// Runs `count` pods to their end, and deletes them.
 fn run_pods(lab: &Lab, tenth: u32, count: u64) {
-    for first in (0..count).step_by(BATCH as usize) {
+    for first in (0..count).step_by(PODS_PER_JOB as usize) {
         let name = format!("batch-{tenth}-{first}");
-        let completions = BATCH.min(count - first);
+        let completions = PODS_PER_JOB.min(count - first);
         lab.apply(&[json!({
             "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name},
-            "spec": {"completions": completions, "parallelism": AT_ONCE, "template": {"spec": {
+            "spec": {"completions": completions, "parallelism": PARALLEL_PODS, "template": {"spec": {
                 "restartPolicy": "Never",
                 "containers": [{
                     "name": "c", "image": "skiff-example/busybox:latest",

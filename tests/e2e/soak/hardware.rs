@@ -13,163 +13,173 @@ use rand::Rng as _;
 use serde_json::json;
 use skiff_tests::{run, words};
 
-use super::objects::{ensure, is_ready, name, text};
+use super::objects::{is_ready, name_of, require, string_or_empty};
 use super::plan::Step;
 use super::shop::Shop;
-use super::world::World;
+use super::world::SoakLab;
 
 /// Time for the service that is promised during a fault. It outlasts the round's other faults.
-const PROMISE: Duration = Duration::from_secs(180);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
 /// Length of a stall of the leader, and the time between two.
-const STALL: Duration = Duration::from_secs(2);
+const STALL_DURATION: Duration = Duration::from_secs(2);
 const BETWEEN_STALLS: Duration = Duration::from_secs(8);
 /// ConfigMaps that make a snapshot large, and their size.
-const BALLAST: usize = 10;
+const BALLAST_CONFIG_MAPS: usize = 10;
 const BALLAST_BYTES: usize = 800_000;
 
-pub(super) fn cut_power(world: &World, step: &Step) {
-    let held = world.hold(|| vec![step.choose(&world.machines.members(""))]);
-    without_power(world, &held.names, || sleep(step.lasts));
+pub(super) fn cut_power(world: &SoakLab, step: &Step) {
+    let reservation = world.reserve_machines(|| vec![step.choose(&world.machines.members(""))]);
+    without_power(world, &reservation.names, || sleep(step.duration));
 }
 
-pub(super) fn black_out(world: &World, step: &Step) {
-    let held = world.hold(|| world.machines.members(""));
-    without_power(world, &held.names, || sleep(step.lasts / 3));
+pub(super) fn cut_all_power(world: &SoakLab, step: &Step) {
+    let reservation = world.reserve_machines(|| world.machines.members(""));
+    without_power(world, &reservation.names, || sleep(step.duration / 3));
 }
 
-fn without_power(world: &World, machines: &[String], meanwhile: impl FnOnce()) {
+fn without_power(world: &SoakLab, machines: &[String], meanwhile: impl FnOnce()) {
     let line = format!("kill --power {}", machines.join(" "));
     world.note(&format!("    {line}"));
-    world.insist(&line, || world.lab.lab(&words(&line)).result());
+    world.retry_until_success(&line, || world.lab.lab(&words(&line)).result());
     meanwhile();
     machines.iter().for_each(|machine| world.start_machine(machine));
 }
 
 /// Cuts one or two machines off from the others.
-pub(super) fn partition(world: &World, step: &Step) {
-    let held = world.hold(|| {
+pub(super) fn partition(world: &SoakLab, step: &Step) {
+    let reservation = world.reserve_machines(|| {
         let all = world.machines.members("");
         let mut two = vec![step.choose(&all), all[step.pick / all.len() % all.len()].clone()];
         two.dedup();
         two
     });
-    let line = format!("partition {}", held.names.join(" "));
+    let line = format!("partition {}", reservation.names.join(" "));
     world.note(&format!("    {line}"));
     world.lab.lab(&words(&line)).ok();
-    sleep(step.lasts);
+    sleep(step.duration);
     // It fails while the port of a machine that leaves is going away.
-    world.insist("heal", || world.lab.lab(&["heal"]).result());
+    world.retry_until_success("heal", || world.lab.lab(&["heal"]).result());
 }
 
-pub(super) fn slow_leader(world: &World, shop: &Shop, step: &Step) {
-    let leader = world.until("a leader", || world.leader());
-    with_slow_syncs(world, &[leader], || take_writes(world, shop, step));
+pub(super) fn slow_leader(world: &SoakLab, shop: &Shop, step: &Step) {
+    let leader = world.wait_for("a leader", || world.leader());
+    with_slow_syncs(world, &[leader], || wait_for_writes_during_fault(world, shop, step));
 }
 
-pub(super) fn slow_masters(world: &World, shop: &Shop, step: &Step) {
-    with_slow_syncs(world, &world.machines.members("master"), || take_writes(world, shop, step));
-}
-
-/// The masters lose their power, and have to elect a leader on slow disks.
-pub(super) fn boot_slowly(world: &World, shop: &Shop, step: &Step) {
-    let held = world.hold(|| world.machines.members("master"));
-    with_slow_syncs(world, &held.names.clone(), || {
-        without_power(world, &held.names, || sleep(STALL));
-        drop(held);
-        take_writes(world, shop, step);
+pub(super) fn slow_masters(world: &SoakLab, shop: &Shop, step: &Step) {
+    with_slow_syncs(world, &world.machines.members("master"), || {
+        wait_for_writes_during_fault(world, shop, step)
     });
 }
 
-fn take_writes(world: &World, shop: &Shop, step: &Step) {
-    sleep(step.lasts);
-    shop.objects.wait_for_more(world, 3, PROMISE);
+/// The masters lose their power, and have to elect a leader on slow disks.
+pub(super) fn reboot_masters_on_slow_disks(world: &SoakLab, shop: &Shop, step: &Step) {
+    let reservation = world.reserve_machines(|| world.machines.members("master"));
+    with_slow_syncs(world, &reservation.names.clone(), || {
+        without_power(world, &reservation.names, || sleep(STALL_DURATION));
+        drop(reservation);
+        wait_for_writes_during_fault(world, shop, step);
+    });
+}
+
+fn wait_for_writes_during_fault(world: &SoakLab, shop: &Shop, step: &Step) {
+    sleep(step.duration);
+    shop.objects.wait_for_more(world, 3, PROGRESS_TIMEOUT);
 }
 
 /// Makes each `fdatasync` of these masters take 1.5 s; see `slow_sync.c`.
-fn with_slow_syncs(world: &World, masters: &[String], meanwhile: impl FnOnce()) {
+fn with_slow_syncs(world: &SoakLab, masters: &[String], meanwhile: impl FnOnce()) {
     world.note(&format!("    slow syncs on {}", masters.join(" ")));
-    let flags = Vec::from_iter(masters.iter().map(|master| world.scratch("slow").join(master)));
+    let flags =
+        Vec::from_iter(masters.iter().map(|master| world.scratch_path("slow").join(master)));
     flags.iter().for_each(|flag| std::fs::write(flag, "").unwrap());
     meanwhile();
-    world.within("a slow sync", PROMISE, || {
+    world.wait_with_timeout("a slow sync", PROGRESS_TIMEOUT, || {
         let has_hit = flags.iter().any(|flag| flag.metadata().unwrap().len() > 0);
         // A master that has left syncs nothing.
-        let are_gone = !world.machines.members("master").iter().any(|it| masters.contains(it));
-        ensure(has_hit || are_gone, || "the preloaded library has no effect".into())
+        let are_gone =
+            !world.machines.members("master").iter().any(|member| masters.contains(member));
+        require(has_hit || are_gone, || "the preloaded library has no effect".into())
     });
     flags.iter().for_each(|flag| std::fs::remove_file(flag).unwrap());
 }
 
 /// The student's node dies while the leader stalls again and again. The pod has to be replaced.
-pub(super) fn stall_beside_dead_node(world: &World) {
+pub(super) fn kill_node_and_stall_leader(world: &SoakLab) {
     let ready_pod = |not_on: &str| {
-        let mut pods = world.pods("student")?.into_iter();
+        let mut pods = world.active_pods("student")?.into_iter();
         let pod = pods.find(|pod| is_ready(pod) && pod["spec"]["nodeName"] != not_on);
         pod.ok_or_else(|| format!("the student has no ready pod beside {not_on:?}"))
     };
-    let (pod, held) = world.until("the student's node", || {
+    let (pod, reservation) = world.wait_for("the student's node", || {
         let pod = ready_pod("")?;
-        let held = world.machines.try_hold(vec![text(&pod["spec"]["nodeName"])])?;
-        Ok((pod, held))
+        let reservation =
+            world.machines.try_reserve(vec![string_or_empty(&pod["spec"]["nodeName"])])?;
+        Ok((pod, reservation))
     });
-    without_power(world, &held.names, || {
+    without_power(world, &reservation.names, || {
         let mut stalls = 0;
-        world.within(&format!("a replacement for {}", name(&pod)), PROMISE, || {
-            sleep(BETWEEN_STALLS);
-            let replacement = ready_pod(&held.names[0]);
-            let pid = world.pid(&world.leader()?).ok_or("the leader has ended")?;
-            // Another fault may end the process meanwhile.
-            let signal = |signal| kill(Pid::from_raw(pid.cast_signed()), signal).is_ok();
-            stalls += u32::from(signal(Signal::SIGSTOP));
-            sleep(STALL);
-            signal(Signal::SIGCONT);
-            replacement.map_err(|error| format!("{error} after {stalls} stalls"))
-        });
+        world.wait_with_timeout(
+            &format!("a replacement for {}", name_of(&pod)),
+            PROGRESS_TIMEOUT,
+            || {
+                sleep(BETWEEN_STALLS);
+                let replacement = ready_pod(&reservation.names[0]);
+                let pid = world.pid(&world.leader()?).ok_or("the leader has ended")?;
+                // Another fault may end the process meanwhile.
+                let signal = |signal| kill(Pid::from_raw(pid.cast_signed()), signal).is_ok();
+                stalls += u32::from(signal(Signal::SIGSTOP));
+                sleep(STALL_DURATION);
+                signal(Signal::SIGCONT);
+                replacement.map_err(|error| format!("{error} after {stalls} stalls"))
+            },
+        );
         world.note(&format!("    the pod is replaced after {stalls} stalls"));
     });
 }
 
-pub(super) fn narrow_link(world: &World, step: &Step) {
-    let held = world.hold(|| vec![step.choose(&world.machines.members(""))]);
-    with_narrow_link(world, &held.names[0], "1mbit", || sleep(step.lasts));
+pub(super) fn throttle_one_machine(world: &SoakLab, step: &Step) {
+    let reservation = world.reserve_machines(|| vec![step.choose(&world.machines.members(""))]);
+    with_limited_bandwidth(world, &reservation.names[0], "1mbit", || sleep(step.duration));
 }
 
 /// A master misses more than the others' logs keep, and has to catch up over a narrow link.
-pub(super) fn narrow_snapshot(world: &World, step: &Step) {
-    let held = world.hold(|| vec![step.choose(&world.machines.members("master"))]);
-    let master = &held.names[0];
+pub(super) fn force_snapshot_over_slow_link(world: &SoakLab, step: &Step) {
+    let reservation =
+        world.reserve_machines(|| vec![step.choose(&world.machines.members("master"))]);
+    let master = &reservation.names[0];
     let snapshots = || world.log(master).matches("installed a snapshot").count();
-    with_narrow_link(world, master, "8mbit", || {
+    with_limited_bandwidth(world, master, "8mbit", || {
         let mut before = 0;
-        without_power(world, &held.names, || {
+        without_power(world, &reservation.names, || {
             (0..4).for_each(|_| write_ballast(world));
             before = snapshots();
         });
-        world.within(&format!("a snapshot on {master}"), PROMISE, || {
-            ensure(snapshots() > before, || "its log names none".into())
+        world.wait_with_timeout(&format!("a snapshot on {master}"), PROGRESS_TIMEOUT, || {
+            require(snapshots() > before, || "its log names none".into())
         });
     });
-    drop(held);
+    drop(reservation);
     world.kubectl("delete configmaps -l ballast --wait=false");
 }
 
 /// Gives the ballast new random content.
-fn write_ballast(world: &World) {
+fn write_ballast(world: &SoakLab) {
     let letters = rand::rng().sample_iter(rand::distr::Alphanumeric).take(BALLAST_BYTES);
     let content = String::from_utf8(letters.collect()).unwrap();
-    for number in 0..BALLAST {
+    for number in 0..BALLAST_CONFIG_MAPS {
         let map = json!({
             "apiVersion": "v1", "kind": "ConfigMap", "data": {"content": content},
             "metadata": {"name": format!("ballast-{number}"), "labels": {"ballast": "yes"}},
         });
         let line = words("apply --server-side --request-timeout=30s -f -");
         let map = map.to_string();
-        world.insist("write ballast", || world.skiffctl(&line, Some(&map)).result());
+        world.retry_until_success("write ballast", || world.skiffctl(&line, Some(&map)).result());
     }
 }
 
 /// Limits both directions of a machine's link.
-fn with_narrow_link(world: &World, machine: &str, rate: &str, meanwhile: impl FnOnce()) {
+fn with_limited_bandwidth(world: &SoakLab, machine: &str, rate: &str, meanwhile: impl FnOnce()) {
     world.note(&format!("    {rate} for {machine}"));
     let tool = |program: &str, line: String| {
         let mut command = Command::new(program);
@@ -177,12 +187,12 @@ fn with_narrow_link(world: &World, machine: &str, rate: &str, meanwhile: impl Fn
         serde_json::from_str(&run(command, None).ok()).unwrap_or(serde_json::Value::Null)
     };
     let plan = world.plan();
-    let own = &plan.machine(machine).unwrap().namespace;
+    let machine_namespace = &plan.machine(machine).unwrap().namespace;
     let switch = &plan.switch;
-    let peer = &tool("ip", format!("-n {own} -j link show eth0"))[0]["link_index"];
+    let peer = &tool("ip", format!("-n {machine_namespace} -j link show eth0"))[0]["link_index"];
     let ports = tool("ip", format!("-n {switch} -j link show"));
     let port = ports.as_array().unwrap().iter().find(|port| port["ifindex"] == *peer).unwrap();
-    let ends = [(own, "eth0".to_owned()), (switch, text(&port["ifname"]))];
+    let ends = [(machine_namespace, "eth0".to_owned()), (switch, string_or_empty(&port["ifname"]))];
     for (namespace, device) in &ends {
         let limit = format!("tbf rate {rate} burst 128kb latency 100ms");
         tool("tc", format!("-n {namespace} qdisc add dev {device} root {limit}"));
@@ -194,13 +204,13 @@ fn with_narrow_link(world: &World, machine: &str, rate: &str, meanwhile: impl Fn
 }
 
 /// Keeps the disk of a master or node full. A process that has ended for that starts again.
-pub(super) fn fill_disk(world: &World, role: &str, step: &Step) {
-    let held = world.hold(|| vec![step.choose(&world.machines.members(role))]);
-    let machine = &held.names[0];
+pub(super) fn fill_disk(world: &SoakLab, role: &str, step: &Step) {
+    let reservation = world.reserve_machines(|| vec![step.choose(&world.machines.members(role))]);
+    let machine = &reservation.names[0];
     let begun = Instant::now();
     world.note(&format!("    a full disk on {machine}"));
     let disk = world.machines.disk(machine);
-    while begun.elapsed() < step.lasts {
+    while begun.elapsed() < step.duration {
         // Skiff deletes files, which frees space.
         disk.fill();
         sleep(Duration::from_millis(200));
@@ -209,12 +219,12 @@ pub(super) fn fill_disk(world: &World, role: &str, step: &Step) {
     world.start_machine(machine);
 }
 
-pub(super) fn restart_docker(world: &World, step: &Step) {
-    let held = world.hold(|| vec![step.choose(&world.machines.members("node"))]);
-    world.note(&format!("    a restart of Docker on {}", held.names[0]));
-    world.machines.with_docker(&held.names[0], |docker| {
+pub(super) fn restart_docker(world: &SoakLab, step: &Step) {
+    let reservation = world.reserve_machines(|| vec![step.choose(&world.machines.members("node"))]);
+    world.note(&format!("    a restart of Docker on {}", reservation.names[0]));
+    world.machines.with_docker(&reservation.names[0], |docker| {
         docker.stop();
-        sleep(step.lasts / 3);
+        sleep(step.duration / 3);
         docker.start();
     });
 }

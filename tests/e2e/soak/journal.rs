@@ -4,7 +4,7 @@ use std::any::Any;
 use std::sync::{Mutex, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::plan::{Kind, Step};
+use super::plan::{Step, StepKind};
 
 pub(super) struct Journal {
     pub(super) seed: u64,
@@ -29,14 +29,14 @@ impl Journal {
     }
 
     pub(super) fn begin_round(&self, number: u64, steps: &[Step]) {
-        let show = |step: &Step| format!("{} after {:.0?}", step.kind, step.after);
+        let show = |step: &Step| format!("{} after {:.0?}", step.kind, step.start_delay);
         let line = format!("round {number}: {}", Vec::from_iter(steps.iter().map(show)).join(", "));
         self.note(&format!("--- {line}"));
         self.rounds.lock().unwrap().push(line);
     }
 
     /// Records the panic of a step, unless another one has failed before.
-    pub(super) fn fail(&self, kind: Kind, panic: &(dyn Any + Send)) {
+    pub(super) fn record_failure(&self, kind: StepKind, panic: &(dyn Any + Send)) {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default();
         self.failure.get_or_init(|| format!("{kind} failed: {text}"));
@@ -47,13 +47,14 @@ impl Journal {
     }
 
     /// Everything that was printed.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn printed_text(&self) -> String {
         self.lines.lock().unwrap().join("\n") + "\n"
     }
 
     /// The seed, the rounds and the failure.
     pub(super) fn summary(&self) -> String {
-        let failure = self.failure.get().map_or("A check failed; see the panic above.", |it| it);
+        let failure =
+            self.failure.get().map_or("A check failed; see the panic above.", |message| message);
         format!("seed {}\n{}\n{failure}", self.seed, self.rounds.lock().unwrap().join("\n"))
     }
 }

@@ -18,27 +18,27 @@ use super::registry;
 const MASTER_DISK: u32 = 320;
 const NODE_DISK: u32 = 800;
 /// Images that every node has from the start. The others come from the registry.
-const IMAGES: [&str; 3] =
+const PRELOADED_IMAGES: [&str; 3] =
     ["skiff-example/busybox:latest", "skiff-example/postgres:v1", "skiff-example/site-operator:v1"];
 
 pub(super) struct Machines {
     // Dropped in this order: containers use the disks.
     dockers: Mutex<BTreeMap<String, Arc<Mutex<Dockerd>>>>,
     disks: Mutex<BTreeMap<String, Arc<SmallDisk>>>,
-    state: Mutex<State>,
+    state: Mutex<Membership>,
     lab_dir: PathBuf,
     docker_dir: PathBuf,
 }
 
 #[derive(Default)]
-struct State {
+struct Membership {
     /// Machines that have joined and are not leaving. Only these meet faults.
     members: BTreeSet<String>,
-    held: BTreeSet<String>,
+    reserved: BTreeSet<String>,
 }
 
 /// Machines that one step has for itself, until this is dropped.
-pub(super) struct Held<'a> {
+pub(super) struct Reservation<'a> {
     machines: &'a Machines,
     pub(super) names: Vec<String>,
 }
@@ -55,10 +55,10 @@ impl Machines {
     }
 
     /// Gives a new machine its disk, and a node its Docker.
-    pub(super) fn equip(&self, machine: &Machine) {
+    pub(super) fn add_disk_and_docker(&self, machine: &Machine) {
         let size = if machine.role == Role::Node { NODE_DISK } else { MASTER_DISK };
         let disk = SmallDisk::mount(&self.lab_dir.join(&machine.name), size);
-        lock(&self.disks).insert(machine.name.clone(), Arc::new(disk));
+        lock_ignoring_poison(&self.disks).insert(machine.name.clone(), Arc::new(disk));
         if machine.role != Role::Node {
             return;
         }
@@ -69,63 +69,69 @@ impl Machines {
         });
         let mut docker = Dockerd::new(&self.docker_dir, machine, &config);
         docker.start();
-        IMAGES.iter().for_each(|image| docker.give(image));
-        lock(&self.dockers).insert(machine.name.clone(), Arc::new(Mutex::new(docker)));
+        PRELOADED_IMAGES.iter().for_each(|image| docker.give(image));
+        lock_ignoring_poison(&self.dockers)
+            .insert(machine.name.clone(), Arc::new(Mutex::new(docker)));
     }
 
     /// Removes the Docker and the disk of a machine that has left the lab.
-    pub(super) fn scrap(&self, name: &str) {
-        let docker = lock(&self.dockers).remove(name);
+    pub(super) fn remove_disk_and_docker(&self, name: &str) {
+        let docker = lock_ignoring_poison(&self.dockers).remove(name);
         drop(docker);
-        lock(&self.disks).remove(name);
+        lock_ignoring_poison(&self.disks).remove(name);
         for dir in [&self.docker_dir, &self.lab_dir] {
             skiff_files::remove_tree(&dir.join(name)).unwrap();
         }
     }
 
     pub(super) fn with_docker<T>(&self, node: &str, work: impl FnOnce(&mut Dockerd) -> T) -> T {
-        let docker = lock(&self.dockers)[node].clone();
-        work(&mut lock(&docker))
+        let docker = lock_ignoring_poison(&self.dockers)[node].clone();
+        work(&mut lock_ignoring_poison(&docker))
     }
 
     pub(super) fn disk(&self, name: &str) -> Arc<SmallDisk> {
-        lock(&self.disks)[name].clone()
+        lock_ignoring_poison(&self.disks)[name].clone()
     }
 
     pub(super) fn free_disks(&self) {
-        lock(&self.disks).values().for_each(|disk| disk.free());
+        lock_ignoring_poison(&self.disks).values().for_each(|disk| disk.free());
     }
 
     /// The members whose names begin with `master`, `node` or nothing.
     pub(super) fn members(&self, role: &str) -> Vec<String> {
-        lock(&self.state).members.iter().filter(|name| name.starts_with(role)).cloned().collect()
+        lock_ignoring_poison(&self.state)
+            .members
+            .iter()
+            .filter(|name| name.starts_with(role))
+            .cloned()
+            .collect()
     }
 
-    pub(super) fn admit(&self, name: &str) {
-        lock(&self.state).members.insert(name.to_owned());
+    pub(super) fn add_member(&self, name: &str) {
+        lock_ignoring_poison(&self.state).members.insert(name.to_owned());
     }
 
-    pub(super) fn retire(&self, name: &str) {
-        lock(&self.state).members.remove(name);
+    pub(super) fn remove_member(&self, name: &str) {
+        lock_ignoring_poison(&self.state).members.remove(name);
     }
 
     /// Holds all of these members, or none.
-    pub(super) fn try_hold(&self, names: Vec<String>) -> Result<Held<'_>, String> {
-        let mut state = lock(&self.state);
+    pub(super) fn try_reserve(&self, names: Vec<String>) -> Result<Reservation<'_>, String> {
+        let mut state = lock_ignoring_poison(&self.state);
         let is_taken =
-            |name: &&String| state.held.contains(*name) || !state.members.contains(*name);
+            |name: &&String| state.reserved.contains(*name) || !state.members.contains(*name);
         if let Some(name) = names.iter().find(is_taken) {
             return Err(format!("another step has {name}"));
         }
-        state.held.extend(names.clone());
-        Ok(Held { machines: self, names })
+        state.reserved.extend(names.clone());
+        Ok(Reservation { machines: self, names })
     }
 }
 
 impl Drop for Machines {
     fn drop(&mut self) {
-        lock(&self.dockers).clear();
-        lock(&self.disks).clear();
+        lock_ignoring_poison(&self.dockers).clear();
+        lock_ignoring_poison(&self.disks).clear();
         // The mount points have kept the lab from removing its temporary directory.
         if let Err(error) = skiff_files::remove_tree(self.lab_dir.parent().unwrap()) {
             eprintln!("{} stays: {error}", self.lab_dir.display());
@@ -133,13 +139,15 @@ impl Drop for Machines {
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        lock(&self.machines.state).held.retain(|name| !self.names.contains(name));
+        lock_ignoring_poison(&self.machines.state)
+            .reserved
+            .retain(|name| !self.names.contains(name));
     }
 }
 
 /// Locks also after a failure, because the clean-up needs the content.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,95 +3,97 @@
 use skiff_lab::Role;
 use skiff_tests::words;
 
-use super::machines::lock;
-use super::objects::ensure;
-use super::operations::evict;
+use super::machines::lock_ignoring_poison;
+use super::objects::require;
+use super::operations::drain_node;
 use super::plan::Step;
-use super::shop::{Shop, home_of, scale};
-use super::world::World;
+use super::shop::{Shop, home_node_of, scale};
+use super::world::SoakLab;
 
 /// Upgrades the next machines, masters first, as `docs/operate/upgrade.md` says.
-pub(super) fn upgrade(world: &World, step: &Step) {
-    let next = Vec::from_iter(lock(&world.outdated).iter().take(step.pick).cloned());
+pub(super) fn upgrade(world: &SoakLab, step: &Step) {
+    let next =
+        Vec::from_iter(lock_ignoring_poison(&world.outdated).iter().take(step.pick).cloned());
     assert_eq!(next.len(), step.pick);
     for name in next {
-        let held = world.hold(|| vec![name.clone()]);
+        let reservation = world.reserve_machines(|| vec![name.clone()]);
         world.lab.lab(&["stop", &name]).ok();
-        lock(&world.outdated).remove(&name);
+        lock_ignoring_poison(&world.outdated).remove(&name);
         world.start_machine(&name);
-        drop(held);
-        world.until(&format!("{name} after its upgrade"), || {
+        drop(reservation);
+        world.wait_for(&format!("{name} after its upgrade"), || {
             let row = world.lab.machines().into_iter().find(|row| row["name"] == name).unwrap();
-            ensure(row["ready"] == true, || row.to_string())
+            require(row["ready"] == true, || row.to_string())
         });
         world.note(&format!("    {name} is upgraded"));
     }
 }
 
-pub(super) fn replace_master(world: &World, step: &Step) {
+pub(super) fn replace_master(world: &SoakLab, step: &Step) {
     let old = step.choose(&world.machines.members("master"));
-    join(world, Role::Master);
-    leave(world, &old, || ());
+    add_machine(world, Role::Master);
+    remove_machine(world, &old, || ());
 }
 
 /// Adds a node, moves the pods and volumes of another one there, and removes that.
-pub(super) fn replace_node(world: &World, shop: &Shop, step: &Step) {
+pub(super) fn replace_node(world: &SoakLab, shop: &Shop, step: &Step) {
     let old = step.choose(&world.machines.members("node"));
-    let has_files = home_of(world, &shop.files_volume) == old;
-    let new = join(world, Role::Node);
-    evict(world, &old, "");
+    let has_files = home_node_of(world, &shop.files_volume) == old;
+    let new = add_machine(world, Role::Node);
+    drain_node(world, &old, "");
     if has_files {
         scale(world, "deployment/web", 0);
     }
     let line = format!("volume move --from {old} --to {new}");
     let move_volumes = || world.skiffctl(&words(&line), None).result();
-    world.insist(&line, move_volumes);
+    world.retry_until_success(&line, move_volumes);
     if has_files {
         scale(world, "deployment/web", 2);
     }
     // The CronJob may have had a claim there that was not bound yet.
-    leave(world, &old, || drop(move_volumes()));
+    remove_machine(world, &old, || drop(move_volumes()));
 }
 
 /// Adds a machine and returns its name.
-fn join(world: &World, role: Role) -> String {
+fn add_machine(world: &SoakLab, role: Role) -> String {
     let machine = world.plan().add(role, 1).unwrap().remove(0);
-    world.machines.equip(&machine);
+    world.machines.add_disk_and_docker(&machine);
     let line = ["add", if role == Role::Master { "master" } else { "node" }];
-    world.insist(&format!("lab add {}", machine.name), || {
+    world.retry_until_success(&format!("lab add {}", machine.name), || {
         // `lab add` has recorded the machine, and advises `lab up`.
         if world.plan().machine(&machine.name).is_some() {
             return lab_up(world);
         }
         world.lab.lab(&line).result().map(drop)
     });
-    world.machines.admit(&machine.name);
+    world.machines.add_member(&machine.name);
     world.note(&format!("    {} has joined", machine.name));
     machine.name
 }
 
 /// Lets machines without data join. The command switches all machines on, so it waits for the
 /// end of their faults.
-fn lab_up(world: &World) -> Result<(), String> {
-    let _all = world.hold(|| world.machines.members(""));
+fn lab_up(world: &SoakLab) -> Result<(), String> {
+    let _all = world.reserve_machines(|| world.machines.members(""));
     world.lab.lab(&["up"]).result().map(drop)
 }
 
 /// Removes a machine, and calls `after_refusal` before each further attempt.
-fn leave(world: &World, name: &str, after_refusal: impl Fn()) {
-    let held = world.hold(|| vec![name.to_owned()]);
-    world.machines.retire(name);
-    drop(held);
+fn remove_machine(world: &SoakLab, name: &str, after_refusal: impl Fn()) {
+    let reservation = world.reserve_machines(|| vec![name.to_owned()]);
+    world.machines.remove_member(name);
+    drop(reservation);
     // The removal deletes the log, which the search for panics needs.
     let log = format!("{name}.log");
-    std::fs::hard_link(world.lab.path().join(&log), world.scratch("removed").join(&log)).unwrap();
-    world.insist(&format!("lab remove {name}"), || {
+    std::fs::hard_link(world.lab.path().join(&log), world.scratch_path("removed").join(&log))
+        .unwrap();
+    world.retry_until_success(&format!("lab remove {name}"), || {
         // The command can fail after the removal, while it waits for a leader.
         if world.plan().machine(name).is_none() {
             return Ok(());
         }
         world.lab.lab(&["remove", name]).result().map(drop).inspect_err(|_| after_refusal())
     });
-    world.machines.scrap(name);
+    world.machines.remove_disk_and_docker(name);
     world.note(&format!("    {name} has left"));
 }

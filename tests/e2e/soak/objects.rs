@@ -2,34 +2,38 @@
 
 use serde_json::Value;
 
-/// `Ok` if `holds`, for waits.
-pub(super) fn ensure(holds: bool, complaint: impl FnOnce() -> String) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(complaint()) }
+/// `Ok` if `condition`, for waits.
+pub(super) fn require(
+    condition: bool,
+    error_message: impl FnOnce() -> String,
+) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(error_message()) }
 }
 
-pub(super) fn items(list: &Value) -> &[Value] {
+pub(super) fn array_items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-pub(super) fn text(value: &Value) -> String {
+pub(super) fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-pub(super) fn name(object: &Value) -> String {
-    text(&object["metadata"]["name"])
+pub(super) fn name_of(object: &Value) -> String {
+    string_or_empty(&object["metadata"]["name"])
 }
 
 pub(super) fn revision_of(object: &Value) -> u64 {
-    text(&object["metadata"]["resourceVersion"]).parse().unwrap_or_default()
+    string_or_empty(&object["metadata"]["resourceVersion"]).parse().unwrap_or_default()
 }
 
-pub(super) fn has_ended(pod: &Value) -> bool {
+pub(super) fn has_finished(pod: &Value) -> bool {
     pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed"
 }
 
 /// Whether a pod or node is ready, and not being deleted.
 pub(super) fn is_ready(object: &Value) -> bool {
-    let is_true = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
-    items(&object["status"]["conditions"]).iter().any(is_true)
+    let is_ready_condition =
+        |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
+    array_items(&object["status"]["conditions"]).iter().any(is_ready_condition)
         && object["metadata"]["deletionTimestamp"].is_null()
 }

@@ -11,14 +11,14 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use Kind::*;
+use StepKind::*;
 
 /// Number of machines that the upgrade restarts.
-const MACHINES: usize = 6;
+const UPGRADED_MACHINES: usize = 6;
 
 /// An operation or a fault. `README.md` describes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum StepKind {
     Upgrade,
     ReplaceMaster,
     ReplaceNode,
@@ -49,26 +49,26 @@ pub(super) enum Kind {
 }
 
 #[rustfmt::skip]
-const OPERATIONS: [Kind; 14] = [
+const OPERATIONS: [StepKind; 14] = [
     Upgrade, ReplaceMaster, ReplaceNode, Rollout, Push, Drain, MoveDatabase, MoveFiles, RotateKey,
     RenewStudent, EditSite, Backup, BackupVolumes, Restore,
 ];
 #[rustfmt::skip]
-const FAULTS: [Kind; 13] = [
+const FAULTS: [StepKind; 13] = [
     PowerCut, Blackout, Partition, SlowLeader, SlowMasters, SlowBoot, Stalls, NarrowLink,
     NarrowSnapshot, FullMaster, FullNode, DockerRestart, RateLimit,
 ];
 /// Kinds that may run beside the upgrade.
-const WITH_OLD_PROGRAM: [Kind; 8] =
+const ALLOWED_DURING_UPGRADE: [StepKind; 8] =
     [Rollout, Drain, RenewStudent, EditSite, Backup, PowerCut, Partition, DockerRestart];
 
-impl Kind {
+impl StepKind {
     fn is_fault(self) -> bool {
         FAULTS.contains(&self)
     }
 
     /// Things that the step needs for itself, because another one would undo its work.
-    fn claims(self) -> &'static [&'static str] {
+    fn exclusive_resources(self) -> &'static [&'static str] {
         match self {
             Rollout | MoveFiles => &["web"],
             Push | RateLimit => &["visitor"],
@@ -85,22 +85,25 @@ impl Kind {
         }
     }
 
-    fn excludes(self, other: Self) -> bool {
+    fn conflicts_with(self, other: Self) -> bool {
         let are_operations = !self.is_fault() && !other.is_fault();
         self == other
             || (are_operations && [self, other].contains(&Restore))
-            || self.claims().iter().any(|claim| other.claims().contains(claim))
+            || self
+                .exclusive_resources()
+                .iter()
+                .any(|resource| other.exclusive_resources().contains(resource))
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for StepKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
 }
 
 /// The kinds that `only` names, or all, less those that `without` names.
-pub(super) fn select(only: &str, without: &str) -> Vec<Kind> {
+pub(super) fn select_kinds(only: &str, without: &str) -> Vec<StepKind> {
     let all = Vec::from_iter(OPERATIONS.into_iter().chain(FAULTS));
     let named = |names: &str| {
         let find = |name: &str| {
@@ -112,17 +115,17 @@ pub(super) fn select(only: &str, without: &str) -> Vec<Kind> {
     let only = named(only);
     let without = named(without);
     let is_wanted =
-        |kind: &Kind| (only.is_empty() || only.contains(kind)) && !without.contains(kind);
+        |kind: &StepKind| (only.is_empty() || only.contains(kind)) && !without.contains(kind);
     all.into_iter().filter(is_wanted).collect()
 }
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Step {
-    pub(super) kind: Kind,
+    pub(super) kind: StepKind,
     /// Delay from the start of the round.
-    pub(super) after: Duration,
+    pub(super) start_delay: Duration,
     /// Duration of a fault. One with a check of its own also lasts until that has passed.
-    pub(super) lasts: Duration,
+    pub(super) duration: Duration,
     /// Selects the target; for the upgrade, the number of machines.
     pub(super) pick: usize,
 }
@@ -138,44 +141,44 @@ impl Step {
 pub(super) struct Rounds {
     rng: StdRng,
     /// All kinds of this run but the upgrade.
-    kinds: Vec<Kind>,
-    deck: Vec<Kind>,
+    kinds: Vec<StepKind>,
+    deck: Vec<StepKind>,
     /// Numbers of machines for the remaining rounds of the upgrade.
     upgrades: Vec<usize>,
 }
 
 impl Rounds {
-    pub(super) fn new(seed: u64, kinds: &[Kind]) -> Self {
+    pub(super) fn new(seed: u64, kinds: &[StepKind]) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let first = rng.random_range(1..MACHINES);
+        let first = rng.random_range(1..UPGRADED_MACHINES);
         let upgrades =
-            if kinds.contains(&Upgrade) { vec![MACHINES - first, first] } else { vec![] };
+            if kinds.contains(&Upgrade) { vec![UPGRADED_MACHINES - first, first] } else { vec![] };
         let kinds = kinds.iter().copied().filter(|kind| *kind != Upgrade).collect();
         Self { rng, kinds, deck: Vec::new(), upgrades }
     }
 
-    fn shuffled(&mut self, is_wanted: impl Fn(&Kind) -> bool) -> Vec<Kind> {
+    fn shuffled_kinds(&mut self, is_wanted: impl Fn(&StepKind) -> bool) -> Vec<StepKind> {
         let mut cards = Vec::from_iter(self.kinds.iter().copied().filter(is_wanted));
         cards.shuffle(&mut self.rng);
         cards
     }
 
     /// Adds the faults or the operations below the deck when it has run out of them.
-    fn refill(&mut self) {
+    fn refill_deck(&mut self) {
         let lacks = |faults| self.deck.iter().all(|kind| kind.is_fault() != faults);
         let faults = lacks(true);
         let operations = lacks(false);
-        let cards = self.shuffled(|kind| if kind.is_fault() { faults } else { operations });
+        let cards = self.shuffled_kinds(|kind| if kind.is_fault() { faults } else { operations });
         self.deck.extend(cards);
     }
 
-    fn step(&mut self, kind: Kind) -> Step {
+    fn random_step(&mut self, kind: StepKind) -> Step {
         // Operations begin later, so that most of them meet a fault.
         let after = if kind.is_fault() { 0..6_000 } else { 2_000..12_000 };
         Step {
             kind,
-            after: Duration::from_millis(self.rng.random_range(after)),
-            lasts: Duration::from_millis(self.rng.random_range(6_000..25_000)),
+            start_delay: Duration::from_millis(self.rng.random_range(after)),
+            duration: Duration::from_millis(self.rng.random_range(6_000..25_000)),
             pick: self.rng.random_range(0..3600),
         }
     }
@@ -187,25 +190,33 @@ impl Iterator for Rounds {
     fn next(&mut self) -> Option<Vec<Step>> {
         let upgrade = self.upgrades.pop();
         let hand = if upgrade.is_some() {
-            deal(&mut self.shuffled(|kind| WITH_OLD_PROGRAM.contains(kind)), 2, 1)
+            take_compatible_kinds(
+                &mut self.shuffled_kinds(|kind| ALLOWED_DURING_UPGRADE.contains(kind)),
+                2,
+                1,
+            )
         } else {
-            self.refill();
-            deal(&mut self.deck, 3, self.rng.random_range(2..=3))
+            self.refill_deck();
+            take_compatible_kinds(&mut self.deck, 3, self.rng.random_range(2..=3))
         };
-        let mut steps = Vec::from_iter(hand.into_iter().map(|kind| self.step(kind)));
-        steps.extend(upgrade.map(|pick| Step { pick, ..self.step(Upgrade) }));
-        steps.sort_by_key(|step| step.after);
+        let mut steps = Vec::from_iter(hand.into_iter().map(|kind| self.random_step(kind)));
+        steps.extend(upgrade.map(|pick| Step { pick, ..self.random_step(Upgrade) }));
+        steps.sort_by_key(|step| step.start_delay);
         Some(steps)
     }
 }
 
 /// Takes the topmost cards that go together. The top card always does, so none waits for ever.
-fn deal(deck: &mut Vec<Kind>, operations: usize, faults: usize) -> Vec<Kind> {
-    let mut hand: Vec<Kind> = Vec::new();
+fn take_compatible_kinds(
+    deck: &mut Vec<StepKind>,
+    operations: usize,
+    faults: usize,
+) -> Vec<StepKind> {
+    let mut hand: Vec<StepKind> = Vec::new();
     deck.retain(|&card| {
         let alike = hand.iter().filter(|kind| kind.is_fault() == card.is_fault()).count();
         let fits = alike < if card.is_fault() { faults } else { operations }
-            && !hand.iter().any(|kind| kind.excludes(card));
+            && !hand.iter().any(|kind| kind.conflicts_with(card));
         hand.extend(fits.then_some(card));
         !fits
     });
@@ -214,7 +225,7 @@ fn deal(deck: &mut Vec<Kind>, operations: usize, faults: usize) -> Vec<Kind> {
 
 #[test]
 fn a_seed_decides_the_steps_and_eleven_rounds_meet_every_kind() {
-    let all = select("", "");
+    let all = select_kinds("", "");
     let rounds = |seed| Vec::from_iter(Rounds::new(seed, &all).take(11));
     assert_eq!(rounds(1), rounds(1));
     assert_ne!(rounds(1), rounds(2));
@@ -223,7 +234,7 @@ fn a_seed_decides_the_steps_and_eleven_rounds_meet_every_kind() {
         let unmet = all.iter().find(|kind| steps.iter().all(|step| step.kind != **kind));
         assert_eq!(unmet, None, "seed {seed}");
         let upgrades = steps.iter().filter(|step| step.kind == Upgrade);
-        assert_eq!(upgrades.map(|step| step.pick).sum::<usize>(), MACHINES, "seed {seed}");
+        assert_eq!(upgrades.map(|step| step.pick).sum::<usize>(), UPGRADED_MACHINES, "seed {seed}");
     }
-    assert_eq!(select("drain, Push,stalls", "push"), [Drain, Stalls]);
+    assert_eq!(select_kinds("drain, Push,stalls", "push"), [Drain, Stalls]);
 }

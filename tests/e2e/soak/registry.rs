@@ -16,8 +16,8 @@ use skiff_tests::docker;
 /// The switch's address, and a port.
 pub(super) const HOST: &str = "172.29.255.1:5000";
 /// Error code of the rate limit, as Docker Hub has it.
-pub(super) const LIMITED: &str = "toomanyrequests";
-const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
+pub(super) const RATE_LIMIT_CODE: &str = "toomanyrequests";
+const MANIFEST_MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
 pub(super) struct Registry {
     /// Manifests by tag and digest, blobs by digest.
@@ -28,7 +28,7 @@ pub(super) struct Registry {
 }
 
 /// The name of the image with this tag.
-pub(super) fn image(tag: &str) -> String {
+pub(super) fn image_name(tag: &str) -> String {
     format!("{HOST}/shop:{tag}")
 }
 
@@ -36,7 +36,7 @@ impl Registry {
     /// Serves in a network namespace until this process ends.
     pub(super) fn start(namespace: &str) -> Arc<Self> {
         let (content, is_limited) = Default::default();
-        let registry = Arc::new(Self { content, is_limited, base: busybox() });
+        let registry = Arc::new(Self { content, is_limited, base: load_busybox_image() });
         let namespace = std::fs::File::open(skiff_lab::netns::path(namespace)).unwrap();
         let bind = || std::net::TcpListener::bind(HOST);
         let listener = skiff_lab::netns::socket_in(namespace, bind).unwrap();
@@ -45,7 +45,7 @@ impl Registry {
             for stream in listener.incoming().flatten() {
                 let served = served.clone();
                 // Faults break connections; Docker reports that.
-                std::thread::spawn(move || served.answer(&stream));
+                std::thread::spawn(move || served.serve_request(&stream));
             }
         });
         registry
@@ -64,12 +64,12 @@ impl Registry {
         let layers = [self.base.1.clone(), top.into_inner().unwrap()];
         let config = json!({
             "architecture": self.base.0["architecture"], "os": "linux", "config": {},
-            "rootfs": {"type": "layers", "diff_ids": layers.each_ref().map(|it| digest(it))},
+            "rootfs": {"type": "layers", "diff_ids": layers.each_ref().map(|layer| digest(layer))},
         });
         let manifest = json!({
-            "schemaVersion": 2, "mediaType": MANIFEST,
-            "config": self.put("container.image.v1+json", config.to_string().into()),
-            "layers": layers.map(|layer| self.put("image.rootfs.diff.tar.gzip", gzip(&layer))),
+            "schemaVersion": 2, "mediaType": MANIFEST_MEDIA_TYPE,
+            "config": self.store_blob("container.image.v1+json", config.to_string().into()),
+            "layers": layers.map(|layer| self.store_blob("image.rootfs.diff.tar.gzip", gzip(&layer))),
         });
         let manifest = manifest.to_string().into_bytes();
         let names = [digest(&manifest), tag.to_owned()];
@@ -77,19 +77,19 @@ impl Registry {
     }
 
     /// Switches the rate limit on or off.
-    pub(super) fn limit(&self, is_limited: bool) {
+    pub(super) fn set_rate_limited(&self, is_limited: bool) {
         self.is_limited.store(is_limited, Ordering::Relaxed);
     }
 
     /// Stores a blob and returns its descriptor.
-    fn put(&self, kind: &str, blob: Vec<u8>) -> Value {
+    fn store_blob(&self, kind: &str, blob: Vec<u8>) -> Value {
         let name = digest(&blob);
         let size = blob.len();
         self.content.lock().unwrap().insert(name.clone(), blob);
         json!({"mediaType": format!("application/vnd.docker.{kind}"), "size": size, "digest": name})
     }
 
-    fn answer(&self, mut stream: &TcpStream) -> io::Result<()> {
+    fn serve_request(&self, mut stream: &TcpStream) -> io::Result<()> {
         let mut reader = BufReader::new(stream);
         // Docker tries TLS first.
         if reader.fill_buf()?.first() == Some(&0x16) {
@@ -104,11 +104,12 @@ impl Registry {
         let found = self.content.lock().unwrap().get(name).cloned();
         let (status, kind, body) = match found {
             _ if is_manifest && self.is_limited.load(Ordering::Relaxed) => {
-                let error = json!({"code": LIMITED.to_uppercase(), "message": "pull rate limit"});
+                let error =
+                    json!({"code": RATE_LIMIT_CODE.to_uppercase(), "message": "pull rate limit"});
                 let body = json!({"errors": [error]}).to_string().into();
                 ("429 Too Many Requests", "application/json", body)
             }
-            Some(body) if is_manifest => ("200 OK", MANIFEST, body),
+            Some(body) if is_manifest => ("200 OK", MANIFEST_MEDIA_TYPE, body),
             Some(body) if path.contains("/blobs/") => ("200 OK", "application/octet-stream", body),
             _ if path == "/v2/" => ("200 OK", "application/json", b"{}".to_vec()),
             _ => ("404 Not Found", "application/json", b"{}".to_vec()),
@@ -125,7 +126,7 @@ impl Registry {
 }
 
 /// Reads the example image from the machine's Docker.
-fn busybox() -> (Value, Vec<u8>) {
+fn load_busybox_image() -> (Value, Vec<u8>) {
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("busybox.tar");
     docker(&["save", "-o", archive.to_str().unwrap(), "skiff-example/busybox:latest"]).ok();

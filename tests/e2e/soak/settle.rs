@@ -7,21 +7,26 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::objects::{ensure, has_ended, is_ready, items, name, revision_of, text};
+use super::objects::{
+    array_items, has_finished, is_ready, name_of, require, revision_of, string_or_empty,
+};
 use super::shop::Shop;
-use super::world::World;
+use super::world::SoakLab;
 
 /// Kinds in which a failure looks for the writes of a cluster that is not quiet.
-const SUSPECTS: &str = "nodes,all,events,endpoints,endpointslices,configmaps,secrets,pv,pvc,\
+const RESOURCES_TO_SEARCH: &str = "nodes,all,events,endpoints,endpointslices,configmaps,secrets,pv,pvc,\
     ingresses,pdb,resourcequotas,trafficpolicies,sites";
 /// Number of Deployments, DaemonSets and StatefulSets: the shop's, the operator with its site,
 /// the student's, gateway and mesh.
-const WORKLOADS: [(&str, usize); 3] = [("deployments", 6), ("daemonsets", 2), ("statefulsets", 1)];
+const WORKLOAD_COUNTS: [(&str, usize); 3] =
+    [("deployments", 6), ("daemonsets", 2), ("statefulsets", 1)];
 
 /// Waits until all machines serve, and the cluster knows exactly these.
-pub(super) fn wait_for_machines(world: &World) {
-    world.until("the machines settle", || {
-        for machine in world.machines.members("").iter().filter(|it| world.pid(it).is_none()) {
+pub(super) fn wait_for_machines(world: &SoakLab) {
+    world.wait_for("the machines settle", || {
+        for machine in
+            world.machines.members("").iter().filter(|machine| world.pid(machine).is_none())
+        {
             let log = world.log(machine);
             world.note(&format!("    {machine} has ended: {}", log.lines().last().unwrap_or("")));
             world.start_machine(machine);
@@ -30,52 +35,60 @@ pub(super) fn wait_for_machines(world: &World) {
         let unready = rows.iter().find(|row| row["ready"] != true);
         unready.map_or(Ok(()), |row| Err(format!("{} is not ready", row["name"])))?;
         let group = world.get("/skiff/v1/members")?;
-        let voter =
-            |it: &Value| if it["voter"] == true { text(&it["name"]) } else { it.to_string() };
-        let mut known = BTreeSet::from_iter(items(&group["members"]).iter().map(voter));
+        let voter = |member: &Value| {
+            if member["voter"] == true {
+                string_or_empty(&member["name"])
+            } else {
+                member.to_string()
+            }
+        };
+        let mut known = BTreeSet::from_iter(array_items(&group["members"]).iter().map(voter));
         for node in world.list("/api/v1/nodes")? {
             let taints = &node["spec"]["taints"];
-            ensure(items(taints).is_empty(), || format!("{} has {taints}", name(&node)))?;
-            known.insert(name(&node));
+            require(array_items(taints).is_empty(), || format!("{} has {taints}", name_of(&node)))?;
+            known.insert(name_of(&node));
         }
-        let is_exact = items(&group["members"]).len() == 3 && known.len() == 6;
-        ensure(is_exact && known.iter().eq(&world.machines.members("")), || format!("{known:?}"))?;
+        let is_exact = array_items(&group["members"]).len() == 3 && known.len() == 6;
+        require(is_exact && known.iter().eq(&world.machines.members("")), || format!("{known:?}"))?;
         // It fails while a rotation is unfinished.
         world.skiff("key status")
     });
 }
 
 /// Waits until exactly the wanted pods run, and only the two lasting volumes are left.
-pub(super) fn wait_for_workloads(world: &World, shop: &Shop) {
-    world.until("the workloads settle", || {
+pub(super) fn wait_for_workloads(world: &SoakLab, shop: &Shop) {
+    world.wait_for("the workloads settle", || {
         let mut wanted = 0;
-        for (kind, count) in WORKLOADS {
+        for (kind, count) in WORKLOAD_COUNTS {
             let all = world.list(&format!("/apis/apps/v1/{kind}"))?;
-            ensure(all.len() == count, || format!("there are {} {kind}", all.len()))?;
-            wanted += all.iter().map(rolled_out).sum::<Result<u64, _>>()?;
+            require(all.len() == count, || format!("there are {} {kind}", all.len()))?;
+            wanted += all.iter().map(rolled_out_pod_count).sum::<Result<u64, _>>()?;
         }
         let jobs = world.list("/apis/batch/v1/jobs")?;
-        jobs.first().map_or(Ok(()), |job| Err(format!("{}: {}", name(job), job["status"])))?;
+        jobs.first().map_or(Ok(()), |job| Err(format!("{}: {}", name_of(job), job["status"])))?;
         let mut pods = world.list("/api/v1/pods")?;
         // Evicted pods stay, as in Kubernetes.
-        pods.retain(|pod| !has_ended(pod) || !pod["metadata"]["deletionTimestamp"].is_null());
+        pods.retain(|pod| !has_finished(pod) || !pod["metadata"]["deletionTimestamp"].is_null());
         let unready = pods.iter().find(|pod| !is_ready(pod));
-        unready.map_or(Ok(()), |pod| Err(format!("{}: {}", name(pod), pod["status"])))?;
-        ensure(pods.len() as u64 == wanted, || format!("{} pods for {wanted}", pods.len()))?;
+        unready.map_or(Ok(()), |pod| Err(format!("{}: {}", name_of(pod), pod["status"])))?;
+        require(pods.len() as u64 == wanted, || format!("{} pods for {wanted}", pods.len()))?;
         let volumes = world.list("/api/v1/persistentvolumes")?;
         for volume in &volumes {
-            let notes = &volume["metadata"]["annotations"];
-            let is_at_rest = [&shop.database_volume, &shop.files_volume].contains(&&name(volume))
+            let annotations = &volume["metadata"]["annotations"];
+            let is_at_rest = [&shop.database_volume, &shop.files_volume]
+                .contains(&&name_of(volume))
                 && volume["status"]["phase"] == "Bound"
-                && ["skiff.dev/transfer", "skiff.dev/copies"].iter().all(|it| notes[it].is_null());
-            ensure(is_at_rest, || format!("the volume {volume}"))?;
+                && ["skiff.dev/transfer", "skiff.dev/copies"]
+                    .iter()
+                    .all(|key| annotations[key].is_null());
+            require(is_at_rest, || format!("the volume {volume}"))?;
         }
-        ensure(volumes.len() == 2, || format!("there are {} volumes", volumes.len()))
+        require(volumes.len() == 2, || format!("there are {} volumes", volumes.len()))
     });
 }
 
 /// The number of a workload's pods, if all of them are new and ready.
-fn rolled_out(workload: &Value) -> Result<u64, String> {
+fn rolled_out_pod_count(workload: &Value) -> Result<u64, String> {
     let status = &workload["status"];
     let (wanted, counts) = match workload["spec"]["replicas"].as_u64() {
         Some(replicas) => (replicas, ["replicas", "updatedReplicas", "readyReplicas"]),
@@ -83,17 +96,17 @@ fn rolled_out(workload: &Value) -> Result<u64, String> {
     };
     let is_done = status["observedGeneration"] == workload["metadata"]["generation"]
         && counts.iter().all(|count| status[count] == wanted);
-    ensure(is_done, || format!("{}: {status}", name(workload))).map(|()| wanted)
+    require(is_done, || format!("{}: {status}", name_of(workload))).map(|()| wanted)
 }
 
 /// Waits for a time in which every revision of the store is a Lease, or the expiry of an Event.
-pub(super) fn wait_for_quiet(world: &World, length: Duration) {
+pub(super) fn wait_for_quiet(world: &SoakLab, length: Duration) {
     world.note(&format!("check: nothing but leases for {length:?}"));
-    world.insist("a quiet time", || {
+    world.retry_until_success("a quiet time", || {
         let from = world.revision()?;
         std::thread::sleep(length);
         let mut others = BTreeSet::from_iter(from + 1..=world.revision()?);
-        ensure(!others.is_empty(), || "not even a lease is written".into())?;
+        require(!others.is_empty(), || "not even a lease is written".into())?;
         for (path, change) in
             [("/apis/coordination.k8s.io/v1/leases", ""), ("/api/v1/events", "DELETED")]
         {
@@ -101,23 +114,34 @@ pub(super) fn wait_for_quiet(world: &World, length: Duration) {
                 return Ok(());
             }
             let watch = format!("{path}?watch=true&resourceVersion={from}&timeoutSeconds=1");
-            for event in world.raw(&watch)?.lines().flat_map(serde_json::from_str::<Value>) {
-                if text(&event["type"]).starts_with(change) {
+            for event in world.get_raw(&watch)?.lines().flat_map(serde_json::from_str::<Value>) {
+                if string_or_empty(&event["type"]).starts_with(change) {
                     others.remove(&revision_of(&event["object"]));
                 }
             }
         }
-        ensure(others.is_empty(), || {
-            format!("{} other writes, among them {:?}", others.len(), written_since(world, from))
+        require(others.is_empty(), || {
+            format!(
+                "{} other writes, among them {:?}",
+                others.len(),
+                objects_written_since(world, from)
+            )
         })
     });
 }
 
-fn written_since(world: &World, revision: u64) -> Vec<String> {
-    let said = world.skiffctl(&["get", SUSPECTS, "-A", "-o", "json"], None).stdout;
-    let all: Value = serde_json::from_str(&said).unwrap_or_default();
-    let written = items(&all["items"]).iter().filter(|object| revision_of(object) > revision);
+fn objects_written_since(world: &SoakLab, revision: u64) -> Vec<String> {
+    let output = world.skiffctl(&["get", RESOURCES_TO_SEARCH, "-A", "-o", "json"], None).stdout;
+    let all: Value = serde_json::from_str(&output).unwrap_or_default();
+    let written = array_items(&all["items"]).iter().filter(|object| revision_of(object) > revision);
     written
-        .map(|it| format!("{} {} {}", text(&it["kind"]), name(it), text(&it["message"])))
+        .map(|object| {
+            format!(
+                "{} {} {}",
+                string_or_empty(&object["kind"]),
+                name_of(object),
+                string_or_empty(&object["message"])
+            )
+        })
         .collect()
 }

@@ -13,14 +13,14 @@ use skiff_tests::{Output, fetch, kubectl_in, repository, run, skiffctl, words};
 
 use super::backups::Backup;
 use super::ledger::Ledger;
-use super::objects::{ensure, text};
+use super::objects::{require, string_or_empty};
 use super::registry;
-use super::world::{LIMIT, World};
+use super::world::{LIMIT, SoakLab};
 use crate::faults::clients::NAMESPACE;
 
 /// The loop of a prober, whose name is `$0`. A NetworkPolicy guards the first request, and the
 /// mesh the second. The third is open to all, and tells that the prober works.
-const PROBE: &str = "trap exit TERM; while :; do \
+const PROBE_SCRIPT: &str = "trap exit TERM; while :; do \
     for to in 9090/cgi-bin/note?$0:private 8080/cgi-bin/admin?$0:admin 8080/cgi-bin/note?$0:public; \
     do timeout 1 wget -qO /dev/null http://probed.shop:$to; done 2>/dev/null; sleep 0.5; done";
 
@@ -43,7 +43,7 @@ pub(super) struct Shop {
 
 impl Shop {
     /// Creates all workloads, and waits until each writer has succeeded.
-    pub(super) fn open(world: &World) -> Self {
+    pub(super) fn deploy(world: &SoakLab) -> Self {
         world.registry.push("1", 1);
         world.registry.push("latest", 1);
         for namespace in ["shop", "ledger", NAMESPACE] {
@@ -51,30 +51,32 @@ impl Shop {
         }
         world.kubectl("label namespace shop skiff.dev/mesh=enabled");
         let example = |file| std::fs::read_to_string(repository().join("examples").join(file));
-        apply(world, "shop", &fill_in(world, include_str!("shop.yaml")));
+        apply(world, "shop", &fill_in_placeholders(world, include_str!("shop.yaml")));
         // On a busy machine the example's probe times out, and its Events disturb the quiet.
         let database = example("database/postgres.yaml").unwrap();
         let database = database.replace("periodSeconds: 2", "periodSeconds: 5");
         apply(world, "shop", &database.replace("timeoutSeconds: 5", "timeoutSeconds: 60"));
         apply(world, "default", &example("operator/operator.yaml").unwrap());
         add_student(world);
-        let own = fill_in(world, include_str!("student.yaml"));
-        world.until("the student's pod", || as_student(world, "apply -f -", Some(&own)).result());
-        set_site(world, 1);
+        let student_manifest = fill_in_placeholders(world, include_str!("student.yaml"));
+        world.wait_for("the student's pod", || {
+            kubectl_as_student(world, "apply -f -", Some(&student_manifest)).result()
+        });
+        set_site_version(world, 1);
         let table = "psql -c 'create table if not exists orders (number bigint primary key)'";
-        world.until("the table", || world.shell("db-0", table));
+        world.wait_for("the table", || world.shell("db-0", table));
 
         let volume = |claim: &str| {
-            world.until(claim, || {
+            world.wait_for(claim, || {
                 let path = format!("/api/v1/namespaces/shop/persistentvolumeclaims/{claim}");
-                let name = text(&world.get(&path)?["spec"]["volumeName"]);
-                ensure(!name.is_empty(), || "it is not bound".into()).map(|()| name)
+                let name = string_or_empty(&world.get(&path)?["spec"]["volumeName"]);
+                require(!name.is_empty(), || "it is not bound".into()).map(|()| name)
             })
         };
         let shop = Self {
-            objects: write_secrets(world),
-            rows: write_through_ingress(world, "rows", "order"),
-            files: write_through_ingress(world, "files", "file"),
+            objects: start_secret_writer(world),
+            rows: start_ingress_writer(world, "rows", "order"),
+            files: start_ingress_writer(world, "files", "file"),
             database_volume: volume("data-db-0"),
             files_volume: volume("files"),
             web: 1.into(),
@@ -89,39 +91,40 @@ impl Shop {
         shop
     }
 
-    pub(super) fn suspend_jobs(&self, world: &World, suspend: bool) {
+    pub(super) fn suspend_jobs(&self, world: &SoakLab, suspend: bool) {
         let patch = json!({"spec": {"suspend": suspend}});
         world.kubectl(&format!("-n shop patch cronjob report -p {patch}"));
     }
 }
 
 /// Raises a version and returns it.
-pub(super) fn next(version: &AtomicU64) -> u64 {
+pub(super) fn next_version(version: &AtomicU64) -> u64 {
     version.fetch_add(1, Ordering::Relaxed) + 1
 }
 
 /// Scales a workload of the shop. For no replicas it also waits for the end of its pods.
-pub(super) fn scale(world: &World, workload: &str, replicas: u32) {
+pub(super) fn scale(world: &SoakLab, workload: &str, replicas: u32) {
     world.kubectl(&format!("-n shop scale {workload} --replicas={replicas}"));
     if replicas == 0 {
         let app = workload.rsplit('/').next().unwrap();
-        world.until(&format!("the end of {workload}"), || {
-            let left = world.pods(app)?.len();
-            ensure(left == 0, || format!("{left} pods are left"))
+        world.wait_for(&format!("the end of {workload}"), || {
+            let left = world.active_pods(app)?.len();
+            require(left == 0, || format!("{left} pods are left"))
         });
     }
 }
 
 /// The node that has the directory of a volume.
-pub(super) fn home_of(world: &World, volume: &str) -> String {
-    let has_it = |node: &String| world.lab.path().join(node).join("volumes").join(volume).exists();
-    let homes = Vec::from_iter(world.machines.members("node").into_iter().filter(has_it));
+pub(super) fn home_node_of(world: &SoakLab, volume: &str) -> String {
+    let has_volume =
+        |node: &String| world.lab.path().join(node).join("volumes").join(volume).exists();
+    let homes = Vec::from_iter(world.machines.members("node").into_iter().filter(has_volume));
     assert_eq!(homes.len(), 1, "{volume} is on {homes:?}");
     homes[0].clone()
 }
 
 /// Asks the operator for a page with this number.
-pub(super) fn set_site(world: &World, version: u64) {
+pub(super) fn set_site_version(world: &SoakLab, version: u64) {
     let site = json!({
         "apiVersion": "example.com/v1", "kind": "Site", "metadata": {"name": "hello"},
         "spec": {"text": version.to_string()},
@@ -129,34 +132,39 @@ pub(super) fn set_site(world: &World, version: u64) {
     apply(world, "default", &site.to_string());
 }
 
-pub(super) fn add_student(world: &World) {
-    let line = format!("user add student -o {}", world.scratch("").display());
-    world.insist("user add", || world.skiff(&line));
+pub(super) fn add_student(world: &SoakLab) {
+    let line = format!("user add student -o {}", world.scratch_path("").display());
+    world.retry_until_success("user add", || world.skiff(&line));
 }
 
-pub(super) fn as_student(world: &World, line: &str, input: Option<&str>) -> Output {
+pub(super) fn kubectl_as_student(world: &SoakLab, line: &str, input: Option<&str>) -> Output {
     let line = format!("--request-timeout=20s {line}");
-    run(kubectl_in(&world.scratch("student.kubeconfig"), &words(&line)), input)
+    run(kubectl_in(&world.scratch_path("student.kubeconfig"), &words(&line)), input)
 }
 
 /// Fetches a page of the Ingress at a node's address, from the lab's switch.
-pub(super) fn browse(switch: &str, node: SocketAddr, path: String) -> Result<String, String> {
+pub(super) fn fetch_through_ingress(
+    switch: &str,
+    node: SocketAddr,
+    path: String,
+) -> Result<String, String> {
     let page = skiff_lab::netns::run_in(switch, move || async move { Ok(fetch(node, &path)) });
     page.map_err(|error| error.to_string())?.map_err(|error| format!("{node}: {error}"))
 }
 
-fn apply(world: &World, namespace: &str, manifest: &str) {
+fn apply(world: &SoakLab, namespace: &str, manifest: &str) {
     let line = ["-n", namespace, "apply", "--request-timeout=20s", "-f", "-"];
-    world.insist("apply", || world.lab.kubectl_with(&line, manifest).result());
+    world.retry_until_success("apply", || world.lab.kubectl_with(&line, manifest).result());
 }
 
-fn fill_in(world: &World, manifest: &str) -> String {
-    let manifest = manifest.replace("@IMAGE:", &registry::image("")).replace("@PROBE", PROBE);
-    manifest.replace("@RECORD", world.scratch("record").to_str().unwrap())
+fn fill_in_placeholders(world: &SoakLab, manifest: &str) -> String {
+    let manifest =
+        manifest.replace("@IMAGE:", &registry::image_name("")).replace("@PROBE", PROBE_SCRIPT);
+    manifest.replace("@RECORD", world.scratch_path("record").to_str().unwrap())
 }
 
 /// Secrets are encrypted, so they also show what key rotations and restores do to old data.
-fn write_secrets(world: &World) -> Ledger {
+fn start_secret_writer(world: &SoakLab) -> Ledger {
     let kubeconfig = world.lab.kubeconfig();
     Ledger::start("Secrets", move |number| {
         let line = format!(
@@ -178,13 +186,15 @@ pub(super) const READ_SECRETS: [&str; 6] = [
 ];
 
 /// Calls a script of the shop through each node in turn.
-fn write_through_ingress(world: &World, what: &'static str, script: &'static str) -> Ledger {
+fn start_ingress_writer(world: &SoakLab, what: &'static str, script: &'static str) -> Ledger {
     let dir = world.lab.path();
     Ledger::start(what, move |number| {
-        let lab = skiff_lab::Lab::open(&dir, "skiff".as_ref()).map_err(|it| it.to_string())?;
+        let lab =
+            skiff_lab::Lab::open(&dir, "skiff".as_ref()).map_err(|error| error.to_string())?;
         let nodes = Vec::from_iter(lab.plan.nodes());
         let node = SocketAddr::new(nodes[number as usize % nodes.len()].address, 80);
-        let said = browse(&lab.plan.switch, node, format!("/cgi-bin/{script}?{number}"))?;
-        ensure(said == format!("stored {number}"), || said)
+        let response =
+            fetch_through_ingress(&lab.plan.switch, node, format!("/cgi-bin/{script}?{number}"))?;
+        require(response == format!("stored {number}"), || response)
     })
 }

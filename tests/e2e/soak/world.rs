@@ -15,18 +15,18 @@ use skiff_tests::{Lab, Output, eventually, repository, run, skiff, skiffctl, wor
 use tempfile::TempDir;
 
 use super::journal::Journal;
-use super::machines::{Held, Machines, lock};
-use super::objects::{has_ended, items, revision_of, text};
+use super::machines::{Machines, Reservation, lock_ignoring_poison};
+use super::objects::{array_items, has_finished, revision_of, string_or_empty};
 use super::registry::Registry;
 
 /// Time-out of waits. It outlasts the faults of a round and a container's longest back-off.
 pub(super) const LIMIT: Duration = Duration::from_secs(360);
 /// Time after which a wait prints its obstacle.
-const LONG_WAIT: Duration = Duration::from_secs(45);
+const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(45);
 /// Pause between attempts, which leaves the processors to the cluster.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) struct World {
+pub(super) struct SoakLab {
     // Dropped in this order: the lab's clean-up needs the disks and the Docker daemons.
     pub(super) lab: Lab,
     pub(super) machines: Machines,
@@ -37,7 +37,7 @@ pub(super) struct World {
     scratch: TempDir,
 }
 
-impl World {
+impl SoakLab {
     /// Starts three masters and three nodes, on request with `TEST_OLD_PROGRAM`.
     pub(super) fn start(seed: u64, is_outdated: bool) -> Self {
         let mut lab = Lab::planned();
@@ -50,7 +50,7 @@ impl World {
         lab.set("SKIFF_EVICTION_PRESSURE_TRANSITION_PERIOD", "10s");
         let socket = format!("{}/{{node}}/docker.sock", dir("docker").display());
         let size = Size { masters: 3, nodes: 3, hollow: 0 };
-        let planned = skiff_lab::Lab::create(&lab.path(), size, Some(&socket), &new_program());
+        let planned = skiff_lab::Lab::create(&lab.path(), size, Some(&socket), &new_binary());
         let planned = planned.unwrap();
         planned.ensure_network().unwrap();
         // No upgrade replaces the front proxy, which is no part of the cluster.
@@ -65,10 +65,10 @@ impl World {
             scratch,
         };
         for machine in &planned.plan.machines {
-            world.machines.equip(machine);
-            world.machines.admit(&machine.name);
+            world.machines.add_disk_and_docker(machine);
+            world.machines.add_member(&machine.name);
         }
-        let program = world.program_of("master-1");
+        let program = world.binary_of("master-1");
         world.note(&format!(
             "{} starts a lab in {}",
             program.display(),
@@ -83,12 +83,12 @@ impl World {
     }
 
     /// A path in the test's own directory.
-    pub(super) fn scratch(&self, name: &str) -> PathBuf {
+    pub(super) fn scratch_path(&self, name: &str) -> PathBuf {
         self.scratch.path().join(name)
     }
 
     pub(super) fn plan(&self) -> Plan {
-        crate::faults::plan(&self.lab)
+        crate::faults::read_lab_plan(&self.lab)
     }
 
     pub(super) fn pid(&self, machine: &str) -> Option<u32> {
@@ -101,56 +101,67 @@ impl World {
     }
 
     /// The `skiff` that is installed on a machine.
-    pub(super) fn program_of(&self, machine: &str) -> PathBuf {
+    pub(super) fn binary_of(&self, machine: &str) -> PathBuf {
         let old = std::env::var_os("TEST_OLD_PROGRAM").map(PathBuf::from);
-        old.filter(|_| lock(&self.outdated).contains(machine)).unwrap_or_else(new_program)
+        old.filter(|_| lock_ignoring_poison(&self.outdated).contains(machine))
+            .unwrap_or_else(new_binary)
     }
 
     /// Switches a machine on and starts its process, unless that runs.
     pub(super) fn start_machine(&self, machine: &str) {
-        self.lab.lab_of(&self.program_of(machine), &["start", machine]).ok();
+        self.lab.lab_of(&self.binary_of(machine), &["start", machine]).ok();
     }
 
     /// Waits until no other step holds the machines that `choose` names, and holds them.
-    pub(super) fn hold(&self, choose: impl Fn() -> Vec<String>) -> Held<'_> {
-        self.until("machines for a step", || self.machines.try_hold(choose()))
+    pub(super) fn reserve_machines(&self, choose: impl Fn() -> Vec<String>) -> Reservation<'_> {
+        self.wait_for("machines for a step", || self.machines.try_reserve(choose()))
     }
 
     /// Repeats `check` until it returns a value.
     #[track_caller]
-    pub(super) fn until<T>(&self, what: &str, check: impl FnMut() -> Result<T, String>) -> T {
-        self.within(what, LIMIT, check)
+    pub(super) fn wait_for<T>(&self, what: &str, check: impl FnMut() -> Result<T, String>) -> T {
+        self.wait_with_timeout(what, LIMIT, check)
     }
 
     /// [`Self::until`] with another time-out.
     #[track_caller]
-    pub(super) fn within<T>(
+    pub(super) fn wait_with_timeout<T>(
         &self,
         what: &str,
         limit: Duration,
         mut check: impl FnMut() -> Result<T, String>,
     ) -> T {
-        let mut noted = Instant::now();
+        let mut last_report = Instant::now();
         eventually(what, limit, || {
             assert!(!self.journal.has_failed(), "{what}: given up, because another step failed");
             check().inspect_err(|complaint| {
-                if noted.elapsed() > LONG_WAIT {
-                    noted = Instant::now();
-                    self.note(&format!("    still waiting for {what}: {:.300}", reason(complaint)));
+                if last_report.elapsed() > WAIT_REPORT_INTERVAL {
+                    last_report = Instant::now();
+                    self.note(&format!(
+                        "    still waiting for {what}: {:.300}",
+                        last_error_line(complaint)
+                    ));
                 }
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
             })
         })
     }
 
     /// Repeats a command until it succeeds, and notes its first failure.
     #[track_caller]
-    pub(super) fn insist<T>(&self, what: &str, mut act: impl FnMut() -> Result<T, String>) -> T {
+    pub(super) fn retry_until_success<T>(
+        &self,
+        what: &str,
+        mut act: impl FnMut() -> Result<T, String>,
+    ) -> T {
         let mut has_failed = false;
-        self.until(what, || {
+        self.wait_for(what, || {
             act().inspect_err(|error| {
                 if !std::mem::replace(&mut has_failed, true) {
-                    self.note(&format!("    `{what}` is repeated: {:.300}", reason(error)));
+                    self.note(&format!(
+                        "    `{what}` is repeated: {:.300}",
+                        last_error_line(error)
+                    ));
                 }
             })
         })
@@ -159,7 +170,7 @@ impl World {
     /// Repeats `kubectl` until it succeeds.
     #[track_caller]
     pub(super) fn kubectl(&self, line: &str) -> String {
-        self.insist(line, || self.try_kubectl(line))
+        self.retry_until_success(line, || self.try_kubectl(line))
     }
 
     pub(super) fn try_kubectl(&self, line: &str) -> Result<String, String> {
@@ -184,22 +195,22 @@ impl World {
     }
 
     /// Reads a path of the API.
-    pub(super) fn raw(&self, path: &str) -> Result<String, String> {
+    pub(super) fn get_raw(&self, path: &str) -> Result<String, String> {
         self.skiffctl(&["get", "--request-timeout=20s", "--raw", path], None).result()
     }
 
     pub(super) fn get(&self, path: &str) -> Result<Value, String> {
-        serde_json::from_str(&self.raw(path)?).map_err(|error| format!("{path}: {error}"))
+        serde_json::from_str(&self.get_raw(path)?).map_err(|error| format!("{path}: {error}"))
     }
 
     pub(super) fn list(&self, path: &str) -> Result<Vec<Value>, String> {
-        Ok(items(&self.get(path)?["items"]).to_vec())
+        Ok(array_items(&self.get(path)?["items"]).to_vec())
     }
 
     /// The pods with this label `app`, except those that have ended.
-    pub(super) fn pods(&self, app: &str) -> Result<Vec<Value>, String> {
+    pub(super) fn active_pods(&self, app: &str) -> Result<Vec<Value>, String> {
         let mut pods = self.list(&format!("/api/v1/pods?labelSelector=app%3D{app}"))?;
-        pods.retain(|pod| !has_ended(pod));
+        pods.retain(|pod| !has_finished(pod));
         Ok(pods)
     }
 
@@ -210,44 +221,49 @@ impl World {
 
     pub(super) fn leader(&self) -> Result<String, String> {
         let group = self.get("/skiff/v1/members")?;
-        let leader = items(&group["members"]).iter().find(|member| member["leader"] == true);
-        leader.map(|member| text(&member["name"])).ok_or_else(|| format!("no leader: {group}"))
+        let leader = array_items(&group["members"]).iter().find(|member| member["leader"] == true);
+        leader
+            .map(|member| string_or_empty(&member["name"]))
+            .ok_or_else(|| format!("no leader: {group}"))
     }
 
     /// Copies the logs and the objects to a directory that stays.
-    fn keep_evidence(&self) -> std::io::Result<PathBuf> {
-        let kept = repository().join(format!("target/test-logs/soak/{}", self.journal.seed));
-        skiff_files::remove_tree(&kept)?;
-        std::fs::create_dir_all(&kept)?;
-        std::fs::write(kept.join("steps"), self.journal.text() + &self.journal.summary())?;
+    fn save_logs_and_objects(&self) -> std::io::Result<PathBuf> {
+        let directory = repository().join(format!("target/test-logs/soak/{}", self.journal.seed));
+        skiff_files::remove_tree(&directory)?;
+        std::fs::create_dir_all(&directory)?;
+        std::fs::write(
+            directory.join("steps"),
+            self.journal.printed_text() + &self.journal.summary(),
+        )?;
         for log in self.log_files() {
-            std::fs::copy(&log, kept.join(log.file_name().unwrap()))?;
+            std::fs::copy(&log, directory.join(log.file_name().unwrap()))?;
         }
         for node in self.machines.members("node") {
-            let log = self.scratch("docker").join(&node).join("log");
-            std::fs::copy(log, kept.join(format!("{node}.docker.log")))?;
+            let log = self.scratch_path("docker").join(&node).join("log");
+            std::fs::copy(log, directory.join(format!("{node}.docker.log")))?;
         }
         for (file, line) in [
             ("objects.yaml", "get nodes,all,pv,pvc,endpointslices -A -o yaml"),
             ("events", "get events -A -o wide --sort-by=.metadata.creationTimestamp"),
             ("mesh.log", "-n kube-system logs -l app.kubernetes.io/name --prefix --tail=2000"),
         ] {
-            let said = self.lab.kubeconfig().exists().then(|| self.try_kubectl(line));
-            std::fs::write(kept.join(file), said.into_iter().flatten().collect::<String>())?;
+            let output = self.lab.kubeconfig().exists().then(|| self.try_kubectl(line));
+            std::fs::write(directory.join(file), output.into_iter().flatten().collect::<String>())?;
         }
-        Ok(kept)
+        Ok(directory)
     }
 
     /// The logs of all machines, also of those that have left.
     pub(super) fn log_files(&self) -> Vec<PathBuf> {
-        let dirs = [self.lab.path(), self.scratch("removed")];
+        let dirs = [self.lab.path(), self.scratch_path("removed")];
         let files = dirs.into_iter().flat_map(std::fs::read_dir).flatten().flatten();
         let paths = files.map(|file| file.path());
         paths.filter(|path| path.extension().is_some_and(|end| end == "log")).collect()
     }
 }
 
-impl Drop for World {
+impl Drop for SoakLab {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
@@ -255,9 +271,9 @@ impl Drop for World {
         // A step that has failed leaves its fault on.
         self.machines.free_disks();
         for master in self.machines.members("master") {
-            let _ = std::fs::remove_file(self.scratch("slow").join(master));
+            let _ = std::fs::remove_file(self.scratch_path("slow").join(master));
         }
-        match self.keep_evidence() {
+        match self.save_logs_and_objects() {
             Ok(dir) => eprintln!("{}\nThe logs are in {}.", self.journal.summary(), dir.display()),
             Err(error) => eprintln!("{}\nThe logs are lost: {error}", self.journal.summary()),
         }
@@ -267,11 +283,11 @@ impl Drop for World {
 }
 
 /// The last line of an error. `Output::result` begins it with the command's quoted words.
-fn reason(error: &str) -> &str {
+fn last_error_line(error: &str) -> &str {
     error.rsplit_once("\": ").map_or(error, |(_, rest)| rest).lines().last().unwrap_or_default()
 }
 
-fn new_program() -> PathBuf {
+fn new_binary() -> PathBuf {
     skiff(&[]).get_program().into()
 }
 

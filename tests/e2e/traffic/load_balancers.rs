@@ -6,35 +6,40 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use skiff_tests::{Lab, Sandbox, fetch, scaled, step};
 
-use super::{LIMIT, SERVE, apply, balancer, dual_stack_lab, pod, skiffctl, until, words};
+use super::{
+    LIMIT, SERVE_NAME_SCRIPT, apply, dual_stack_lab, load_balancer_manifest, pod_manifest,
+    skiffctl, wait_until, words,
+};
 
-const POOL: [&str; 2] = ["172.29.200.1", "fd00:172:29::200:1"];
+const POOL_ADDRESSES: [&str; 2] = ["172.29.200.1", "fd00:172:29::200:1"];
 
 #[test]
 fn addresses_come_from_nodes_and_from_the_pool() {
     let lab = dual_stack_lab(3);
     let client = namespace_of(&lab, "master-1");
-    apply(&lab, &[pod("web-1", "node-1", SERVE)]);
+    apply(&lab, &[pod_manifest("web-1", "node-1", SERVE_NAME_SCRIPT)]);
     Sandbox::of(&lab, "web-1");
 
     step("nodes lend their addresses, except where the host uses the port");
-    let server = inside(&namespace_of(&lab, "node-3"), || TcpListener::bind("[::]:80").unwrap());
-    let foreign = balancer("foreign", json!({"loadBalancerClass": "example.test/other"}));
-    apply(&lab, &[foreign, balancer("web", json!({}))]);
+    let server =
+        run_in_namespace(&namespace_of(&lab, "node-3"), || TcpListener::bind("[::]:80").unwrap());
+    let foreign =
+        load_balancer_manifest("foreign", json!({"loadBalancerClass": "example.test/other"}));
+    apply(&lab, &[foreign, load_balancer_manifest("web", json!({}))]);
     let lent = "172.29.1.1 172.29.1.2 fd00:172:29::1:1 fd00:172:29::1:2";
-    has_addresses(&lab, "web", lent);
-    lent.split(' ').for_each(|ip| until(ip, || answer(&client, ip).is_some()));
-    has_message(&lab, "web", "on node node-3 is used by the host");
+    wait_for_ingress_ips(&lab, "web", lent);
+    lent.split(' ').for_each(|ip| wait_until(ip, || fetch_page(&client, ip).is_some()));
+    wait_for_condition_message(&lab, "web", "on node node-3 is used by the host");
     apply(
         &lab,
-        &[balancer(
+        &[load_balancer_manifest(
             "second",
             json!({"loadBalancerIP": "172.29.1.1", "ipFamilyPolicy": "SingleStack"}),
         )],
     );
-    has_message(&lab, "second", "used by service default/web");
+    wait_for_condition_message(&lab, "second", "used by service default/web");
     drop(server);
-    until("the freed port", || answer(&client, "172.29.1.3").is_some());
+    wait_until("the freed port", || fetch_page(&client, "172.29.1.3").is_some());
 
     step("a pool takes over");
     // Only nodes without the pod are candidates, so that the pod outlives the holder.
@@ -42,30 +47,37 @@ fn addresses_come_from_nodes_and_from_the_pool() {
         "label node node-1 node.kubernetes.io/exclude-from-external-load-balancers=",
     ))
     .ok();
-    let pool = format!("--from-literal=addresses={}-172.29.200.9,{}", POOL[0], POOL[1]);
+    let pool = format!(
+        "--from-literal=addresses={}-172.29.200.9,{}",
+        POOL_ADDRESSES[0], POOL_ADDRESSES[1]
+    );
     lab.kubectl(&words(&format!("-n kube-system create configmap skiff-load-balancer {pool}")))
         .ok();
-    has_addresses(&lab, "web", &POOL.join(" "));
-    has_message(&lab, "second", "not in the pool");
+    wait_for_ingress_ips(&lab, "web", &POOL_ADDRESSES.join(" "));
+    wait_for_condition_message(&lab, "second", "not in the pool");
     let url = skiffctl(&lab, "service web --url").ok();
     assert!(url.starts_with("http://127.0.0.1:"), "the host has no route to the pool: {url}");
     assert!(skiffctl(&lab, "service list").ok().contains(&url));
-    POOL.iter().for_each(|ip| until(ip, || answer(&client, ip).is_some()));
+    POOL_ADDRESSES.iter().for_each(|ip| wait_until(ip, || fetch_page(&client, ip).is_some()));
     // Without cached announcements the client has to ask.
     lab.exec("master-1", &words("ip neigh flush dev eth0")).ok();
-    POOL.iter().for_each(|ip| until(ip, || answer(&client, ip).is_some()));
+    POOL_ADDRESSES.iter().for_each(|ip| wait_until(ip, || fetch_page(&client, ip).is_some()));
     let node = namespace_of(&lab, "node-2");
-    until("ports are released", || inside(&node, || TcpListener::bind("[::]:80").is_ok()));
+    wait_until("ports are released", || {
+        run_in_namespace(&node, || TcpListener::bind("[::]:80").is_ok())
+    });
 
     step("externalTrafficPolicy: Local follows the pod");
     let spec = json!({
         "externalTrafficPolicy": "Local", "loadBalancerIP": "172.29.200.7", "selector": {"app": "near"},
     });
-    apply(&lab, &[balancer("near", spec)]);
+    apply(&lab, &[load_balancer_manifest("near", spec)]);
     for (name, node) in [("near-2", "node-2"), ("near-3", "node-3")] {
-        apply(&lab, &[pod(name, node, SERVE)]);
-        until(name, || answer(&client, "172.29.200.7").is_some_and(|page| page.contains(name)));
-        assert_eq!(holder(&lab, "172.29.200.7"), node);
+        apply(&lab, &[pod_manifest(name, node, SERVE_NAME_SCRIPT)]);
+        wait_until(name, || {
+            fetch_page(&client, "172.29.200.7").is_some_and(|page| page.contains(name))
+        });
+        assert_eq!(announcing_node(&lab, "172.29.200.7"), node);
         lab.kubectl(&["delete", "pod", name]).ok();
     }
     lab.kubectl(&words(r#"patch service near -p {"spec":{"type":"ClusterIP"}}"#)).ok();
@@ -76,33 +88,33 @@ fn addresses_come_from_nodes_and_from_the_pool() {
 
     step("addresses leave a lost node, even without the API server");
     lab.lab(&words("kill master-1")).ok();
-    for ip in POOL {
-        until(ip, || answer(&client, ip).is_some());
-        let lost = holder(&lab, ip);
+    for ip in POOL_ADDRESSES {
+        wait_until(ip, || fetch_page(&client, ip).is_some());
+        let lost = announcing_node(&lab, ip);
         lab.lab(&["partition", lost]).ok();
         let began = Instant::now();
-        until("moved", || answer(&client, ip).is_some());
+        wait_until("moved", || fetch_page(&client, ip).is_some());
         println!("{ip} left {lost} after {:?}", began.elapsed());
-        assert_ne!(holder(&lab, ip), lost);
+        assert_ne!(announcing_node(&lab, ip), lost);
         lab.lab(&["heal"]).ok();
     }
     lab.lab(&words("start master-1")).ok();
 }
 
 #[track_caller]
-fn has_addresses(lab: &Lab, service: &str, expected: &str) {
+fn wait_for_ingress_ips(lab: &Lab, service: &str, expected: &str) {
     let line = format!("get service {service} -o jsonpath={{.status.loadBalancer.ingress[*].ip}}");
-    lab.wait(expected, LIMIT, &words(&line), |said| said == expected);
+    lab.wait(expected, LIMIT, &words(&line), |addresses| addresses == expected);
 }
 
 #[track_caller]
-fn has_message(lab: &Lab, service: &str, part: &str) {
+fn wait_for_condition_message(lab: &Lab, service: &str, part: &str) {
     let line = format!("get service {service} -o jsonpath={{.status.conditions[0].message}}");
-    lab.wait(part, LIMIT, &words(&line), |said| said.contains(part));
+    lab.wait(part, LIMIT, &words(&line), |message| message.contains(part));
 }
 
 /// The node to which the client sends packets for an address.
-fn holder(lab: &Lab, address: &str) -> &'static str {
+fn announcing_node(lab: &Lab, address: &str) -> &'static str {
     let entry = lab.exec("master-1", &["ip", "neigh", "show", address]).ok();
     let mac = entry.split(' ').skip_while(|word| *word != "lladdr").nth(1).unwrap();
     let has_mac = |node: &&str| lab.exec(node, &words("ip link show eth0")).ok().contains(mac);
@@ -110,20 +122,20 @@ fn holder(lab: &Lab, address: &str) -> &'static str {
 }
 
 /// The page on port 80 of an address, for a client in this network namespace.
-pub(crate) fn answer(namespace: &str, address: &str) -> Option<String> {
+pub(crate) fn fetch_page(namespace: &str, address: &str) -> Option<String> {
     let to = (address.parse::<IpAddr>().unwrap(), 80).into();
-    inside(namespace, || {
+    run_in_namespace(namespace, || {
         TcpStream::connect_timeout(&to, scaled(Duration::from_millis(100))).ok()?;
         fetch(to, "/").ok()
     })
 }
 
-pub(crate) fn inside<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
+pub(crate) fn run_in_namespace<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
     let entered = || skiff_lab::netns::enter(namespace).map(|()| work()).unwrap();
     std::thread::scope(|scope| scope.spawn(entered).join().unwrap())
 }
 
 fn namespace_of(lab: &Lab, machine: &str) -> String {
-    let machine = lab.machines().into_iter().find(|one| one["name"] == machine).unwrap();
+    let machine = lab.machines().into_iter().find(|row| row["name"] == machine).unwrap();
     machine["namespace"].as_str().unwrap().to_owned()
 }

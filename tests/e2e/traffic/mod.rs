@@ -11,7 +11,8 @@ use skiff_tests::{Lab, Output, run, words};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// A command that serves the pod's name on port 8080.
-const SERVE: &str = "mkdir /www; hostname > /www/index.html; exec httpd -f -p 8080 -h /www";
+const SERVE_NAME_SCRIPT: &str =
+    "mkdir /www; hostname > /www/index.html; exec httpd -f -p 8080 -h /www";
 
 fn dual_stack_lab(nodes: u32) -> Lab {
     let mut lab = Lab::planned();
@@ -26,15 +27,15 @@ fn skiffctl(lab: &Lab, line: &str) -> Output {
 
 #[track_caller]
 fn apply(lab: &Lab, objects: &[Value]) {
-    lab.kubectl_with(&words("apply -f -"), &list(objects)).ok();
+    lab.kubectl_with(&words("apply -f -"), &list_manifest(objects)).ok();
 }
 
-fn list(objects: &[Value]) -> String {
+fn list_manifest(objects: &[Value]) -> String {
     json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
 }
 
 /// A pod whose label `app` is its name up to the first dash.
-fn pod(name: &str, node: &str, script: &str) -> Value {
+fn pod_manifest(name: &str, node: &str, script: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": name, "labels": {"app": name.split('-').next()}},
@@ -46,7 +47,7 @@ fn pod(name: &str, node: &str, script: &str) -> Value {
 }
 
 /// A policy for the pods with this label `app`, for `Ingress` or `Egress`.
-fn policy(app: &str, type_: &str, rules: Value) -> Value {
+fn network_policy_manifest(app: &str, type_: &str, rules: Value) -> Value {
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": app},
         "spec": {
@@ -57,7 +58,7 @@ fn policy(app: &str, type_: &str, rules: Value) -> Value {
 }
 
 /// A load balancer on port 80 for the pods `web`, with `extra` in its spec.
-fn balancer(name: &str, extra: Value) -> Value {
+fn load_balancer_manifest(name: &str, extra: Value) -> Value {
     let mut spec = json!({
         "type": "LoadBalancer", "ipFamilyPolicy": "PreferDualStack",
         "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}],
@@ -67,6 +68,6 @@ fn balancer(name: &str, extra: Value) -> Value {
 }
 
 #[track_caller]
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    skiff_tests::eventually(what, LIMIT, || holds().then_some(()).ok_or_else(String::new));
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    skiff_tests::eventually(what, LIMIT, || condition().then_some(()).ok_or_else(String::new));
 }

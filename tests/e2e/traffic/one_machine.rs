@@ -8,10 +8,13 @@ use serde_json::json;
 use skiff_lab::netns;
 use skiff_tests::{Cluster, run, scaled, step};
 
-use super::load_balancers::{answer, inside};
-use super::{SERVE, balancer, list, pod, policy, until, words};
+use super::load_balancers::{fetch_page, run_in_namespace};
+use super::{
+    SERVE_NAME_SCRIPT, list_manifest, load_balancer_manifest, network_policy_manifest,
+    pod_manifest, wait_until, words,
+};
 
-const ADDRESS: &str = "192.0.2.10";
+const NODE_ADDRESS: &str = "192.0.2.10";
 
 struct Machine(String);
 
@@ -19,7 +22,7 @@ impl Machine {
     fn shell(&self, script: &str) -> String {
         let mut command = Command::new("sh");
         command.args(["-ec", script]);
-        inside(&self.0, || run(command, None)).ok()
+        run_in_namespace(&self.0, || run(command, None)).ok()
     }
 }
 
@@ -36,16 +39,20 @@ fn the_node_serves_balancers_and_obeys_egress_rules() {
     machine.shell(&format!(
         "ip link add eth0 type veth peer name end0
          for link in lo end0 eth0; do ip link set $link up; done
-         ip address add {ADDRESS}/24 dev eth0; ip route add default dev eth0"
+         ip address add {NODE_ADDRESS}/24 dev eth0; ip route add default dev eth0"
     ));
     let mut cluster = Cluster::up_in(&machine.0);
-    let apply = |objects: &[_]| cluster.kubectl_with(&words("apply -f -"), &list(objects)).ok();
-    apply(&[pod("web", "solo", SERVE), balancer("web", json!({}))]);
-    until("the node's address", || answer(&machine.0, ADDRESS).is_some());
+    let apply =
+        |objects: &[_]| cluster.kubectl_with(&words("apply -f -"), &list_manifest(objects)).ok();
+    apply(&[
+        pod_manifest("web", "solo", SERVE_NAME_SCRIPT),
+        load_balancer_manifest("web", json!({})),
+    ]);
+    wait_until("the node's address", || fetch_page(&machine.0, NODE_ADDRESS).is_some());
 
     let connect = format!("exec web -- nc -w {}", scaled(Duration::from_secs(1)).as_secs());
     let reaches = |to: &str| cluster.kubectl(&words(&format!("{connect} {to} -e true"))).code == 0;
-    let node = format!("{ADDRESS}/32");
+    let node = format!("{NODE_ADDRESS}/32");
     // Rules, and whether they allow the API server and DNS.
     let cases = [
         (json!([]), [false, false]),
@@ -57,10 +64,12 @@ fn the_node_serves_balancers_and_obeys_egress_rules() {
     ];
     for (rules, expected) in cases {
         step(&format!("egress {rules}"));
-        apply(&[policy("web", "Egress", rules)]);
-        until("in force", || ["10.96.0.1 443", "10.96.0.10 53"].map(reaches) == expected);
-        until("a pod reaches itself through its Service", || reaches(&format!("{ADDRESS} 80")));
-        until("replies to the node pass", || answer(&machine.0, ADDRESS).is_some());
+        apply(&[network_policy_manifest("web", "Egress", rules)]);
+        wait_until("in force", || ["10.96.0.1 443", "10.96.0.10 53"].map(reaches) == expected);
+        wait_until("a pod reaches itself through its Service", || {
+            reaches(&format!("{NODE_ADDRESS} 80"))
+        });
+        wait_until("replies to the node pass", || fetch_page(&machine.0, NODE_ADDRESS).is_some());
     }
 
     cluster.down().ok();

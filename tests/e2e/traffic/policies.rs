@@ -7,16 +7,25 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use skiff_tests::{Lab, Sandbox, scaled, step};
 
-use super::{LIMIT, SERVE, apply, dual_stack_lab, pod, policy, skiffctl, until, words};
+use super::{
+    LIMIT, SERVE_NAME_SCRIPT, apply, dual_stack_lab, network_policy_manifest, pod_manifest,
+    skiffctl, wait_until, words,
+};
 
 #[test]
 fn policies_hold_through_changes_and_faults() {
     let lab = dual_stack_lab(2);
     let has_table = || lab.exec("node-1", &words("nft list tables")).ok().contains("skiff-policy");
-    apply(&lab, &[pod("server", "node-1", SERVE), pod("client", "node-2", SERVE)]);
+    apply(
+        &lab,
+        &[
+            pod_manifest("server", "node-1", SERVE_NAME_SCRIPT),
+            pod_manifest("client", "node-2", SERVE_NAME_SCRIPT),
+        ],
+    );
     let [server, client] = ["server", "client"].map(|name| Sandbox::of(&lab, name));
     assert_eq!(server.addresses.len(), 2);
-    let is = |allowed: bool| {
+    let connectivity_is = |allowed: bool| {
         server.addresses.iter().all(|ip| {
             let connect = || {
                 TcpStream::connect_timeout(&(*ip, 8080).into(), scaled(Duration::from_millis(300)))
@@ -24,7 +33,7 @@ fn policies_hold_through_changes_and_faults() {
             client.run(connect).is_ok() == allowed
         })
     };
-    until("open without policies", || is(true));
+    wait_until("open without policies", || connectivity_is(true));
     assert!(!has_table());
 
     step("a new policy resets open connections");
@@ -32,10 +41,11 @@ fn policies_hold_through_changes_and_faults() {
     let open = |ip: &_| {
         (client.run(|| TcpStream::connect((*ip, 9000)).unwrap()), listener.accept().unwrap().0)
     };
-    let [(out, _server_end), (_client_end, back)] = [0, 1].map(|at| open(&server.addresses[at]));
+    let [(out, _server_end), (_client_end, back)] =
+        [0, 1].map(|family_index| open(&server.addresses[family_index]));
     let friends = json!([{"from": [{"podSelector": {"matchLabels": {"friend": "yes"}}}]}]);
-    apply(&lab, &[policy("server", "Ingress", friends)]);
-    until("denied", || is(false));
+    apply(&lab, &[network_policy_manifest("server", "Ingress", friends)]);
+    wait_until("denied", || connectivity_is(false));
     for mut stream in [out, back] {
         stream.set_read_timeout(Some(scaled(LIMIT))).unwrap();
         stream.write_all(b"x").unwrap();
@@ -45,7 +55,7 @@ fn policies_hold_through_changes_and_faults() {
 
     step("labels of a pod on another node");
     lab.kubectl(&words("label pod client friend=yes")).ok();
-    until("allowed", || is(true));
+    wait_until("allowed", || connectivity_is(true));
     let by_address = format!("[{}]:8080/tcp", server.addresses[1]);
     assert_explained(&lab, &by_address, "policy default/server, rule spec.ingress[0]");
     for (to, error) in [("server", "is not HOST:PORT"), ("nobody:80", "no Service or running pod")]
@@ -53,11 +63,11 @@ fn policies_hold_through_changes_and_faults() {
         assert!(skiffctl(&lab, &format!("why connect client {to}")).refused().contains(error));
     }
     lab.kubectl(&words("label pod client friend-")).ok();
-    until("denied again", || is(false));
+    wait_until("denied again", || connectivity_is(false));
 
     step("a restart of the agent opens no gap");
     lab.lab(&words("kill node-1")).ok();
-    assert!(is(false));
+    assert!(connectivity_is(false));
     // A replaced table has another handle.
     let handle = || {
         lab.exec("node-1", &words("nft -a list table inet skiff-policy"))
@@ -70,33 +80,33 @@ fn policies_hold_through_changes_and_faults() {
     std::thread::scope(|scope| {
         let restart = scope.spawn(|| {
             lab.lab(&words("start node-1")).ok();
-            until("reloaded", || handle() != old);
+            wait_until("reloaded", || handle() != old);
         });
         while !restart.is_finished() {
-            assert!(is(false));
+            assert!(connectivity_is(false));
         }
     });
-    assert!(is(false));
+    assert!(connectivity_is(false));
 
     step("flushed rules come back");
     lab.exec("node-1", &words("nft flush ruleset")).ok();
-    until("restored", has_table);
-    assert!(is(false));
+    wait_until("restored", has_table);
+    assert!(connectivity_is(false));
 
     first_packets_are_denied(&lab, &client);
     nodes_read_only_identities(&lab);
 
     step("the table goes with the last policy");
     lab.kubectl(&words("delete networkpolicies --all")).ok();
-    until("open again", || !has_table() && is(true));
+    wait_until("open again", || !has_table() && connectivity_is(true));
 }
 
 #[track_caller]
 fn assert_explained(lab: &Lab, to: &str, reason: &str) {
     // The command does not wait for the counters of a node that stalls.
-    until("counted", || {
-        let said = skiffctl(lab, &format!("why connect client {to} -o json")).ok();
-        let answer: Value = serde_json::from_str(&said).unwrap();
+    wait_until("counted", || {
+        let output = skiffctl(lab, &format!("why connect client {to} -o json")).ok();
+        let answer: Value = serde_json::from_str(&output).unwrap();
         let ingress = &answer["endpoints"][0]["checks"][1];
         assert_eq!(ingress["reason"], reason);
         ingress["packets"].as_u64() > Some(0)
@@ -114,12 +124,14 @@ fn first_packets_are_denied(lab: &Lab, target: &Sandbox) {
     let script = format!("nc -w 1 {0} 9001; nc {0} 9002; exec sleep 600", target.addresses[0]);
     for round in 0..std::env::var("FIRST_PACKET_ROUNDS").map_or(1, |text| text.parse().unwrap()) {
         let app = format!("early{round}");
-        let mut objects = vec![policy(&app, "Egress", json!([{"ports": [{"port": 9002}]}]))];
-        objects.extend(
-            (0..10).map(|n| pod(&format!("{app}-{n}"), ["node-1", "node-2"][n % 2], &script)),
-        );
+        let mut objects =
+            vec![network_policy_manifest(&app, "Egress", json!([{"ports": [{"port": 9002}]}]))];
+        objects
+            .extend((0..10).map(|n| {
+                pod_manifest(&format!("{app}-{n}"), ["node-1", "node-2"][n % 2], &script)
+            }));
         apply(lab, &objects);
-        (0..10).for_each(|_| until("the allowed second act", || allowed.accept().is_ok()));
+        (0..10).for_each(|_| wait_until("the allowed second act", || allowed.accept().is_ok()));
         assert_eq!(forbidden.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
         lab.kubectl(&words(&format!("delete pods -l app={app}"))).ok();
     }
@@ -132,8 +144,8 @@ fn nodes_read_only_identities(lab: &Lab) {
     let path = "/apis/network.skiff.dev/v1/podidentities";
     let node = "system:node:node-1 --as-group system:nodes";
     for query in ["", "?watch=true&timeoutSeconds=1"] {
-        let said = get(&format!("{path}{query}"), node).ok();
-        assert!(said.contains(r#""app":"client""#) && !said.contains("httpd"), "{said}");
+        let output = get(&format!("{path}{query}"), node).ok();
+        assert!(output.contains(r#""app":"client""#) && !output.contains("httpd"), "{output}");
     }
     assert!(get("/api/v1/pods", node).refused().contains("Forbidden"));
     assert!(get(path, "somebody").refused().contains("Forbidden"));

@@ -13,9 +13,9 @@ const NODES: [&str; 2] = ["node-1", "node-2"];
 const DATABASES: [&str; 2] = ["db-0", "db-1"];
 
 /// A step takes the number of its round, 1 or 2.
-type Step = fn(&Lab, usize);
+type MaintenanceStep = fn(&Lab, usize);
 
-const STEPS: [(&str, Step); 7] = [
+const STEPS: [(&str, MaintenanceStep); 7] = [
     ("drain under budgets", drain),
     ("roll out and back", roll_out_and_back),
     ("scale down and up", scale_down_and_up),
@@ -29,16 +29,16 @@ const STEPS: [(&str, Step); 7] = [
 fn an_ordinary_week_loses_nothing() {
     let started = Instant::now();
     let lab = Lab::up(2);
-    release(&lab, 1, 1);
-    adopt(&lab, "data-db-0", 1);
-    let claims_before = claims(&lab);
+    install_chart(&lab, 1, 1);
+    give_claim_new_owner(&lab, "data-db-0", 1);
+    let claims_before = describe_claims(&lab);
     let mut journal = Vec::new();
     for round in [1, 2] {
         for (name, perform) in STEPS {
             step(&format!("{name}, round {round}, after {:.0?}", started.elapsed()));
             perform(&lab, round);
-            settle(&lab);
-            assert_eq!(claims(&lab), claims_before, "{name}");
+            wait_for_chart_pods(&lab);
+            assert_eq!(describe_claims(&lab), claims_before, "{name}");
             for pod in DATABASES {
                 shell(&lab, pod, &format!("echo {name} >> /data/journal"));
             }
@@ -51,7 +51,7 @@ fn an_ordinary_week_loses_nothing() {
     for pod in DATABASES {
         assert_eq!(shell(&lab, pod, "cat /data/journal"), journal.join("\n"), "{pod}");
     }
-    assert_eq!(claims(&lab), claims_before);
+    assert_eq!(describe_claims(&lab), claims_before);
 }
 
 fn drain(lab: &Lab, round: usize) {
@@ -67,17 +67,17 @@ fn drain(lab: &Lab, round: usize) {
     let path = format!("/api/v1/namespaces/default/pods/{other}/eviction");
     let eviction =
         json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": other}});
-    let said = lab.kubectl_with(&["create", "--raw", &path, "-f", "-"], &eviction.to_string());
-    assert!(said.refused().contains("disruption budget"), "{said:?}");
+    let output = lab.kubectl_with(&["create", "--raw", &path, "-f", "-"], &eviction.to_string());
+    assert!(output.refused().contains("disruption budget"), "{output:?}");
     kubectl(lab, &format!("uncordon {node}"));
 }
 
 fn roll_out_and_back(lab: &Lab, round: usize) {
     kubectl(lab, &format!("set env deployment/web PAGE={round}"));
-    settle(lab);
+    wait_for_chart_pods(lab);
     assert_serves(lab, "web", &round.to_string());
     kubectl(lab, "rollout undo deployment/web");
-    settle(lab);
+    wait_for_chart_pods(lab);
     assert_serves(lab, "web", "first");
 }
 
@@ -85,16 +85,16 @@ fn scale_down_and_up(lab: &Lab, _: usize) {
     kubectl(lab, "scale statefulset/db --replicas=0");
     lab.wait("no database runs", LIMIT, &["get", "pods", "-l", "app=db"], str::is_empty);
     kubectl(lab, "scale statefulset/db --replicas=2");
-    settle(lab);
+    wait_for_chart_pods(lab);
 }
 
 /// Adds a version of the definition and retires the one before. One claim keeps its
 /// owner from the first version; the other gets a new owner.
 fn upgrade_chart(lab: &Lab, round: usize) {
-    release(lab, round, round + 1);
-    release(lab, round + 1, round + 1);
+    install_chart(lab, round, round + 1);
+    install_chart(lab, round + 1, round + 1);
     lab.kubectl(&["get", "--raw", &format!("/apis/example.com/v{round}/databases")]).refused();
-    adopt(lab, "data-db-1", round + 1);
+    give_claim_new_owner(lab, "data-db-1", round + 1);
 }
 
 fn delete_in_foreground(lab: &Lab, _: usize) {
@@ -116,7 +116,7 @@ fn switch_off_and_on(lab: &Lab, round: usize) {
     for node in NODES {
         lab.lab(&["start", node]).ok();
     }
-    assert_nodes_follow(lab, &format!("morning-{round}"));
+    assert_new_service_works(lab, &format!("morning-{round}"));
     assert_eq!(pods(), before);
 }
 
@@ -136,18 +136,18 @@ fn back_up_and_restore(lab: &Lab, round: usize) {
         run(skiff(&["restore", file, "--data-dir", dir]), None).ok();
         start_master(lab);
         assert_eq!(kubectl(lab, "get services -o name"), services);
-        assert_nodes_follow(lab, &format!("{time}-{round}"));
+        assert_new_service_works(lab, &format!("{time}-{round}"));
     }
 }
 
 /// Installs or upgrades the chart, which serves these versions of its definition.
-fn release(lab: &Lab, oldest: usize, newest: usize) {
+fn install_chart(lab: &Lab, oldest: usize, newest: usize) {
     let values = format!("--set oldest={oldest},newest={newest}");
     helm(lab, "default", &format!("upgrade --install shop tests/e2e/week/chart {values}")).ok();
 }
 
 /// Makes a new custom object of this version the only owner of a claim.
-fn adopt(lab: &Lab, claim: &str, version: usize) {
+fn give_claim_new_owner(lab: &Lab, claim: &str, version: usize) {
     let api_version = format!("example.com/v{version}");
     let name = format!("shop-{version}");
     let owner = json!({"apiVersion": api_version, "kind": "Database", "metadata": {"name": name}});
@@ -160,25 +160,25 @@ fn adopt(lab: &Lab, claim: &str, version: usize) {
 }
 
 /// The claims' identities and volumes, and whether they are being deleted.
-fn claims(lab: &Lab) -> String {
+fn describe_claims(lab: &Lab) -> String {
     let columns = "UID:.metadata.uid,VOLUME:.spec.volumeName,DELETED:.metadata.deletionTimestamp";
     kubectl(lab, &format!("get pvc data-db-0 data-db-1 -o custom-columns={columns}"))
 }
 
 fn start_master(lab: &Lab) {
     lab.lab(&["start", "master-1"]).ok();
-    lab.wait("the master serves", LIMIT, &["get", "--raw", "/readyz"], |said| said == "ok");
+    lab.wait("the master serves", LIMIT, &["get", "--raw", "/readyz"], |response| response == "ok");
 }
 
 /// Waits until exactly the chart's four pods are ready.
-fn settle(lab: &Lab) {
+fn wait_for_chart_pods(lab: &Lab) {
     kubectl(lab, "rollout status deployment/web --timeout=60s");
     lab.wait("four ready pods", LIMIT, &["get", "pods", "--no-headers"], |pods| {
         pods.lines().map(|pod| pod.contains("1/1") && pod.contains("Running")).eq([true; 4])
     });
 }
 
-fn assert_nodes_follow(lab: &Lab, new_service: &str) {
+fn assert_new_service_works(lab: &Lab, new_service: &str) {
     kubectl(lab, &format!("expose service web --name={new_service}"));
     assert_serves(lab, new_service, "first");
 }
@@ -188,7 +188,7 @@ fn assert_serves(lab: &Lab, service: &str, page: &str) {
     let url = format!("http://{service}:8080/");
     for pod in DATABASES {
         let fetch = ["exec", pod, "--", "timeout", "2", "wget", "-qO-", &url];
-        lab.wait(&format!("{url} from {pod}"), LIMIT, &fetch, |said| said == page);
+        lab.wait(&format!("{url} from {pod}"), LIMIT, &fetch, |response| response == page);
     }
 }
 

@@ -11,12 +11,12 @@ use skiff_api::expressions::authorizer::{Access, Authorizer};
 use skiff_cel::{CALL_LIMIT, Env, Overload, Sig};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    let source = Choices(data.iter()).call(3, |_| true);
+    let source = Choices(data.iter()).generate_call(3, |_| true);
     let program = match ENV.compile(&source) {
         Ok(program) => program,
         Err(error) => return assert!(error.to_string().contains("limit"), "{error}"),
     };
-    let data = Data { authorizer: Some((Rc::new(Allow), Access::default())), ..Data::default() };
+    let data = Data { authorizer: Some((Rc::new(AllowAll), Access::default())), ..Data::default() };
     let _ = Scope::new(data, CALL_LIMIT).evaluate(&program).map(|value| value.to_json());
 });
 
@@ -24,7 +24,9 @@ static ENV: LazyLock<Env> =
     LazyLock::new(|| admission::env(&Options { authorizer: true, ..Options::default() }));
 
 static OVERLOADS: LazyLock<Vec<(&str, &Overload)>> = LazyLock::new(|| {
-    ENV.all_functions().flat_map(|it| it.overloads.iter().map(|one| (it.name, one))).collect()
+    ENV.all_functions()
+        .flat_map(|function| function.overloads.iter().map(|overload| (function.name, overload)))
+        .collect()
 });
 
 const TYPES: [Sig; 12] = [
@@ -49,9 +51,9 @@ const MACROS: &str = "sortBy(x,x) map(x,[x,x]) filter(x,x<$) all(x,x==$) existsO
     transformMap(k,v,$) transformMapEntry(k,v,{v:k}) map(x,x[$]) map(x,x.?a.orValue($))";
 
 #[derive(Debug)]
-struct Allow;
+struct AllowAll;
 
-impl Authorizer for Allow {
+impl Authorizer for AllowAll {
     fn decide(&self, _: &Access) -> Result<(bool, String), String> {
         Ok((true, String::new()))
     }
@@ -61,23 +63,25 @@ impl Authorizer for Allow {
 struct Choices<'a>(std::slice::Iter<'a, u8>);
 
 impl Choices<'_> {
-    fn byte(&mut self) -> u8 {
+    fn next_byte(&mut self) -> u8 {
         self.0.next().copied().unwrap_or(0)
     }
 
     fn pick<T: Copy>(&mut self, all: &[T]) -> T {
-        all[usize::from(u16::from_le_bytes([self.byte(), self.byte()])) % all.len()]
+        all[usize::from(u16::from_le_bytes([self.next_byte(), self.next_byte()])) % all.len()]
     }
 
-    fn word(&mut self, words: &str) -> String {
+    fn pick_word(&mut self, words: &str) -> String {
         self.pick(&Vec::from_iter(words.split(' '))).to_owned()
     }
 
     /// A call of a function whose result is `wanted`.
-    fn call(&mut self, depth: i8, wanted: impl Fn(Sig) -> bool) -> String {
-        let fitting = Vec::from_iter(OVERLOADS.iter().filter(|(_, one)| wanted(one.result)));
+    fn generate_call(&mut self, depth: i8, wanted: impl Fn(Sig) -> bool) -> String {
+        let fitting =
+            Vec::from_iter(OVERLOADS.iter().filter(|(_, overload)| wanted(overload.result)));
         let (name, overload) = *self.pick(&fitting);
-        let args = Vec::from_iter(overload.args.iter().map(|sig| self.argument(depth - 1, *sig)));
+        let args =
+            Vec::from_iter(overload.args.iter().map(|sig| self.generate_argument(depth - 1, *sig)));
         let operator = name.trim_matches(['_', '@']);
         match &args[..] {
             [a, b] if operator != name => format!("{a} {operator} {b}"),
@@ -86,61 +90,72 @@ impl Choices<'_> {
         }
     }
 
-    fn argument(&mut self, depth: i8, sig: Sig) -> String {
-        let source = match self.byte() {
-            216..232 => self.value(depth, Sig::Dyn),
-            232..244 if depth > 0 => self.call(depth, |_| true),
+    fn generate_argument(&mut self, depth: i8, sig: Sig) -> String {
+        let source = match self.next_byte() {
+            216..232 => self.generate_value(depth, Sig::Dyn),
+            232..244 if depth > 0 => self.generate_call(depth, |_| true),
             244.. if depth > 0 => {
-                let step = self.word(MACROS).replace('$', &self.argument(0, Sig::Dyn));
-                format!("{}.{step}", self.argument(depth - 1, Sig::List(&Sig::Dyn)))
+                let step =
+                    self.pick_word(MACROS).replace('$', &self.generate_argument(0, Sig::Dyn));
+                format!("{}.{step}", self.generate_argument(depth - 1, Sig::List(&Sig::Dyn)))
             }
-            _ => self.value(depth, sig),
+            _ => self.generate_value(depth, sig),
         };
         format!("dyn({source})")
     }
 
-    fn value(&mut self, depth: i8, sig: Sig) -> String {
-        let small = self.byte();
+    fn generate_value(&mut self, depth: i8, sig: Sig) -> String {
+        let small = self.next_byte();
         match sig {
             _ if depth < -4 => "null".to_owned(),
             Sig::Int if small < 160 => (i32::from(small % 32) - 2).to_string(),
-            Sig::Int => self.word("0 1 -1 4294967296 9223372036854775807 -9223372036854775808"),
-            Sig::Uint => self.word("0u 1u 7u 9223372036854775808u 18446744073709551615u"),
+            Sig::Int => {
+                self.pick_word("0 1 -1 4294967296 9223372036854775807 -9223372036854775808")
+            }
+            Sig::Uint => self.pick_word("0u 1u 7u 9223372036854775808u 18446744073709551615u"),
             Sig::Double if small < 160 => format!("{}.5", small % 32),
-            Sig::Double => self.word("0.0 -0.0 2.0 1e308 5e-324 9.3e18 0.0/0.0 1.0/0.0 -1.0/0.0"),
-            Sig::Text if small < 200 => format!("'{}'", self.word(TEXTS)),
+            Sig::Double => {
+                self.pick_word("0.0 -0.0 2.0 1e308 5e-324 9.3e18 0.0/0.0 1.0/0.0 -1.0/0.0")
+            }
+            Sig::Text if small < 200 => format!("'{}'", self.pick_word(TEXTS)),
             Sig::Text => {
-                let text = (200..small).map(|_| format!("\\u{:04x}", self.byte()));
+                let text = (200..small).map(|_| format!("\\u{:04x}", self.next_byte()));
                 format!("'{}'", String::from_iter(text))
             }
-            Sig::Bytes => self.word(r"b'' b'a' b'\xff\x00'"),
-            Sig::Bool => self.word("true false"),
-            Sig::Type => self.word("null int list"),
-            Sig::Duration => format!("duration('{}')", self.word("0s 1ns -1h 2562047h -2562047h")),
-            Sig::Timestamp => format!("timestamp({})", self.word("0 -62135596800 253402000000")),
+            Sig::Bytes => self.pick_word(r"b'' b'a' b'\xff\x00'"),
+            Sig::Bool => self.pick_word("true false"),
+            Sig::Type => self.pick_word("null int list"),
+            Sig::Duration => {
+                format!("duration('{}')", self.pick_word("0s 1ns -1h 2562047h -2562047h"))
+            }
+            Sig::Timestamp => {
+                format!("timestamp({})", self.pick_word("0 -62135596800 253402000000"))
+            }
             // Sorting notices a broken order only from about 20 items.
             Sig::List(item) => {
                 let length = small % if depth > 0 { 64 } else { 3 };
-                let items =
-                    Vec::from_iter((0..length).map(|_| self.argument(depth.min(1) - 1, *item)));
+                let items = Vec::from_iter(
+                    (0..length).map(|_| self.generate_argument(depth.min(1) - 1, *item)),
+                );
                 format!("[{}]", items.join(", "))
             }
             Sig::Map(key, value) => {
                 format!(
                     "{{{}: {}}}",
-                    self.argument(depth - 1, *key),
-                    self.argument(depth - 1, *value)
+                    self.generate_argument(depth - 1, *key),
+                    self.generate_argument(depth - 1, *value)
                 )
             }
             Sig::Optional(inner) => {
-                format!("optional.ofNonZeroValue({})", self.argument(depth - 1, *inner))
+                format!("optional.ofNonZeroValue({})", self.generate_argument(depth - 1, *inner))
             }
             Sig::Opaque(name) if name.ends_with("Authorizer") => "authorizer".to_owned(),
-            Sig::Opaque(name) => {
-                self.call(depth, |sig| matches!(sig, Sig::Opaque(it) if it == name))
-            }
+            Sig::Opaque(name) => self.generate_call(
+                depth,
+                |sig| matches!(sig, Sig::Opaque(other_name) if other_name == name),
+            ),
             Sig::Dyn | Sig::A | Sig::B => {
-                self.value(depth, TYPES[usize::from(small) % TYPES.len()])
+                self.generate_value(depth, TYPES[usize::from(small) % TYPES.len()])
             }
         }
     }

@@ -9,7 +9,8 @@ use skiff_api::custom::{default, prune, validate::validate};
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let Ok([schema, old]) = from_slice::<[Value; 2]>(data) else { return };
     let rules = Rules::new(&schema);
-    let (schema, mut new) = (Schema::read(&schema), old.clone());
+    let schema = Schema::read(&schema);
+    let mut new = old.clone();
     prune(&mut new, &schema);
     default(&mut new, &schema);
     validate(&new, None, &schema, "");

@@ -18,33 +18,44 @@ use flate2::read::GzEncoder;
 use rustix::fs::{FileType, Mode, OFlags, openat, readlinkat};
 use skiff_files::tree::{Entry, walk};
 
-const BLOCK: usize = 512;
+const TAR_BLOCK_BYTES: usize = 512;
 /// The volume within its temporary directory, and the steps from there to the top.
 const VOLUME: &str = "a/a/a";
-const DEPTH: usize = 3;
+const VOLUME_DEPTH: usize = 3;
 
 /// Checks one input. Returns whether the reader accepts it.
 pub fn check(data: &[u8]) -> bool {
     let data = with_checksums(data);
-    if !is_confined(&data) {
+    if !is_safe_to_unpack(&data) {
         return false;
     }
-    let mut rest = data.as_slice();
-    let Ok(first) = Scratch::unpack(&mut rest) else { return false };
-    let whole = &data[..data.len() - rest.len()];
-    let files = list(&first.volume());
-    assert!(Scratch::unpack(&mut &whole[..whole.len() - 1]).is_err(), "truncated");
-    assert_eq!(product::measure(&first.volume()).expect("a size") == 0, files.is_empty());
+    let mut unread = data.as_slice();
+    let Ok(first) = ScratchDirectory::unpack(&mut unread) else { return false };
+    let whole = &data[..data.len() - unread.len()];
+    let files = describe_files(&first.volume());
+    assert!(ScratchDirectory::unpack(&mut &whole[..whole.len() - 1]).is_err(), "truncated");
+    assert_eq!(
+        product::estimate_archive_size(&first.volume()).expect("a size") == 0,
+        files.is_empty()
+    );
 
     let mut zipped = BufReader::with_capacity(61, GzEncoder::new(whole, Compression::fast()));
-    assert_eq!(list(&Scratch::unpack(&mut zipped).expect("compressed").volume()), files);
+    assert_eq!(
+        describe_files(&ScratchDirectory::unpack(&mut zipped).expect("compressed").volume()),
+        files
+    );
 
     let mut packed = Vec::new();
     let mut send = |piece: bytes::Bytes| packed.write_all(&piece);
     let mut packer = product::Packer::new(&mut send);
     packer.add_tree(&File::open(first.volume()).expect("the volume")).expect("packed");
-    assert_eq!(packer.finish().expect("packed").summary(BLOCK), None);
-    assert_eq!(list(&Scratch::unpack(&mut packed.as_slice()).expect("our own").volume()), files);
+    assert_eq!(packer.finish().expect("packed").summary(TAR_BLOCK_BYTES), None);
+    assert_eq!(
+        describe_files(
+            &ScratchDirectory::unpack(&mut packed.as_slice()).expect("our own").volume()
+        ),
+        files
+    );
     true
 }
 
@@ -68,20 +79,28 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// A temporary directory with a volume, and a file beside it.
-struct Scratch(PathBuf);
+struct ScratchDirectory(PathBuf);
 
-impl Scratch {
+impl ScratchDirectory {
     fn unpack(archive: &mut dyn BufRead) -> io::Result<Self> {
         let scratch = Self(tempfile::tempdir().expect("a directory").keep());
         let volume = scratch.volume();
-        let kept = scratch.volume().with_file_name("kept");
-        fs::create_dir_all(&volume).and_then(|()| fs::write(&kept, "kept")).expect("files");
+        let outside_file = scratch.volume().with_file_name("kept");
+        fs::create_dir_all(&volume).and_then(|()| fs::write(&outside_file, "kept")).expect("files");
         let outside = || {
-            let paths = kept.ancestors().take(DEPTH + 1);
+            let paths = outside_file.ancestors().take(VOLUME_DEPTH + 1);
             Vec::from_iter(paths.map(|path| {
-                let it = path.symlink_metadata().expect("still there");
+                let stat = path.symlink_metadata().expect("still there");
                 let content = (fs::read(path).ok(), fs::read_dir(path).map_or(0, Iterator::count));
-                (it.ino(), it.mode(), it.uid(), it.gid(), it.nlink(), it.mtime(), content)
+                (
+                    stat.ino(),
+                    stat.mode(),
+                    stat.uid(),
+                    stat.gid(),
+                    stat.nlink(),
+                    stat.mtime(),
+                    content,
+                )
             }))
         };
         let before = outside();
@@ -96,7 +115,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDirectory {
     fn drop(&mut self) {
         skiff_files::remove_tree(&self.0).expect("removable");
     }
@@ -105,7 +124,7 @@ impl Drop for Scratch {
 /// Repairs the checksums of headers, which a fuzzer would hardly hit.
 fn with_checksums(data: &[u8]) -> Vec<u8> {
     let mut data = data.to_vec();
-    for block in data.chunks_exact_mut(BLOCK).filter(|block| block[257] == b'u') {
+    for block in data.chunks_exact_mut(TAR_BLOCK_BYTES).filter(|block| block[257] == b'u') {
         block[148..156].fill(b' ');
         let sum: u32 = block.iter().copied().map(u32::from).sum();
         block[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
@@ -115,17 +134,18 @@ fn with_checksums(data: &[u8]) -> Vec<u8> {
 
 /// Whether even a faulty reader would stay in the temporary directory: no compression hides the
 /// names, none is absolute, and few lead up.
-fn is_confined(data: &[u8]) -> bool {
+fn is_safe_to_unpack(data: &[u8]) -> bool {
     let count = |pair: &[u8]| data.windows(2).filter(|found| *found == pair).count();
-    let is_absolute = |block: &[u8]| [0, 157, 345].iter().any(|at| block.get(*at) == Some(&b'/'));
+    let is_absolute =
+        |block: &[u8]| [0, 157, 345].iter().any(|offset| block.get(*offset) == Some(&b'/'));
     data.first() != Some(&0x1f)
-        && !data.chunks(BLOCK).any(is_absolute)
+        && !data.chunks(TAR_BLOCK_BYTES).any(is_absolute)
         && count(b"=/") == 0
-        && count(b"..") <= DEPTH
+        && count(b"..") <= VOLUME_DEPTH
 }
 
 /// The metadata and first bytes of each file.
-fn list(root: &Path) -> Vec<(String, Vec<u8>)> {
+fn describe_files(root: &Path) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let add = |entry: &Entry<'_>| {
         let Entry { parent, name, stat } = entry;

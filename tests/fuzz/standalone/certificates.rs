@@ -21,7 +21,7 @@ const SEPARATOR: u8 = 0xf8;
 const SEQUENCE: u8 = 0x30;
 const ED25519: &[u8] = b"\x30\x05\x06\x03\x2b\x65\x70";
 /// The number of the trusted key.
-const ROOT: u8 = 0;
+const ROOT_KEY: u8 = 0;
 
 /// Keys whose public part lacks the separator.
 static KEYS: LazyLock<Vec<Ed25519KeyPair>> = LazyLock::new(|| {
@@ -36,8 +36,8 @@ pub fn check(data: &[u8]) -> bool {
         parts.map(|(signer, fields)| (*signer, sign(*signer, fields))).unzip();
     let Some((leaf, others)) = chain.split_first() else { return false };
     let roots = Arc::new(RootCertStore::from_iter([TrustAnchor {
-        subject: name(ROOT).into(),
-        subject_public_key_info: key_info(ROOT).into(),
+        subject: common_name(ROOT_KEY).into(),
+        subject_public_key_info: key_info(ROOT_KEY).into(),
         name_constraints: None,
     }]));
     let now = UnixTime::since_unix_epoch(Duration::from_secs(NOW as u64));
@@ -48,7 +48,10 @@ pub fn check(data: &[u8]) -> bool {
         let all = provider.signature_verification_algorithms.all;
         let strict = ParsedCertificate::try_from(leaf)
             .and_then(|leaf| verify_strictly(&leaf, &roots, others, now, all));
-        assert!(strict.is_ok() || has_path(&chain, &signers, &[0], false), "a false server");
+        assert!(
+            strict.is_ok() || has_path_to_root(&chain, &signers, &[0], false),
+            "a false server"
+        );
         let is_host = |text: &[u8]| matches!(&text.to_ascii_lowercase()[..], b"a.test" | b"*.test");
         assert!(leaf.windows(6).any(is_host), "a server of another name");
     }
@@ -57,60 +60,84 @@ pub fn check(data: &[u8]) -> bool {
     let strict = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
     let is_reconsidered = lenient.verify_client_cert(leaf, others, now).is_ok()
         && strict.expect("a root").verify_client_cert(leaf, others, now).is_err();
-    assert!(!is_reconsidered || has_path(&chain, &signers, &[0], true), "a false client");
+    assert!(!is_reconsidered || has_path_to_root(&chain, &signers, &[0], true), "a false client");
     is_reconsidered
 }
 
 /// Chains of one to three certificates whose leaf has version 1, or is marked as an authority.
 pub fn seeds() -> Vec<Vec<u8>> {
     let extension = |id: u8, value: &[u8]| {
-        der(SEQUENCE, &[b"\x06\x03\x55\x1d", &[id], b"\x01\x01\xff", &der(4, &[value])])
+        encode_der(
+            SEQUENCE,
+            &[b"\x06\x03\x55\x1d", &[id], b"\x01\x01\xff", &encode_der(4, &[value])],
+        )
     };
-    let purpose = |id: u8| der(6, &[b"\x2b\x06\x01\x05\x05\x07\x03", &[id]]);
+    let purpose = |id: u8| encode_der(6, &[b"\x2b\x06\x01\x05\x05\x07\x03", &[id]]);
     let extensions = [
         // An authority with a path length of 1, which signs certificates.
         extension(19, b"\x30\x06\x01\x01\xff\x02\x01\x01"),
         extension(15, b"\x03\x02\x02\x84"),
         // A server and client with a name.
-        extension(37, &der(SEQUENCE, &[&purpose(1), &purpose(2)])),
+        extension(37, &encode_der(SEQUENCE, &[&purpose(1), &purpose(2)])),
         extension(17, b"\x30\x08\x82\x06a.test"),
     ];
-    let extensions = der(0xa3, &[&der(SEQUENCE, &[&extensions.concat()])]);
-    let certificate = |own: u8, is_version_1: bool| {
+    let extensions = encode_der(0xa3, &[&encode_der(SEQUENCE, &[&extensions.concat()])]);
+    let certificate = |subject: u8, is_version_1: bool| {
         let validity = b"\x17\x0d330101000000Z\x17\x0d340101000000Z".to_vec();
-        let fields = [name(own - 1), validity, name(own), key_info(own)];
-        let fields = fields.map(|field| der(SEQUENCE, &[&field])).concat();
+        let fields = [common_name(subject - 1), validity, common_name(subject), key_info(subject)];
+        let fields = fields.map(|field| encode_der(SEQUENCE, &[&field])).concat();
         let [version, extensions]: [&[u8]; 2] =
             if is_version_1 { [b"", b""] } else { [b"\xa0\x03\x02\x01\x02", &extensions] };
-        [[SEPARATOR, own - 1].as_slice(), version, b"\x02\x01\x01", ED25519, &fields, extensions]
-            .concat()
+        [
+            [SEPARATOR, subject - 1].as_slice(),
+            version,
+            b"\x02\x01\x01",
+            ED25519,
+            &fields,
+            extensions,
+        ]
+        .concat()
     };
     let chain = |leaf: u8, is_version_1: bool| -> Vec<u8> {
-        (1..=leaf).rev().flat_map(|own| certificate(own, is_version_1 && own == leaf)).collect()
+        (1..=leaf)
+            .rev()
+            .flat_map(|subject| certificate(subject, is_version_1 && subject == leaf))
+            .collect()
     };
     (1..=3).flat_map(|leaf| [chain(leaf, true), chain(leaf, false)]).collect()
 }
 
 /// The model: whether `path`, places in `chain` from the leaf up, can be continued to the root.
-fn has_path(chain: &[CertificateDer<'_>], signers: &[u8], path: &[usize], is_client: bool) -> bool {
-    let at = path[path.len() - 1];
-    let Ok(own) = x509::parse(&chain[at]) else { return false };
-    let lifetime = own.validity().not_before.timestamp()..=own.validity().not_after.timestamp();
-    let has_purpose = own.extended_key_usage().is_ok_and(|usage| {
+fn has_path_to_root(
+    chain: &[CertificateDer<'_>],
+    signers: &[u8],
+    path: &[usize],
+    is_client: bool,
+) -> bool {
+    let index = path[path.len() - 1];
+    let Ok(certificate) = x509::parse(&chain[index]) else { return false };
+    let lifetime = certificate.validity().not_before.timestamp()
+        ..=certificate.validity().not_after.timestamp();
+    let has_purpose = certificate.extended_key_usage().is_ok_and(|usage| {
         let usage = usage.map(|usage| usage.value);
-        usage.is_none_or(|it| it.any || if is_client { it.client_auth } else { it.server_auth })
+        usage.is_none_or(|usage| {
+            usage.any || if is_client { usage.client_auth } else { usage.server_auth }
+        })
     });
-    let is_understood = own.extensions().iter().all(|extension| match extension.oid.as_bytes() {
-        [0x55, 0x1d, 15 | 17 | 19 | 31 | 32 | 37] => true,
-        // Constraints on names and policies.
-        [0x55, 0x1d, 30 | 33 | 36] => false,
-        _ => !extension.critical,
-    });
+    let is_understood =
+        certificate.extensions().iter().all(|extension| match extension.oid.as_bytes() {
+            [0x55, 0x1d, 15 | 17 | 19 | 31 | 32 | 37] => true,
+            // Constraints on names and policies.
+            [0x55, 0x1d, 30 | 33 | 36] => false,
+            _ => !extension.critical,
+        });
     if !(lifetime.contains(&NOW) && has_purpose && is_understood) {
         return false;
     }
-    let signer = public_key(signers[at]);
-    if signer == public_key(ROOT) && own.issuer().as_raw().ends_with(&name(ROOT)) {
+    let signer = public_key(signers[index]);
+    if signer == public_key(ROOT_KEY)
+        && certificate.issuer().as_raw().ends_with(&common_name(ROOT_KEY))
+    {
         return true;
     }
     (1..chain.len()).filter(|next| !path.contains(next)).any(|next| {
@@ -119,17 +146,19 @@ fn has_path(chain: &[CertificateDer<'_>], signers: &[u8], path: &[usize], is_cli
         issuer.version().0 == 2
             && basic.value.ca
             && basic.value.path_len_constraint.is_none_or(|most| path.len() - 1 <= most as usize)
-            && issuer.key_usage().is_ok_and(|usage| usage.is_none_or(|it| it.value.key_cert_sign()))
-            && issuer.subject().as_raw() == own.issuer().as_raw()
+            && issuer
+                .key_usage()
+                .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
+            && issuer.subject().as_raw() == certificate.issuer().as_raw()
             && *issuer.public_key().subject_public_key.data == *signer
-            && has_path(chain, signers, &[path, &[next]].concat(), is_client)
+            && has_path_to_root(chain, signers, &[path, &[next]].concat(), is_client)
     })
 }
 
 fn sign(signer: u8, fields: &[u8]) -> CertificateDer<'static> {
-    let unsigned = der(SEQUENCE, &[fields]);
-    let signature = der(3, &[&[0], key(signer).sign(&unsigned).as_ref()]);
-    der(SEQUENCE, &[&unsigned, ED25519, &signature]).into()
+    let unsigned = encode_der(SEQUENCE, &[fields]);
+    let signature = encode_der(3, &[&[0], key(signer).sign(&unsigned).as_ref()]);
+    encode_der(SEQUENCE, &[&unsigned, ED25519, &signature]).into()
 }
 
 fn key(number: u8) -> &'static Ed25519KeyPair {
@@ -141,15 +170,15 @@ fn public_key(number: u8) -> &'static [u8] {
 }
 
 fn key_info(number: u8) -> Vec<u8> {
-    [ED25519, &der(3, &[&[0], public_key(number)])].concat()
+    [ED25519, &encode_der(3, &[&[0], public_key(number)])].concat()
 }
 
 /// A common name of one digit.
-fn name(number: u8) -> Vec<u8> {
-    der(0x31, &[&der(SEQUENCE, &[b"\x06\x03\x55\x04\x03\x0c\x01", &[b'0' + number]])])
+fn common_name(number: u8) -> Vec<u8> {
+    encode_der(0x31, &[&encode_der(SEQUENCE, &[b"\x06\x03\x55\x04\x03\x0c\x01", &[b'0' + number]])])
 }
 
-fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+fn encode_der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let head = match (content.len() as u16).to_be_bytes() {
         [0, low @ ..0x80] => vec![tag, low],

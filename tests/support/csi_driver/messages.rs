@@ -64,7 +64,7 @@ pub(super) struct Mount {
 }
 
 #[derive(Message)]
-pub(super) struct Stage {
+pub(super) struct StageRequest {
     #[prost(string, tag = "1")]
     pub(super) volume: String,
     #[prost(btree_map = "string, string", tag = "2")]
@@ -80,7 +80,7 @@ pub(super) struct Stage {
 }
 
 #[derive(Message)]
-pub(super) struct Publish {
+pub(super) struct PublishRequest {
     #[prost(string, tag = "1")]
     pub(super) volume: String,
     #[prost(btree_map = "string, string", tag = "2")]
@@ -101,7 +101,7 @@ pub(super) struct Publish {
 
 /// The request to unstage, unpublish or measure.
 #[derive(Message)]
-pub(super) struct AtPath {
+pub(super) struct VolumePathRequest {
     #[prost(string, tag = "1")]
     pub(super) volume: String,
     #[prost(string, tag = "2")]
@@ -109,7 +109,7 @@ pub(super) struct AtPath {
 }
 
 #[derive(Message)]
-pub(super) struct Expand {
+pub(super) struct ExpandRequest {
     #[prost(string, tag = "1")]
     pub(super) volume: String,
     #[prost(string, tag = "2")]
@@ -119,13 +119,13 @@ pub(super) struct Expand {
 }
 
 #[derive(Message)]
-pub(super) struct Stats {
+pub(super) struct VolumeStats {
     #[prost(message, repeated, tag = "1")]
-    pub(super) usage: Vec<Usage>,
+    pub(super) usage: Vec<VolumeUsage>,
 }
 
 #[derive(Message)]
-pub(super) struct Usage {
+pub(super) struct VolumeUsage {
     #[prost(int64, tag = "1")]
     pub(super) available: i64,
     #[prost(int64, tag = "2")]

@@ -67,9 +67,9 @@ impl CsiDriver {
         let runtime = Runtime::new().expect("a runtime");
         let mut config = Kubeconfig::read_from(lab.kubeconfig()).expect("the kubeconfig");
         let server =
-            config.clusters.remove(0).cluster.and_then(|one| one.server).expect("a server");
+            config.clusters.remove(0).cluster.and_then(|cluster| cluster.server).expect("a server");
         let attachments = Api::all(runtime.block_on(client_of(&lab.kubeconfig(), &server)));
-        runtime.spawn(attach(attachments, storage.clone()));
+        runtime.spawn(run_attacher(attachments, storage.clone()));
         Self { runtime, storage, nodes: BTreeMap::new(), lab_dir: lab.path(), dir }
     }
 
@@ -96,8 +96,11 @@ impl CsiDriver {
         let dir = std::fs::File::open(&registry).expect("the node's plug-in registry");
         let listener = UnixListener::bind(format!("/proc/self/fd/{}/csi.sock", dir.as_raw_fd()));
         let socket = registry.join("csi.sock");
-        let service =
-            node::Node { name: node.into(), socket: socket.clone(), storage: self.storage.clone() };
+        let service = node::NodeService {
+            name: node.into(),
+            socket: socket.clone(),
+            storage: self.storage.clone(),
+        };
         let task = tokio::spawn(service.serve(listener.expect("a socket")));
         self.nodes.insert(node.into(), (socket, task));
     }
@@ -117,8 +120,9 @@ impl CsiDriver {
 
     /// Gives a method a fault for one volume; `""` for a method without a volume.
     pub fn inject(&self, method: &str, volume: &str, fault: Fault) {
-        self.storage
-            .send_modify(|all| all.faults.extend([((method.into(), volume.into()), fault)]));
+        self.storage.send_modify(|storage| {
+            storage.faults.extend([((method.into(), volume.into()), fault)])
+        });
     }
 
     /// Ends all faults.
@@ -170,7 +174,7 @@ impl Drop for CsiDriver {
 }
 
 /// Attaches and detaches as VolumeAttachments ask.
-async fn attach(api: Api<VolumeAttachment>, storage: watch::Sender<Storage>) {
+async fn run_attacher(api: Api<VolumeAttachment>, storage: watch::Sender<Storage>) {
     let mut changes = watcher(api.clone(), watcher::Config::default())
         .default_backoff()
         .applied_objects()

@@ -18,8 +18,8 @@ use tonic::Status;
 use tonic_prost::ProstCodec;
 
 use super::messages::{
-    AtPath, Capabilities, Expand, NodeCapability, NodeInfo, PluginInfo, Publish, Stage, Stats,
-    Topology, Usage,
+    Capabilities, ExpandRequest, NodeCapability, NodeInfo, PluginInfo, PublishRequest,
+    StageRequest, Topology, VolumePathRequest, VolumeStats, VolumeUsage,
 };
 use super::storage::Storage;
 use super::{CsiDriver, Fault};
@@ -27,20 +27,20 @@ use super::{CsiDriver, Fault};
 /// Staging, statistics and expansion.
 const CAPABILITIES: [i64; 3] = [1, 2, 3];
 
-type Answer = BoxFuture<'static, hyper::Response<tonic::body::Body>>;
+type ResponseFuture = BoxFuture<'static, hyper::Response<tonic::body::Body>>;
 
 /// The driver on one node.
 #[derive(Clone)]
-pub(super) struct Node {
+pub(super) struct NodeService {
     pub(super) name: String,
     pub(super) socket: PathBuf,
     pub(super) storage: watch::Sender<Storage>,
 }
 
 /// A request, and the means to break its connection.
-struct Call(hyper::Request<Incoming>, Arc<Notify>);
+struct GrpcCall(hyper::Request<Incoming>, Arc<Notify>);
 
-impl Node {
+impl NodeService {
     pub(super) async fn serve(self, listener: UnixListener) {
         let mut connections = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
@@ -48,7 +48,7 @@ impl Node {
             let die = Arc::new(Notify::new());
             let died = die.clone();
             let service = hyper::service::service_fn(move |request| {
-                node.clone().route(Call(request, die.clone())).map(Ok::<_, Infallible>)
+                node.clone().route(GrpcCall(request, die.clone())).map(Ok::<_, Infallible>)
             });
             let serving = http2::Builder::new(TokioExecutor::new())
                 .serve_connection(TokioIo::new(stream), service)
@@ -62,11 +62,11 @@ impl Node {
         }
     }
 
-    fn route(self, call: Call) -> Answer {
+    fn route(self, call: GrpcCall) -> ResponseFuture {
         let path = call.0.uri().path().to_owned();
         match path.as_str() {
             "/pluginregistration.Registration/GetInfo" => {
-                self.answer::<(), _>(call, |node, _, _| {
+                self.handle_call::<(), _>(call, |node, _, _| {
                     let name = CsiDriver::NAME.into();
                     let endpoint = node.socket.display().to_string();
                     Ok(PluginInfo {
@@ -78,9 +78,9 @@ impl Node {
                 })
             }
             "/pluginregistration.Registration/NotifyRegistrationStatus" => {
-                self.answer::<bool, _>(call, |_, _, _| Ok(()))
+                self.handle_call::<bool, _>(call, |_, _, _| Ok(()))
             }
-            "/csi.v1.Node/NodeGetInfo" => self.answer::<(), _>(call, |node, _, _| {
+            "/csi.v1.Node/NodeGetInfo" => self.handle_call::<(), _>(call, |node, _, _| {
                 let segments = [(format!("{}/rack", CsiDriver::NAME), node.name.clone())].into();
                 Ok(NodeInfo {
                     id: format!("id-{}", node.name),
@@ -88,38 +88,59 @@ impl Node {
                     topology: Some(Topology { segments }),
                 })
             }),
-            "/csi.v1.Node/NodeGetCapabilities" => self.answer::<(), _>(call, |_, _, _| {
+            "/csi.v1.Node/NodeGetCapabilities" => self.handle_call::<(), _>(call, |_, _, _| {
                 Ok(Capabilities {
-                    all: CAPABILITIES.map(|one| NodeCapability { rpc: Some(one) }).into(),
+                    all: CAPABILITIES
+                        .map(|capability| NodeCapability { rpc: Some(capability) })
+                        .into(),
                 })
             }),
-            "/csi.v1.Node/NodeStageVolume" => {
-                self.answer::<Stage, _>(call, |node, storage, one| storage.stage(&node.name, one))
-            }
+            "/csi.v1.Node/NodeStageVolume" => self
+                .handle_call::<StageRequest, _>(call, |node, storage, request| {
+                    storage.stage(&node.name, request)
+                }),
             "/csi.v1.Node/NodeUnstageVolume" => self
-                .answer::<AtPath, _>(call, |node, storage, one| storage.unstage(&node.name, one)),
+                .handle_call::<VolumePathRequest, _>(call, |node, storage, request| {
+                    storage.unstage(&node.name, request)
+                }),
             "/csi.v1.Node/NodePublishVolume" => self
-                .answer::<Publish, _>(call, |node, storage, one| storage.publish(&node.name, one)),
-            "/csi.v1.Node/NodeUnpublishVolume" => {
-                self.answer::<AtPath, _>(call, |_, storage, one| storage.unpublish(one))
+                .handle_call::<PublishRequest, _>(call, |node, storage, request| {
+                    storage.publish(&node.name, request)
+                }),
+            "/csi.v1.Node/NodeUnpublishVolume" => self
+                .handle_call::<VolumePathRequest, _>(call, |_, storage, request| {
+                    storage.unpublish(request)
+                }),
+            "/csi.v1.Node/NodeExpandVolume" => {
+                self.handle_call::<ExpandRequest, _>(call, |_, storage, request| {
+                    storage
+                        .require_mounted(&request.path)
+                        .map(|()| request.bytes.unwrap_or_default())
+                })
             }
-            "/csi.v1.Node/NodeExpandVolume" => self.answer::<Expand, _>(call, |_, storage, one| {
-                storage.require_mounted(&one.path).map(|()| one.bytes.unwrap_or_default())
-            }),
-            "/csi.v1.Node/NodeGetVolumeStats" => self.answer::<AtPath, _>(call, |_, _, _| {
-                Ok(Stats { usage: vec![Usage { available: 300, total: 1000, used: 700, unit: 1 }] })
-            }),
-            _ => {
-                self.answer::<(), ()>(call, |_, _, _| Err(Status::unimplemented("unknown method")))
+            "/csi.v1.Node/NodeGetVolumeStats" => {
+                self.handle_call::<VolumePathRequest, _>(call, |_, _, _| {
+                    Ok(VolumeStats {
+                        usage: vec![VolumeUsage {
+                            available: 300,
+                            total: 1000,
+                            used: 700,
+                            unit: 1,
+                        }],
+                    })
+                })
             }
+            _ => self.handle_call::<(), ()>(call, |_, _, _| {
+                Err(Status::unimplemented("unknown method"))
+            }),
         }
     }
 
-    fn answer<Q, A>(
+    fn handle_call<Q, A>(
         self,
-        Call(request, die): Call,
+        GrpcCall(request, die): GrpcCall,
         act: fn(&Self, &mut Storage, &Q) -> Result<A, Status>,
-    ) -> Answer
+    ) -> ResponseFuture
     where
         Q: Message + Debug + Default + 'static,
         A: Message + Default + 'static,
@@ -131,7 +152,7 @@ impl Node {
             let method = method.clone();
             async move {
                 let request = request.into_inner();
-                let fault = node.begin(method, &request).await;
+                let fault = node.begin_call(method, &request).await;
                 let mut answer = Ok(A::default());
                 if fault != Some(Fault::Lie) {
                     node.storage.send_modify(|storage| answer = act(&node, storage, &request));
@@ -149,7 +170,7 @@ impl Node {
     }
 
     /// Notes a call, waits while it hangs, and returns its fault.
-    async fn begin(&self, method: String, request: &(impl Message + Debug)) -> Option<Fault> {
+    async fn begin_call(&self, method: String, request: &(impl Message + Debug)) -> Option<Fault> {
         // A volume's id is the first field of each request that has one.
         let volume = String::decode(request.encode_to_vec().as_slice()).unwrap_or_default();
         let key = (method, volume);

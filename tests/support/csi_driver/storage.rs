@@ -10,12 +10,12 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use tonic::Status;
 
 use super::Fault;
-use super::messages::{AtPath, Publish, Stage};
+use super::messages::{PublishRequest, StageRequest, VolumePathRequest};
 
 /// A node and a volume.
-type Key = (String, String);
+type NodeAndVolume = (String, String);
 
-fn key(node: &str, volume: &str) -> Key {
+fn node_and_volume(node: &str, volume: &str) -> NodeAndVolume {
     (node.into(), volume.into())
 }
 
@@ -27,42 +27,51 @@ pub(super) struct Storage {
     /// Each call as `METHOD VOLUME NODE FAULT REQUEST`.
     pub(super) calls: Vec<String>,
     pub(super) violations: Vec<String>,
-    pub(super) attached: BTreeSet<Key>,
+    pub(super) attached: BTreeSet<NodeAndVolume>,
     /// Volumes by path.
-    pub(super) staged: BTreeMap<String, Key>,
-    pub(super) published: BTreeMap<String, Key>,
+    pub(super) staged: BTreeMap<String, NodeAndVolume>,
+    pub(super) published: BTreeMap<String, NodeAndVolume>,
 }
 
 impl Storage {
     pub(super) fn attach(&mut self, node: &str, volume: &str) -> Result<(), Status> {
-        let elsewhere = self.attached.iter().any(|(at, one)| one == volume && at != node);
+        let elsewhere = self.attached.iter().any(|(attached_node, attached_volume)| {
+            attached_volume == volume && attached_node != node
+        });
         self.require(!elsewhere, volume, "attached to two nodes")?;
-        self.attached.insert(key(node, volume));
+        self.attached.insert(node_and_volume(node, volume));
         Ok(())
     }
 
     pub(super) fn detach(&mut self, node: &str, volume: &str) -> Result<(), Status> {
-        let key = key(node, volume);
-        self.require(self.staged.values().all(|one| *one != key), volume, "detached while staged")?;
+        let key = node_and_volume(node, volume);
+        self.require(
+            self.staged.values().all(|staged| *staged != key),
+            volume,
+            "detached while staged",
+        )?;
         self.attached.remove(&key);
         Ok(())
     }
 
-    pub(super) fn stage(&mut self, node: &str, call: &Stage) -> Result<(), Status> {
-        let key = key(node, &call.volume);
+    pub(super) fn stage(&mut self, node: &str, call: &StageRequest) -> Result<(), Status> {
+        let key = node_and_volume(node, &call.volume);
         let volume = &call.volume;
         self.require(self.attached.contains(&key), volume, "staged while detached")?;
         self.require(call.attachment.get("node") == Some(&key.0), volume, "no publish context")?;
         self.require(call.capability.is_some(), volume, "no capability")?;
         self.require(Path::new(&call.staging).is_dir(), volume, "no staging directory")?;
         if self.staged.insert(call.staging.clone(), key).is_none() {
-            bind(&self.dir.join(volume), &call.staging)?;
+            bind_mount(&self.dir.join(volume), &call.staging)?;
         }
         Ok(())
     }
 
-    pub(super) fn unstage(&mut self, node: &str, call: &AtPath) -> Result<(), Status> {
-        let in_use = self.published.values().any(|one| *one == key(node, &call.volume));
+    pub(super) fn unstage(&mut self, node: &str, call: &VolumePathRequest) -> Result<(), Status> {
+        let in_use = self
+            .published
+            .values()
+            .any(|published| *published == node_and_volume(node, &call.volume));
         self.require(!in_use, &call.volume, "unstaged while published")?;
         if self.staged.remove(&call.path).is_some() {
             unmount(&call.path);
@@ -70,16 +79,16 @@ impl Storage {
         Ok(())
     }
 
-    pub(super) fn publish(&mut self, node: &str, call: &Publish) -> Result<(), Status> {
-        let key = key(node, &call.volume);
+    pub(super) fn publish(&mut self, node: &str, call: &PublishRequest) -> Result<(), Status> {
+        let key = node_and_volume(node, &call.volume);
         let volume = &call.volume;
         let target = Path::new(&call.target);
         let is_inline =
-            call.context.get("csi.storage.k8s.io/ephemeral").is_some_and(|is| is == "true");
+            call.context.get("csi.storage.k8s.io/ephemeral").is_some_and(|value| value == "true");
         if !is_inline && self.staged.get(&call.staging) != Some(&key) {
             // The driver may have lied about it.
             let stage = format!("NodeStageVolume {volume} {node} Some(Lie)");
-            let has_lied = self.calls.iter().any(|one| one.starts_with(&stage));
+            let has_lied = self.calls.iter().any(|line| line.starts_with(&stage));
             self.require(has_lied, volume, "published before it is staged")?;
             return Err(Status::failed_precondition("not staged"));
         }
@@ -87,15 +96,15 @@ impl Storage {
         if self.published.insert(call.target.clone(), key).is_some() {
             return Ok(());
         }
-        if call.capability.as_ref().is_some_and(|one| one.block.is_some()) {
+        if call.capability.as_ref().is_some_and(|capability| capability.block.is_some()) {
             // Linux reserves this major number for local use.
             let made = mknod(target, SFlag::S_IFBLK, Mode::S_IRWXU, makedev(60, 1));
             return Ok(made.map_err(std::io::Error::from)?);
         }
-        Ok(bind(&self.dir.join(volume), &call.target)?)
+        Ok(bind_mount(&self.dir.join(volume), &call.target)?)
     }
 
-    pub(super) fn unpublish(&mut self, call: &AtPath) -> Result<(), Status> {
+    pub(super) fn unpublish(&mut self, call: &VolumePathRequest) -> Result<(), Status> {
         if self.published.remove(&call.path).is_some() {
             unmount(&call.path);
             fs::remove_dir(&call.path).or_else(|_| fs::remove_file(&call.path))?;
@@ -119,8 +128,8 @@ impl Storage {
         }
     }
 
-    fn require(&mut self, holds: bool, volume: &str, violation: &str) -> Result<(), Status> {
-        if holds {
+    fn require(&mut self, condition: bool, volume: &str, violation: &str) -> Result<(), Status> {
+        if condition {
             return Ok(());
         }
         self.violations.push(format!("{volume}: {violation}"));
@@ -128,7 +137,7 @@ impl Storage {
     }
 }
 
-fn bind(source: &Path, target: &str) -> std::io::Result<()> {
+fn bind_mount(source: &Path, target: &str) -> std::io::Result<()> {
     fs::create_dir_all(source)?;
     fs::create_dir_all(target)?;
     Ok(mount(Some(source), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
