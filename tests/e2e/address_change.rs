@@ -1,5 +1,5 @@
-//! Address change of a machine with a running cluster, as when a laptop changes
-//! networks, or a virtual machine gets its second one.
+//! Tests that a running cluster adapts when the IP address of its machine changes. This happens
+//! when a laptop moves to another network, or when a virtual machine gets a second network.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const FIRST_ADDRESS: &str = "172.30.9.1";
 const SECOND_ADDRESS: &str = "172.30.10.1";
 
-/// Adds a network interface with an address.
+/// Adds a network interface with the given IP address to the machine.
 fn add_interface(machine: &Namespace, name: &str, address: &str) {
     machine.join((name, &format!("{address}/24")), machine, (&format!("{name}-peer"), ""));
 }

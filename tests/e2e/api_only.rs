@@ -1,4 +1,5 @@
-//! `skiff server --api-only`, in place of envtest.
+//! Tests `skiff server --api-only`, which runs only the API server. That mode can replace envtest,
+//! the test environment of controller-runtime.
 
 use std::net::TcpStream;
 

@@ -1,10 +1,10 @@
-//! Server-side apply with `kubectl` and `skiffctl`: conflicts, diffs, and changes
-//! between client-side and server-side apply.
+//! Tests server-side apply with `kubectl` and `skiffctl`: conflicts, diffs, and switching between
+//! client-side and server-side apply.
 
 use serde_json::Value;
 use skiff_tests::{Lab, Master, Output, run, skiffctl, step};
 
-/// A Deployment without replicas, since only the object matters.
+/// A Deployment with 0 replicas, because these tests need only the object and no pods.
 const WEB_DEPLOYMENT: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
@@ -32,7 +32,7 @@ fn kubectl_with_stdin(lab: &Lab, line: &str, input: &str) -> Output {
     lab.kubectl_with(&line.split(' ').collect::<Vec<_>>(), input)
 }
 
-/// `MANAGER OPERATION` of every manager of an object, sorted.
+/// Returns the sorted field managers of an object, each in the form `MANAGER OPERATION`.
 fn field_managers(lab: &Lab, object: &str) -> Vec<String> {
     let shown = lab.kubectl_line(&format!("get {object} -o json --show-managed-fields")).ok();
     let object: Value = serde_json::from_str(&shown).unwrap();

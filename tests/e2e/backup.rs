@@ -1,4 +1,4 @@
-//! `skiff backup` of a running cluster, and `skiff restore`.
+//! Tests `skiff backup` on a running cluster, and `skiff restore` of that backup.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,12 +1,13 @@
-//! An agent leaves alone what only resembles its own: a user's copy of a container, and the next
-//! holder of a pod's address.
+//! Tests that an agent does not mistake other things for parts of its pods. The two cases are a
+//! user's copy of a pod's container, and a new pod that reuses the IP address of a finished pod.
 
 use std::time::Duration;
 
 use serde_json::json;
 use skiff_tests::{Lab, docker, eventually, step};
 
-/// A user's container and image of one name.
+/// The name of a Docker container and of an image `NAME:1` that a test creates outside Skiff.
+/// Dropping this value removes the container and the image.
 pub(crate) struct UserContainerAndImage(pub(crate) String);
 
 impl Drop for UserContainerAndImage {
@@ -23,6 +24,7 @@ fn run_pod(lab: &Lab, name: &str, script: &str) {
         "restartPolicy": "Never", "terminationGracePeriodSeconds": 3, "containers": [container]}})]);
 }
 
+/// Repeats the `kubectl` command `line` until its output contains `part`.
 pub(crate) fn wait_for_kubectl_text(lab: &Lab, line: &str, part: &str) {
     eventually(line, Duration::from_secs(60), || {
         let text = lab.kubectl_line(line).stdout;

@@ -1,12 +1,16 @@
-//! `skiff check` with real firewalls: its verdict agrees with a real connection, before and
-//! after its cure.
+//! Tests `skiff check` with real firewalls. The result of the check must agree with a real
+//! connection attempt, both before and after the suggested fix is applied.
 
 use std::process::Command;
 
 use skiff_tests::{need_root, run, skiff};
 
-/// Sets up the firewall `$2` on a machine with a neighbour. A refusal means that the packet came
-/// through. Cures write to `/etc`, so that is a private copy.
+/// A shell script that sets up the firewall `$2` on a machine with one neighbour. The script runs
+/// `skiff check` and lets the neighbour connect, both before and after it applies the suggested
+/// fix.
+///
+/// A refused connection means that the packet passed the firewall. The fixes write to `/etc`, so
+/// the script mounts a private copy of that directory.
 const FIREWALL_TEST_SCRIPT: &str = r#"
     mount -t tmpfs none /run; cp -a /etc /run/etc; mount --bind /run/etc /etc
     ip netns add peer; ip link set lo up; ip link add eth0 up type veth peer name eth0 netns peer

@@ -1,4 +1,5 @@
-//! Masters with the cluster's keys but another store: founded anew, restored, or reset.
+//! Tests what happens when a master has the cluster's keys but a different store. This is the case
+//! after the master bootstraps a new cluster, after a restore, and after a reset of the lab.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use skiff_tests::{Lab, Output, containers_of, eventually, run, skiff, skiffctl, 
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A pod with a volume at `/data`.
+/// The manifest of a claim and of a pod that mounts the claim at `/data`. Both are called `keeper`.
 pub(crate) const POD_WITH_CLAIM: &str = r#"---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: keeper},
  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}
@@ -119,7 +120,7 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
 #[test]
 fn a_reset_keeps_the_group_and_uses_no_revision_twice() {
     let lab = Lab::up_with(3, 0);
-    // Its saved store lacks a write.
+    // Stop master-1 first, so that its saved store lacks the next write.
     run_lab_command(&lab, "stop master-1");
     let create = |name: &str| {
         let line = format!("create configmap {name} -o jsonpath={{.metadata.resourceVersion}}");
@@ -142,16 +143,18 @@ fn a_reset_keeps_the_group_and_uses_no_revision_twice() {
     }
 }
 
-/// Starts the stopped master-1 with its keys and without its store.
+/// Starts the stopped master-1 with its keys but without its store, so that master-1 bootstraps a
+/// new cluster.
 pub(crate) fn bootstrap_new_cluster(lab: &Lab) {
     move_out_of_lab(lab, "master-1/store");
     move_out_of_lab(lab, "master-1/store.json");
-    // The lab starts no master without this directory.
+    // The lab starts a master only if the master's `store` directory exists.
     std::fs::create_dir(lab.path().join("master-1/store")).unwrap();
     run_lab_command(lab, "start master-1");
 }
 
-/// Waits for a line of a machine's log, and returns it from `text` on.
+/// Waits until a line in the machine's log contains `text`. Returns the end of that line, starting
+/// at `text`.
 pub(crate) fn wait_for_log_line(lab: &Lab, machine: &str, text: &str) -> String {
     eventually(text, LIMIT, || find_in_log(lab, machine, text))
 }
@@ -167,11 +170,12 @@ fn move_out_of_lab(lab: &Lab, path: &str) {
     std::fs::rename(lab.path().join(path), aside).unwrap();
 }
 
+/// Runs `skiff lab` with the arguments in `line`, and panics if the command fails.
 pub(crate) fn run_lab_command(lab: &Lab, line: &str) {
     lab.lab(&words(line)).ok();
 }
 
-/// Runs `skiffctl` against one master.
+/// Runs `skiffctl` on a master's machine, against that master's API server.
 pub(crate) fn skiffctl_on_master(lab: &Lab, master: &str, line: &str) -> Output {
     let kubeconfig = lab.path().join(master).join("admin.kubeconfig");
     let program = skiffctl(&kubeconfig, &[]).get_program().to_owned();
@@ -179,6 +183,7 @@ pub(crate) fn skiffctl_on_master(lab: &Lab, master: &str, line: &str) -> Output 
     lab.exec(master, &[&start[..], &words(line)[..]].concat())
 }
 
+/// Repeats a `skiffctl` command on a master until `accept` returns true for the output.
 pub(crate) fn wait_for_output_on_master(
     lab: &Lab,
     master: &str,

@@ -1,4 +1,5 @@
-//! CSI volumes on a lab of two nodes, with a driver that checks the order of its calls.
+//! Tests CSI volumes on a lab of two nodes. The test driver checks that its methods are called in
+//! the correct order.
 
 use std::fs;
 use std::time::Duration;
@@ -19,7 +20,7 @@ fn install_driver(lab: &Lab) -> CsiDriver {
     driver
 }
 
-/// A pod with a claim at `/data`. It appends its name to the file `log` there.
+/// Builds a pod that mounts a claim at `/data`. The pod appends its name to the file `/data/log`.
 fn pod_with_claim(name: &str, node: &str, claim: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
         "nodeSelector": {"csi.example.com/rack": node}, "terminationGracePeriodSeconds": 1,
@@ -34,7 +35,8 @@ fn wait_for_kubectl_text(lab: &Lab, line: &str, text: &str) {
     lab.wait(text, Duration::from_secs(60), &words(line), |output| output.contains(text));
 }
 
-/// Waits until just these pods have written to the driver's own directory of a volume.
+/// Waits until the file `log` of a volume lists exactly these pods, in this order. The file is read
+/// from the directory in which the driver stores the volume.
 #[track_caller]
 fn wait_for_writers(driver: &CsiDriver, volume: &str, pods: &str) {
     skiff_tests::eventually(&format!("{pods} in {volume}"), Duration::from_secs(90), || {
@@ -176,7 +178,7 @@ fn a_volume_without_a_mount_gets_a_warning() {
     bare["spec"]["containers"][0]["command"] = json!(["true"]);
     lab.apply(&[&CsiDriver::volume("bare")[..], &[bare][..]].concat());
     wait_for_kubectl_text(&lab, "describe pod bare", "a mount at");
-    // A driver without mount propagation leaves only the directory.
+    // Imitate a driver that lacks mount propagation: the node sees the directory, but no mount.
     let description = lab.kubectl_line("describe pod bare").ok();
     fs::create_dir(
         description.split_whitespace().find(|word| word.ends_with("/bare/mount")).unwrap(),

@@ -1,5 +1,5 @@
-//! Nodes with Docker daemons of their own: image transfer between nodes, and restarts
-//! of daemons and agents while pods run.
+//! Tests nodes that each have a separate Docker daemon. The tests transfer images between nodes,
+//! and restart Docker daemons and agents while pods run.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ const BUSYBOX: &str = "skiff-example/busybox:latest";
 const MIB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A pod on a node with one container that runs.
+/// Builds a pod for the given node. The pod's only container runs until it is stopped.
 fn sleeping_pod(name: &str, node: &str, image: &str, policy: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
@@ -32,7 +32,7 @@ fn get_object(lab: &Dockers, kind: &str, name: &str) -> Result<Value, String> {
     serde_json::from_str(&output).map_err(|error| error.to_string())
 }
 
-/// Waits until `accept` accepts an object.
+/// Reads an object repeatedly until `accept` returns true for it, and then returns the object.
 fn wait_for_object(
     lab: &Dockers,
     kind: &str,
@@ -58,7 +58,8 @@ fn is_ready(object: &Value) -> bool {
     find_condition(object, "Ready")["status"] == "True"
 }
 
-/// The status of a container by its name.
+/// Returns the status of the pod's container or init container with this name, or `Null` if the pod
+/// reports none.
 fn container_status<'a>(pod: &'a Value, name: &str) -> &'a Value {
     let lists = ["containerStatuses", "initContainerStatuses"];
     let statuses = lists.iter().filter_map(|list| pod["status"][list].as_array()).flatten();
@@ -69,7 +70,7 @@ fn has_waiting_reason(pod: &Value, reason: &str) -> bool {
     container_status(pod, "c")["state"]["waiting"]["reason"] == reason
 }
 
-/// The messages of a pod's events.
+/// Returns the messages of all Events about a pod.
 fn event_messages(lab: &Dockers, pod: &str) -> String {
     let field = format!("involvedObject.name={pod}");
     lab.kubectl(&["get", "events", "--field-selector", &field, "-o", "jsonpath={..message}"]).ok()
@@ -79,21 +80,21 @@ fn list_images(docker: &Dockerd) -> String {
     docker.docker(&["images", "--all", "--format", "{{.Repository}}:{{.Tag}}"]).ok()
 }
 
-/// Bytes that the network interface of a process's namespace has sent.
+/// Returns the number of bytes that `eth0` has sent in the network namespace of the process `pid`.
 fn bytes_sent(pid: u64) -> u64 {
     let devices = std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap();
     let interface = devices.lines().find_map(|line| line.trim().strip_prefix("eth0:"));
     interface.and_then(|card| card.split_whitespace().nth(8)?.parse().ok()).unwrap()
 }
 
-/// PID of a node's agent.
+/// Returns the process ID of a node's agent.
 fn agent_pid(lab: &Dockers, node: &str) -> u64 {
     let machines = lab.machines();
     machines.iter().find(|machine| machine["name"] == node).unwrap()["pid"].as_u64().unwrap()
 }
 
-/// Two nodes with an image. The first one's Docker leaves containers running while it
-/// is down.
+/// A lab of two nodes that both have the busybox image. On node-1, Docker's live restore is
+/// enabled, so containers keep running while the Docker daemon is down.
 static LAB: Shared<Dockers> = Shared::new(|| {
     let mut lab = Dockers::up(&[true, false]);
     for number in [1, 2] {
@@ -102,7 +103,8 @@ static LAB: Shared<Dockers> = Shared::new(|| {
     lab
 });
 
-/// Makes an image on one node that no other has; `file` is its content beside a shell.
+/// Creates a new image that exists only in this Docker daemon. The image contains busybox and, if
+/// `file` is given, a copy of that file.
 fn make_image(docker: &Dockerd, name: &str, file: Option<&Path>) {
     docker.docker(&["create", "--name", "made", BUSYBOX]).ok();
     if let Some(file) = file {
@@ -131,14 +133,15 @@ fn images_come_from_other_nodes() {
 fn pull_policies() {
     let mut lab = LAB.get();
     lab.docker(2).docker(&["tag", BUSYBOX, "own:1"]).ok();
-    // Other nodes serve no digests.
+    // If an image is specified by digest, a node cannot get it from other nodes.
     let digest = format!("skiff-example/busybox@sha256:{}", "1".repeat(64));
     let never = ["nowhere:1", "Never"];
     let always = ["own:1", "Always"];
     let cases = [
         ("here", ["own:1", "Never"], "", ""),
         ("never", never, "ErrImageNeverPull", "is not present with pull policy of Never"),
-        // It is pulled every time, and there is no registry.
+        // The policy `Always` pulls even an image that is present. The pull fails, because no
+        // registry exists.
         ("always", always, "ErrImagePull", "Failed to pull image \"own:1\""),
         ("digest", [&digest, "IfNotPresent"], "ErrImagePull", "Failed to pull image"),
     ];
@@ -188,7 +191,8 @@ fn skiffctl_loads_and_removes_images() {
 fn interrupted_image_transfers_are_repeated() {
     let mut lab = LAB.get();
     let blob = tempfile::NamedTempFile::new().unwrap();
-    // Random, because the containerd image store sends layers compressed.
+    // Use random data that cannot be compressed, because the containerd image store compresses the
+    // layers that it sends.
     let mut random = std::io::Read::take(std::fs::File::open("/dev/urandom").unwrap(), 200 * MIB);
     std::io::copy(&mut random, &mut blob.as_file()).unwrap();
     make_image(lab.docker(1), "heavy:1", Some(blob.path()));
@@ -214,7 +218,8 @@ fn interrupted_image_transfers_are_repeated() {
     assert!(messages.contains("pulled image \"heavy:1\" from node node-1"), "{messages}");
 }
 
-/// A container that records each of its starts in a volume.
+/// Builds a container that records each of its starts as a line in `/ran/NAME`, and then runs the
+/// script `then`.
 fn start_recording_container(name: &str, then: &str) -> Value {
     let mut recorder =
         shell_container(name, BUSYBOX, "Never", &format!("echo {name} >> /ran/{name}; {then}"));
@@ -224,7 +229,8 @@ fn start_recording_container(name: &str, then: &str) -> Value {
 
 const SLEEP_SCRIPT: &str = "sleep 86400 & wait";
 
-/// A web server on a node, with an init container, a sidecar, probes and a service.
+/// Builds a web server pod for a node, and a Service for that pod. The pod has an init container, a
+/// sidecar and probes.
 fn web_pod_and_service(node: &str) -> [Value; 2] {
     let name = format!("web-{node}");
     let serve = format!("trap 'exit 0' TERM; echo here > index.html; httpd -p 80; {SLEEP_SCRIPT}");
@@ -247,7 +253,7 @@ fn web_pod_and_service(node: &str) -> [Value; 2] {
     [web, service]
 }
 
-/// Starts a web server on both nodes, unless an earlier test has.
+/// Starts a web server on each node, unless an earlier test has already started it.
 fn ensure_web_servers(lab: &Dockers) {
     lab.apply(&NODES.map(web_pod_and_service).concat());
     for node in NODES {
@@ -258,8 +264,8 @@ fn ensure_web_servers(lab: &Dockers) {
 
 const NODES: [&str; 2] = ["node-1", "node-2"];
 
-/// Number of starts of each container of a node's web server: the init container, the
-/// sidecar, the server.
+/// Returns how often each container of a node's web server pod has started, in this order: the init
+/// container, the sidecar, the server.
 fn start_counts(lab: &Dockers, node: &str) -> [usize; 3] {
     ["init", "side", "c"].map(|name| {
         let read =
@@ -268,13 +274,15 @@ fn start_counts(lab: &Dockers, node: &str) -> [usize; 3] {
     })
 }
 
-/// Restarts that the status of a node's web server reports, in the same order.
+/// Returns the restart counts in the status of a node's web server pod, in this order: the init
+/// container, the sidecar, the server.
 fn restart_counts(lab: &Dockers, node: &str) -> [u64; 3] {
     let web = get_object(lab, "pod", &format!("web-{node}")).unwrap();
     ["init", "side", "c"].map(|name| container_status(&web, name)["restartCount"].as_u64().unwrap())
 }
 
-/// Waits until the other node's web server reaches this one by address and by service.
+/// Waits until the web server pod of the other node can reach the web server on `node`, both by pod
+/// IP and by cluster IP.
 fn wait_until_reached(lab: &Dockers, node: &str) {
     let name = format!("web-{node}");
     let client = format!("web-{}", if node == "node-1" { "node-2" } else { "node-1" });
@@ -290,7 +298,7 @@ fn wait_until_reached(lab: &Dockers, node: &str) {
     }
 }
 
-/// All containers of a Docker daemon with their states.
+/// Lists all containers of a Docker daemon with their IDs, states and names.
 fn list_containers(docker: &Dockerd) -> Vec<String> {
     docker.containers("{{.ID}} {{.State}} {{.Names}}")
 }
@@ -379,7 +387,8 @@ fn suspended_docker_delays_only_new_pods() {
     lab.docker(2).pause();
     lab.apply(&[sleeping_pod("late", "node-2", BUSYBOX, "Never")]);
     wait_for_object(&lab, "pod", "late", |pod| has_waiting_reason(pod, "ContainerCreating"));
-    // Long enough for the two time-outs of the exec probe that would restart the container.
+    // Wait long enough for the exec probe to time out twice. Two failed probes would restart the
+    // container.
     std::thread::sleep(Duration::from_secs(14));
     assert!(is_ready(&get_object(&lab, "pod", "web-node-2").unwrap()));
     lab.docker(2).resume();

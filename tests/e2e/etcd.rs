@@ -1,4 +1,5 @@
-//! `skiff server --store etcd://…`: the same API server on Debian's etcd.
+//! Tests `skiff server --store etcd://…`, which runs Skiff's API server with Debian's etcd as the
+//! store.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -26,7 +27,7 @@ impl ProcessKilledOnDrop {
 
 impl Drop for ProcessKilledOnDrop {
     fn drop(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

@@ -1,5 +1,5 @@
-//! Every directory of `examples/` on a lab of two nodes: each test applies one with
-//! `kubectl` and waits for the results that its comments promise.
+//! Tests the directories of `examples/` on a lab of two nodes. Each test applies one directory with
+//! `kubectl`, and waits for the results that the comments in the example describe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,11 +11,11 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
-/// Declares a test for each directory, named after it, from a function that checks the
-/// applied objects.
+/// Declares one test for each example. An entry gives the example's directory, the name of the
+/// test, and the function that checks the applied objects.
 macro_rules! examples {
     ($($directory:literal: $test:ident => $check:ident),+ $(,)?) => {
-        /// The directories that have a test.
+        /// The example directories for which this macro declares a test.
         const TESTED: &[&str] = &[$($directory),+];
 
         $(#[test]
@@ -37,7 +37,7 @@ examples! {
     "tutorial-2018": tutorial_2018_example => check_tutorial_2018,
 }
 
-/// The directories that need more than `kubectl apply`, and have tests of their own.
+/// The example directories that need more than `kubectl apply`, and therefore have separate tests.
 const TESTED_ELSEWHERE: [&str; 14] = [
     "database",
     "extension",
@@ -55,7 +55,7 @@ const TESTED_ELSEWHERE: [&str; 14] = [
     "vault",
 ];
 
-/// Applies a directory, checks the result and deletes the objects.
+/// Applies the manifests in an example directory, calls `check`, and then deletes the objects.
 fn test_example(directory: &str, check: fn(&Lab)) {
     let lab = LAB.get();
     let path = repository().join("examples").join(directory);
@@ -66,14 +66,15 @@ fn test_example(directory: &str, check: fn(&Lab)) {
     kubectl_until(&lab, "no pods are left", "get pods -o name", str::is_empty);
 }
 
-/// Vault's image comes from a registry, so this test has no node and checks Skiff's part
-/// of the login: Vault's account may review a token for its audience.
+/// Checks only Skiff's part of a login to Vault: Vault's ServiceAccount may review a token that has
+/// the audience `vault`. The test starts no node, because Vault's image would have to come from a
+/// registry.
 #[test]
 fn vault_example() {
     let master = Master::up();
     let manifest = std::fs::read_to_string(repository().join("examples/vault/vault.yaml")).unwrap();
     master.kubectl_with("apply -f -", &manifest).ok();
-    // kubectl 1.20 has no `create token`.
+    // Request the token from the API directly, because kubectl 1.20 lacks `create token`.
     let request = "create --raw /api/v1/namespaces/vault/serviceaccounts/app/token -f -";
     let issued = master.kubectl_with(request, r#"{"spec": {"audiences": ["vault"]}}"#).ok();
     let issued: Value = serde_json::from_str(&issued).unwrap();
@@ -97,7 +98,7 @@ fn every_directory_has_a_test() {
     assert_eq!(directories, TESTED.iter().map(|name| (*name).to_owned()).collect());
 }
 
-/// The output of a `kubectl` command, its words separated by spaces.
+/// Runs `kubectl` with the space-separated arguments in `line`, and returns its output.
 #[track_caller]
 fn kubectl(lab: &Lab, line: &str) -> String {
     lab.kubectl_line(line).ok()
@@ -123,7 +124,7 @@ fn shell_in_pod(lab: &Lab, pod: &str, command: &str) -> skiff_tests::Output {
     lab.kubectl(&["exec", pod, "--", "sh", "-c", command])
 }
 
-/// Number of pods with this label on each node.
+/// Returns, for each node, the number of its pods that match the label selector.
 fn pods_per_node(lab: &Lab, selector: &str) -> BTreeMap<String, usize> {
     let query = "jsonpath={range .items[*]}{.spec.nodeName}{\"\\n\"}{end}";
     let output = lab.kubectl(&["get", "pods", "-l", selector, "-o", query]).ok();
@@ -138,7 +139,7 @@ fn node_of(lab: &Lab, pod: &str) -> String {
     kubectl(lab, &format!("get pod {pod} -o jsonpath={{.spec.nodeName}}"))
 }
 
-/// Fetches a page from one of the lab's machines, with retries.
+/// Fetches a URL with `curl` on node-1, and retries until the request succeeds.
 #[track_caller]
 fn fetch_page(lab: &Lab, url: &str) -> String {
     eventually(url, LIMIT, || {
@@ -187,7 +188,7 @@ fn check_jobs(lab: &Lab) {
     assert_eq!(numbers, expected.iter().map(String::as_str).collect());
     kubectl(lab, "wait --for=condition=failed job/failing --timeout=60s");
     assert_eq!(kubectl(lab, "get job failing -o jsonpath={.status.failed}"), "2");
-    // kubectl 1.20 knows no CronJob of batch/v1.
+    // Use `skiffctl` here, because kubectl 1.20 does not support CronJobs of version `batch/v1`.
     let create = ["create", "job", "now", "--from=cronjob/every-minute"];
     skiff_tests::run(skiff_tests::skiffctl(&lab.kubeconfig(), &create), None).ok();
     kubectl(lab, "wait --for=condition=complete job/now --timeout=60s");
@@ -249,7 +250,8 @@ fn check_pods(lab: &Lab) {
     );
 }
 
-/// A failed readiness probe restarts nothing, a failed liveness probe does.
+/// Checks that a failed liveness probe restarts the container, and that a failed readiness probe
+/// does not.
 fn check_probes(lab: &Lab) {
     shell_in_pod(lab, "probes", "rm /www/ready").ok();
     kubectl(lab, "wait --for=condition=Ready=false pod/probes --timeout=60s");
@@ -271,7 +273,8 @@ fn check_scheduling(lab: &Lab) {
     wait_until_ready(lab, "pod-affinity");
     assert_eq!(node_of(lab, "pod-affinity"), node_of(lab, "node-affinity"));
 
-    // A pending pod reports the reason, and starts when a node fits.
+    // An Event reports why the pod is pending. The pod starts as soon as a node matches its
+    // selector.
     kubectl_until(
         lab,
         "the reason",
@@ -290,7 +293,8 @@ fn check_scheduling(lab: &Lab) {
     kubectl(lab, "label node node-1 dedicated=gpu");
     wait_until_ready(lab, "tolerates");
     assert_eq!(node_of(lab, "tolerates"), "node-1");
-    // The pod was scheduled before the taint existed, so it is created again.
+    // The pod `keeps-away` was scheduled before the taint existed, so delete it and create it
+    // again.
     let file = repository().join("examples/scheduling/tolerations.yaml");
     lab.kubectl(&["replace", "--force", "-f", file.to_str().unwrap()]).ok();
     wait_until_ready(lab, "keeps-away");
@@ -309,7 +313,8 @@ fn check_services(lab: &Lab) {
     let names: BTreeSet<&str> = names.split(' ').collect();
     let fetch_from_client = |url: &str| {
         eventually(url, LIMIT, || {
-            // Not `wget -T`: the static busybox of this image breaks off with it.
+            // Use `timeout` instead of `wget -T`, because the static busybox in this image aborts
+            // with that flag.
             lab.kubectl_line(&format!("exec client -- timeout 5 wget -q -O - {url}")).result()
         })
     };

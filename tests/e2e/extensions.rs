@@ -1,5 +1,6 @@
-//! Software that extends a cluster: webhooks and an aggregated API server in a pod, and a
-//! Helm chart. The master of a lab has no route into the pod network.
+//! Tests software that extends a cluster: a Helm chart, and a pod that serves webhooks and an
+//! aggregated API. The master of a lab must reach that pod although the master has no route into
+//! the pod network.
 
 use skiff_tests::{Lab, Namespace, deploy_extension, helm};
 

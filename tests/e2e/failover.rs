@@ -1,5 +1,5 @@
-//! Failover between three masters: a killed leader, a removed member, a rotated key,
-//! and a master without quorum.
+//! Tests failover between three masters. The tests kill the leader, remove a member, rotate the
+//! encryption key, and cut one master off from the quorum.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,8 @@ use skiff_tests::{Background, Footprint, Lab, eventually, kubectl_in, run, skiff
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Far above a failover, and below the time-outs that would hide a missing one.
+/// The time limit for a failover. A real failover is much faster. The limit is shorter than the
+/// timeouts after which a client would recover even without a failover.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(20);
 
 fn leader_name(lab: &Lab) -> Result<String, String> {
@@ -19,7 +20,7 @@ fn leader_name(lab: &Lab) -> Result<String, String> {
     Ok(leader["name"].as_str().unwrap().to_owned())
 }
 
-/// Runs `skiffctl why` on a master, against its own API server.
+/// Runs `skiffctl why` on a master's machine, against that master's API server.
 fn skiffctl_why(lab: &Lab, master: &str, pod: &str) -> Result<String, String> {
     let kubeconfig = lab.path().join(master).join("admin.kubeconfig");
     let command =
@@ -29,7 +30,8 @@ fn skiffctl_why(lab: &Lab, master: &str, pod: &str) -> Result<String, String> {
     lab.exec(master, &words).result()
 }
 
-/// Creates ConfigMaps, one after another, and returns the acknowledged ones.
+/// Creates ConfigMaps one after another until `stop` is set. Returns the names of the ConfigMaps
+/// whose creation the API server acknowledged.
 fn create_config_maps_until_stopped(
     kubeconfig: &std::path::Path,
     stop: &AtomicBool,
@@ -50,7 +52,7 @@ fn create_config_maps_until_stopped(
 
 #[track_caller]
 fn wait_for_a_write(lab: &Lab) {
-    // A write that times out may still succeed, so each has a new name.
+    // A write that times out may still succeed, so each attempt uses a new name.
     let mut attempt = 0;
     eventually("a write", FAILOVER_LIMIT, || {
         attempt += 1;
@@ -230,8 +232,8 @@ fn skiff_binary_path() -> String {
     skiff(&[]).get_program().to_str().unwrap().to_owned()
 }
 
-/// Cuts a master off from the other two, so that it runs without quorum. All other
-/// machines still reach it.
+/// Cuts a master off from the other two masters, so that it runs without a quorum. All other
+/// machines can still reach the isolated master.
 fn isolate_master(lab: &Lab, isolated: &str) {
     for machine in lab.machines() {
         let name = &machine["name"];
@@ -246,7 +248,7 @@ fn isolate_master(lab: &Lab, isolated: &str) {
 #[test]
 fn clients_leave_a_master_without_quorum() {
     let before = Footprint::take();
-    // Nodes and the host's proxy all use the first master at first.
+    // In a new lab, the nodes and the API proxy on the host all connect to master-1.
     let lab = Lab::up_with(3, 2);
     let master_dir = lab.path().join("master-1");
     let create_token =

@@ -1,5 +1,6 @@
-//! The gateway in a lab of two nodes, from the first Ingress to the last: the examples,
-//! annotations, TLS, a busy port, the loss of the leading pod, and the clean-up.
+//! Tests the gateway on a lab of two nodes, from the creation of the first Ingress to the deletion
+//! of the last. The tests cover the examples, annotations, TLS, a port that is already in use, the
+//! loss of the leader pod, and the clean-up.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,7 +15,7 @@ const GET_INGRESS_ADDRESSES: &str =
     "get ingress shop -o jsonpath={.status.loadBalancer.ingress[*].ip}";
 const CURL_STATUS_ONLY: &str = "-o /dev/null -w %{http_code}";
 
-/// Another program on port 80 of node-2.
+/// A pod that listens on port 80 of node-2, so that the gateway cannot use that port.
 const POD_ON_PORT_80: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -52,7 +53,8 @@ fn the_gateway_runs_while_it_is_needed() {
         "True",
     );
     assert_eq!(kubectl(&lab, "get daemonsets -A -o name"), "");
-    // Neither the controllers nor the gateway depend on a definition.
+    // Delete one CRD of the Gateway API. The controllers and the gateway must work without that
+    // CRD.
     kubectl(&lab, "delete crd udproutes.gateway.networking.k8s.io --wait=false");
     check_ingresses_use_only_free_ports(&lab);
     check_requests_are_counted(&lab);
@@ -131,13 +133,14 @@ fn check_ingresses_use_only_free_ports(lab: &Lab) {
     wait_for_curl_output(lab, "-H Host:shop.test 172.29.1.2", "squatter");
     kubectl(lab, "delete pod squatter");
     wait_for_kubectl_output(lab, GET_INGRESS_ADDRESSES, "172.29.1.1 172.29.1.2");
-    // Without a grace period, the pod's object is gone before its rules.
+    // The deleted pod has no grace period, so its `hostPort` rules can outlive the Pod object. Wait
+    // until the gateway gets the port's traffic again.
     wait_for_curl_output(lab, "-H Host:shop.test -H X-Canary:never 172.29.1.2", "shop v1");
 }
 
 fn check_requests_are_counted(lab: &Lab) {
     step("counters");
-    // An agent leaves out the counts of a gateway that answers late.
+    // Retry, because an agent omits the request counts if the gateway responds too slowly.
     eventually("the gateway's counts", LIMIT, || {
         let trace = run(skiffctl(&lab.kubeconfig(), &["trace", "deploy/shop-v1"]), None).ok();
         let is_counted = trace.contains("ingress/shop") && trace.contains("The gateway has served");
@@ -154,7 +157,8 @@ fn gateway_metrics(lab: &Lab) -> String {
     lab.exec("node-1", &["curl", "-sS", "--noproxy", "*", "172.29.1.1:10254/metrics"]).ok() + "\n"
 }
 
-/// The other node's gateway serves on meanwhile.
+/// Kills the gateway on node-1 under load, and checks that it restarts. Meanwhile, the gateway on
+/// node-2 must serve every request.
 fn check_killed_gateway_restarts(lab: &Lab) {
     step("SIGKILL under load");
     let get_container_id =
@@ -219,7 +223,8 @@ fn check_ingresses_terminate_tls(lab: &Lab) {
 fn check_annotations_are_applied_or_reported(lab: &Lab) {
     kubectl(lab, "create secret generic users --from-literal=auth=ann:{PLAIN}secret");
     let auth = "auth-url=http://shop-v2.default.svc.cluster.local";
-    // Annotations, arguments of curl, and the status.
+    // Each case has the annotations of an Ingress, extra arguments for `curl`, and the expected
+    // HTTP status code.
     let cases = [
         ("auth-type=basic auth-secret=users", "", "401"),
         ("auth-type=basic auth-secret=users", "-u ann:secret", "200"),
@@ -269,6 +274,7 @@ fn check_annotations_are_applied_or_reported(lab: &Lab) {
     assert_eq!(Vec::from_iter(named), ["secret/safe", "secret/users"]);
 }
 
+/// Applies the Gateway API example, checks its routes, and returns the Gateway's address.
 fn check_gateway_has_separate_address(lab: &Lab) -> String {
     step("a Gateway on the same port");
     apply_example(lab, "gateway-api");
@@ -278,7 +284,7 @@ fn check_gateway_has_separate_address(lab: &Lab) -> String {
     wait_for_curl_output(lab, &format!("-H Host:blog.test -H Version:2 {address}"), "blog v2");
     wait_for_curl_output(lab, &format!("{CURL_STATUS_ONLY} -H Host:shop.test {address}"), "404");
     wait_for_curl_output(lab, "172.29.1.2:9000", "blog v2");
-    // A second apply is a patch.
+    // Change the HTTPRoute, so that the second `kubectl apply` below has to send a patch.
     kubectl(lab, r#"patch httproute blog --type=merge -p {"spec":{"hostnames":["b.test"]}}"#);
     wait_for_curl_output(lab, &format!("-H Host:b.test {address}"), "blog v1");
     apply_example(lab, "gateway-api");
@@ -311,7 +317,7 @@ fn kubectl(lab: &Lab, line: &str) -> String {
     lab.kubectl(&Vec::from_iter(line.split(' '))).ok().trim().to_owned()
 }
 
-/// Waits for the output of a `kubectl` command.
+/// Repeats a `kubectl` command until its output equals `expected`.
 #[track_caller]
 fn wait_for_kubectl_output(lab: &Lab, line: &str, expected: &str) {
     eventually(line, LIMIT, || {
@@ -320,7 +326,7 @@ fn wait_for_kubectl_output(lab: &Lab, line: &str, expected: &str) {
     });
 }
 
-/// Waits for an Event.
+/// Waits for an Event of type `Warning` whose message contains `part`.
 #[track_caller]
 fn wait_for_warning_event(lab: &Lab, part: &str) {
     eventually(part, LIMIT, || {
@@ -330,7 +336,7 @@ fn wait_for_warning_event(lab: &Lab, part: &str) {
     });
 }
 
-/// Waits for the output of `curl` on node-1.
+/// Repeats a `curl` command on node-1 until its output equals `expected`.
 #[track_caller]
 fn wait_for_curl_output(lab: &Lab, arguments: &str, expected: &str) {
     let line = format!("curl -sS --max-time 5 --noproxy * {arguments}");

@@ -1,5 +1,5 @@
-//! Settings of a small cluster: scheduled backups, unsafe sysctls, own names in DNS, and a node
-//! that becomes a master at one address.
+//! Tests features that a small home cluster needs: scheduled backups, unsafe sysctls and custom DNS
+//! names. The test also turns a node into a master that listens on only one address.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use skiff_tests::{Background, Lab, eventually, run, skiff, step, words};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A name server on port 5353 that answers every query with the address 192.0.2.7.
+/// A Python script for a DNS server on port 5353. The server responds to every query with the
+/// address 192.0.2.7.
 const NAME_SERVER: &str = "
 import socket
 server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -139,7 +140,7 @@ fn check_node_becomes_master(lab: &Lab) {
     lab.wait("exec", LIMIT, &words("exec p -- echo again"), |output| output == "again");
 }
 
-/// Starts a program on a machine.
+/// Starts a command in the background on one of the lab's machines.
 fn start_on_machine(lab: &Lab, machine: &str, program: &[&str]) -> Background {
     let mut command = skiff(&["lab", "--dir", lab.path().to_str().unwrap(), "exec", machine, "--"]);
     command.args(program);

@@ -1,4 +1,5 @@
-//! Images: a private registry, and garbage collection on a full disk.
+//! Tests image pulls from a private registry, and the garbage collection of images when the disk
+//! fills up.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -10,7 +11,8 @@ const BUSYBOX: &str = "skiff-example/busybox:latest";
 const MIB: usize = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A pod with one container; `extra_spec` goes into its spec.
+/// Builds a pod with one sleeping container. The fields of `extra_spec` are added to the pod's
+/// spec.
 fn sleeping_pod(name: &str, image: &str, policy: &str, extra_spec: Value) -> Value {
     let mut spec = json!({"terminationGracePeriodSeconds": 0, "containers": [
         {"name": "c", "image": image, "imagePullPolicy": policy, "command": ["sleep", "3600"]}]});
@@ -18,7 +20,8 @@ fn sleeping_pod(name: &str, image: &str, policy: &str, extra_spec: Value) -> Val
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
 }
 
-/// The status of a pod's container, once `accept` takes it.
+/// Waits until `accept` returns true for the status of the pod's first container, and returns that
+/// status.
 fn wait_for_container_status(lab: &Dockers, name: &str, accept: impl Fn(&Value) -> bool) -> Value {
     eventually(name, LIMIT, || {
         let output = lab.kubectl(&["get", "pod", name, "-o", "json"]).result()?;
@@ -32,8 +35,8 @@ fn is_running(status: &Value) -> bool {
     status["state"]["running"].is_object()
 }
 
-/// Waits until a pod's image cannot be pulled, and both its status and its events
-/// contain `cause`.
+/// Waits until a pod reports a failed image pull. Both the pod's status and its Events must contain
+/// the text `cause`.
 fn wait_for_pull_failure(lab: &Dockers, name: &str, cause: &str) {
     let waiting_field = |status: &Value, key: &str| {
         status["state"]["waiting"][key].as_str().unwrap_or_default().to_owned()
@@ -53,7 +56,7 @@ fn wait_for_pull_failure(lab: &Dockers, name: &str, cause: &str) {
     });
 }
 
-/// A secret with the password of the registry.
+/// Builds an image pull Secret for the test registry, with the given password.
 fn pull_secret(name: &str, password: &str) -> Value {
     let entry = json!({"username": Registry::USER, "password": password});
     let config = json!({"auths": {Registry::HOST: entry}}).to_string();
@@ -63,17 +66,19 @@ fn pull_secret(name: &str, password: &str) -> Value {
     })
 }
 
-/// A node with a private registry, and an image in both.
+/// A lab of one node, and a private registry that contains a copy of the node's busybox image.
 struct PrivateRegistryLab {
-    // Dropped in this order: the registry runs in the network namespace of the node.
+    // Fields are dropped in the order of their declaration. The registry must be dropped before the
+    // lab, because the registry runs in the node's network namespace.
     registry: Option<Registry>,
     lab: Dockers,
-    /// The id of the image, and its name by digest.
+    /// The ID that Docker gives to the test image.
     image_id: String,
+    /// The reference that specifies the test image in the registry by its digest.
     digest_reference: String,
 }
 
-/// Name of the image in the registry.
+/// The name and tag of the test image in the private registry.
 const IMAGE: &str = "127.0.0.1:5000/team/tool:1";
 
 static REGISTRY_LAB: Shared<PrivateRegistryLab> = Shared::new(|| {
@@ -89,13 +94,16 @@ static REGISTRY_LAB: Shared<PrivateRegistryLab> = Shared::new(|| {
 });
 
 impl PrivateRegistryLab {
-    /// Deletes all pods, and leaves the node only images without a password, or only the
-    /// one with it.
+    /// Prepares the node for a test: deletes all pods, and sets up the node's images.
+    ///
+    /// If `with_password` is true, the node has the test image only under its name in the private
+    /// registry, which needs a password. Otherwise, the node has the image only under its public
+    /// name.
     fn reset_pods_and_images(&mut self, with_password: bool) {
         self.lab.kubectl(&["delete", "pod", "--all", "--now"]).ok();
         if with_password {
-            // Docker must not know the image under a name without a password. This comes
-            // before the pull: the agent remembers an image, with its names, for a second.
+            // Docker must not know the image under a name that needs no password. Remove that name
+            // before the pull, because the agent caches an image and its names for one second.
             remove_image_name(self.lab.docker(1), BUSYBOX);
             self.lab.apply(&[sleeping_pod("puller", IMAGE, "Always", with_pull_secret("right"))]);
             wait_for_container_status(&self.lab, "puller", is_running);
@@ -108,8 +116,8 @@ impl PrivateRegistryLab {
     }
 }
 
-/// Removes a name of an image. Docker refuses that while a container that was made by
-/// this name is being removed.
+/// Removes one name of an image, with retries. Docker refuses the removal while it is still
+/// deleting a container that was created from this name.
 fn remove_image_name(docker: &Dockerd, name: &str) {
     eventually(&format!("{name} is removed"), LIMIT, || {
         let output = docker.docker(&["rmi", name]);
@@ -121,12 +129,13 @@ fn remove_image_name(docker: &Dockerd, name: &str) {
     });
 }
 
-/// The part of a pod's spec that names an image pull secret.
+/// Builds the part of a pod's spec that refers to an image pull Secret.
 fn with_pull_secret(secret: &str) -> Value {
     json!({"imagePullSecrets": [{"name": secret}]})
 }
 
-/// That store has other messages, and gives a digest to images from no registry.
+/// Returns true if the node's Docker uses the containerd image store. That store has different
+/// error messages, and gives a digest even to images that come from no registry.
 fn has_containerd_store(lab: &mut Dockers) -> bool {
     let status = lab.docker(1).docker(&["info", "--format", "{{.DriverStatus}}"]).ok();
     status.contains("io.containerd.snapshotter")
@@ -226,7 +235,8 @@ fn without_the_registry_only_images_on_the_node_start() {
     wait_for_container_status(lab, "kept", is_running);
     wait_for_pull_failure(lab, "away", "connection refused");
     drop(private);
-    // The next test gets another registry.
+    // This test has stopped the registry. Remove the shared lab, so that the next test gets a new
+    // lab and registry.
     REGISTRY_LAB.remove();
 }
 
@@ -246,11 +256,13 @@ fn images_from_no_registry_are_reported_by_their_id() {
     );
 }
 
-/// Size of the runtime's disk and of an image, in MiB.
+/// The size of the disk on which Docker stores images, in MiB.
 const DISK_MIB: u32 = 400;
+/// The size of the data that is added to each generated image, in MiB.
 const IMAGE_SIZE_MIB: usize = 40;
 
-/// Creates an image of that size that shares no layer with the others.
+/// Creates an image that adds a layer of `IMAGE_SIZE_MIB` to busybox. No other image shares that
+/// layer.
 fn make_large_image(docker: &Dockerd, name: &str) {
     let mut blob = tempfile::NamedTempFile::new().unwrap();
     blob.write_all(name.as_bytes()).unwrap();
@@ -266,7 +278,8 @@ fn make_large_image(docker: &Dockerd, name: &str) {
 #[test]
 fn image_garbage_collection() {
     let mut lab = Dockers::planned(&[false], Some(DISK_MIB));
-    // Five images are below the high mark, six are not; four are below the low one.
+    // With five images, the disk usage is below the high threshold, and with six images it is
+    // above. With four images, the usage is below the low threshold.
     lab.set("SKIFF_IMAGE_GC_HIGH_THRESHOLD", "56");
     lab.set("SKIFF_IMAGE_GC_LOW_THRESHOLD", "43");
     lab.set("SKIFF_MINIMUM_IMAGE_TTL_DURATION", "0s");

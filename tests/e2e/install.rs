@@ -1,6 +1,8 @@
-//! `skiff install` and `skiff uninstall` on a machine of their own: a network and a
-//! mount namespace, in which `systemctl` is a script that starts the unit's program.
-//! `packaging/test` does the same with systemd itself.
+//! Tests `skiff install` and `skiff uninstall` on a simulated machine.
+//!
+//! The machine consists of a network namespace and a mount namespace. Inside them, `systemctl` is a
+//! script that starts the command of a systemd unit. `packaging/test` tests the installation with
+//! the real systemd.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -13,8 +15,9 @@ use skiff_tests::{
 };
 use tempfile::TempDir;
 
-/// Runs services without a notification socket: they are ready when they say so. The log
-/// is that of the last start.
+/// A script that replaces `systemctl`. The script offers no notification socket, so a service
+/// counts as ready when it prints a line that starts with `skiff: `. The log file contains only the
+/// output of the most recently started service.
 const FAKE_SYSTEMCTL: &str = r#"#!/bin/bash
 state=$(dirname "$0")/state
 verb=$1; shift
@@ -50,7 +53,8 @@ esac
 exit 0
 "#;
 
-/// Traces that Skiff could leave behind. Docker's own files are not Skiff's.
+/// A script that lists everything that Skiff could leave behind on a machine. The script skips
+/// Docker's data directories, because their files do not belong to Skiff.
 const FOOTPRINT_SCRIPT: &str = r"
 ip -o link | cut -d: -f2-; ip -o -4 address; ip -4 route show table all; ip rule
 nft list ruleset; sysctl -a 2>/dev/null | grep -E '^net\.ipv4\.(ip_forward|conf)'
@@ -61,6 +65,7 @@ docker ps --all --format '{{.ID}} {{.Names}} {{.State}}' --filter name=skiff-for
 
 struct SimulatedMachine {
     dir: TempDir,
+    /// A sleeping process that keeps the machine's namespaces alive.
     holder: Child,
 }
 
@@ -75,7 +80,8 @@ impl SimulatedMachine {
         systemctl.write_all(FAKE_SYSTEMCTL.as_bytes()).unwrap();
         systemctl.set_permissions(PermissionsExt::from_mode(0o755)).unwrap();
         drop(systemctl);
-        // The machine's changes of files stay in `dir`.
+        // The script mounts overlay file systems, so that the machine's changes to files are stored
+        // in `dir` and do not reach the host.
         let script = format!(
             "set -e
             ip link set lo up
@@ -94,7 +100,8 @@ impl SimulatedMachine {
             echo ready
             exec sleep 600"
         );
-        // The place of a mount; it exists where systemd runs.
+        // The script needs `/run/systemd` as a mount point. That directory already exists only if
+        // the host runs systemd.
         std::fs::create_dir_all("/run/systemd").unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--net", "--propagation", "private", "bash", "-c", &script]);
@@ -115,12 +122,13 @@ impl SimulatedMachine {
         run(command, None)
     }
 
-    /// Runs the program that was built, not yet the installed one.
+    /// Runs the `skiff` binary from the build directory on this machine, instead of the installed
+    /// copy.
     fn run_built_skiff(&self, arguments: &str) -> Output {
         self.run_script(&format!("{} {arguments}", skiff(&[]).get_program().display()))
     }
 
-    /// Installs a cluster of one machine.
+    /// Installs and starts a single-machine cluster, and returns the output of `skiff install up`.
     fn install_cluster(&self) -> String {
         let data_dir = self.data_dir();
         let data_dir = data_dir.display();
@@ -128,7 +136,8 @@ impl SimulatedMachine {
         self.run_built_skiff(&format!("{up} --data-dir {data_dir}")).ok()
     }
 
-    /// The data directory. Docker does not see this machine's `/var/lib`.
+    /// Returns the path of Skiff's data directory. The path is outside `/var/lib`, because Docker
+    /// cannot see the simulated machine's `/var/lib`.
     fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
@@ -154,10 +163,12 @@ impl Drop for SimulatedMachine {
         }
         self.run_built_skiff("uninstall");
         self.run_script("docker rm --force skiff-foreign");
-        // The process exists until it is waited for.
+        // These calls should not fail, because a child process exists until its parent waits for
+        // it.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
-        // Only if nobody else uses it.
+        // Remove the mount point. This fails, as intended, if other software has files in the
+        // directory.
         let _ = std::fs::remove_dir(Path::new("/run/systemd"));
     }
 }

@@ -1,5 +1,6 @@
-//! Verbs of `kubectl`, unmodified and without flags, on a lab of one node, and its
-//! answers to bad input. `skiffctl` answers in the same words.
+//! Tests the commands of an unmodified `kubectl` on a lab of one node. `kubectl` needs no special
+//! flags for Skiff. The tests also check the errors for bad input, and that `skiffctl` prints the
+//! same texts.
 
 use std::os::fd::AsFd as _;
 use std::process::{Command, Stdio};
@@ -34,7 +35,7 @@ spec:
         readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1, timeoutSeconds: 10}
 "#;
 
-/// A namespace in which the Deployment `web` is rolled out.
+/// Creates a namespace with the Deployment `web`, and waits until the rollout is complete.
 fn new_namespace_with_web<'a>(lab: &'a Lab, name: &'static str) -> Namespace<'a> {
     let namespace = Namespace::new(lab, name);
     assert_eq!(
@@ -45,7 +46,8 @@ fn new_namespace_with_web<'a>(lab: &'a Lab, name: &'static str) -> Namespace<'a>
     namespace
 }
 
-/// [`with_web`] for all tests that leave the Deployment and its pods unchanged.
+/// Returns the namespace `default`, with the Deployment `web` rolled out. Several tests share this
+/// Deployment, so a caller must not change the Deployment or its pods.
 fn shared_namespace_with_web(lab: &Lab) -> Namespace<'_> {
     let namespace = Namespace::lasting(lab);
     namespace.kubectl_with("apply -f -", WEB_DEPLOYMENT).ok();
@@ -91,7 +93,8 @@ fn kubectl_apply_merges_three_ways() {
     let without_replicas = WEB_DEPLOYMENT.replace("  replicas: 2\n", "").replace("hello", "moin");
     assert_eq!(apply(&without_replicas), "deployment.apps/web configured");
     wait_for_web_rollout(&namespace);
-    // A field that the file dropped gets its default; one that it never had stays.
+    // A field that was removed from the manifest is reset to its default. A field that the manifest
+    // never contained is kept.
     let fields = "jsonpath={.spec.replicas} {.spec.template.spec.containers[0].env[0].value} {.spec.template.spec.containers[0].terminationMessagePath}";
     let merged = namespace.run(&["get", "deployment", "web", "-o", fields]).ok();
     assert_eq!(merged, "1 moin /dev/termination-log");
@@ -134,7 +137,8 @@ fn kubectl_get_watch() {
     let mut watch = namespace.command(&["get", "configmaps", "--watch-only", "-o", "name"]);
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
     eventually("a watched change", LIMIT, || {
-        // The start of the watch is unknown, so make changes until it shows one.
+        // The test cannot know when the watch has started, so it makes changes until the watch
+        // prints one of them.
         namespace.kubectl("delete configmap watched --ignore-not-found").result()?;
         namespace.kubectl("create configmap watched").result()?;
         let mut fds = [PollFd::new(watch.stdout.as_ref().unwrap().as_fd(), PollFlags::POLLIN)];
@@ -203,7 +207,8 @@ fn kubectl_exec() {
     let echoed = namespace.kubectl_with(&format!("exec -i {pod} -- cat"), "through\n");
     assert_eq!(echoed.ok(), "through");
     assert_eq!(exec(&["sh", "-c", "exit 3"]).code, 3);
-    // Docker writes its reason to the command's output and uses a shell's exit code.
+    // If the command does not exist, Docker writes the error to the command's standard output, and
+    // returns the exit code that a shell would return.
     let missing = exec(&["no-such-program"]);
     assert!(
         [126, 127].contains(&missing.code) && missing.stdout.contains("no-such-program"),
@@ -245,7 +250,7 @@ fn kubectl_edit_and_wait() {
         "deployment.apps/web condition met"
     );
     eventually("the new greeting", LIMIT, || {
-        // The first pod may still be an old one that is being deleted.
+        // Retry, because kubectl may choose an old pod that is still terminating.
         let page = namespace.kubectl("exec deployment/web -- cat /www/index.html").result()?;
         if page == "ahoi" { Ok(()) } else { Err(page) }
     });
@@ -430,7 +435,7 @@ fn kubectl_apply_rejects_bad_manifests() {
         assert!(refused.contains(expected), "{name}: {refused}");
     }
 
-    // Every invalid field, not only the first.
+    // The error must list every invalid field, not only the first.
     let three_errors = WEB_DEPLOYMENT
         .replace("containerPort: 8080", "containerPort: 80800")
         .replace("name: httpd", "name: HTTPD")
@@ -521,11 +526,13 @@ fn skiffctl_get_prints_the_same_as_kubectl() {
         "get deploy web -o custom-columns=NAME:.metadata.name,IMAGE:.spec.template.spec.containers[0].image",
         "get svc kubernetes -n default -o wide --no-headers",
         "get pods -l app=web -o name",
-        // No generated names: versions of kubectl disagree on the order of digits in text.
+        // Sort only fixed names here. Generated names contain digits, which different versions of
+        // kubectl sort differently.
         "get namespaces kube-system default kube-public -o name --sort-by=.metadata.name",
         "rollout history deployment/web",
     ] {
-        // An age may change between two calls, so skiffctl runs before and after.
+        // The `AGE` column may change between two calls. So run `skiffctl` both before and after
+        // `kubectl`, and accept either output.
         let before = normalize_spaces(namespace.skiffctl(line).ok());
         let from_kubectl = normalize_spaces(namespace.kubectl(line).ok());
         let after = normalize_spaces(namespace.skiffctl(line).ok());

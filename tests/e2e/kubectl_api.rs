@@ -1,6 +1,8 @@
-//! `kubectl` commands that need an API server but no node, with the machine's client
-//! and with the oldest supported one. `kubectl_kinds.rs` tests every kind, `kubectl.rs`
-//! and `kubectl_streams.rs` test commands that need nodes.
+//! Tests the `kubectl` commands that need an API server but no node. Each test runs with the
+//! installed `kubectl` and with the oldest supported version.
+//!
+//! `kubectl_kinds.rs` tests every kind of object. `kubectl.rs` and `kubectl_streams.rs` test the
+//! commands that need nodes.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -12,13 +14,14 @@ use skiff_tests::{Kubectl, Master, eventually, run, scaled, step};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Commands that clients support only since a minor version after 1.20. Older ones
-/// must refuse them, so that no row outlives its reason.
+/// The commands that kubectl 1.20 does not support, each with the first minor version that does.
+/// Tests skip or replace these commands for older clients. One test checks that older clients
+/// really fail, so that the table contains no unnecessary rows.
 const NEWER_COMMANDS: [(&str, u32); 10] = [
     ("get configmap x --show-managed-fields", 21),
-    // Read CronJobs as batch/v1beta1 alone.
+    // Older clients can read CronJobs only in the version `batch/v1beta1`.
     ("create job x --from=cronjob/made", 21),
-    // Wrote ephemeral containers as a kind that Kubernetes 1.22 dropped.
+    // Older clients send ephemeral containers as a kind that Kubernetes 1.22 removed.
     ("debug p --image=i --container=c --attach=false", 22),
     ("wait --for=jsonpath={.a}=b configmap/x", 23),
     ("get deployment made --subresource=scale", 24),
@@ -29,7 +32,7 @@ const NEWER_COMMANDS: [(&str, u32); 10] = [
     ("auth whoami", 28),
 ];
 
-/// Runs a test with each client, on an API server of its own.
+/// Runs a test once with each version of `kubectl`. Each run gets a new API server.
 fn with_each_kubectl(test: impl Fn(&Master)) {
     for client in Kubectl::all() {
         step(&format!("kubectl 1.{}", client.minor()));
@@ -37,7 +40,8 @@ fn with_each_kubectl(test: impl Fn(&Master)) {
     }
 }
 
-/// Whether the client supports the command in the row that starts with `prefix`.
+/// Returns true if the `kubectl` of this test supports the command in `NEWER_COMMANDS` that starts
+/// with `prefix`.
 #[track_caller]
 fn client_supports(master: &Master, prefix: &str) -> bool {
     let row = NEWER_COMMANDS.iter().find(|(line, _)| line.starts_with(prefix));
@@ -48,7 +52,8 @@ fn client_supports(master: &Master, prefix: &str) -> bool {
 #[test]
 fn old_clients_refuse_newer_commands() {
     with_each_kubectl(|master| {
-        // These objects exist, so that only the client can be the reason.
+        // Create the objects that the commands refer to, so that a command can fail only because
+        // the client is too old.
         master.kubectl("create cronjob made --image=i --schedule=@daily -- true").ok();
         master.kubectl("create deployment made --image=i --replicas=0").ok();
         master.kubectl("run p --image=i").ok();
@@ -69,11 +74,12 @@ fn list_explain_and_describe_every_kind(master: &Master) {
     let kubectl = |line: &str| master.kubectl(line);
     let table = kubectl("api-resources --no-headers").ok();
     for row in table.lines() {
-        // Short names may be missing; the columns after them never are.
+        // The column of short names may be empty, so count the later columns from the end of the
+        // row.
         let words: Vec<&str> = row.split_whitespace().collect();
         let name = words[0];
         let version = words[words.len() - 3];
-        // Metrics are computed on request and have no schema.
+        // Skip the metrics API. Its objects are computed on request, and have no schema to explain.
         if !version.starts_with("metrics") {
             let explained =
                 kubectl(&format!("explain {name} --api-version={version} --recursive")).ok();
@@ -185,7 +191,8 @@ fn check_create_run_and_expose(master: &Master) {
     }
 }
 
-/// A ConfigMap with the label `set=a`, as a document of a manifest.
+/// Returns a YAML document for a ConfigMap that has the label `set=a`, and `value` under the key
+/// `a`.
 fn config_map_yaml(name: &str, value: &str) -> String {
     format!(
         "---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, labels: {{set: a}}}}\ndata: {{a: \"{value}\"}}\n"
@@ -212,7 +219,8 @@ fn apply_diff_and_prune() {
         let last = master.kubectl("apply view-last-applied configmap/one").ok();
         assert!(last.contains("set: a"), "{last}");
         let with_unknown_field = both.replace("\ndata:", "\ndta: {}\ndata:");
-        // Old clients check the schema themselves.
+        // Old clients lack `--validate=strict`. With `--validate=true`, they check the schema
+        // themselves.
         let level = if client_supports(master, "apply --validate") { "strict" } else { "true" };
         let line = format!("apply --validate={level} -f -");
         let refused = master.kubectl_with(&line, &with_unknown_field).refused();
@@ -343,7 +351,8 @@ fn a_selector_beyond_the_longest_url_is_refused_at_once() {
         master.kubectl(&select(5_000)).ok();
         let began = Instant::now();
         master.kubectl(&select(12_000)).refused();
-        // After a reset stream, the client would repeat the request for a minute.
+        // The request must fail quickly. If the server reset the stream instead of responding, the
+        // client would retry for a minute.
         assert!(began.elapsed() < scaled(LIMIT), "{:?}", began.elapsed());
     });
 }

@@ -1,9 +1,9 @@
-//! Every generic verb of `kubectl` on one object of every stored kind, with the
-//! machine's client and with the oldest supported one.
+//! Tests every generic `kubectl` command on one object of every stored kind. Each test runs with
+//! the installed `kubectl` and with the oldest supported version.
 //!
-//! Each verb gets all objects in one file, so that one process serves all kinds and
-//! prints one line for each. The objects are the samples of the API server's own
-//! tests.
+//! Each command gets all objects in one manifest, so that a single `kubectl` process handles all
+//! kinds and prints one line for each object. The objects are the samples that the API server's
+//! tests use.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use skiff_tests::{Kubectl, Master, Shared, eventually, repository, run, step};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// An object and a valid patch for it.
+/// A sample object of one kind, and a valid merge patch for that object.
 struct SampleWithPatch {
     object: Value,
     change: Value,
@@ -39,7 +39,8 @@ fn to_list_manifest(objects: &[Value]) -> String {
     json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
 }
 
-/// `kind.group/name`, as kubectl names an object of a versioned file.
+/// Returns the name that kubectl prints for an object, in the form `kind.group/name`. For the core
+/// API group, the form is `kind/name`.
 fn qualified_name(object: &Value) -> String {
     let kind = object["kind"].as_str().unwrap().to_lowercase();
     let name = object["metadata"]["name"].as_str().unwrap();
@@ -49,21 +50,23 @@ fn qualified_name(object: &Value) -> String {
     }
 }
 
-/// The samples of all kinds on a master, with one client.
+/// A master, together with one version of `kubectl` and the sample objects of all kinds. Each test
+/// of this file calls one method.
 struct MasterWithSamples {
     master: Master,
     samples: Vec<SampleWithPatch>,
     objects: Vec<Value>,
-    /// The objects as a file.
+    /// All sample objects as one JSON manifest, which the tests pass to `kubectl -f -`.
     manifest: String,
     qualified_names: BTreeSet<String>,
 }
 
-/// One master for each client.
+/// The masters that all tests share. There is one master for each version of `kubectl`.
 static MASTERS: Shared<Vec<MasterWithSamples>> =
     Shared::new(|| Kubectl::all().into_iter().map(MasterWithSamples::new).collect());
 
-/// Runs a test with each client, on new objects of every kind.
+/// Runs a test once with each version of `kubectl`. Before each run, the sample objects are deleted
+/// and created again.
 fn with_each_kubectl(test: impl Fn(&MasterWithSamples)) {
     for fixture in MASTERS.get().iter() {
         step(&format!("kubectl 1.{}", fixture.master.client().minor()));
@@ -113,8 +116,8 @@ impl MasterWithSamples {
         Self { master: Master::up_for(client), samples, objects, manifest, qualified_names }
     }
 
-    /// Removes the objects of the test before. kubectl's own wait is limited to five
-    /// requests a second.
+    /// Deletes the objects that the previous test left, and waits until they are gone. kubectl's
+    /// `--wait` would be slow, because it sends at most five requests per second.
     fn delete_all_objects(&self) {
         let kubectl = |line| self.master.kubectl_with(line, &self.manifest).ok();
         kubectl("delete -f - --ignore-not-found --wait=false");
@@ -124,7 +127,8 @@ impl MasterWithSamples {
         });
     }
 
-    /// Runs a verb and expects this text after the name of each object.
+    /// Runs a `kubectl` command on the manifest. Asserts that kubectl prints, for each sample
+    /// object, the object's name followed by `expected`.
     fn assert_output_for_each_object(&self, line: &str, manifest: &str, expected: &str) {
         step(line);
         let output = self.master.kubectl_with(line, manifest).ok();
@@ -173,7 +177,8 @@ impl MasterWithSamples {
         self.assert_output_for_each_object("label -f - tested=yes", file, "labeled");
         self.assert_output_for_each_object("annotate -f - tested=yes", file, "annotated");
         eventually("replace", LIMIT, || {
-            // Writes of controllers can cause conflicts.
+            // Retry, because a controller may change an object in the meantime, which causes a
+            // conflict.
             let output = master
                 .kubectl_with(
                     "replace -f -",
@@ -197,7 +202,8 @@ impl MasterWithSamples {
             let object = sample.object.to_string();
             let merge = sample.change.to_string();
             let label = json!({"metadata": {"labels": {"by": "strategic"}}}).to_string();
-            // Controllers maintain some labels and annotations.
+            // The JSON patch sets the whole map of annotations. It cannot rely on the current
+            // labels and annotations, because controllers maintain some of them.
             let add =
                 json!({"op": "add", "path": "/metadata/annotations", "value": {"by": "json"}});
             let add = json!([add]).to_string();
@@ -214,7 +220,8 @@ impl MasterWithSamples {
         let master = &self.master;
         let wanted = to_list_manifest(&get_objects_without_server_fields(master, &self.manifest));
         self.assert_output_for_each_object("apply -f -", &wanted, "configured");
-        // A budget's selector is replaced as a whole: old clients always send it.
+        // A second apply changes nothing, except perhaps the PodDisruptionBudget. Its selector is
+        // replaced as a whole, so old clients always send the selector again.
         let again = master.kubectl_with("apply -f -", &wanted).ok();
         let changed: Vec<&str> =
             again.lines().filter(|line| !line.ends_with(" unchanged")).collect();
@@ -240,19 +247,20 @@ impl MasterWithSamples {
     }
 }
 
-/// The current objects.
+/// Reads the current state of the manifest's objects from the API server.
 fn get_current_objects(master: &Master, manifest: &str) -> Vec<Value> {
     let live = master.kubectl_with("get -f - -o json", manifest).ok();
     let mut live: Value = serde_json::from_str(&live).unwrap();
     serde_json::from_value(live["items"].take()).unwrap()
 }
 
-/// The current objects as a user would write them.
+/// Reads the current state of the manifest's objects, and removes the fields that a user would not
+/// write, such as `status`.
 fn get_objects_without_server_fields(master: &Master, manifest: &str) -> Vec<Value> {
     let mut objects = get_current_objects(master, manifest);
     for object in &mut objects {
         object.as_object_mut().unwrap().remove("status");
-        // Controllers change the taints of a node at any time.
+        // Leave out a node's taints, because controllers may change them at any time.
         if object["kind"] == "Node" {
             object["spec"].as_object_mut().unwrap().remove("taints");
         }

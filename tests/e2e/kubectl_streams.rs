@@ -1,6 +1,6 @@
-//! Streaming commands of `kubectl`: `cp`, `port-forward`, `exec`, `attach`, `logs`, and
-//! `top`, with the machine's client and with the oldest supported one, which uses only
-//! SPDY.
+//! Tests `kubectl top` and the streaming commands `cp`, `port-forward`, `exec`, `attach` and
+//! `logs`. Most tests run with the installed `kubectl` and with the oldest supported version, which
+//! streams only over SPDY.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
@@ -22,7 +22,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(1));
 
-/// Number of bytes larger than any buffer on the way.
+/// The size of a test file in bytes. The file is larger than any buffer between the client and the
+/// container.
 const LARGE_FILE_BYTES: usize = 3 << 20;
 
 const WEB_POD_AND_SERVICE: &str = r#"
@@ -51,9 +52,11 @@ spec:
   ports: [{port: 80, targetPort: http}]
 "#;
 
-/// Number of lines, more than one log file holds. The pod prints them slowly enough to
-/// be followed, fails and restarts.
+/// The number of lines that the pod `numbers` prints. They do not fit into one log file, so the log
+/// is rotated.
 const LOG_LINE_COUNT: usize = 15_000;
+/// A pod that prints numbered lines, slowly enough that `kubectl logs -f` can follow them. Then its
+/// container fails and restarts.
 const NUMBERS_POD: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -83,7 +86,7 @@ spec:
   volumes: [{name: scratch, emptyDir: {}}]
 "#;
 
-/// A client of the lab.
+/// One version of `kubectl`, together with the lab that it connects to.
 struct LabKubectl<'a> {
     lab: &'a Lab,
     binary: Kubectl,
@@ -105,13 +108,14 @@ struct ProcessKilledOnDrop(Child);
 
 impl Drop for ProcessKilledOnDrop {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // Ignore errors, because the process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The output of a process, line by line.
+/// Receives the output of a process line by line. A background thread reads the output, so that a
+/// test can wait for a line with a timeout.
 struct OutputLines(mpsc::Receiver<String>);
 
 impl OutputLines {
@@ -119,13 +123,13 @@ impl OutputLines {
         let (tx, rx) = mpsc::channel();
         std::thread::spawn(move || {
             let mut lines = BufReader::new(output).lines().map_while(Result::ok);
-            // The test may have stopped listening.
+            // Sending fails if the test has dropped the receiver. The thread then exits.
             lines.try_for_each(|line| tx.send(line))
         });
         Self(rx)
     }
 
-    /// The next line that contains `text`.
+    /// Skips lines until one contains `text`, and returns that line.
     #[track_caller]
     fn wait_for_line(&self, text: &str) -> String {
         loop {
@@ -140,7 +144,7 @@ impl OutputLines {
     }
 }
 
-/// Runs a test with each client, while the pod `web` runs.
+/// Makes sure that the pod `web` runs, and then runs a test once with each version of `kubectl`.
 fn with_each_kubectl(test: impl Fn(&LabKubectl<'_>)) {
     let lab = LAB.get();
     ensure_web_pod(&lab);
@@ -150,7 +154,7 @@ fn with_each_kubectl(test: impl Fn(&LabKubectl<'_>)) {
     }
 }
 
-/// Ensures that the pod `web` runs.
+/// Creates the pod `web` and its Service if they do not exist, and waits until the pod is ready.
 fn ensure_web_pod(lab: &Lab) {
     lab.kubectl_with(&["apply", "-f", "-"], WEB_POD_AND_SERVICE).ok();
     lab.kubectl(&["wait", "--for=condition=Ready", "pod/web", "--timeout=60s"]).ok();
@@ -268,7 +272,8 @@ fn check_cp(client: &LabKubectl<'_>, directory: &Path) {
     client.kubectl(&format!("cp web:/www/index.html {} -c httpd", single_file.display())).ok();
     assert_eq!(std::fs::read_to_string(single_file).unwrap(), "hello\n");
     let nowhere = directory.join("nowhere");
-    // kubectl ends with the archive, which is empty, and may miss the error of tar.
+    // Do not check the exit code. kubectl exits at the end of the empty archive, so it may miss the
+    // error that `tar` reports.
     client.kubectl(&format!("cp web:/no/such {} -c httpd", nowhere.display()));
     assert!(!nowhere.exists());
     let missing = client.kubectl("exec web -c httpd -- tar cf - /no/such").refused();
@@ -285,7 +290,8 @@ fn check_port_forward(client: &LabKubectl<'_>) {
         let mut line = String::new();
         let mut stdout = BufReader::new(forward.0.stdout.take().unwrap());
         stdout.read_line(&mut line).unwrap();
-        // Forwarding from 127.0.0.1:40001 -> 8080
+        // The line looks like `Forwarding from 127.0.0.1:40001 -> 8080`, so its third word is the
+        // local address.
         let address = line.split(' ').nth(2).unwrap_or_else(|| panic!("{target}: {line}"));
         let mut open: Vec<TcpStream> =
             (0..50).map(|_| TcpStream::connect(address).unwrap()).collect();
@@ -388,7 +394,8 @@ fn logs_follow_across_rotated_files() {
     let jump = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]);
     assert_eq!((numbers.len(), jump), (LOG_LINE_COUNT, None));
 
-    // The log of the previous container, by number of lines, time and bytes.
+    // After the restart, read the previous container's log with `--tail`, `--since-time` and
+    // `--limit-bytes`.
     eventually("the next try", LIMIT, || {
         let log = namespace.kubectl("logs numbers").result()?;
         if log == "again" { Ok(()) } else { Err(log.chars().take(80).collect()) }
@@ -406,7 +413,7 @@ fn logs_follow_across_rotated_files() {
     assert_eq!(previous_log(&["--tail=1", "--limit-bytes=9"]), "15000 xxx");
 }
 
-/// Output to a terminal is logged without waiting for the end of a line.
+/// If a container has a terminal, its output appears in the log even before a line is complete.
 #[test]
 fn logs_follow_of_a_terminal() {
     let lab = LAB.get();
@@ -418,7 +425,7 @@ fn logs_follow_of_a_terminal() {
     let overrides = format!("--overrides={overrides}");
     namespace.run(&["run", "screen", "--image=skiff-example/busybox:latest", &overrides]).ok();
     namespace.kubectl("wait --for=condition=Ready pod/screen --timeout=60s").ok();
-    // `kubectl logs` itself waits for the ends of lines.
+    // Read the log with `get --raw`, because `kubectl logs` prints only complete lines.
     let log = ["get", "--raw", "/api/v1/namespaces/terminal/pods/screen/log?follow=true"];
     let mut command = namespace.command(&log);
     let mut follower = ProcessKilledOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
@@ -426,7 +433,7 @@ fn logs_follow_of_a_terminal() {
     let (tx, rx) = mpsc::channel();
     std::thread::spawn(move || {
         let mut screen = vec![0; 32 << 10];
-        // The test may have stopped listening.
+        // Ignore a failed send, because the test may have dropped the receiver.
         drop(tx.send(log.read_exact(&mut screen).map(|()| screen)));
     });
     let screen = rx.recv_timeout(scaled(LIMIT)).expect("the log did not come").unwrap();

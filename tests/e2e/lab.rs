@@ -1,8 +1,8 @@
-//! A lab of one control-plane machine and three nodes: packets between nodes, and
-//! nodes that die or are cut off.
+//! Tests a lab of one master and three nodes: traffic between nodes, and nodes that are killed or
+//! cut off from the network.
 //!
-//! The guestbook runs in `default` and serves all tests, since its node port can be
-//! taken only once.
+//! All tests share one guestbook application in the namespace `default`, because only one Service
+//! can use the guestbook's node port.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,18 +13,19 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(3));
 
-/// A web pod of the guestbook.
+/// The name, IP address and node of one web server pod of the guestbook application.
 pub(crate) struct WebPod {
     name: String,
     ip: String,
     node: String,
 }
 
-/// The web pods that run and are not being deleted.
+/// Returns the guestbook's web server pods that are running and not terminating.
 fn running_web_pods(lab: &Lab) -> Vec<WebPod> {
     let query = "jsonpath={range .items[?(@.status.phase==\"Running\")]}{.metadata.name} {.status.podIP} {.spec.nodeName} {.metadata.deletionTimestamp}{\"\\n\"}{end}";
     let listed = lab.kubectl(&["get", "pods", "-l", "app=flask-app", "-o", query]).ok();
     let words = listed.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    // The row of a terminating pod has a fourth word, which is the deletion timestamp.
     let not_terminating = words.filter(|words| words.len() == 3);
     not_terminating
         .map(|words| WebPod { name: words[0].into(), ip: words[1].into(), node: words[2].into() })
@@ -35,7 +36,8 @@ fn nodes_of(pods: &[WebPod]) -> BTreeSet<&str> {
     pods.iter().map(|pod| pod.node.as_str()).collect()
 }
 
-/// Ensures that the guestbook works, with six web pods on all three nodes.
+/// Makes sure that the guestbook works, with six web server pods spread over all three nodes.
+/// Returns those pods.
 pub(crate) fn ensure_guestbook(lab: &Lab) -> Vec<WebPod> {
     let pods = ensure_web_pods_on_all_nodes(lab);
     // An earlier test may have left pods that are not ready yet.
@@ -45,7 +47,8 @@ pub(crate) fn ensure_guestbook(lab: &Lab) -> Vec<WebPod> {
     pods
 }
 
-/// Waits until these nodes have the rules for the web pods and for Redis.
+/// Waits until each of these nodes reaches the guestbook, both at the cluster IP and at the node's
+/// local web pods. The node then has the Service rules for the web pods and for Redis.
 fn wait_until_guestbook_responds(lab: &Lab, nodes: &[&str]) {
     let pods = running_web_pods(lab);
     let cluster_ip = guestbook_cluster_ip(lab);
@@ -66,7 +69,7 @@ fn ensure_web_pods_on_all_nodes(lab: &Lab) -> Vec<WebPod> {
     lab.wait_for_machines(LIMIT);
     let directory = repository().join("examples/guestbook");
     let directory = directory.to_str().unwrap();
-    // An earlier test may have moved pods away from a node.
+    // Create the guestbook again, because an earlier test may have left a node without web pods.
     lab.kubectl(&["delete", "--ignore-not-found", "--timeout=60s", "-f", directory]).ok();
     lab.kubectl(&["apply", "-f", directory]).ok();
     lab.kubectl(&["scale", "deployment/flask-app", "--replicas=6"]).ok();
@@ -77,7 +80,7 @@ fn ensure_web_pods_on_all_nodes(lab: &Lab) -> Vec<WebPod> {
     pods
 }
 
-/// The guestbook's virtual address.
+/// Returns the cluster IP of the guestbook's Service.
 fn guestbook_cluster_ip(lab: &Lab) -> String {
     lab.kubectl(&["get", "service", "flask-app", "-o", "jsonpath={.spec.clusterIP}"]).ok()
 }
@@ -198,7 +201,7 @@ fn replaces_pods_of_a_killed_node() {
         curl(&lab, "node-1", &format!("http://{cluster_ip}/")).ok();
     }
 
-    // The returning node deletes its old pods.
+    // When node-2 starts again, it must delete the pods that were replaced while it was down.
     lab.lab(&["start", "node-2"]).ok();
     lab.kubectl(&["wait", "--for=condition=Ready", "node/node-2", "--timeout=60s"]).ok();
     lab.wait(
@@ -312,7 +315,8 @@ fn a_deleted_node_keeps_its_pod_range_unless_another_has_it() {
     let address = wait_for_field("pod/p", ".status.podIP", "10.244.1.");
     kubectl("wait --for=condition=Ready pod/p --timeout=60s").ok();
 
-    // The lowest free range is not its own.
+    // Free the lowest pod range. When node-1 registers again, it must keep its current range
+    // instead of taking the lowest.
     kubectl("delete node other").ok();
     kubectl("delete node node-1 --wait=false").ok();
     wait_for_field("node/node-1", ".spec.podCIDR", "10.244.1.0/24");

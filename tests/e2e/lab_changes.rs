@@ -1,4 +1,5 @@
-//! A lab as a class uses it: opened from the host, resized, without power, saved and reset.
+//! Tests the ways in which a class uses a lab: opening Services from the host, adding and removing
+//! machines, simulating a power cut, and saving and resetting the lab.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use skiff_tests::{
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A web server on node-2 for the files of a volume, and a pod that may not restart.
+/// The manifest of a small application. The pod `web` on node-2 serves the files of a volume. The
+/// pod `once` has the restart policy `Never`.
 const SHOP_MANIFEST: &str = r#"
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}
@@ -35,7 +37,8 @@ spec:
 {apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 8080}]}}
 "#;
 
-/// Refuses all Secrets, as a webhook does until its pods run again.
+/// An admission webhook without a server, so every request to create a Secret fails. A real webhook
+/// has the same effect while its pods are not running.
 const UNREACHABLE_WEBHOOK: &str = r#"---
 {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: down},
  webhooks: [{name: down.skiff.test, admissionReviewVersions: [v1], sideEffects: None,

@@ -1,4 +1,5 @@
-//! Removal of a lab. The comparison of the host needs a machine without another cluster.
+//! Tests that `skiff lab down` removes a lab completely. The test compares the host's state before
+//! and after the lab, so no other cluster may run on the machine.
 
 use skiff_tests::{Footprint, Lab, containers_of};
 

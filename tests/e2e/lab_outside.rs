@@ -1,4 +1,5 @@
-//! `skiff lab up --outside`, on a host that is a namespace. Another one plays the outside.
+//! Tests `skiff lab up --outside`, which lets a lab reach the network outside its host. One network
+//! namespace simulates the host, and a second one simulates the outside network.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::process::Command;
@@ -12,11 +13,13 @@ use skiff_tests::{Lab, eventually, need_root, run, step, words};
 use crate::bystanders::wait_for_kubectl_text;
 
 const OUTSIDE_SITE_IP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 2);
-/// Exit codes of curl.
+/// The exit code of `curl` if the connection is refused.
 const CURL_REFUSED: i32 = 7;
+/// The exit code of `curl` if the request times out.
 const CURL_TIMED_OUT: i32 = 28;
 
-/// The first IPv4 name server of this machine. The test's own server takes its address.
+/// Returns the first IPv4 name server in this machine's `/etc/resolv.conf`. The test runs a DNS
+/// server at that address, inside the test's network namespaces.
 fn first_ipv4_name_server() -> Ipv4Addr {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap();
     let address = |line: &str| line.strip_prefix("nameserver")?.trim().parse().ok();
@@ -40,7 +43,8 @@ fn serve_dns_queries(socket: &UdpSocket) {
     }
 }
 
-/// All of the host's network that Skiff could change.
+/// Describes the parts of the host's network that Skiff could change: links, routes, nftables rules
+/// and IP forwarding.
 fn host_network_state() -> String {
     let mut command = Command::new("sh");
     command.args(["-c", "ip -br link; ip -4 route; nft list ruleset; sysctl net.ipv4.ip_forward"]);
@@ -54,7 +58,8 @@ fn pods_get_the_hosts_network_and_names_on_request() {
     let outside = Namespace::new();
     host.join(("uplink", "198.51.100.1/24"), &outside, ("eth0", "198.51.100.2/24"));
     host.ip("route add default via 198.51.100.2");
-    // It would refuse what the router took for a machine of the lab.
+    // Give the outside network the address of node-2. If the lab's router wrongly sent packets for
+    // node-2 to the outside, the connection would be refused instead of timing out.
     outside.ip("address add 172.29.1.2/32 dev lo");
     outside.serve("site", 80);
     host.serve("private", 81);

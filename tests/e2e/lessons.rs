@@ -1,4 +1,5 @@
-//! `skiff learn`: every built-in lesson, and the teacher's lesson of `docs/teach/lessons.md`.
+//! Tests `skiff learn` with every built-in lesson, and with the example lesson that
+//! `docs/teach/lessons.md` shows to teachers.
 
 use std::process::Command;
 use std::sync::Mutex;
@@ -6,7 +7,8 @@ use std::{env, fs};
 
 use skiff_tests::{Output, need_root, repository, run, skiff, step};
 
-/// A directory whose lab is removed at the end.
+/// A temporary directory in which a test runs `skiff learn`. Dropping this value stops the lesson
+/// and removes its lab.
 struct LearnerDirectory(tempfile::TempDir);
 
 impl LearnerDirectory {
@@ -19,7 +21,8 @@ impl LearnerDirectory {
         let mut command = skiff(&["learn"]);
         command.args(line.split_whitespace()).current_dir(self.0.path());
         command.env("SKIFF_LEARN_DIR", "learn");
-        // The settings of the user's own cluster must not reach the lesson.
+        // Set invalid values, to check that a lesson ignores the variables that configure the
+        // user's cluster.
         command.envs(["KUBECONFIG", "SKIFF_LAB_DIR", "SKIFF_CONFIG"].map(|name| (name, "own")));
         command.env("HELM_KUBECONTEXT", "own");
         let mut path = vec![repository().join("target/helm")];
@@ -47,7 +50,7 @@ fn each_check_fails_before_the_solution_and_passes_after_it() {
     run(Command::new(repository().join("scripts/fetch-helm")), None).ok();
     let numbers = Mutex::new(1..=count);
     let next_lesson = || numbers.lock().unwrap().next();
-    // Two at once, because a lesson mostly waits.
+    // Test two lessons in parallel, because a lesson spends most of its time waiting.
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
@@ -76,7 +79,8 @@ fn a_learner_goes_through_a_teachers_lesson() {
     assert!(learn("check").refused().contains("no lesson is running"));
     assert!(learn("start ./scale --dir .").refused().contains("did not make"));
     assert!(learn("start ./scale").ok().contains("Run three replicas"));
-    // The next commands show that the running lesson stays.
+    // Starting the Helm lesson without Helm fails. The commands after that show that the failure
+    // did not stop the running lesson.
     let mut without_helm = learner.learn_command("start helm");
     without_helm.env("PATH", "/nonexistent");
     assert!(run(without_helm, None).refused().contains("https://helm.sh/"));
@@ -103,7 +107,8 @@ fn a_learner_goes_through_a_teachers_lesson() {
     assert!(tested.stdout.contains("the check passes at the start"));
     assert!(!learner.0.path().join("learn/work/scale/tested").exists());
 
-    // Other tests use the images in the host's Docker.
+    // Pass no Docker socket, so that the purge keeps the host's images. Other tests need those
+    // images.
     learn("stop --purge --docker-socket none").ok();
     assert!(!learner.0.path().join("learn").exists());
 }

@@ -1,4 +1,5 @@
-//! Third-party client libraries: `kube`'s runtime and the official Python client.
+//! Tests Skiff with third-party client libraries: the Rust crate `kube` with its controller
+//! runtime, and the official Python client.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -89,7 +90,8 @@ async fn kube_reflector() {
     following.abort();
 }
 
-/// Context of a controller that reports its actions to the test.
+/// The context of the test's controller. The controller reports each of its actions to the test
+/// over a channel.
 struct ControllerContext {
     maps: Api<ConfigMap>,
     actions_tx: mpsc::UnboundedSender<String>,
@@ -100,7 +102,7 @@ async fn reconcile(
     context: Arc<ControllerContext>,
 ) -> Result<Action, kube::runtime::finalizer::Error<kube::Error>> {
     finalizer(&context.maps, "example.com/tests", map, |event| async {
-        // The test may have stopped listening.
+        // Ignore a failed send, because the test may have dropped the receiver.
         let _ = context.actions_tx.send(match event {
             Finalizer::Apply(map) => format!("apply {}", map.name_any()),
             Finalizer::Cleanup(map) => format!("cleanup {}", map.name_any()),
@@ -166,7 +168,8 @@ async fn kube_server_side_apply() {
     assert_eq!(managers, ["theirs"], "a forced apply takes the field over");
 }
 
-/// A Python interpreter with the client; `None` if the user skips its tests.
+/// Returns the path of a Python interpreter that has the Kubernetes client installed. Returns
+/// `None` if the tests of the Python client are skipped.
 fn python_interpreter() -> Option<PathBuf> {
     (!skipped(PYTHON_CLIENT)).then(|| repository().join("target/python-client/bin/python"))
 }
@@ -192,7 +195,8 @@ fn python_client_with_pods() {
     let lab = Lab::up(1);
     run_python_client(&interpreter, &lab.kubeconfig(), &["--pods"]);
 
-    // Debian 12's client reads one frame for each wake-up, so it depends on how streams end.
+    // Also test the older Python client of Debian 12. That client reads only one frame each time it
+    // wakes up, so it is sensitive to the way in which the server closes a stream.
     let mut old_client = Command::new(repository().join("target/clients/python-22/bin/python"));
     old_client.arg("-B").arg(repository().join("tests/clients/quick.py"));
     old_client.arg(scaled(LIMIT).as_secs().to_string());

@@ -1,6 +1,8 @@
-//! End-to-end tests: the optimized programs, `kubectl` and Docker.
+//! End-to-end tests, which run Skiff's optimized binaries together with the real `kubectl` and
+//! Docker.
 //!
-//! `scripts/run-tests e2e` runs each module in a process of its own, several at once.
+//! `scripts/run-tests e2e` runs each module in a separate process, and runs several modules in
+//! parallel.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

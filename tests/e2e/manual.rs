@@ -1,12 +1,17 @@
-//! Runs the commands of the README and the first lesson, each page in a network namespace.
+//! Tests the manual by running the commands in the README and in the first lesson. Each page runs
+//! in a separate network namespace.
 //!
-//! Each line of an `sh` block, with its here-document, runs once and must succeed. A `text` block
-//! has lines that the command before it prints; that command only reads, and is repeated until it
-//! prints them. A comment that ends in `fails` expects exit code 1, and one that ends in
-//! `until Ctrl-C` leaves the command running.
+//! The test reads a page by these rules:
+//! - Each line of an `sh` block is one command, which includes its here-document. The command runs
+//!   once and must succeed.
+//! - A `text` block shows lines that the preceding command prints. Such a command must not change
+//!   anything, because the test repeats it until it prints those lines.
+//! - If a command's comment ends in `fails`, the command must exit with code 1.
+//! - If a command's comment ends in `until Ctrl-C`, the command keeps running in the background.
 //!
-//! The machine's own installation and clusters stay untouched: variables lead Skiff into a
-//! temporary directory, and `/var/lib/` and `$PWD/target/` in a command mean that directory's.
+//! The test does not touch the machine's real installation and clusters. Environment variables make
+//! Skiff use a temporary directory. In each command, `/var/lib/` and `$PWD/target/` are replaced by
+//! paths inside that directory.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,8 +25,8 @@ use crate::mesh_example::line_matches;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// The reader's first variables. With `SKIFF`, `make demo` and `make install` take the program
-/// under test.
+/// A script that sets the initial environment variables of the simulated reader's shell. The test
+/// also sets `SKIFF`, which makes `make demo` and `make install` use the binary under test.
 const INITIAL_VARIABLES: &str = r#"unset "${!SKIFF_@}" MAKEFLAGS
     export PATH=${SKIFF%/*}:$PATH KUBECONFIG=$DESTDIR/none KUBECACHEDIR=$DESTDIR/cache no_proxy='*'
     export SKIFF_DATA_DIR=$DESTDIR/var/lib/skiff SKIFF_LAB_DIR=$DESTDIR/var/lib/skiff-lab
@@ -75,6 +80,7 @@ fn run_page_commands(page: &str) {
 
 struct CommandWithOutput {
     command: String,
+    /// The output lines that the page shows below the command. Empty if the page shows none.
     shown: String,
 }
 
@@ -95,7 +101,8 @@ fn parse_commands(page: &str) -> Vec<CommandWithOutput> {
                 }
             }
             ("text", shown) => steps.last_mut().unwrap().shown.push_str(shown),
-            // tests/vm/test_container.py runs the `console` block, which needs a privileged container.
+            // Skip these blocks. A `console` block needs a privileged container, so
+            // `tests/vm/test_container.py` runs it.
             ("yaml" | "console", _) => {}
             (language, _) => panic!("a block of {language:?} would not be tested"),
         }
@@ -103,8 +110,9 @@ fn parse_commands(page: &str) -> Vec<CommandWithOutput> {
     steps
 }
 
-/// Puts `…` for what varies in a sample line: generated names, addresses, counts, ages, and the
-/// time that a page leaves out before a trace's tick.
+/// Turns a line of sample output into a pattern. The wildcard `…` replaces the parts that vary
+/// between runs: generated names, addresses, counts and ages. A wildcard is also added before each
+/// `✓` of a trace, because the pages omit the time that is printed there.
 fn to_wildcard_pattern(line: &str) -> String {
     const STEMS: [&str; 6] = ["flask-app-", "redis-", "web-", "10.244.", "hash=", "value="];
     let words = line.split_whitespace().map(|word| {
@@ -118,7 +126,7 @@ fn to_wildcard_pattern(line: &str) -> String {
     Vec::from_iter(words).join(" ")
 }
 
-/// A reader's machine and shell.
+/// The simulated machine and shell of a person who follows the manual.
 struct ReaderMachine {
     running: Vec<Background>,
     network: Namespace,
@@ -146,7 +154,7 @@ impl ReaderMachine {
         }
         if command.ends_with("until Ctrl-C") {
             let program = Background::start(self.shell_command(command), b'\n');
-            // It prints its first line when it is ready.
+            // Wait for the first line of output, which the command prints when it is ready.
             program.read();
             self.running.push(program);
         } else if command.starts_with("export ") {

@@ -1,7 +1,8 @@
-//! Follows `examples/mesh/README.md` on a lab of two nodes.
+//! Runs the commands of `examples/mesh/README.md` on a lab of two nodes.
 //!
-//! Each command of a `console` block must succeed. One with lines below it is repeated until it
-//! prints them all; `…` stands for any text.
+//! Each command in a `console` block must succeed. If the README shows output lines below a
+//! command, the test repeats the command until it prints all those lines. In the shown output, `…`
+//! stands for any text.
 
 use std::process::Command;
 use std::time::Duration;
@@ -50,7 +51,8 @@ fn every_command_prints_what_the_readme_shows() {
     }
 }
 
-/// Compares two lines, whatever the widths of their columns.
+/// Returns true if `line` matches `pattern`, in which `…` stands for any text. The number of spaces
+/// between words does not matter.
 pub(crate) fn line_matches(pattern: &str, line: &str) -> bool {
     // `^` and `$` force the pattern to match from the start of the line to its end.
     let normalize = |text: &str| format!("^{}$", Vec::from_iter(text.split_whitespace()).join(" "));

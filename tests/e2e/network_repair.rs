@@ -1,13 +1,13 @@
-//! Repair of the pod network after other programs change it: flushed routes and rules,
-//! link and address changes, and firewalls. Pods of different nodes keep reaching each
-//! other and services by name.
+//! Tests that Skiff repairs the pod network after other software changes it. The test flushes
+//! routes and nftables rules, changes links and addresses, and adds a firewall. After each change,
+//! pods must reach pods on other nodes, and must reach Services by name.
 
 use std::time::{Duration, Instant};
 
 use skiff_tests::{Lab, eventually, step};
 
-/// Time-out of a repair, which takes well below a second; `kubectl exec` and a busy
-/// machine take longer.
+/// The time limit for one repair of the network. A repair takes much less than a second, but
+/// `kubectl exec` and a busy machine add delays.
 const LIMIT: Duration = Duration::from_secs(20);
 
 const WEB_DAEMONSET_AND_SERVICE: &str = r#"

@@ -1,4 +1,5 @@
-//! Node-pressure eviction on a full disk, with and without an API server.
+//! Tests that the agent evicts pods when the node's disk is nearly full. The eviction must also
+//! work while the API server is down.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -8,11 +9,13 @@ use std::time::Duration;
 use skiff_tests::{Lab, SmallDisk, eventually, step};
 
 const MIB: usize = 1 << 20;
-/// Size of the node's disk, and the eviction threshold.
+/// The size of the node's disk, in MiB.
 const DISK_MIB: u32 = 400;
+/// The agent evicts pods when the free disk space falls below this threshold.
 const EVICTION_THRESHOLD: &str = "nodefs.available<200Mi";
 
-/// A pod with a volume; `request` is of `ephemeral-storage`.
+/// Returns the manifest of a pod with an `emptyDir` volume. `request` is the amount of
+/// `ephemeral-storage` that the pod requests.
 fn pod_with_scratch_volume(name: &str, request: &str) -> String {
     format!(
         "apiVersion: v1
@@ -32,7 +35,7 @@ spec:
     )
 }
 
-/// Writes a file of this size into a pod's volume.
+/// Writes a file of the given size into `dir`, which is the directory of a pod's volume.
 fn write_file_of_size(dir: &Path, mebibytes: usize) {
     let mut file = File::create(dir.join("file")).unwrap();
     for _ in 0..mebibytes {
@@ -51,7 +54,8 @@ fn ok_if_equal(actual: String, expected: &str) -> Result<(), String> {
 #[test]
 fn disk_pressure_evicts_the_pod_furthest_above_its_request() {
     let mut lab = Lab::planned();
-    // Declared after the lab, so that it is dropped first: the lab removes its directory.
+    // The disk is declared after the lab, so that the disk is unmounted before the lab removes its
+    // directory.
     let _disk = SmallDisk::mount(&lab.path().join("node-1"), DISK_MIB);
     lab.set("SKIFF_EVICTION_HARD", EVICTION_THRESHOLD);
     lab.set("SKIFF_EVICTION_PRESSURE_TRANSITION_PERIOD", "10s");

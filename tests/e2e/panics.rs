@@ -1,4 +1,5 @@
-//! The optimized program survives a planted panic in each kind of work.
+//! Tests that the optimized binary survives a panic in each kind of work, such as a request or a
+//! controller's pass. The test injects the panics with `SKIFF_TEST_PANICS`.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use skiff_tests::{Lab, read_back, step};
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// The machine, the kind of work, and a part of its object.
+/// The panics that the test injects. Each entry has the machine that panics, the kind of work, and
+/// a part of the text that describes the object of that work.
 const PLANTED_PANICS: [(&str, &str, &str); 8] = [
     ("master-1", "request", "GET /api/v1/namespaces/default/configmaps/bug"),
     ("master-1", "controller", "unlucky"),
@@ -64,6 +66,7 @@ fn a_panic_ends_only_its_piece_of_work() {
         assert!(metrics.contains(&sample), "{machine} lacks {sample}");
         assert!(panic_report.contains(object), "{object} is not in {panic_report}");
     }
-    // Spares this test that check.
+    // The removal of a lab normally fails the test if a panic occurred. Delete the kubeconfig, so
+    // that this check is skipped.
     std::fs::remove_file(lab.kubeconfig()).unwrap();
 }

@@ -1,20 +1,21 @@
-//! Pods with errors in their spec: each reports the error in its status and in an event,
-//! in Kubernetes' words, and a pod beside them is not affected. The same holds for pods
-//! that bypass the scheduler and do not fit their node.
+//! Tests pods that have an error in their spec. Each pod must report its error in its status and in
+//! an Event, with the same words as in Kubernetes. Other pods on the node must not be affected.
+//!
+//! The test also covers pods that bypass the scheduler and do not fit on their node.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use skiff_tests::{Lab, eventually, step};
 
-/// A spec with an error, and the reports that follow.
+/// A pod spec that contains an error, together with the texts that must report the error.
 struct BrokenPodCase {
     name: &'static str,
-    /// Laid over the spec of a pod that sleeps.
+    /// The spec of the pod, which is a simple sleeping pod except for the error.
     spec: Value,
-    /// Part of the container's state.
+    /// A text that the status of the pod's first container must contain.
     expected_state: &'static str,
-    /// Part of an event's message.
+    /// A text that the message of one of the pod's Events must contain.
     expected_event: &'static str,
 }
 
@@ -47,7 +48,7 @@ fn broken_pod_cases() -> Vec<BrokenPodCase> {
         ),
         mistake(
             "image-without-registry",
-            // No registry listens there.
+            // The pull fails, because no registry listens on port 9.
             json!({"containers": [container(json!({"image": "127.0.0.1:9/absent:1",
                 "imagePullPolicy": "IfNotPresent"}))]}),
             "ImagePull",

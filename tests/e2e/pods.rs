@@ -1,5 +1,5 @@
-//! Pod features that need a real Docker and a real kernel: host ports, ephemeral
-//! containers, in-place resize, and limits of containers and pods.
+//! Tests pod features that need a real Docker daemon and a real kernel: host ports, ephemeral
+//! containers, in-place resize, and the resource limits of containers and pods.
 
 use std::time::Duration;
 
@@ -7,14 +7,15 @@ use skiff_tests::{Lab, Shared, docker, eventually, run, scaled, step};
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
-/// Waits until `check` holds.
+/// Waits until `check` returns true. `what` describes the condition in the timeout message.
 fn wait_until(what: &str, check: impl Fn() -> bool) {
     eventually(what, Duration::from_secs(60), || {
         if check() { Ok(()) } else { Err("not yet".to_owned()) }
     });
 }
 
-/// A web server on `node-1` with host ports, beside a sidecar that logs its end.
+/// A web server pod on `node-1` with host ports. The pod also has a sidecar that logs a line when
+/// it is stopped.
 const WEB_POD: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -54,8 +55,8 @@ spec:
   containers: [{name: a, image: skiff-example/busybox:latest, command: [sleep, "60"]}]
 "#;
 
-/// Ensures that the pod `web` is ready. It serves several tests, since its host ports
-/// can be taken only once.
+/// Creates the pod `web` if it does not exist, and waits until it is ready. Several tests share
+/// this pod, because only one pod can use its host ports.
 fn ensure_web_pod(lab: &Lab) {
     if lab.kubectl_line("get pod web --ignore-not-found -o name").ok().is_empty() {
         lab.kubectl_with(&["apply", "-f", "-"], WEB_POD).ok();
@@ -63,17 +64,17 @@ fn ensure_web_pod(lab: &Lab) {
     lab.kubectl_line("wait --for=condition=Ready pod/web --timeout=60s").ok();
 }
 
-/// A field of the status of the pod `web`.
+/// Returns a field from the status of the pod `web`. `path` is a JSONPath relative to `.status`.
 fn web_pod_status(lab: &Lab, path: &str) -> String {
     lab.kubectl_line(&format!("get pod web -o jsonpath={{.status.{path}}}")).ok()
 }
 
-/// The output of a shell command in the pod `web`.
+/// Runs a shell command in the pod `web`, and returns the output.
 fn shell_in_web_pod(lab: &Lab, command: &str) -> String {
     lab.kubectl(&["exec", "web", "-c", "httpd", "--", "sh", "-c", command]).ok()
 }
 
-/// The page of a web server as one of the lab's machines sees it.
+/// Fetches a web page with `curl` on the lab machine `from`. Returns `None` if the request fails.
 fn fetch_page(lab: &Lab, from: &str, host: &str, port: u16) -> Option<String> {
     let url = format!("http://{host}:{port}/");
     let output = lab.exec(from, &["curl", "-s", "--max-time", "5", &url]);
@@ -106,7 +107,7 @@ fn host_ports_lead_to_the_pod_until_it_is_deleted() {
 fn api_proxy_reaches_pods() {
     let lab = LAB.get();
     ensure_web_pod(&lab);
-    // The API server's machine has no route into the pod network.
+    // The API proxy must work although the master has no route into the pod network.
     let proxy = "/api/v1/namespaces/default/pods/http:web:80/proxy";
     let get = |path: &str| lab.kubectl_line(&format!("get --raw {path}"));
     assert_eq!(get(&format!("{proxy}/index.html")).ok(), "served");
@@ -221,7 +222,8 @@ fn forbidden_sysctls_are_rejected() {
     });
 }
 
-/// Pods that exceed their limits, and one bystander.
+/// The manifests of three pods that try to use too many resources, and of the pod `bystander`,
+/// which must not be affected by them.
 const GREEDY_PODS: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -273,14 +275,14 @@ spec:
     resources: {limits: {cpu: 500m, memory: 32Mi}}
 "#;
 
-/// Resident memory of a process in bytes.
+/// Returns the resident memory (RSS) of a process, in bytes.
 fn resident_memory_bytes(pid: u64) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-/// Size of a container's log and of its rotated files in bytes.
+/// Returns the total size of a container's log file and of its rotated log files, in bytes.
 fn log_bytes(container: &str) -> u64 {
     let inspected =
         docker(&["inspect", "-f", "{{.LogPath}}", container.trim_start_matches("docker://")]);
@@ -323,7 +325,8 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     wait_until("it has started", || !kubectl("logs bomb").stdout.is_empty());
     let first = kubectl("logs bomb").ok().lines().next().unwrap_or_default().to_owned();
     assert_eq!(first, (max_pids.min(max_threads) / 4).to_string(), "the kernel's limit");
-    // The deletion ends when no process is left, however many resist.
+    // This command returns only when all processes of the pod are gone, however many the fork bomb
+    // has started.
     kubectl("delete pod bomb").ok();
 
     step("a pod that exceeds the limit of its volume is evicted with its files");
@@ -350,7 +353,8 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     kubectl("delete pod --all").ok();
 }
 
-/// A pod whose containers exceed its limits only together.
+/// A template for a pod with a pod-level memory limit. Each container alone stays within the pod's
+/// limits, but two containers together exceed them.
 const POD_LEVEL_LIMIT_TEMPLATE: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -362,7 +366,8 @@ spec:
   containers: [CONTAINERS]
 "#;
 
-/// A pod with a number of equal containers.
+/// Returns the manifest of a pod that has a pod-level memory limit and the given number of
+/// identical containers.
 fn pod_with_identical_containers(
     name: &str,
     containers: usize,

@@ -1,4 +1,5 @@
-//! The repairs of masters without a service. `make accidents` has those with systemd.
+//! Tests the commands that repair masters after an accident, such as the loss of a store. These
+//! masters do not run as systemd services. `make accidents` tests the repairs with systemd.
 
 use std::time::Duration;
 
@@ -149,7 +150,7 @@ fn revoked_access_outlasts_a_restore() {
     assert!(try_kubeconfig("old/purged").is_err());
 }
 
-/// Runs `skiff` on a master's machine, for its directory.
+/// Runs `skiff` on a master's machine, with that master's data directory.
 fn skiff_on_master(lab: &Lab, master: &str, line: &str) -> Output {
     skiff_with_data_dir(lab, master, lab.path().join(master).to_str().unwrap(), line)
 }

@@ -1,4 +1,5 @@
-//! A claim has one writer although a restore brings back an earlier pod on another node.
+//! Tests that two pods never write to a claim at the same time after a restore. The restore brings
+//! back an old pod on one node, while a newer pod still uses the claim on another node.
 
 use std::time::Duration;
 
@@ -6,15 +7,18 @@ use serde_json::{Value, json};
 use skiff_tests::{Lab, run, skiff, step};
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// Claims with their class, mode, and the node of their newer pod. In a lab, all nodes reach a
-/// host's path, as they would a NAS.
+/// The claims of the test. Each entry has the name, the storage class, the access mode, and the
+/// node to which the claim's pod moves after the backup. The claim `static` uses a `hostPath`
+/// volume. All nodes of a lab share that path, like a network file system.
 const CLAIMS: [[&str; 4]; 3] = [
     ["once", "shared", "ReadWriteOnce", "node-2"],
     ["many", "shared", "ReadWriteMany", "node-2"],
     ["static", "", "ReadWriteOnce", "node-3"],
 ];
 
-/// A pod that fails beside another one, or after one that was killed. It ends once `gate` is open.
+/// Builds a pod that takes a lock on the claim's volume. The pod fails if another pod has the lock,
+/// or was killed before it released the lock. After SIGTERM, the pod keeps running while the host
+/// directory `gate` contains the file `closed`.
 fn exclusive_writer_pod(claim: &str, node: &str, gate: &str) -> Value {
     let script = "mkdir /data/lock || exit; \
         trap 'while [ -e /gate/closed ]; do sleep 0.5; done; rmdir /data/lock; exit' TERM; \

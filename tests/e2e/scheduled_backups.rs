@@ -1,4 +1,5 @@
-//! A backup schedule on a small disk goes on, whatever happens to a single volume.
+//! Tests that scheduled backups to a small disk continue, even if one volume is emptied or does not
+//! fit on the disk.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +11,7 @@ use skiff_tests::{Lab, SmallDisk, eventually, run, skiff, skiffctl, step, words}
 const LIMIT: Duration = Duration::from_secs(60);
 const DISK_MEGABYTES: u32 = 16;
 
-/// A claim whose files are on the lab's only node.
+/// A claim whose volume is stored on the lab's only node.
 struct LocalClaim {
     volume: String,
     dir: PathBuf,
@@ -33,7 +34,8 @@ impl LocalClaim {
         Self { volume, dir }
     }
 
-    /// The content of the file `note` in each backup that has this volume, from old to new.
+    /// Returns the content of the file `note` from each backup that contains this volume, starting
+    /// with the oldest backup.
     fn saved_notes(&self, backups: &Path) -> String {
         let member = format!("volumes/{}.tar.gz", self.volume);
         let read_note = format!("tar -xOf $file {member} | tar -xzO ./note || true");
@@ -43,7 +45,8 @@ impl LocalClaim {
         )
     }
 
-    /// Changes the file `note`, and waits until the backups have only the new content.
+    /// Writes `note` into the volume's file `note`, and waits until the backups contain only this
+    /// new version of the file.
     fn write_and_await_backup(&self, note: &str, backups: &Path) {
         std::fs::write(self.dir.join("note"), note).unwrap();
         eventually(note, LIMIT, || {
@@ -59,7 +62,7 @@ fn run_shell_in_dir(dir: &Path, script: &str) -> String {
     run(command, None).ok()
 }
 
-/// Waits until the output of `skiff status` passes a check, and returns that output.
+/// Repeats `skiff status` until `check` returns true for the output, and returns that output.
 fn await_status(lab: &Lab, what: &str, check: impl Fn(&str) -> bool) -> String {
     eventually(what, LIMIT, || {
         let mut command = skiff(&["status", "--data-dir"]);

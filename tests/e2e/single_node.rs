@@ -1,7 +1,8 @@
-//! `skiff up` on one machine: the guestbook on it, restarts, and a clean removal.
+//! Tests `skiff up` on a single machine: running the guestbook application, restarting Skiff, and
+//! removing the cluster completely.
 //!
-//! The guestbook runs in `default` and serves all tests, since its node port can be
-//! taken only once.
+//! All tests share one guestbook in the namespace `default`, because only one Service can use the
+//! guestbook's node port.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -21,7 +22,7 @@ fn docker(arguments: &[&str]) -> String {
     skiff_tests::docker(arguments).ok()
 }
 
-/// Runs `kubectl`, its words separated by spaces.
+/// Runs `kubectl` with the space-separated arguments in `line`, and returns its output.
 fn kubectl(cluster: &Cluster, line: &str) -> String {
     cluster.kubectl(&line.split(' ').collect::<Vec<_>>()).ok()
 }
@@ -32,7 +33,7 @@ fn apply_guestbook(cluster: &Cluster) -> String {
     cluster.kubectl(&["apply", "-f", directory.to_str().unwrap()]).ok()
 }
 
-/// Ensures that the guestbook runs with four web pods.
+/// Makes sure that the guestbook application runs with four ready web server pods.
 fn ensure_guestbook(cluster: &Cluster) {
     if check_web_pods_ready(cluster, 4).is_ok() {
         return;
@@ -43,7 +44,8 @@ fn ensure_guestbook(cluster: &Cluster) {
     wait_for_ready_web_pods(cluster, 4);
 }
 
-/// Whether the guestbook has this number of web pods, all of them ready.
+/// Succeeds if the guestbook has exactly `count` web server pods, and all of them are ready.
+/// Otherwise, the error contains the output of `kubectl`.
 fn check_web_pods_ready(cluster: &Cluster, count: usize) -> Result<(), String> {
     let pods = cluster.kubectl(&["get", "pods", "-l", "app=flask-app", "--no-headers"]).result()?;
     let ready =
@@ -59,7 +61,7 @@ fn first_web_pod_name(cluster: &Cluster) -> String {
     kubectl(cluster, "get pods -l app=flask-app -o jsonpath={.items[0].metadata.name}")
 }
 
-/// The guestbook's virtual address.
+/// Returns the cluster IP and port of the guestbook's Service.
 fn guestbook_service_address(cluster: &Cluster) -> SocketAddr {
     let address = kubectl(cluster, "get service flask-app -o jsonpath={.spec.clusterIP}");
     format!("{address}:80").parse().unwrap()
@@ -67,7 +69,8 @@ fn guestbook_service_address(cluster: &Cluster) -> SocketAddr {
 
 #[test]
 fn skiff_down_leaves_nothing_behind() {
-    // The comparison needs a machine without another cluster.
+    // This test compares the host's state before and after its cluster, so first remove the cluster
+    // that the other tests share.
     CLUSTER.remove();
     let before = Footprint::take();
     let mut cluster = Cluster::up();
@@ -112,7 +115,8 @@ fn guestbook_is_reached_by_cluster_ip_node_port_and_name() {
     let again = apply_guestbook(&cluster);
     assert!(again.lines().all(|line| line.ends_with("unchanged")), "{again}");
     kubectl(&cluster, "rollout status deployment/redis --timeout=60s");
-    // An earlier test may have scaled up to four pods, two of which are deleted now.
+    // An earlier test may have scaled the Deployment to four pods. The manifest has two replicas,
+    // so wait until the extra pods are deleted.
     wait_for_ready_web_pods(&cluster, 2);
 
     let node_ip = kubectl(&cluster, "get node solo -o jsonpath={.status.addresses[0].address}");
@@ -192,7 +196,8 @@ fn pods_run_on_while_skiff_restarts() {
     let service_address = guestbook_service_address(&cluster);
     assert_eq!(cluster.end(Signal::SIGTERM), Some(0));
     assert_eq!(containers_of(&cluster.data_dir(), true), running, "a stop leaves the pods alone");
-    // Not the counter: it needs DNS, which the stopped process serves.
+    // Request `/version` instead of the counter page. The counter needs cluster DNS, which is down
+    // while Skiff is stopped.
     fetch(service_address, "/version").expect("service addresses work without the control plane");
     cluster.start();
     wait_for_ready_web_pods(&cluster, 4);
@@ -235,7 +240,8 @@ fn secrets_are_encrypted_on_the_disk() {
     let cluster = CLUSTER.get();
     kubectl(&cluster, "create secret generic s --from-literal=key=correct-horse-battery");
     let mut grep = Command::new("grep");
-    // As typed, and in base64 as the object holds it.
+    // Search the store for the Secret's value, both as plain text and in base64, which is the form
+    // that the object contains.
     grep.args(["-rlE", "Y29ycmVjdC1ob3JzZS1iYXR0ZXJ5|correct-horse-battery"])
         .arg(cluster.data_dir().join("store"));
     assert_eq!(run(grep, None).stdout, "");

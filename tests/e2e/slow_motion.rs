@@ -1,4 +1,5 @@
-//! `skiff lab pause`, `step` and `resume`, in the terminal and in the page.
+//! Tests slow motion, which `skiff lab pause`, `step` and `resume` control. The test uses both the
+//! command line and the dashboard.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use skiff_tests::{Browser, Lab, containers_of, dashboard, eventually, run, skiff
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Takes steps up to the one whose actor and action begin with `sentence`.
+/// Repeats `skiff lab step` until the text `ACTOR ACTION` of a step starts with `sentence`. Returns
+/// the JSON description of that step.
 fn step_until_action(lab: &Lab, sentence: &str) -> Value {
     eventually(sentence, LIMIT, || {
         let output = lab.lab(&["step", "-o", "json"]).result()?;
@@ -38,7 +40,7 @@ fn a_deployment_comes_up_one_action_at_a_time() {
     step("nothing happens before its step");
     lab.lab(&["pause"]).ok();
     lab.kubectl_line("create deployment web --image=skiff-example/flask-web:v1").ok();
-    // `status` gives up on a master that is slow.
+    // Retry, because `skiff lab status` stops waiting if a master responds slowly.
     eventually("the status names the pause", LIMIT, || {
         let status = lab.lab(&["status"]).ok();
         if status.contains("The lab is paused") { Ok(()) } else { Err(status) }

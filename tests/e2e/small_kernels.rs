@@ -1,4 +1,5 @@
-//! Nodes on kernels that lack parts of nftables. A stand-in for `nft` refuses their rules.
+//! Tests nodes whose kernel lacks some features of nftables. To simulate such a kernel, a wrapper
+//! script for `nft` rejects the rules that need those features.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -14,7 +15,8 @@ use crate::bystanders::wait_for_kubectl_text;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A directory with an `nft` that refuses every script that matches a pattern.
+/// Simulates a kernel that lacks features of nftables. The directory contains a wrapper for `nft`,
+/// which rejects every rule set that matches a regular expression.
 struct LimitedKernel(TempDir);
 
 impl LimitedKernel {
@@ -48,6 +50,8 @@ impl LimitedKernel {
     }
 }
 
+/// Connects from the network namespace of `client` to `address`, and returns all that the server
+/// sends.
 fn connect_and_read(client: &Sandbox, address: &str) -> Result<String, String> {
     let address = address.parse().unwrap();
     let timeout = scaled(Duration::from_secs(1));

@@ -1,5 +1,5 @@
-//! StatefulSets on a lab of two nodes: the example with its claims, and updates with
-//! `kubectl rollout`.
+//! Tests StatefulSets on a lab of two nodes. One test runs `examples/statefulset` with its claims,
+//! and the other tests updates with `kubectl rollout`.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn kubectl(lab: &Lab, line: &str) -> String {
     lab.kubectl_line(line).ok()
 }
 
-/// Runs `redis-cli` in a pod until it says this.
+/// Repeats a `redis-cli` command in a pod until its output equals `expected`.
 #[track_caller]
 fn wait_for_redis_reply(lab: &Lab, pod: &str, command: &str, expected: &str) {
     eventually(command, LIMIT, || {
@@ -32,7 +32,7 @@ fn pods_keep_their_names_and_data() {
     lab.kubectl(&["apply", "-f", example]).ok();
     kubectl(&lab, "rollout status statefulset/store --timeout=60s");
     wait_for_redis_reply(&lab, "store-0", "set greeting hello", "OK");
-    // The replicas have found the primary by its name in the cluster DNS.
+    // A replica has the value only if it found the primary Redis server by name in the cluster DNS.
     wait_for_redis_reply(&lab, "store-2", "get greeting", "hello");
 
     let uid = ["get", "pod", "store-0", "-o", "jsonpath={.metadata.uid}"];
@@ -46,7 +46,7 @@ fn pods_keep_their_names_and_data() {
     let claims = "get pvc -l app=store -o jsonpath={.items[*].metadata.name}";
     assert_eq!(kubectl(&lab, claims), "data-store-0 data-store-1 data-store-2");
 
-    // From now on they go with the set.
+    // Change the retention policy, so that the claims are deleted together with the StatefulSet.
     let policy = r#"{"spec":{"persistentVolumeClaimRetentionPolicy":{"whenDeleted":"Delete"}}}"#;
     lab.kubectl(&["patch", "statefulset", "store", "-p", policy]).ok();
     kubectl(&lab, "scale statefulset/store --replicas=3");
@@ -77,7 +77,7 @@ spec:
     kubectl(&lab, "rollout status statefulset/web --timeout=60s");
     let colour = |pod: &str| lab.kubectl(&["exec", pod, "--", "sh", "-c", "echo $COLOUR"]).ok();
 
-    // A canary: only the pod above the partition changes.
+    // Start a canary release: with partition 1, only the pod `web-1` is updated.
     let partition = r#"{"spec":{"updateStrategy":{"rollingUpdate":{"partition":1}}}}"#;
     lab.kubectl(&["patch", "statefulset", "web", "-p", partition]).ok();
     kubectl(&lab, "set env statefulset/web COLOUR=blue");

@@ -1,4 +1,5 @@
-//! The examples with rsyslog, a registry and PostgreSQL.
+//! Tests the examples that store data in volumes: an rsyslog server, an image registry and
+//! PostgreSQL.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ const NODES: [&str; 2] = ["node-1", "node-2"];
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
-/// Applies an example and waits for its workload.
+/// Applies a manifest from `examples/`, and waits until the given workload has one ready replica.
 fn start_example(lab: &Lab, file: &str, workload: &str) {
     let text = std::fs::read_to_string(repository().join("examples").join(file)).unwrap();
     let root = docker(&["info", "--format", "{{.DockerRootDir}}"]).ok();
@@ -23,7 +24,7 @@ fn wait_for_one_ready_replica(lab: &Lab, workload: &str) {
     lab.wait(workload, LIMIT, &query, |count| count == "1");
 }
 
-/// Starts a pod, named after its node, that prints `hello`.
+/// Starts a pod on `node` that prints `hello`. The pod has the same name as the node.
 fn run_hello_pod(lab: &Lab, node: &str, image: &str) {
     let place = format!(r#"--overrides={{"apiVersion":"v1","spec":{{"nodeName":"{node}"}}}}"#);
     let flags = format!("--image={image} --image-pull-policy=IfNotPresent --restart=Never");
@@ -55,7 +56,8 @@ fn all_nodes_pull_from_the_registry() {
     pusher.give(BUSYBOX);
     pusher.docker(&["tag", BUSYBOX, IMAGE]).ok();
     eventually("the push", LIMIT, || pusher.docker(&["push", IMAGE]).result());
-    // A name with a digest cannot come from another node.
+    // Specify the image by its digest. Nodes do not copy such images from each other, so each node
+    // must pull from the registry.
     let repo_digest = pusher.docker(&["inspect", "-f", "{{index .RepoDigests 0}}", IMAGE]).ok();
     let digest_reference =
         format!("localhost:30500/hello@{}", repo_digest.trim().split_once('@').unwrap().1);

@@ -1,4 +1,5 @@
-//! Deployment strategies under load, and API gateway policies across two nodes.
+//! Tests deployment strategies, such as canary and blue-green, under load. Also tests that the
+//! gateways of two nodes enforce a TrafficPolicy together.
 
 use std::process::Command;
 use std::time::Duration;
@@ -7,9 +8,11 @@ use skiff_tests::{Lab, Namespace, eventually, need_root, repository, run, step};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Each user has a counter of its own, and its name in capitals as its key.
+/// The users that send requests through the gateway. Each user has a separate rate limit counter. A
+/// user's API key is the name in capital letters.
 const USERS: [&str; 2] = ["ann", "bob"];
-/// Longer than a gateway avoids a peer that has not answered.
+/// The time to wait until the gateways share their counters again. If another gateway does not
+/// respond, a gateway avoids that peer for a shorter time than this.
 const PEER_RECOVERY: Duration = Duration::from_secs(6);
 const RATE_LIMIT_RESPONSE: &str = "429 Too Many Requests";
 
@@ -43,7 +46,8 @@ fn releases_lose_no_request_and_policies_span_nodes() {
         for strategy in ["recreate", "ramped", "blue-green", "canary", "ab", "shadow"] {
             let mut script = Command::new(examples.join("run"));
             script.arg(strategy).env("KUBECONFIG", lab.kubeconfig());
-            // Keeps kubectl's discovery cache apart from that of earlier labs.
+            // Use a new home directory, so that kubectl does not use the discovery cache of an
+            // earlier lab.
             script.env("HOME", lab.path());
             scope.spawn(|| assert!(run(script, None).ok().trim_end().ends_with(" 0 failed")));
         }
@@ -53,13 +57,16 @@ fn releases_lose_no_request_and_policies_span_nodes() {
 
 fn check_policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
     step("policies");
-    // The oldest Gateway has port 80 of each node.
+    // Requests to `localhost` reach this test's Gateway, because the oldest Gateway gets port 80 of
+    // each node.
     let get = |node: &str, key: &str| {
         lab.exec(node, &["curl", "-s", "-H", &format!("X-API-Key: {key}"), "localhost"]).ok()
     };
     api.wait("the Deployment sleeps", "get pods -o name", str::is_empty);
     assert!(get("node-1", "wrong").starts_with("401"));
-    // A gateway counts on its own if its peer stalls for a second. Then the next user tries.
+    // If the peer gateway stalls for a second, a gateway counts requests on its own, and the limit
+    // is not exact. In that case, the test tries again with the next user. Both counters start at 1
+    // because of the rejected request above.
     let mut sent = 1;
     let mut refused = 1;
     let is_exact = USERS.iter().any(|user| {

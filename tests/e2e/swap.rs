@@ -1,5 +1,6 @@
-//! Parts of the control plane that are left out, or replaced by the holder of their Lease.
-//! `tests/compare/swap.py` runs Kubernetes' own programs in their place.
+//! Tests that Skiff's scheduler and controllers can be turned off, or replaced by another process
+//! that holds their Lease. `tests/compare/swap.py` replaces them with the real components of
+//! Kubernetes.
 
 use std::time::Duration;
 

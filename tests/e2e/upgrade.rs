@@ -1,9 +1,13 @@
-//! Upgrades three masters and three nodes one by one, and goes back, under load on a
-//! Service, on an Ingress by its Service and by a node's port, on cluster DNS and on the API.
-//! Volumes keep their files, and nodes know their cluster, also after a restore of an old backup.
+//! Tests a rolling upgrade of three masters and three nodes, and then the downgrade to the old
+//! version.
 //!
-//! `make upgrade` sets `TEST_OLD_PROGRAM` to the `skiff` of the released commit. Without it
-//! both versions are the same program, and the test shows that the restarts fail no request.
+//! Meanwhile, the test sends requests to a Service, to cluster DNS, to the API, and to an Ingress,
+//! both through the gateway's Service and through a node's port. No request may fail. Volumes must
+//! keep their files. Nodes must recognize their cluster, also after an old backup is restored.
+//!
+//! `make upgrade` sets `TEST_OLD_PROGRAM` to the `skiff` binary of the released commit. If the
+//! variable is not set, both versions are the same binary, and the test shows only that restarts
+//! cause no failed requests.
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
@@ -17,15 +21,18 @@ use crate::cluster_id::{POD_WITH_CLAIM, bootstrap_new_cluster, wait_for_log_line
 const LIMIT: Duration = Duration::from_secs(60);
 const MACHINES: [&str; 6] = ["master-1", "master-2", "master-3", "node-1", "node-2", "node-3"];
 
-/// Requests a second from each node.
+/// The number of requests per second that each node sends to the Service `web`.
 const SERVICE_RATE: u32 = 350;
 const INGRESS_RATE: u32 = 50;
-/// The rate on the Service if both versions are the same. The full rate occupies two cores.
+/// The lower request rate that replaces `SERVICE_RATE` if the old and the new binary are the same.
+/// The full rate keeps two CPU cores busy.
 const RESTART_RATE: u32 = 100;
-/// Pause between writes, each of which starts a `kubectl`.
+/// The pause between two writes to the API. Each write starts a new `kubectl` process.
 const WRITE_PAUSE: Duration = Duration::from_millis(200);
 
-/// The server is a plain loop, because `httpd` forks for each request and is too slow.
+/// A DaemonSet and its Service. Each pod runs a web server, and a container that calls the Service
+/// by name in a loop. The server is a simple Python loop, because `httpd` forks for each request
+/// and is too slow.
 const WORKLOAD: &str = r#"
 apiVersion: apps/v1
 kind: DaemonSet
@@ -88,7 +95,7 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     let before = containers();
     let rate = if old_binary == new_binary { RESTART_RATE } else { SERVICE_RATE };
     let mut targets = vec![(service_address(&lab, "shop", "web"), rate)];
-    // The first release has no gateway.
+    // Test the Ingress only if the old version has a gateway. Skiff's first release has none.
     let has_gateway = old_binary == new_binary || shop.kubectl("get ingressclass skiff").code == 0;
     if has_gateway {
         shop.kubectl("create ingress web --rule=test/*=web:80").ok();
@@ -110,7 +117,8 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
             assert_eq!(append_to_volume_file(&lab, "old", "upgraded"), "first\nupgraded");
             append_to_volume_file(&lab, "new", "first");
             if has_gateway {
-                // As after a change of the nodes' version number.
+                // Restart the gateway's pods, as Skiff would do if the version number of the nodes
+                // had changed.
                 run_gateway_rollout_command(&lab, "restart");
                 run_gateway_rollout_command(&lab, "status");
             }
@@ -155,7 +163,8 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     assert_eq!(containers(), before, "no container was restarted");
 }
 
-/// Lets a new pod add a line to a file on the volume of the claim `name`, and returns the file.
+/// Starts a new pod that mounts the claim `name`, and appends `line` to a file on the volume.
+/// Returns the whole content of that file.
 fn append_to_volume_file(lab: &Lab, name: &str, line: &str) -> String {
     lab.kubectl(&["delete", "pod", name, "--ignore-not-found", "--timeout=60s"]).ok();
     lab.kubectl_with(&["apply", "-f", "-"], &POD_WITH_CLAIM.replace("keeper", name)).ok();
@@ -164,7 +173,8 @@ fn append_to_volume_file(lab: &Lab, name: &str, line: &str) -> String {
     lab.kubectl(&["exec", name, "--", "sh", "-c", &script]).ok()
 }
 
-/// Runs `skiff lab up` of one version, which starts machines with the same version.
+/// Runs `skiff lab up` with the given `skiff` binary. The machines that this command starts run the
+/// same binary.
 fn lab_up_with_binary(program: &OsStr, lab: &Lab) {
     let mut command = Command::new(program);
     command.args(["lab", "--dir"]).arg(lab.path()).args(["up", "--masters", "3", "--nodes", "3"]);
@@ -184,8 +194,8 @@ fn restart_with_binary(program: &OsStr, lab: &Lab, machine: &str) {
     }
 }
 
-/// Waits until the pod of a node has finished a lookup. One that the restart has
-/// interrupted is repeated after 5 seconds, and counts too.
+/// Waits until the pod on `node` has finished one more DNS lookup. If the restart interrupted a
+/// lookup, the pod retries that lookup after 5 seconds, and this function waits for the retry too.
 fn wait_for_dns_lookup(lab: &Lab, node: &str) {
     let on_node = format!("--field-selector=spec.nodeName={node}");
     let pod = lab.kubectl(&["-n", "shop", "get", "pods", "-o", "name", &on_node]).ok();
@@ -196,7 +206,8 @@ fn wait_for_dns_lookup(lab: &Lab, node: &str) {
 
 fn run_gateway_rollout_command(lab: &Lab, verb: &str) {
     let line = ["-n", "kube-system", "rollout", verb, "daemonset/skiff-gateway"];
-    // The limit ends a rollout that hangs.
+    // Give `rollout status` a timeout, so that the test fails instead of waiting forever for a
+    // stuck rollout.
     let limit = (verb == "status").then_some("--timeout=120s");
     lab.kubectl(&Vec::from_iter(line.into_iter().chain(limit))).ok();
 }
@@ -209,7 +220,8 @@ fn service_address(lab: &Lab, namespace: &str, name: &str) -> SocketAddr {
 
 fn start_load_on_each_node(lab: &Lab, (target, rate): (SocketAddr, u32)) -> Vec<Load> {
     let nodes = lab.machines().into_iter().filter(|machine| machine["role"] == "node");
-    // New threads inherit the network namespace.
+    // The threads that `Load::start` creates inherit the node's network namespace, so their
+    // requests come from that node.
     let start = move || async move {
         eventually("the service", LIMIT, || fetch(target, "/"));
         Ok(Load::start(target, 3, rate))

@@ -1,4 +1,4 @@
-//! `skiff user`: a student's rights, and their end.
+//! Tests `skiff user`: the permissions that a student gets, and how those permissions are revoked.
 
 use std::fs;
 use std::time::Duration;
@@ -18,7 +18,8 @@ fn a_user_has_one_namespace_until_removed() {
         run(command, None)
     };
     let with_kubeconfig = |file: &str, line: &str| {
-        // kubectl has that command since 1.24.
+        // Use `skiffctl` for `create token`, because kubectl has that command only since version
+        // 1.24.
         let client = if line.starts_with("create token") { skiffctl } else { kubectl_in };
         run(client(&dir.join(file), &words(line)), None)
     };
@@ -46,7 +47,8 @@ fn a_user_has_one_namespace_until_removed() {
     assert_eq!(user("list").ok().lines().count(), 1);
 
     step("rights and limits");
-    // `kubectl config set-credentials` would sort this user before the administrator.
+    // Insert another user before the administrator in the kubeconfig, as
+    // `kubectl config set-credentials` would do. `skiff user` must still work with that file.
     let admin = dir.join("data/admin.kubeconfig");
     let mut file: Value = serde_yaml::from_str(&fs::read_to_string(&admin).unwrap()).unwrap();
     let alice = json!({"name": "alice", "user": {"token": "none"}});
@@ -63,7 +65,8 @@ fn a_user_has_one_namespace_until_removed() {
     master.kubectl(full).ok();
     wait_until_refused("create secret generic b --dry-run=server", "count/secrets");
     as_user_one("get nodes").ok();
-    // A try before the quota's status has the new amount must leave no pod.
+    // Use a dry run, so that an attempt creates no pod if the quota's status does not count the
+    // first pod yet.
     wait_until_refused("run b --image=any --dry-run=server", "exceeded quota");
     wait_until_refused("run b --image=any --privileged", "PodSecurity");
     let critical =

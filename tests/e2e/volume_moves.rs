@@ -1,4 +1,5 @@
-//! The data of volumes through `skiffctl volume`, faults, and a backup, on a lab of two nodes.
+//! Tests that volumes keep their data during `skiffctl volume` commands, faults, backups and
+//! restores. The tests use a lab of two nodes.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -12,6 +13,8 @@ use skiff_tests::{Lab, Output, Shared, SmallDisk, eventually, run, skiff, skiffc
 
 const LIMIT: Duration = Duration::from_secs(60);
 const NODES: [&str; 2] = ["node-1", "node-2"];
+/// A shell command that prints one checksum of the names, metadata and content of all files in a
+/// directory.
 const CHECKSUM_FILES: &str =
     "find . -printf '%p %y %m %U %n %T@\\n' -type f -exec cksum {} + | sort | cksum";
 
@@ -23,12 +26,13 @@ fn run_shell_in_dir(dir: &Path, script: &str) -> String {
     run(command, None).ok()
 }
 
-/// A claim with imported files, at first on node-1.
+/// A claim and its volume, into which test files were imported. A new volume is stored on node-1.
 struct TestVolume<'a> {
     lab: &'a Lab,
     claim: &'static str,
     name: String,
-    /// Has `in.tgz`; commands run here.
+    /// The working directory of `skiffctl volume` commands. It contains `in.tgz`, the archive of
+    /// the imported files.
     scratch: tempfile::TempDir,
     expected_checksum: String,
 }
@@ -86,7 +90,8 @@ impl<'a> TestVolume<'a> {
         );
     }
 
-    /// Creates a pod that fails without the data.
+    /// Creates a pod that mounts the claim and prints the file `/data/file`. The pod fails if that
+    /// file is missing.
     fn add_pod(&self, node: Option<&str>) {
         self.lab.apply(&[json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": self.claim},
@@ -118,7 +123,8 @@ fn faults_during_a_move_lose_nothing() {
     let refused = volume.run_volume_command("move", "--to node-2").refused();
     assert!(refused.contains("No space left"), "{refused}");
     volume.assert_only_on("node-1");
-    // The size of a compressed archive shows only while it is unpacked.
+    // The unpacked size of a compressed archive is unknown in advance, so this import runs out of
+    // space while it unpacks the archive.
     let other = TestVolume::new(&lab, "roomy", "local");
     run_shell_in_dir(other.scratch.path(), "tar -C in -cf one.tar file");
     other.run_volume_command("import", "one.tar --overwrite").ok();
@@ -142,7 +148,9 @@ fn faults_during_a_move_lose_nothing() {
         let to = format!("--to {new}");
         let mut command = volume.volume_command("move", &to);
         let mut moving = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        // Its first line precedes the mark. A kill that comes late must do no harm either.
+        // Wait for the first output of `skiffctl`, which comes before it annotates the volume for
+        // the move. The kill may come later than the intended moment, and must do no harm then
+        // either.
         moving.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let is_reached = || match moment {
             "copy" => volume.dir_on_node(new).with_extension("new").join("xaa").exists(),
@@ -185,7 +193,8 @@ fn an_outdated_object_destroys_and_hides_no_files() {
     let lab = LAB.get();
     let volume = TestVolume::new(&lab, "outdated", "shared");
     volume.run_volume_command("move", "--to node-2").ok();
-    // The object as a backup during that move has it.
+    // Set the annotations that the PersistentVolume would have after restoring a backup from the
+    // middle of that move.
     let old = format!("{}=node-1 skiff.dev/copies=node-2", skiff_api::volume::HOME);
     lab.kubectl_line(&format!("annotate --overwrite pv {} {old}", volume.name)).ok();
     for (action, arguments) in [("move", "--to node-2"), ("cancel", ""), ("export", "out.tar")] {
@@ -296,14 +305,15 @@ fn saved_objects_find_their_files_again() {
     volume.assert_only_on("node-1");
 }
 
-/// Runs `skiff` for the lab's master.
+/// Runs `skiff` with the data directory of the lab's master.
 fn skiff_for_master(lab: &Lab, line: &str) -> Output {
     let mut command = skiff(&words(line));
     command.arg("--data-dir").arg(lab.path().join("master-1"));
     run(command, None)
 }
 
-/// Backs up one volume. Other tests leave volumes behind that cannot be saved.
+/// Creates a backup that contains only this volume, and returns the backup's path. The other
+/// volumes are skipped, because other tests leave volumes behind that cannot be saved.
 fn back_up_single_volume(volume: &TestVolume<'_>) -> String {
     let file = volume.scratch.path().join("backup").display().to_string();
     let mut line = format!("backup --volumes {file}");
@@ -319,7 +329,8 @@ fn back_up_single_volume(volume: &TestVolume<'_>) -> String {
 #[test]
 fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
     let lab = LAB.get();
-    // Its pod may belong to the same workload, so it must not be scaled to 0 either.
+    // While a claim is being deleted, Skiff must also warn against stopping the pods of other
+    // claims. Such a pod may belong to the same workload, which must not be scaled to 0.
     let neighbour = TestVolume::new(&lab, "neighbour", "local");
     neighbour.add_pod(None);
     neighbour.wait_for_pod_output("logs", "kept");
@@ -539,7 +550,8 @@ fn archives_and_backups_bring_data_back() {
     step("lose the store and a volume");
     lab.lab(&["stop", "master-1", "node-1"]).ok();
     run_shell_in_dir(&kept_volume.dir_on_node("node-2"), "echo newer > file");
-    // The note of the move goes with the disk.
+    // Simulate the loss of node-1's disk, which also loses the node's record that this volume was
+    // moved away.
     run_shell_in_dir(&lab.path(), &format!("rm -f node-1/volumes/.{}", moved_volume.name));
     run_shell_in_dir(
         &lab.path(),

@@ -1,4 +1,4 @@
-//! Volumes, images on the nodes, and metrics, on a lab of two nodes.
+//! Tests volumes, `skiffctl image` and `kubectl top` on a lab of two nodes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +9,8 @@ use crate::bystanders::UserContainerAndImage;
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
-/// A claim of this name; `extra_spec` are further lines of its spec.
+/// Returns the manifest of a claim for 1 MiB. `extra_spec` contains additional YAML lines for the
+/// claim's spec.
 fn claim_manifest(name: &str, extra_spec: &str) -> String {
     format!(
         "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata:\n  name: {name}\nspec:\n  \
@@ -17,7 +18,7 @@ fn claim_manifest(name: &str, extra_spec: &str) -> String {
     )
 }
 
-/// A pod that runs `script` with the claim's volume at `/data`.
+/// Returns the manifest of a pod that mounts the claim at `/data` and runs `script`.
 fn pod_manifest(name: &str, claim: &str, script: &str) -> String {
     format!(
         "apiVersion: v1\nkind: Pod\nmetadata:\n  name: {name}\nspec:\n  restartPolicy: Never\n  \
@@ -49,7 +50,7 @@ fn local_volumes_are_provisioned_reused_and_deleted() {
         described.contains("waiting for first consumer to be created before binding")
     });
 
-    // The first pod decides about the node.
+    // The volume is created on the node of the first pod that uses the claim.
     apply_manifest(
         &namespace,
         &pod_manifest("writer", "data", "echo kept > /data/file; sleep 3600"),
@@ -62,7 +63,7 @@ fn local_volumes_are_provisioned_reused_and_deleted() {
     assert_eq!(std::fs::read_to_string(format!("{directory}/file")).unwrap(), "kept\n");
     assert!(directory.contains(&node), "{directory} is not on {node}");
 
-    // Later pods find the data, and only on that node.
+    // Later pods see the same data, and can run only on the volume's node.
     apply_manifest(&namespace, &pod_manifest("reader", "data", "cat /data/file; sleep 3600"));
     wait_until_ready(&namespace, "reader");
     assert_eq!(get_field(&namespace, "pod/reader", ".spec.nodeName"), node);
@@ -74,7 +75,8 @@ fn local_volumes_are_provisioned_reused_and_deleted() {
     });
     namespace.kubectl(&format!("uncordon {node}")).ok();
 
-    // A claim in use stays; then claim, volume and directory are deleted.
+    // A deleted claim is kept while pods use it. After the pods are gone, the claim, the volume and
+    // the volume's directory are deleted.
     namespace.kubectl("delete pvc data --wait=false").ok();
     assert_ne!(get_field(&namespace, "pvc/data", ".metadata.deletionTimestamp"), "");
     assert!(Path::new(&directory).exists());
@@ -111,7 +113,8 @@ fn a_claim_for_many_nodes_is_shared_without_set_up() {
     let volume = get_field(&namespace, "pvc/data", ".spec.volumeName");
     let parent = r".items[0].metadata.annotations.skiff\.dev/local-volumes";
     let directory = Path::new(&get_field(&namespace, "nodes", parent)).join(&volume);
-    // The agent refuses orders that the objects do not confirm.
+    // The agent must refuse a request to delete a volume's files, unless the API objects confirm
+    // the deletion.
     let agent = format!("/api/v1/nodes/{}/proxy", expected[0]);
     let delete_request = format!("delete --raw {agent}/localVolumes/{volume}");
     let refusal = namespace.kubectl(&delete_request).refused();
@@ -190,7 +193,7 @@ fn read_write_once_pod_claims_admit_one_pod() {
     );
     apply_manifest(&namespace, &pod_manifest("first", "alone", "sleep 3600"));
     wait_until_ready(&namespace, "first");
-    // The second pod bypasses the scheduler, so the agent has to hold it back.
+    // The second pod bypasses the scheduler, so the agent must keep that pod from starting.
     let node = get_field(&namespace, "pod/first", ".spec.nodeName");
     let second = pod_manifest("second", "alone", "sleep 3600");
     apply_manifest(&namespace, &second.replace("spec:\n", &format!("spec:\n  nodeName: {node}\n")));
@@ -307,8 +310,8 @@ spec:
   - {name: above, hostPath: {path: MOUNTED}}
 "#;
 
-/// A host directory with a mount inside a shared mount. Under systemd all mounts are
-/// shared.
+/// A temporary host directory that contains the mount `outer`, which contains the mount `inner`.
+/// The outer mount has shared mount propagation, as all mounts have on a host with systemd.
 struct NestedMounts(tempfile::TempDir);
 
 impl NestedMounts {
@@ -329,7 +332,7 @@ impl NestedMounts {
         mounts
     }
 
-    /// The pod `own`, which mounts them.
+    /// Returns the manifest of the pod `own`, which mounts this directory as a `hostPath` volume.
     fn manifest_of_mounting_pod(&self) -> String {
         POD_WITH_MANY_VOLUMES.replace("MOUNTED", self.0.path().to_str().unwrap())
     }
@@ -357,7 +360,8 @@ impl Drop for NestedMounts {
     }
 }
 
-/// Prints a key of a ConfigMap that it mounts by `subPath`, and ends once `/end` exists.
+/// A pod that mounts one key of a ConfigMap with `subPath`, and prints the value. The container
+/// exits as soon as the file `/end` exists.
 const SUB_PATH_POD: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -393,7 +397,7 @@ fn ephemeral_image_and_host_path_volumes() {
         "own"
     );
 
-    // An image's files are mounted unchanged and read-only.
+    // An image volume contains the unchanged files of the image, and is read-only.
     assert!(shell_in_pod("ls /tool/bin").ok().contains("busybox"));
     assert_eq!(shell_in_pod("ls /part").ok(), shell_in_pod("ls /tool/bin").ok());
     assert_eq!(
@@ -403,7 +407,7 @@ fn ephemeral_image_and_host_path_volumes() {
     );
     assert!(shell_in_pod("touch /tool/new").refused().contains("Read-only file system"));
 
-    // A read-only mount includes the mounts below it only with `recursiveReadOnly`.
+    // The mounts below a read-only mount are still writable, unless `recursiveReadOnly` is enabled.
     let name = format!("skiff-e2e-{}", std::process::id());
     shell_in_pod(&format!("touch /plain/shm/{name} && rm /plain/shm/{name}")).ok();
     assert!(shell_in_pod("touch /plain/new").refused().contains("Read-only file system"));
@@ -416,7 +420,7 @@ fn ephemeral_image_and_host_path_volumes() {
         assert_eq!(reported, expected);
     }
 
-    // The claim is deleted with the pod; the host's mounts stay.
+    // Deleting the pod also deletes its claim, but must not unmount anything on the host.
     assert!(shell_in_pod("ls /sub").ok().contains("inner") && mounts.is_inner_still_mounted());
     namespace.kubectl("delete pod own --now").ok();
     assert!(mounts.is_inner_still_mounted());

@@ -1,6 +1,7 @@
 //! Compiles the fuzz targets as an ordinary test program, and runs them on their seeds.
 //!
-//! The program stands in for `libfuzzer_sys`, so it needs no build of its own dependencies.
+//! This test binary takes the place of the crate `libfuzzer_sys`, so the dependencies need no
+//! separate build for fuzzing.
 
 extern crate self as libfuzzer_sys;
 extern crate self as skiff_fuzz;

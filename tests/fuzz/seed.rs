@@ -1,9 +1,9 @@
-//! Writes the first inputs of the targets into `corpus/`.
+//! Writes the seeds (the initial inputs) of the fuzz targets into `corpus/`.
 
 #[cfg(feature = "cluster")]
 mod seeds;
 
-// It has the functions that the coverage counters call.
+// Link this crate, because it defines the functions that the coverage instrumentation calls.
 use libfuzzer_sys as _;
 
 fn main() {

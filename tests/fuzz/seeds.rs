@@ -1,5 +1,5 @@
-//! First inputs of the targets, from the samples of the tests.
-//! Random bytes alone would hardly ever be an object.
+//! Builds the seeds (the initial inputs) of the fuzz targets from the samples that other tests use.
+//! Seeds are needed because random bytes would hardly ever form a valid object.
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde::Deserialize as _;
@@ -56,7 +56,8 @@ const ROUTE_SEEDS: [(&str, [&str; 2]); 2] = [
     ),
 ];
 
-/// Calls `seed` with the target and the parts of each input.
+/// Calls `seed` once for each seed, with the name of the fuzz target and the parts that form the
+/// input.
 pub(crate) fn for_each_seed(mut seed: impl FnMut(&str, &[&[u8]])) {
     for sample in serde_yaml::from_str::<Vec<Value>>(SAMPLES).expect("the samples are YAML") {
         let object = &sample["object"];
@@ -120,7 +121,7 @@ pub(crate) fn for_each_seed(mut seed: impl FnMut(&str, &[&[u8]])) {
     for response in skiff_gateway::fuzzing::SAMPLES {
         seed("response", &[&[0, 1, 2, 7, 30], response.as_bytes()]);
     }
-    // Every annotation that the manual names, with a value to change.
+    // Add a seed for every annotation in the manual, with a value that the fuzzer can mutate.
     for name in INGRESS_MANUAL.split('`').skip(1).step_by(2).filter(|name| !name.contains(' ')) {
         let annotations = json!({format!("nginx.ingress.kubernetes.io/{name}"): "10"});
         let path =

@@ -1,8 +1,8 @@
-//! Requirements of tests beyond Rust.
+//! Checks the requirements that tests have beyond Rust, such as root privileges or Docker.
 //!
-//! Under `cargo test`, a test whose requirement is missing prints `SKIPPED` and the reason.
-//! The Makefile sets `SKIFF_TEST_STRICT`, with which it fails instead, unless the user names
-//! the requirement, as in `SKIFF_TEST_SKIP=root,docker`.
+//! Under `cargo test`, a test whose requirement is missing prints `SKIPPED` and the reason. The
+//! Makefile sets `SKIFF_TEST_STRICT`, which makes such a test fail instead. To skip the test even
+//! then, list the requirement in `SKIFF_TEST_SKIP`, as in `SKIFF_TEST_SKIP=root,docker`.
 
 mod port;
 mod time;
@@ -17,17 +17,18 @@ pub use time::{bounded, cpu_time, grows_linearly, scaled};
 
 const SKIP_VARIABLE: &str = "SKIFF_TEST_SKIP";
 
-/// A requirement of a test.
+/// Something that a test requires from the machine, such as root privileges or an installed tool.
 #[derive(Clone, Copy)]
 pub struct Need {
-    /// The word that skips it.
+    /// The word in `SKIFF_TEST_SKIP` that skips the tests with this requirement.
     name: &'static str,
-    /// The way to get it.
+    /// The text that tells the user how to meet the requirement.
     advice: &'static str,
     is_met: fn() -> bool,
 }
 
-/// Network namespaces with their rules, mounts, and files of other users.
+/// Requires root privileges and networking tools. Tests need them for network namespaces, firewall
+/// rules, mounts, and the files of other users.
 pub const ROOT: Need = Need {
     name: "root",
     advice: "run it as root, with CAP_SYS_ADMIN and the programs of `make deps`",
@@ -38,61 +39,64 @@ pub const ROOT: Need = Need {
     },
 };
 
-/// The machine's Docker.
+/// Requires access to the host's Docker daemon.
 pub const DOCKER: Need = Need {
     name: "docker",
     advice: "start Docker, as `make deps` does, and get access to its socket",
     is_met: || UnixStream::connect("/var/run/docker.sock").is_ok(),
 };
 
-/// The program `etcd`.
+/// Requires that `etcd` is installed.
 pub const ETCD: Need =
     Need { name: "etcd", advice: "install etcd-server", is_met: || is_installed("etcd") };
 
-/// The program `nginx`, which Debian keeps out of a user's `PATH`.
+/// Requires that `nginx` is installed. Debian installs it outside an ordinary user's `PATH`.
 pub const NGINX: Need = Need {
     name: "nginx",
     advice: "install nginx",
     is_met: || is_installed("nginx") || Path::new("/usr/sbin/nginx").is_file(),
 };
 
-/// The program `dbus-daemon`.
+/// Requires that `dbus-daemon` is installed.
 pub const DBUS: Need =
     Need { name: "dbus", advice: "install dbus-daemon", is_met: || is_installed("dbus-daemon") };
 
-/// The program `python3`.
+/// Requires that `python3` is installed.
 pub const PYTHON: Need =
     Need { name: "python", advice: "install python3", is_met: || is_installed("python3") };
 
-/// The program `chromium`.
+/// Requires that `chromium` is installed.
 pub const CHROMIUM: Need =
     Need { name: "chromium", advice: "install chromium", is_met: || is_installed("chromium") };
 
-/// A machine on which a test can put its own program in place of NVIDIA's hook.
+/// Requires a machine with `dockerd` but without NVIDIA's container runtime hook, so that a test
+/// can install a fake hook.
 pub const FAKE_GPUS: Need = Need {
     name: "fake-gpus",
     advice: "run it on a machine with dockerd and without nvidia-container-runtime-hook",
     is_met: || is_installed("dockerd") && !is_installed("nvidia-container-runtime-hook"),
 };
 
-/// The oldest supported client, which `make test-deps` unpacks.
+/// Requires the oldest supported `kubectl`, which `make test-deps` unpacks.
 pub const OLD_KUBECTL: Need = Need {
     name: "kubectl-1.20",
     advice: "run `make test-deps` on Debian 12, or put that version at target/kubectl-1.20/kubectl",
     is_met: || exists_in_target_dir("kubectl-1.20/kubectl"),
 };
 
-/// Kubernetes' Python client, which `make test-deps` installs.
+/// Requires Kubernetes' Python client, which `make test-deps` installs.
 pub const PYTHON_CLIENT: Need = Need {
     name: "python-client",
     advice: "run `make test-deps` with PyPI in reach",
     is_met: || exists_in_target_dir("python-client/installed"),
 };
 
-/// Whether a test with this requirement has to be left out. Prints the reason.
+/// Returns whether a test with this requirement must be skipped, and prints the reason if so.
 ///
 /// # Panics
-/// In a strict run, if the requirement is neither met nor skipped by the user.
+///
+/// Panics if `SKIFF_TEST_STRICT` is set, and the requirement is neither met nor listed in
+/// `SKIFF_TEST_SKIP`.
 #[must_use]
 #[track_caller]
 pub fn skipped(need: Need) -> bool {
@@ -102,12 +106,14 @@ pub fn skipped(need: Need) -> bool {
     };
     let thread = std::thread::current();
     let line = format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("a test"));
-    // The harness would hide `eprintln!` of a test that passes.
+    // Write directly to stderr, because the test harness hides the `eprintln!` output of a test
+    // that passes.
     let _ = std::io::stderr().write_all(line.as_bytes());
     true
 }
 
-/// The size of a search: `long` with `SKIFF_TEST_LONG=1`, which `make test-all` sets.
+/// Chooses how many cases a test searches. Returns `long` if `SKIFF_TEST_LONG=1`, which
+/// `make test-all` sets, and otherwise `short`.
 pub fn search_size<T>(short: T, long: T) -> T {
     if is_env_flag_set("SKIFF_TEST_LONG") { long } else { short }
 }
@@ -129,7 +135,8 @@ fn is_env_flag_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
 }
 
-/// Root in an ordinary container cannot.
+/// Returns whether this process can create network namespaces. In an ordinary container, even root
+/// cannot create them.
 fn can_make_namespaces() -> bool {
     let attempt = std::thread::spawn(|| unshare(CloneFlags::CLONE_NEWNET));
     attempt.join().is_ok_and(|made| made.is_ok())

@@ -1,14 +1,15 @@
-//! TCP ports for servers that cannot be given port 0, such as etcd.
+//! Reserves TCP ports for test servers that cannot be given port 0, such as etcd.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use socket2::{Domain, Socket, Type};
 
-/// A port that the kernel gives to no other socket while this value lives.
+/// A reserved TCP port. The kernel assigns the port to no other socket while this value exists.
 ///
-/// A port that was bound and closed can go to a neighbouring test before its server starts.
-/// This one stays bound but does not listen: connections are refused, and a server with
-/// `SO_REUSEADDR`, the default in Rust and Go, can listen on it, also after a restart.
+/// If a port is bound and closed again, a parallel test can take it before the intended server
+/// starts. A reserved port stays bound, but does not listen, so connections are refused. A server
+/// with `SO_REUSEADDR`, which is the default in Rust and Go, can listen on the port, even after a
+/// restart.
 pub struct Port {
     /// The port number.
     pub number: u16,
@@ -25,7 +26,7 @@ impl Port {
         Self { number: address.expect("an address").port(), _bound: bound }
     }
 
-    /// The port on the loopback.
+    /// Returns the loopback address with this port.
     pub fn address(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.number).into()
     }

@@ -15,17 +15,17 @@ use skiff_test_needs::scaled;
 
 static NEXT_NAMESPACE_NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// Time-out of clients.
+/// The timeout with which test clients connect and read.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A network namespace, removed on drop.
+/// A temporary network namespace, which is removed when this value is dropped.
 pub struct Namespace {
-    /// Its name for `ip netns`, which begins with `skifft-`.
+    /// The namespace's name for `ip netns`. The name begins with `skifft-`.
     pub name: String,
 }
 
 impl Namespace {
-    /// Creates a namespace with its loopback up.
+    /// Creates a network namespace, and brings up its loopback interface.
     #[expect(clippy::new_without_default, reason = "it changes the machine")]
     pub fn new() -> Self {
         let number = NEXT_NAMESPACE_NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -48,7 +48,7 @@ impl Namespace {
         run("ip", &args.chain(line.split(' ')).collect::<Vec<_>>())
     }
 
-    /// Loads an nftables script.
+    /// Loads an nftables script in this namespace.
     pub fn nft(&self, script: &str) {
         let mut nft = Command::new("ip")
             .args(["netns", "exec", &self.name, "nft", "-f", "-"])
@@ -59,7 +59,8 @@ impl Namespace {
         assert!(nft.wait().unwrap().success(), "{script}");
     }
 
-    /// Joins two namespaces by a veth pair; each end has a name and an address.
+    /// Connects two namespaces with a veth pair. Each end is given as an interface name and an
+    /// address. An empty address is not assigned.
     pub fn join(&self, end: (&str, &str), other: &Namespace, other_end: (&str, &str)) {
         self.ip(&format!(
             "link add {} type veth peer name {} netns {}",
@@ -78,7 +79,8 @@ impl Namespace {
         run_in(&File::open(format!("/run/netns/{}", self.name)).unwrap(), work)
     }
 
-    /// Runs a future in this namespace, as the agent on a node.
+    /// Runs the future that `make` returns in this namespace, just as the agent runs in its node's
+    /// namespace.
     pub fn block_on<T, F>(&self, make: impl FnOnce() -> F + Send + 'static) -> T
     where
         T: Send + 'static,
@@ -91,7 +93,8 @@ impl Namespace {
         })
     }
 
-    /// Serves `port` over TCP and UDP. Sends `NAME CLIENT`, then echoes.
+    /// Starts a TCP and a UDP server on `port`. Both respond with a line that contains `name` and
+    /// the client's IP address. The TCP server then echoes all data that it receives.
     pub fn serve(&self, name: &'static str, port: u16) {
         let bind = move || {
             let any = (Ipv4Addr::UNSPECIFIED, port);
@@ -115,7 +118,8 @@ impl Namespace {
         });
     }
 
-    /// Opens a TCP connection from this namespace. Returns the greeting with it.
+    /// Opens a TCP connection from this namespace. Returns the server's first line and the
+    /// connection.
     pub fn connect(&self, to: &str) -> Result<(String, TcpStream), ErrorKind> {
         let to: SocketAddr = to.parse().unwrap();
         self.enter(move || {
@@ -127,12 +131,13 @@ impl Namespace {
         })
     }
 
-    /// The greeting of a TCP server.
+    /// Connects to a TCP server from this namespace, and returns the server's first line.
     pub fn call(&self, to: &str) -> Result<String, ErrorKind> {
         self.connect(to).map(|(greeting, _)| greeting)
     }
 
-    /// A UDP client in this namespace, bound to one port.
+    /// Opens a UDP socket in this namespace. All datagrams from the socket have the same source
+    /// port.
     pub fn udp_client(&self) -> UdpSocket {
         self.enter(|| {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
@@ -143,7 +148,8 @@ impl Namespace {
 }
 
 impl Drop for Namespace {
-    /// Also checks that a saved copy of Skiff's tables loads at boot, without any interface.
+    /// Removes the namespace. Before that, checks that a saved copy of Skiff's nftables tables can
+    /// be loaded when no interface exists, as happens at boot.
     fn drop(&mut self) {
         let boot = "nft list ruleset | sed -n '/^table .* skiff-/,/^}/p' | unshare --net nft -f -";
         let loaded =
@@ -153,7 +159,8 @@ impl Drop for Namespace {
     }
 }
 
-/// Runs `work` on a thread in the namespace of this file. Sockets that it returns stay there.
+/// Runs `work` on a thread in the network namespace that the open file `namespace` refers to.
+/// Sockets that `work` returns still belong to that namespace.
 pub fn run_in<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> T {
     let inside = || {
         setns(namespace, CloneFlags::CLONE_NEWNET).expect("the namespace is entered");
@@ -162,7 +169,7 @@ pub fn run_in<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(inside).join().expect("the work ends"))
 }
 
-/// Sends a datagram. Returns the answer or the error.
+/// Sends a UDP datagram to `to`, and returns the response or the kind of error.
 pub fn ask(socket: &UdpSocket, to: &str) -> Result<String, ErrorKind> {
     let to: SocketAddrV4 = to.parse().unwrap();
     socket.connect(to).map_err(|err| err.kind())?;
@@ -172,7 +179,7 @@ pub fn ask(socket: &UdpSocket, to: &str) -> Result<String, ErrorKind> {
     Ok(String::from_utf8_lossy(&buffer[..length]).trim().to_owned())
 }
 
-/// Sends a line over an open connection. Returns the echo.
+/// Sends a line over an open connection, and returns the line that the server sends back.
 pub fn echo(stream: &mut TcpStream, line: &str) -> String {
     writeln!(stream, "{line}").unwrap();
     read_line(stream).unwrap()

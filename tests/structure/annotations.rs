@@ -1,12 +1,14 @@
-//! Generates the reference of annotations, labels and the gateway's settings from the source.
+//! Generates the manual's reference of annotations, labels and gateway settings from the source
+//! code.
 
 use std::collections::BTreeMap;
 use std::fs;
 
 use crate::generated::{check_or_update_page, code_list, escape_markdown, markdown_table};
 
-/// The supported annotations of ingress-nginx by purpose. The gateway has no such table, since
-/// it reads each where it needs it; a test compares the two.
+/// The annotations of ingress-nginx that the gateway supports, grouped by purpose. The gateway has
+/// no such table, because it reads each annotation where it needs the value. A test compares this
+/// table with the gateway's code.
 const SUPPORTED: [(&str, &str); 17] = [
     ("Hosts and paths", "server-alias use-regex rewrite-target"),
     (
@@ -73,20 +75,21 @@ const SUPPORTED: [(&str, &str); 17] = [
     ("Request mirroring", "mirror-target mirror-host mirror-request-body"),
 ];
 
-/// Annotations that the gateway reads only so that they cause no warning.
+/// Annotations that have no effect. The gateway reads them only so that they cause no warning.
 const DISCARDED: &str = "affinity-mode auth-keepalive auth-keepalive-requests \
     auth-keepalive-share-vars auth-keepalive-timeout proxy-ssl-protocols proxy-ssl-verify-depth";
 
-/// Parts of the names that the gateway puts together.
+/// Parts of annotation names that the gateway builds at run time, so that the full names do not
+/// appear in its source code.
 const COMPUTED_NAME_PARTS: [&str; 5] =
     ["auth-keepalive", "redirect-code", "connect-timeout", "read-timeout", "send-timeout"];
 
-/// Skiff's own keys that only its components use. The page leaves them out.
+/// The `skiff.dev/` keys that only Skiff's components use. The reference page does not list them.
 const INTERNAL: &str = "account-uid applied assignments-from boot-id bundled exported-volumes holds \
     host-ports inherited-objects issued local-volumes mesh-running pod-addresses \
     pods-validated-since schedule-changed-at versions volume";
 
-/// Skiff's own keys that users set.
+/// The `skiff.dev/` keys of the annotations and labels that users set.
 const SET_BY_USERS: &str =
     "auth-ca-secret backup gateway ingress-ca ingress-ca-hosts ingress-nginx-defaults mesh tunnel";
 
@@ -140,7 +143,9 @@ fn the_listed_annotations_are_those_that_the_gateway_reads() {
     }
 }
 
-/// Lists the constants with a key of Skiff's own, with their doc comments.
+/// Builds a Markdown table of the `skiff.dev/` keys, from the constants that define the keys and
+/// their doc comments. `by_users` selects the keys that users set, or else the keys that Skiff
+/// sets.
 fn skiff_keys_table(by_users: bool) -> String {
     let mut rows = BTreeMap::new();
     for (path, code) in crate::product_files() {
@@ -171,7 +176,7 @@ fn skiff_keys_table(by_users: bool) -> String {
     markdown_table(["Key", "Meaning"], rows.into_iter().map(<[String; 2]>::from))
 }
 
-/// Replaces a doc comment's links to constants by their values.
+/// Replaces each link to a constant in a doc comment with the constant's value.
 fn resolve_constant_links(comment: &str, source: &str) -> String {
     let mut text = comment.to_owned();
     for name in comment.split("[`").skip(1).filter_map(|rest| Some(rest.split_once("`]")?.0)) {
@@ -186,7 +191,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(crate::repository().join(path)).unwrap()
 }
 
-/// The source text of a constant's value.
+/// Returns the source code of the constant `name`, from its type to the end of its value.
 fn constant_source<'a>(code: &'a str, name: &str) -> &'a str {
     let (_, rest) = code.split_once(&format!("const {name}:")).expect(name);
     rest.split_once(";\n").unwrap().0

@@ -1,4 +1,5 @@
-//! Keeps all profiles at optimization levels that rustc 1.95 compiles correctly.
+//! Checks that all Cargo profiles use optimization levels at which rustc 1.95 generates correct
+//! code.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,7 +7,8 @@ use std::process::Command;
 
 use crate::files;
 
-/// Loses its addition at levels 2 and 3 (rust-lang/rust#158206).
+/// A program that rustc miscompiles at optimization levels 2 and 3: the addition in `takes_end` is
+/// lost (rust-lang/rust#158206).
 const MISCOMPILED_PROGRAM: &str = "
 enum Token { Word(u8), Space, End }
 fn takes_end(tokens: &[Token], at: &mut usize) -> bool {

@@ -1,10 +1,11 @@
-//! Deadlines in unit and integration tests grow with `TEST_SLOWDOWN`.
+//! Checks that the timeouts in unit and integration tests are multiplied by `TEST_SLOWDOWN`.
 
-/// Texts that a deadline follows.
+/// Pieces of source code that come directly before a timeout's value.
 const TIMEOUT_PREFIXES: &[&str] =
     &["timeout(", "timeout(Some(", "elapsed() <", "deadline = Instant::now() +"];
 
-/// The deadlines that begin with a literal or a constant, in tests whose clock is real.
+/// Finds the timeouts in test code that begin with a literal or a constant, and so are not scaled.
+/// Tests with a paused Tokio clock are skipped.
 fn unscaled_timeouts(tests: &str) -> Vec<&str> {
     let real_time_tests =
         tests.split("#[tokio::test").filter(|test| !test.starts_with("(start_paused"));
@@ -26,7 +27,7 @@ fn deadlines_are_scaled() {
     assert_eq!(unscaled_timeouts("timeout(scaled(LIMIT), a); timeout(\n LIMIT, b)"), ["LIMIT, b)"]);
     for file in crate::files(|name| name.ends_with(".rs")) {
         let path = file.strip_prefix(crate::repository()).unwrap().to_str().unwrap();
-        // End-to-end tests wait through `tests/support`.
+        // Skip the end-to-end tests, because the helpers in `tests/support` scale their timeouts.
         if path.starts_with("tests/") {
             continue;
         }

@@ -1,6 +1,8 @@
-//! Errors are types: the number of results that fail with a bare text may only fall.
+//! Checks that errors have proper types. The number of `Result` types whose error is a plain string
+//! may only decrease.
 
-/// Most of those that are left have a released signature, or parse a flag for clap.
+/// The current number of `Result` types with a string error. Most of them are part of a released
+/// signature, or parse a flag for clap.
 const STRING_ERRORS: usize = 149;
 
 #[test]

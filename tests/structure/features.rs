@@ -1,4 +1,4 @@
-//! Each line of the README's features has an end-to-end test in `make test`.
+//! Checks that each feature in the README's list has an end-to-end test that `make test` runs.
 
 #[test]
 fn every_feature_has_a_core_test() {
@@ -11,7 +11,8 @@ fn every_feature_has_a_core_test() {
     for line in features {
         let name = line.trim_start_matches(['-', ' ', '*', '[']).split([':', ']']).next().unwrap();
         let first = core.lines().skip_while(|line| *line != format!("[{name}]")).nth(1);
-        // scripts/run-tests checks that such a test exists.
+        // Only the form of the line is checked here. `scripts/run-tests` checks that the test
+        // exists.
         let is_test = |line: &str| line.starts_with(char::is_lowercase);
         assert!(first.is_some_and(is_test), "add a test below [{name}] in tests/e2e/core.txt");
     }

@@ -1,10 +1,12 @@
-//! Generated parts of the manual's reference. The unit tests of `cli` include this file too.
+//! Helpers that generate parts of the manual's reference pages. The unit tests of `cli` also
+//! include this file.
 
 use std::path::Path;
 use std::{env, fs};
 
-/// Compares the parts of a page with their texts, or rewrites them if `SKIFF_UPDATE_DOCS` is set.
-/// A part lies between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`.
+/// Checks that the generated parts of a reference page have the given texts. If `SKIFF_UPDATE_DOCS`
+/// is set, rewrites the parts instead. A part lies between the lines `<!-- begin NAME -->` and
+/// `<!-- end NAME -->`.
 pub(crate) fn check_or_update_page(page: &str, parts: &[(&str, String)]) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(page);
     let observed = fs::read_to_string(&file).unwrap();
@@ -28,7 +30,7 @@ pub(crate) fn check_or_update_page(page: &str, parts: &[(&str, String)]) {
     fs::write(file, desired).unwrap();
 }
 
-/// Writes a Markdown table.
+/// Formats a header and rows as a Markdown table.
 pub(crate) fn markdown_table<const N: usize>(
     head: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
@@ -40,7 +42,7 @@ pub(crate) fn markdown_table<const N: usize>(
     text
 }
 
-/// Writes names as code, with commas between them.
+/// Formats names as a comma-separated list, with each name in backticks.
 pub(crate) fn code_list(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     Vec::from_iter(names.into_iter().map(|name| format!("`{}`", name.as_ref()))).join(", ")
 }

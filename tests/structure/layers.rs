@@ -1,15 +1,15 @@
-//! In every crate, the top-level modules import each other in one direction only, and so do the
-//! members of a group.
+//! Checks that modules have no circular imports. This applies to the top-level modules of every
+//! crate, and to the modules of a group, which is a directory whose `mod.rs` only declares modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::read_product_code;
 
-/// Imports of each top-level module, without those of its tests.
+/// Maps each module to the modules that it imports. Imports in tests are left out.
 type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 
-/// Modules that still import each other in a circle, by crate. This list only shrinks.
+/// For each crate, the modules whose circular imports are tolerated. Do not add to this list.
 const TOLERATED_CYCLES: &[(&str, &str)] = &[
     ("api/src", "catalogue custom expressions kinds managed versions warnings"),
     ("api/cel/src", "ast check env estimate eval lexer parser program run types value"),
@@ -63,7 +63,8 @@ fn the_members_of_a_group_have_no_circular_imports() {
     assert!(groups > 5, "groups are found");
 }
 
-/// A listing of these directories is a table of contents, and has to fit a screen.
+/// The listing of each of these directories serves as a table of contents, so it must fit on one
+/// screen.
 #[test]
 fn grouped_directories_stay_short() {
     for source in ["apiserver/src", "controllers/src", "store/src", "cli/src"] {
@@ -96,13 +97,16 @@ fn each_path_of_a_nested_list_is_found() {
     assert_eq!(first_path_segments("{a::{b, c}, D,\n e}; f"), ["a", "D", "e"]);
 }
 
-/// The graph of the crate or group whose root file is `root`, and whose paths begin with `prefix`.
+/// Builds the import graph of the crate or group whose root file is `root`. `prefix` is the start
+/// of the paths that lead to its modules, such as `crate::`.
 fn build_import_graph(root: &Path, prefix: &str) -> ImportGraph {
     let code = read_product_code(root);
     let mut modules = declared_modules(&code);
-    // It only gives old names to other modules' items.
+    // Skip the module `compat`, because it only re-exports the items of other modules under their
+    // old names.
     modules.retain(|module| module != "compat");
-    // A name that the root exports again stands for the module that it comes from.
+    // If the root re-exports a name, an import of that name counts as an import of the module that
+    // defines it.
     let mut homes: BTreeMap<&str, &str> = BTreeMap::new();
     for item in code.split("use ").skip(1).filter_map(|rest| rest.split(';').next()) {
         let mut names =
@@ -121,8 +125,8 @@ fn build_import_graph(root: &Path, prefix: &str) -> ImportGraph {
     modules.iter().map(|module| (module.clone(), imports(module))).collect()
 }
 
-/// Adds the names that `module` in `dir` and its submodules take from the root,
-/// which is `depth` levels above it.
+/// Adds to `imports` the names that `module` and its submodules import from the root. The module is
+/// in the directory `dir`, `depth` levels below the root.
 fn collect_imports(
     dir: &Path,
     module: &str,
@@ -141,7 +145,8 @@ fn collect_imports(
     }
 }
 
-/// The first name of the path that `text` begins with, or of each path in its braces.
+/// Returns the first segment of the path at the start of `text`. If `text` starts with a list in
+/// braces, returns the first segment of each path in the list.
 fn first_path_segments(text: &str) -> Vec<&str> {
     let mut starts = vec![0];
     let mut depth = 0;
@@ -162,14 +167,15 @@ fn is_separator(c: char) -> bool {
     !c.is_ascii_alphanumeric() && c != '_'
 }
 
-/// Modules that are declared in files of their own.
+/// Returns the names of the modules that `code` declares with `mod NAME;`. Inline modules are left
+/// out.
 fn declared_modules(code: &str) -> Vec<String> {
     let declared = code.lines().filter_map(|line| line.strip_suffix(';')?.split_once("mod "));
     let declared = declared.filter(|(before, _)| before.is_empty() || before.starts_with("pub"));
     declared.map(|(_, name)| name.to_owned()).collect()
 }
 
-/// The modules whose imports lead back to themselves.
+/// Returns the modules that are part of an import cycle.
 fn modules_in_cycles(graph: &ImportGraph) -> Vec<&str> {
     let imports_itself = |start: &&String| {
         let mut reached = BTreeSet::new();
@@ -182,7 +188,8 @@ fn modules_in_cycles(graph: &ImportGraph) -> Vec<&str> {
     graph.keys().filter(imports_itself).map(String::as_str).collect()
 }
 
-/// Learners read these files for Kubernetes' rules. Add-ons go through `agent/src/add_on.rs`.
+/// Students read `agent/src/pod` to learn Kubernetes' rules, so that code must not mention the
+/// mesh. Add-ons such as the mesh connect through `agent/src/add_on.rs`.
 #[test]
 fn the_life_cycle_of_a_pod_knows_no_mesh() {
     let directory = crate::repository().join("agent/src/pod");

@@ -1,4 +1,4 @@
-//! Rules about the source tree itself. They read files and start nothing.
+//! Tests that check rules about the source tree itself. They read files and start no cluster.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -26,7 +26,8 @@ fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// The repository's files with such a name, without those that a build made.
+/// Returns the repository's files whose names `is_wanted` accepts. Hidden directories and build
+/// output are skipped.
 fn files(is_wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut directories = vec![repository().to_owned()];
@@ -47,7 +48,8 @@ fn files(is_wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     found
 }
 
-/// Path and [`code`] of the Rust files that are no tests, simulations, benchmarks or examples.
+/// Returns the path and the code of each Rust file, except for tests, simulations, benchmarks and
+/// examples. The code has no comments and no test items.
 fn product_files() -> Vec<(String, String)> {
     let others = ["test", "bench/", "examples/", "fuzzing", "/sim/", "cli/src/reference/"];
     let with_code = |file: PathBuf| {
@@ -58,7 +60,7 @@ fn product_files() -> Vec<(String, String)> {
     files(|name| name.ends_with(".rs")).into_iter().filter_map(with_code).collect()
 }
 
-/// The file without comments and items for tests.
+/// Reads a Rust file, and removes its comment lines and its `#[cfg(test)]` items.
 fn read_product_code(file: &Path) -> String {
     let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{file:?}: {error}"));
     let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));

@@ -1,8 +1,9 @@
-//! Dependents get `k8s-openapi/schemars` from every library, and Skiff's own builds never compile it.
+//! Checks the Cargo feature `schemars`. Every library enables `k8s-openapi/schemars` by default for
+//! outside crates that depend on it, but Skiff's own builds never compile that feature.
 
 use std::fs;
 
-/// Crates that hold only programs or tests.
+/// The crates that contain only binaries or tests.
 const NON_LIBRARY_CRATES: [&str; 4] = ["cli", "bench", "tests", "examples/operator"];
 
 #[test]

@@ -1,4 +1,5 @@
-//! The manual keeps its layout, and all references to it and from it lead somewhere.
+//! Checks the layout of the manual, and that all links to the manual and from the manual have a
+//! target.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +8,8 @@ use std::path::{Path, PathBuf};
 const GUIDES: [&str; 5] = ["start", "teach", "operate", "apps", "traffic"];
 const OTHER_FOLDERS: [&str; 2] = ["reference", "contributing"];
 const INDEXES: [&str; 2] = ["README.md", "SUMMARY.md"];
-/// Files whose paths below `docs/` are test data or belong to other projects.
+/// Files in which paths that begin with `docs/` are test data or belong to other projects. These
+/// paths are not checked.
 const FOREIGN_PATHS: [&str; 1] = ["cli/src/skiffctl/additions/image/context.rs"];
 
 #[test]
@@ -44,7 +46,7 @@ fn every_mentioned_page_exists() {
     let root = crate::repository();
     let mut dead = Vec::new();
     for file in all_files(root) {
-        // Release notes name the pages of their time.
+        // Skip the changelog, because old release notes may refer to pages that no longer exist.
         let mut exempt = FOREIGN_PATHS.iter().chain(&["CHANGELOG.md"]);
         if exempt.any(|path| file == root.join(path)) {
             continue;
@@ -77,7 +79,8 @@ fn read(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|error| panic!("{file:?}: {error}"))
 }
 
-/// The manual's pages without its indexes, as paths below its directory.
+/// Returns the paths of the manual's pages, relative to the manual's directory. The index pages are
+/// left out.
 fn pages() -> Vec<String> {
     let files = all_files(&docs());
     let paths = files.iter().filter_map(|file| file.strip_prefix(docs()).ok()?.to_str());
@@ -88,7 +91,8 @@ fn is_in(page: &str, folders: &[&str]) -> bool {
     page.rsplit_once('/').is_some_and(|(folder, _)| folders.contains(&folder))
 }
 
-/// The files of any type below a directory, without those of builds and tools.
+/// Returns all files smaller than 1 MiB below a directory. Build output and most hidden directories
+/// are skipped.
 fn all_files(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
@@ -106,7 +110,7 @@ fn all_files(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The page without its code blocks.
+/// Reads a Markdown page, and returns its text without the code blocks.
 fn prose(page: &Path) -> String {
     let text = read(page);
     let mut fence = None;
@@ -123,7 +127,7 @@ fn prose(page: &Path) -> String {
     prose
 }
 
-/// The targets of inline links and of link definitions.
+/// Returns the targets of a page's inline links and link definitions.
 fn links(page: &Path) -> Vec<String> {
     let prose = prose(page);
     let outside_code = |paragraph: &str| String::from_iter(paragraph.split('`').step_by(2));
@@ -133,7 +137,8 @@ fn links(page: &Path) -> Vec<String> {
     targets.filter_map(|rest| rest.split([')', ' ']).next()).map(Into::into).collect()
 }
 
-/// The paths of the manual's pages in any text, with their anchors.
+/// Finds the paths of the manual's pages in any text. Each path includes its `#anchor`, if it has
+/// one.
 fn mentions(text: &str) -> impl Iterator<Item = &str> {
     let is_path =
         |character: char| character.is_ascii_alphanumeric() || "/.-_#".contains(character);
@@ -154,7 +159,7 @@ fn leads_somewhere(page: &Path, link: &str) -> bool {
     target.exists() && (anchor.is_empty() || anchors(&target).contains(anchor))
 }
 
-/// The anchors of a page's headings, as GitHub and mdBook derive them.
+/// Returns the anchors of a page's headings, as GitHub and mdBook generate them.
 fn anchors(page: &Path) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
     for heading in prose(page).lines().filter(|line| line.starts_with('#')) {

@@ -1,14 +1,16 @@
-//! Generates the reference of metrics from their declarations in the source.
+//! Generates the manual's reference of metrics from the declarations in the source code.
 //!
-//! A scrape would miss the metrics that have no sample yet. A declaration is a name followed by
-//! its help text, each a string literal or a name for one. Labels are passed with the samples,
-//! so [`LABELS`] states them. A metric that the tables here do not cover fails the test.
+//! Scraping a running cluster would miss the metrics that have no sample yet. A declaration is a
+//! metric's name followed by its help text. Each of the two is a string literal, or a constant or
+//! variable that is set to a literal. Labels are not part of a declaration, so [`LABELS`] lists
+//! them. The test fails for a metric that the tables in this file do not cover.
 
 use std::collections::BTreeMap;
 
 use crate::generated::{check_or_update_page, code_list, escape_markdown, markdown_table};
 
-/// Beginnings of paths, and the part of the page that lists their metrics. The first match counts.
+/// Maps the prefix of a source path to the part of the reference page that lists the metrics from
+/// that path. The first match is used.
 const PARTS: [(&str, &str); 11] = [
     ("apiserver/", "apiserver"),
     ("scheduler/", "scheduler"),
@@ -23,7 +25,8 @@ const PARTS: [(&str, &str); 11] = [
     ("lib/", "process"),
 ];
 
-/// Parts, beginnings of names, and their labels. The first match counts.
+/// The labels of the metrics. Each entry has a part of the reference page, prefixes of metric
+/// names, and the labels of those metrics. The first match is used.
 const LABELS: &[(&str, &str, &str)] = &[
     ("apiserver", "aggregator_unavailable", "name"),
     ("apiserver", "apiserver_current_inflight", "request_kind"),
@@ -79,7 +82,8 @@ fn reference_is_current() {
     let mut files = crate::product_files();
     files.retain(|(path, code)| {
         let uses_metrics = code.contains("skiff_metrics::") || code.contains("prometheus::");
-        // The unit tests of `cli` list the computed names of this file.
+        // Skip `state_metrics.rs`. Its metric names are computed, so the unit tests of `cli` list
+        // them.
         (uses_metrics || path.starts_with("lib/metrics/")) && !path.ends_with("/state_metrics.rs")
     });
     for (path, code) in &files {
@@ -105,7 +109,8 @@ fn reference_is_current() {
     }));
     check_or_update_page("metrics.md", &parts);
 
-    // A name that is computed, or that stands apart from its help text, is no declaration.
+    // A metric is not found above if its name is computed or is not directly before its help text.
+    // So check that every literal that looks like a metric name is on the page.
     let page = std::fs::read_to_string(crate::repository().join("docs/reference/metrics.md"));
     let page = page.unwrap();
     for (path, code) in &files {
@@ -143,8 +148,9 @@ fn metric_declarations(code: &str) -> Vec<[String; 3]> {
     found
 }
 
-/// Lists the string literals, each with the code before it, without spaces. A constant or
-/// variable that was set to a literal counts as that literal.
+/// Returns a pair for each string literal: the code before the literal (without spaces), and the
+/// literal's text. The use of a constant or variable that was set to a literal counts as that
+/// literal.
 fn literals_with_context(code: &str) -> Vec<(String, String)> {
     let code = code.replace(r"\\", "").replace("'\"'", "").replace("\\\"", "'");
     let pieces = Vec::from_iter(code.split('"'));

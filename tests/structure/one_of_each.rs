@@ -1,6 +1,8 @@
-//! Things that the product does in one place only. Tests and benchmarks may have their own.
+//! Checks that the product implements certain things in only one place. Tests and benchmarks may
+//! have their own implementations.
 
-/// A text that gives a second copy away, and the path at which it may stand.
+/// Each entry has a piece of code that is typical of one implementation, and the only path in which
+/// that code may appear.
 const ALLOWED_LOCATIONS: &[(&str, &str)] = &[
     ("InitDone", "api/client/src/"),
     ("source: Some(EventSource", "api/client/src/events.rs"),
@@ -16,7 +18,8 @@ const ALLOWED_LOCATIONS: &[(&str, &str)] = &[
     ("unsafe_libyaml", "lib/yaml/"),
     ("serde_saphyr", "lib/yaml/"),
     ("serde_yaml::to_", "lib/yaml/src/config.rs"),
-    // Users' files go through the bounded reader; this crate embeds YAML.
+    // Users' files must go through the YAML reader that has limits. This crate may use
+    // `serde_yaml`, because it parses embedded YAML.
     ("serde_yaml::from_", "gateway/control/src/"),
     ("\"ms\"", "lib/duration/"),
     ("parse::<jiff::SignedDuration>", "lib/duration/"),
@@ -26,22 +29,28 @@ const ALLOWED_LOCATIONS: &[(&str, &str)] = &[
     ("\"contexts\"", "api/src/kubeconfig.rs"),
 ];
 
-/// Texts that may stand in a further file.
+/// Each entry has a piece of code from `ALLOWED_LOCATIONS`, and one more file in which that code
+/// may appear.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    // The released `render` writes a whole new document.
+    // The function `render` is part of a released API, and writes a whole new kubeconfig.
     ("\"contexts\"", "apiserver/src/pki/kubeconfig.rs"),
-    // nginx's times have a grammar of their own, with months and bare numbers.
+    // Durations in nginx have their own grammar, which allows months and numbers without a unit.
     ("\"ms\"", "gateway/control/src/ingress/external_auth.rs"),
-    // OpenAPI's format `duration` has units in words, and is checked without a value.
+    // OpenAPI's format `duration` allows units in words, and is only validated, not converted to a
+    // value.
     ("\"ms\"", "api/src/custom/format.rs"),
-    // Erases the type of each event's object, and passes all events on to the client's reflector.
+    // This code only erases the type of each event's object, and passes all events on to the
+    // client's reflector.
     ("InitDone", "controllers/src/framework/cache/mod.rs"),
-    // Only the gateway links the library for P-521, and wraps the verifiers of `lib/http/` with it.
+    // Only the gateway links the library for the curve P-521, so the gateway wraps the verifiers of
+    // `lib/http/` to support that curve.
     ("CertVerifier for", "gateway/dataplane/src/table/tls/nistp521.rs"),
-    // The mesh verifies SPIFFE ids against an authority that changes, and has one cipher suite.
+    // The mesh verifies SPIFFE IDs against a certificate authority that can change, and it uses
+    // only one cipher suite.
     ("CertVerifier for", "gateway/dataplane/src/table/tls/mesh.rs"),
     ("ClientConfig::builder", "gateway/dataplane/src/table/tls/mesh.rs"),
-    // The table in a member pod is one template with only addresses and numbers filled in.
+    // The nftables table in a mesh member's pod comes from one template, in which only addresses
+    // and numbers are filled in.
     ("apply_script", "mesh/capture/src/kernel.rs"),
 ];
 
@@ -65,10 +74,10 @@ fn nothing_is_written_a_second_time() {
     assert!(!at_home.contains(&false), "each text still marks its original: {at_home:?}");
 }
 
-/// `lib/panics/` decides what a panic ends, so no lock needs poisoning.
+/// The crate in `lib/panics/` decides which work a panic stops, so no lock needs poisoning.
 #[test]
 fn locks_are_not_poisoned() {
-    // Released types hold the standard library's locks here.
+    // In these places, types of a released API contain the standard library's locks.
     let released = ["agent/src/pod/api.rs", "agent/src/pod/worker/mod.rs", "proxy/src/"];
     for (path, code) in crate::product_files() {
         let is_released = released.iter().any(|place| path.starts_with(place));
@@ -77,7 +86,7 @@ fn locks_are_not_poisoned() {
     }
 }
 
-/// Readers that follow a standard where Kubernetes is more lenient.
+/// Parsers that follow a standard strictly, and so reject some input that Kubernetes accepts.
 const STRICT_PARSERS: &[&str] = &[
     "serde_json::from_slice",
     "serde_json::from_str",
@@ -86,7 +95,7 @@ const STRICT_PARSERS: &[&str] = &[
     "json_patch::",
 ];
 
-/// Code that reads the text of clients, webhooks and manifests.
+/// The paths of code that parses input from clients, webhooks and manifests.
 const INPUT_READERS: &[&str] = &[
     "api/cel/src/value/",
     "api/src/custom/format.rs",
@@ -104,7 +113,7 @@ const INPUT_READERS: &[&str] = &[
     "lib/yaml/",
 ];
 
-/// Files among these that read only Skiff's own output.
+/// Files in those paths that may use strict parsers, because they read only Skiff's own output.
 const READERS_OF_OWN_OUTPUT: &[&str] = &["registry/continue_token.rs", "registry/filter.rs"];
 
 #[test]
@@ -122,7 +131,8 @@ fn input_is_read_as_kubernetes_reads_it() {
     }
 }
 
-/// Whether code reads the wall clock, subtracts times, and sleeps for a computed time.
+/// Returns whether code seems to wait for a wall-clock time: it reads the wall clock, subtracts
+/// times, and sleeps for a computed duration.
 fn sleeps_until_wall_clock_time(code: &str) -> bool {
     let has = |texts: &[&str]| texts.iter().any(|text| code.contains(text));
     let mut sleeps = ["sleep(", "sleep_until(", "timeout_at("]

@@ -1,4 +1,5 @@
-//! A checkout must be whole on Windows and macOS, where `vagrant up` builds from it.
+//! Checks that the repository can be checked out completely on Windows and macOS, where
+//! `vagrant up` builds from the checkout.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +28,8 @@ fn no_file_is_a_link_or_has_a_name_that_a_laptop_cannot_store() {
     assert!(seen.contains(&crate::repository().join("vagrant/provision")));
 }
 
-/// Users copy either file alone to their machines, and a checkout has no links.
+/// The script exists twice, because users copy either file alone to their machines, and the
+/// repository may not contain symbolic links.
 #[test]
 fn both_provision_scripts_are_equal() {
     let read = |path| fs::read(crate::repository().join(path)).unwrap();

@@ -1,4 +1,5 @@
-//! Finds tests that would never run, such as a file that the `main.rs` of its program forgets.
+//! Finds tests that would never run, for example because the `main.rs` of a test binary does not
+//! declare their module.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Checks that the functions which the code tour names still exist.
+//! Checks that the functions that the code tour mentions still exist.
 
 use std::fs;
 

@@ -1,16 +1,19 @@
-//! Objects are types: the number of places that index JSON by a field's name may only fall.
+//! Checks that code prefers typed objects to raw JSON. The number of places that index JSON by a
+//! field name may only decrease.
 
-/// Patches, Kustomize and custom kinds have no types, so it will never be zero.
+/// The maximum number of places that index JSON by a field name. It will never be zero, because
+/// patches, Kustomize and custom resources have no Rust types.
 const UNTYPED: usize = 4394;
 
-/// The admission plug-ins that decide access, with the places that each may have.
+/// The admission plug-ins that make access decisions, each with its allowed number of places that
+/// index JSON.
 const ACCESS_PLUGINS: &[(&str, usize)] = &[
     ("node_restriction.rs", 0),
     ("gateway/restriction.rs", 0),
     ("rbac_escalation.rs", 0),
     ("device_admin_access.rs", 0),
     ("external_ips.rs", 0),
-    // These fill in the times of conditions.
+    // These three places fill in the timestamps of conditions.
     ("certificates.rs", 3),
 ];
 

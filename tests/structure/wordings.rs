@@ -1,4 +1,5 @@
-//! The diagnosis shares each reason and phrase with the component that writes it.
+//! Checks that the diagnosis code and the components use shared constants for reasons and messages,
+//! so that the diagnosis looks for exactly the texts that the components write.
 
 const REASONS: &str = "api/src/reasons.rs";
 const MESSAGES: &str = "api/src/messages.rs";
@@ -6,7 +7,7 @@ const MESSAGES: &str = "api/src/messages.rs";
 #[test]
 fn the_diagnosis_matches_no_literal_text() {
     let diagnosis = ["observability/src/", "additions/why/", "additions/trace.rs"];
-    // This file reads the logs of users' programs.
+    // This file may match literal text, because it reads the logs of users' applications.
     let exception = "observability/src/trace/container/log.rs";
     let mut found = Vec::new();
     for (path, code) in crate::product_files() {
@@ -37,7 +38,8 @@ fn only_a_match_with_a_literal_counts() {
 #[test]
 fn components_spell_no_shared_reason() {
     let components = ["agent/", "controllers/", "gateway/control/", "observability/src/"];
-    // The first is also a phase. The garbage collector of pods spells the second.
+    // `Failed` is allowed because it is also a pod phase. `DeadlineExceeded` is allowed because the
+    // pod garbage collector writes it as a literal.
     let exceptions = ["\"Failed\"", "\"DeadlineExceeded\""];
     let home = crate::read_product_code(&crate::repository().join(REASONS));
     let reasons = home.lines().filter_map(|line| line.split_once(" = ")?.1.strip_suffix(';'));

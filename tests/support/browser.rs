@@ -1,5 +1,5 @@
-//! Headless Chromium, driven by its DevTools protocol over a pipe, and the dashboard's
-//! local port.
+//! Helpers for tests of the dashboard. They start `skiffctl dashboard`, and control a headless
+//! Chromium with the DevTools protocol over a pipe.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -17,7 +17,8 @@ use crate::{eventually, scaled, skiffctl};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Keeps Chromium from all hosts but the loopback address.
+/// Chromium's command-line flags. They keep Chromium from contacting any host except the loopback
+/// address.
 const CHROMIUM_FLAGS: [&str; 10] = [
     "--headless",
     "--disable-gpu",
@@ -31,14 +32,15 @@ const CHROMIUM_FLAGS: [&str; 10] = [
     "--remote-debugging-pipe",
 ];
 
-/// A program in the background. It is killed with its children on drop.
+/// A process that runs in the background. The process and its children are killed when this value
+/// is dropped.
 pub struct Background {
     process: Child,
     records_rx: Receiver<String>,
 }
 
 impl Background {
-    /// Starts a program whose output has records that end with `separator`.
+    /// Starts a process. Its standard output is split into records at each `separator` byte.
     pub fn start(mut command: Command, separator: u8) -> Self {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         let mut process = command.spawn().expect("the program starts");
@@ -53,7 +55,7 @@ impl Background {
         Self { process, records_rx }
     }
 
-    /// The next record of its output.
+    /// Waits for the next record of the process's output, and returns it.
     #[track_caller]
     pub fn read(&self) -> String {
         self.records_rx
@@ -61,7 +63,7 @@ impl Background {
             .expect("the program is installed and prints more")
     }
 
-    /// Sends SIGTERM, and waits for its end.
+    /// Sends SIGTERM to the process, and waits until the process has exited.
     pub fn stop(mut self) {
         kill(Pid::from_raw(self.pid().cast_signed()), Signal::SIGTERM)
             .expect("it can be signalled");
@@ -70,7 +72,7 @@ impl Background {
         });
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
@@ -78,13 +80,13 @@ impl Background {
 
 impl Drop for Background {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // Errors are ignored, because the process may have exited already.
         let _ = killpg(Pid::from_raw(self.pid().cast_signed()), Signal::SIGKILL);
         let _ = self.process.wait();
     }
 }
 
-/// Starts `skiffctl dashboard`, and returns it with its address.
+/// Starts `skiffctl dashboard`, and returns the process and the dashboard's URL.
 pub fn dashboard(kubeconfig: &Path, flags: &[&str]) -> (Background, String) {
     let relay =
         Background::start(skiffctl(kubeconfig, &[&["dashboard", "--url"], flags].concat()), b'\n');
@@ -92,7 +94,7 @@ pub fn dashboard(kubeconfig: &Path, flags: &[&str]) -> (Background, String) {
     (relay, url)
 }
 
-/// Chromium with one tab.
+/// A headless Chromium browser with one tab.
 pub struct Browser {
     chromium: Background,
     session: Option<Value>,
@@ -104,7 +106,7 @@ impl Browser {
     pub fn open(url: &str) -> Self {
         let profile = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new("sh");
-        // Chromium expects the pipe at descriptors 3 and 4.
+        // Chromium expects the DevTools pipe at file descriptors 3 and 4.
         command.args(["-c", "exec chromium \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", "sh"]);
         command.args(CHROMIUM_FLAGS).args(Uid::effective().is_root().then_some("--no-sandbox"));
         command.arg(format!("--user-data-dir={}", profile.path().display())).arg("about:blank");
@@ -123,8 +125,8 @@ impl Browser {
         browser
     }
 
-    /// Calls a method of the protocol. Panics if the page has thrown an exception or
-    /// broken its content policy since the last call.
+    /// Calls a method of the DevTools protocol, and returns its result. Panics if the page has
+    /// thrown an exception or violated its Content Security Policy since the last call.
     #[track_caller]
     pub fn call(&mut self, method: &str, params: Value) -> Value {
         let mut request = json!({"id": 1, "method": method, "params": params});
@@ -143,7 +145,8 @@ impl Browser {
         }
     }
 
-    /// The value of a JavaScript expression; null if it fails.
+    /// Evaluates a JavaScript expression in the page and returns its value, or null if the
+    /// evaluation fails.
     #[track_caller]
     pub fn eval(&mut self, expression: &str) -> Value {
         let params = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
@@ -159,7 +162,7 @@ impl Browser {
         });
     }
 
-    /// Waits for an element that contains `text`.
+    /// Waits until an element that matches the CSS selector contains `text`.
     #[track_caller]
     pub fn see(&mut self, selector: &str, text: &str) {
         self.until(&format!("[...document.querySelectorAll({selector:?})].some(one => (one.textContent || one.value || '').includes({text:?}))"));
@@ -171,7 +174,7 @@ impl Browser {
         self.until(&format!("document.querySelector({selector:?}).click(), true"));
     }
 
-    /// Waits for a field and types `text` in place of its content.
+    /// Waits for an input field, and replaces its content with `text`.
     #[track_caller]
     pub fn fill(&mut self, selector: &str, text: &str) {
         self.until(&format!("{{ const field = document.querySelector({selector:?}); field.focus(); field.select(); true }}"));

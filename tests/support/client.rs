@@ -1,11 +1,11 @@
-//! Client of one API server of a cluster.
+//! Creates an API client that talks to one specific API server of a cluster.
 
 use std::path::Path;
 
 use kube::config::{KubeConfigOptions, Kubeconfig};
 
-/// A client for the user of `kubeconfig` at one of the cluster's servers, `https://…`.
-/// It never retries, so each result belongs to one request.
+/// Returns a client that connects to the URL `server` (`https://…`) with the credentials of
+/// `kubeconfig`. The client never retries, so each result belongs to exactly one request.
 pub async fn client_of(kubeconfig: &Path, server: &str) -> kube::Client {
     let file = Kubeconfig::read_from(kubeconfig).expect("the kubeconfig");
     let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;

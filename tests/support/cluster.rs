@@ -1,4 +1,5 @@
-//! Clusters for tests: one machine, or a lab.
+//! Starts and removes clusters for tests. A cluster is either a single `skiff up` or a lab of
+//! several machines.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -14,24 +15,25 @@ use crate::command::skiff_at;
 use crate::read_back::register_started_cluster;
 use crate::{Output, eventually, kubectl_in, read_back, run, scaled, scaled_words, skiff, words};
 
-/// Time-out for the start of `skiff up` on a busy machine. `bench/` measures the usual
-/// time.
+/// The timeout for starting `skiff up`, which is long enough for a busy machine. The benchmarks in
+/// `bench/` measure the usual start time.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// One `skiff up`, in the host's network namespace or another.
+/// A single-machine cluster: one `skiff up` process, in the host's network namespace or in another
+/// network namespace.
 pub struct Cluster {
     dir: TempDir,
     namespace: Option<String>,
     port: u16,
     process: Option<Child>,
-    /// Environment variables of its next start, such as `SKIFF_CLUSTER_CIDR`.
+    /// The environment variables for the next start of the process, such as `SKIFF_CLUSTER_CIDR`.
     pub variables: Vec<(&'static str, String)>,
-    /// The line that it printed when it was ready.
+    /// The line that `skiff up` printed when the cluster was ready.
     pub ready_line: String,
 }
 
 impl Cluster {
-    /// Starts a cluster in a directory of its own.
+    /// Starts a cluster in a new temporary directory.
     pub fn up() -> Self {
         Self::up_where(None, Vec::new())
     }
@@ -41,7 +43,8 @@ impl Cluster {
         Self::up_where(Some(namespace.to_owned()), Vec::new())
     }
 
-    /// Starts a cluster with environment variables.
+    /// Starts a cluster with these environment variables, and in the network namespace `namespace`
+    /// if that is given.
     pub fn up_where(namespace: Option<String>, variables: Vec<(&'static str, String)>) -> Self {
         crate::need_root();
         let dir =
@@ -54,12 +57,13 @@ impl Cluster {
         cluster
     }
 
-    /// Starts the process, also after a stop, and waits until it is ready.
+    /// Starts or restarts the `skiff up` process, and waits until the cluster is ready.
     pub fn start(&mut self) {
         self.start_at(self.data_dir());
     }
 
-    /// [`Self::start`] with another spelling of the data directory.
+    /// Works like [`Self::start`], but passes `data_dir`, which is another path to the same data
+    /// directory.
     pub fn start_at(&mut self, data_dir: PathBuf) {
         let log = std::fs::File::options()
             .create(true)
@@ -77,7 +81,7 @@ impl Cluster {
         let (line_tx, line_rx) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
-                // The test may have stopped listening.
+                // Sending fails once the test has stopped reading lines, which does no harm.
                 let _ = line_tx.send(line);
             }
         });
@@ -87,7 +91,7 @@ impl Cluster {
         }
     }
 
-    /// The command line of this cluster's `skiff up`.
+    /// Returns the `skiff up` command that starts this cluster.
     pub fn command(&self) -> Command {
         self.command_at(self.data_dir())
     }
@@ -105,7 +109,8 @@ impl Cluster {
         self.in_cluster_namespace(command)
     }
 
-    /// `command` in the cluster's network namespace.
+    /// Returns `command` with the cluster's environment variables, wrapped so that it runs in the
+    /// cluster's network namespace.
     fn in_cluster_namespace(&self, mut command: Command) -> Command {
         command.envs(self.variables.iter().cloned());
         let Some(namespace) = &self.namespace else { return command };
@@ -121,12 +126,12 @@ impl Cluster {
         entered
     }
 
-    /// Its data directory.
+    /// Returns the cluster's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
-    /// The administrator's kubeconfig.
+    /// Returns the path of the administrator's kubeconfig.
     pub fn kubeconfig(&self) -> PathBuf {
         self.data_dir().join("admin.kubeconfig")
     }
@@ -136,12 +141,12 @@ impl Cluster {
         self.port
     }
 
-    /// The process id.
+    /// Returns the process ID of `skiff up`.
     pub fn pid(&self) -> u32 {
         self.process.as_ref().expect("it runs").id()
     }
 
-    /// Runs `kubectl`.
+    /// Runs `kubectl` against this cluster.
     pub fn kubectl(&self, arguments: &[&str]) -> Output {
         run(self.in_cluster_namespace(kubectl_in(&self.kubeconfig(), arguments)), None)
     }
@@ -158,7 +163,8 @@ impl Cluster {
         run(self.in_cluster_namespace(kubectl_in(&self.kubeconfig(), arguments)), Some(input))
     }
 
-    /// Sends the process a signal, waits for its end and returns its exit code.
+    /// Sends a signal to `skiff up`, and waits until the process has exited. Returns the exit code,
+    /// or `None` if the signal killed the process.
     pub fn end(&mut self, signal: Signal) -> Option<i32> {
         self.read_back().expect("no panics, no damaged objects");
         let mut process = self.process.take().expect("it runs");
@@ -179,13 +185,14 @@ impl Cluster {
         output
     }
 
-    /// The log of the process.
+    /// Returns the log of the `skiff up` process.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("skiff.log")).unwrap_or_default()
     }
 
     fn read_back(&self) -> Result<(), String> {
-        // `end` has read the objects of a stopped cluster.
+        // If the cluster is stopped, there is nothing to do, because `end` has already read the
+        // objects back.
         self.process
             .as_ref()
             .map_or(Ok(()), |_| read_back(&self.kubeconfig(), self.namespace.as_deref()))
@@ -210,11 +217,12 @@ impl Drop for Cluster {
     }
 }
 
-/// One `skiff lab`.
+/// A cluster of simulated machines that `skiff lab` runs. The lab is removed when this value is
+/// dropped.
 pub struct Lab {
     dir: TempDir,
     variables: Vec<(&'static str, String)>,
-    /// The line that it printed when it was ready.
+    /// The line that `skiff lab up` printed when the lab was ready.
     pub ready_line: String,
 }
 
@@ -224,14 +232,14 @@ impl Lab {
         Self::up_with(1, nodes)
     }
 
-    /// Starts a lab of several masters.
+    /// Starts a lab with the given numbers of masters and nodes.
     pub fn up_with(masters: u32, nodes: u32) -> Self {
         let mut lab = Self::planned();
         lab.begin(masters, nodes);
         lab
     }
 
-    /// A lab that has not started yet, so that a test can prepare its directory.
+    /// Returns a lab that is not started yet, so that a test can first prepare its directory.
     pub fn planned() -> Self {
         crate::need_root();
         let dir =
@@ -239,12 +247,12 @@ impl Lab {
         Self { dir, variables: Vec::new(), ready_line: String::new() }
     }
 
-    /// Sets an environment variable for its machines, such as `SKIFF_EVICTION_HARD`.
+    /// Sets an environment variable for the lab's machines, such as `SKIFF_EVICTION_HARD`.
     pub fn set(&mut self, name: &'static str, value: impl Into<String>) {
         self.variables.push((name, value.into()));
     }
 
-    /// Starts it.
+    /// Starts the lab with the given numbers of masters and nodes.
     pub fn begin(&mut self, masters: u32, nodes: u32) {
         let masters = masters.to_string();
         let nodes = nodes.to_string();
@@ -264,7 +272,8 @@ impl Lab {
         self.lab_of(Path::new(skiff(&[]).get_program()), arguments)
     }
 
-    /// [`Self::lab`] with another `skiff`. The machines that it starts run that program.
+    /// Works like [`Self::lab`], but runs the `skiff` binary at `program`. Machines that the
+    /// command starts also run that binary.
     pub fn lab_of(&self, program: &Path, arguments: &[&str]) -> Output {
         let mut command = skiff_at(program, &["lab", "--dir"]);
         command.arg(self.path()).args(scaled_words(arguments));
@@ -280,14 +289,14 @@ impl Lab {
         self.lab(&[&["exec", machine, "--"], words].concat())
     }
 
-    /// The machines as `lab status -o json` shows them.
+    /// Returns the lab's machines, as `skiff lab status -o json` shows them.
     pub fn machines(&self) -> Vec<Value> {
         let text = self.lab(&["status", "-o", "json"]).ok();
         let status: Value = serde_json::from_str(&text).expect("the status is JSON");
         status["machines"].as_array().expect("machines are a list").clone()
     }
 
-    /// The administrator's kubeconfig, usable from the host.
+    /// Returns the path of the administrator's kubeconfig, which works on the host.
     pub fn kubeconfig(&self) -> PathBuf {
         self.path().join("admin.kubeconfig")
     }
@@ -302,12 +311,12 @@ impl Lab {
         run(kubectl_in(&self.kubeconfig(), arguments), Some(input))
     }
 
-    /// Runs `kubectl` on the host, its words separated by spaces.
+    /// Runs `kubectl` on the host. `line` contains the arguments, separated by spaces.
     pub fn kubectl_line(&self, line: &str) -> Output {
         self.kubectl(&words(line))
     }
 
-    /// Creates or updates objects.
+    /// Creates or updates objects with `kubectl apply`.
     #[track_caller]
     pub fn apply(&self, objects: &[Value]) {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
@@ -324,7 +333,8 @@ impl Lab {
         });
     }
 
-    /// Waits until a `kubectl` command prints what `accept` accepts.
+    /// Repeats a `kubectl` command until `accept` returns true for its output, and returns that
+    /// output.
     #[track_caller]
     pub fn wait(
         &self,
@@ -351,9 +361,9 @@ impl Lab {
     }
 }
 
-/// Objects and events of a cluster, for the output of a failed test.
+/// Lists a cluster's main objects and its Events, for the output of a failed test.
 fn describe_cluster(kubeconfig: &Path) -> String {
-    // Without the file, kubectl would ask whatever listens on localhost:8080.
+    // Without a kubeconfig, kubectl would connect to any server that listens on localhost:8080.
     if !kubeconfig.exists() {
         return String::new();
     }

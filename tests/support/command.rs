@@ -12,23 +12,24 @@ use skiff_test_needs::{OLD_KUBECTL, skipped};
 
 use crate::{repository, scaled, scaled_words};
 
-/// Longest time for one program. `kubectl delete`, for one, would wait for a week.
+/// The time after which a command is killed. Without this limit, `kubectl delete` could wait for a
+/// week, for example.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(360);
 
-/// Output and exit code of a program.
+/// The output and the exit code of a finished command.
 #[derive(Debug, Clone)]
 pub struct Output {
-    /// Its exit code; -1 when a signal ended it.
+    /// The command's exit code, or -1 if a signal killed the process.
     pub code: i32,
-    /// Its standard output.
+    /// The command's standard output.
     pub stdout: String,
-    /// Its standard error.
+    /// The command's standard error output.
     pub stderr: String,
     command: String,
 }
 
 impl Output {
-    /// The standard output without the last line break. Panics if the program failed.
+    /// Returns the standard output without trailing white space. Panics if the command failed.
     #[track_caller]
     pub fn ok(&self) -> String {
         assert_eq!(
@@ -39,8 +40,8 @@ impl Output {
         self.stdout.trim_end().to_owned()
     }
 
-    /// The standard output, or the error of a program that failed, for
-    /// [`crate::eventually`].
+    /// Returns the standard output if the command succeeded, and otherwise its error output. This
+    /// form suits [`crate::eventually`].
     pub fn result(&self) -> Result<String, String> {
         if self.code == 0 {
             Ok(self.stdout.trim_end().to_owned())
@@ -49,8 +50,8 @@ impl Output {
         }
     }
 
-    /// The standard error of a program that refused its input. Panics if the program
-    /// succeeded, panicked or was ended by a signal.
+    /// Asserts that the command failed with an ordinary error, and returns its error output. Panics
+    /// if the command succeeded, panicked or was killed by a signal.
     #[track_caller]
     pub fn refused(&self) -> String {
         assert!(
@@ -65,10 +66,12 @@ impl Output {
     }
 }
 
-/// Runs `command` to its end, with `input` on its standard input. Kills one that hangs.
+/// Runs `command` with `input` on its standard input, and waits until it exits. If the command
+/// hangs, kills it and panics.
 pub fn run(mut command: Command, input: Option<&str>) -> Output {
     let shown = format!("{command:?}");
-    // `kubectl`, `docker` and `helm` end too soon to gain from frequent garbage collection.
+    // Make Go's garbage collector run less often. `kubectl`, `docker` and `helm` exit too soon to
+    // benefit from it.
     command.env("GOGC", "400");
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
     let mut child = command
@@ -78,7 +81,8 @@ pub fn run(mut command: Command, input: Option<&str>) -> Output {
         .unwrap_or_else(|error| panic!("{shown}: {error}"));
     if let Some(input) = input {
         let mut stdin = child.stdin.take().expect("it is piped");
-        // A program that fails early may not read everything.
+        // A write error is ignored, because a command that fails early may not read all of its
+        // input.
         let _ = stdin.write_all(input.as_bytes());
     }
     let pid = Pid::from_raw(child.id().cast_signed());
@@ -98,20 +102,20 @@ pub fn run(mut command: Command, input: Option<&str>) -> Output {
     }
 }
 
-/// Runs the machine's `docker`.
+/// Runs the `docker` command against the host's Docker daemon.
 pub fn docker(arguments: &[&str]) -> Output {
     let mut command = Command::new("docker");
     command.args(arguments);
     run(command, None)
 }
 
-/// The words of a command line without quotes.
+/// Splits a command line at spaces. Quotes have no special meaning.
 pub fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-/// Path of a release binary, or of one in the directory `TEST_BINARIES`
-/// (`target/debug`).
+/// Returns the path of a built binary. Its directory is `target/release`, unless `TEST_BINARIES`
+/// specifies another directory, such as `target/debug`.
 fn binary_path(name: &str) -> PathBuf {
     let directory = std::env::var_os("TEST_BINARIES").filter(|path| !path.is_empty());
     let directory = directory.unwrap_or("target/release".into());
@@ -120,15 +124,16 @@ fn binary_path(name: &str) -> PathBuf {
     path
 }
 
-/// `skiff` with arguments, from the release build.
+/// Returns a command that runs the built `skiff` with these arguments.
 pub fn skiff(arguments: &[&str]) -> Command {
     skiff_at(&binary_path("skiff"), arguments)
 }
 
-/// Another `skiff`, such as that of a release, with arguments.
+/// Returns a command that runs the `skiff` binary at `program`, such as that of an older release.
 pub(crate) fn skiff_at(program: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
-    // The caller's environment must not change the tested program.
+    // Remove the `SKIFF_*` variables, so that the user's environment does not change the tested
+    // binary's behaviour.
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SKIFF_"))
     {
@@ -138,22 +143,23 @@ pub(crate) fn skiff_at(program: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// `skiffctl` with arguments, from the release build.
+/// Returns a command that runs the built `skiffctl` with this kubeconfig and these arguments.
 pub fn skiffctl(kubeconfig: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(binary_path("skiffctl"));
     command.env("KUBECONFIG", kubeconfig).args(scaled_words(arguments));
     command
 }
 
-/// The machine's `kubectl` with arguments.
+/// Returns a command that runs the host's `kubectl` with this kubeconfig and these arguments.
 pub fn kubectl_in(kubeconfig: &Path, arguments: &[&str]) -> Command {
     kubectl_at(Path::new("kubectl"), kubeconfig, arguments)
 }
 
-/// A `kubectl` with arguments. Each cluster has its own discovery cache, since later
-/// clusters reuse the port.
+/// Returns a command that runs the `kubectl` binary at `program`. Each cluster gets its own
+/// discovery cache, because later clusters reuse the same port.
 fn kubectl_at(program: &Path, kubeconfig: &Path, arguments: &[&str]) -> Command {
-    // A purge keeps a data directory that has foreign files, so the cache is beside it.
+    // Put the cache beside the data directory, because `skiff down --purge` keeps a data directory
+    // that contains unknown files.
     let data_dir = kubeconfig.parent().filter(|_| kubeconfig.ends_with("admin.kubeconfig"));
     let cache = data_dir.unwrap_or(kubeconfig).with_extension("cache");
     let mut command = Command::new(program);
@@ -162,7 +168,7 @@ fn kubectl_at(program: &Path, kubeconfig: &Path, arguments: &[&str]) -> Command 
     command
 }
 
-/// A `kubectl` of one version, for tests that run with several.
+/// A specific version of `kubectl`, for tests that run with several versions.
 #[derive(Debug, Clone)]
 pub struct Kubectl {
     program: PathBuf,
@@ -170,12 +176,13 @@ pub struct Kubectl {
 }
 
 impl Kubectl {
-    /// The machine's own.
+    /// Returns the `kubectl` that is installed on the host.
     pub fn machines() -> Self {
         Self::from_binary("kubectl".into())
     }
 
-    /// The machine's own, and the oldest supported one.
+    /// Returns the host's `kubectl`, and the oldest supported `kubectl` unless that version is
+    /// skipped.
     pub fn all() -> Vec<Self> {
         let oldest = repository().join("target/kubectl-1.20/kubectl");
         let oldest = (!skipped(OLD_KUBECTL)).then(|| Self::from_binary(oldest));
@@ -188,17 +195,17 @@ impl Kubectl {
         let version: serde_json::Value =
             serde_json::from_str(&run(command, None).ok()).expect("the version is JSON");
         let minor = version["clientVersion"]["minor"].as_str().unwrap_or_default();
-        // Some builds report `20+`.
+        // Some builds of kubectl report a minor version such as `20+`.
         let minor = minor.trim_end_matches('+').parse().expect("the minor version is a number");
         Self { program, minor }
     }
 
-    /// Its version: 20 for 1.20.
+    /// Returns the minor version, such as 20 for kubectl 1.20.
     pub fn minor(&self) -> u32 {
         self.minor
     }
 
-    /// Itself with arguments.
+    /// Returns a command that runs this `kubectl` with this kubeconfig and these arguments.
     pub fn command(&self, kubeconfig: &Path, arguments: &[&str]) -> Command {
         kubectl_at(&self.program, kubeconfig, arguments)
     }

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-/// A small tmpfs, unmounted on drop.
+/// A small tmpfs file system, which is unmounted when this value is dropped.
 pub struct SmallDisk {
     path: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts one at `path`.
+    /// Mounts a tmpfs of the given size at `path`.
     pub fn mount(path: &Path, megabytes: u32) -> Self {
         std::fs::create_dir_all(path).expect("a directory");
         let size = format!("size={megabytes}m");
@@ -29,7 +29,7 @@ impl SmallDisk {
     pub fn fill(&self) {
         let mut filler =
             File::options().create(true).append(true).open(self.filler_path()).expect("a file");
-        // First in large steps, then to the last byte.
+        // Write large blocks first, and then smaller blocks until no byte is free.
         for size in [1 << 20, 4096, 1] {
             while filler.write_all(&vec![b'f'; size]).is_ok() {}
         }
@@ -46,7 +46,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Processes may still use it: a lazy unmount waits for them.
+        // Use a lazy unmount, because processes may still use the file system.
         if let Err(error) = umount2(&self.path, MntFlags::MNT_DETACH) {
             eprintln!("{} stays mounted: {error}", self.path.display());
         }

@@ -1,5 +1,5 @@
-//! A lab whose nodes each have a Docker daemon of their own, which a test can stop,
-//! pause and kill, and whose images differ.
+//! Runs a lab in which each node has its own Docker daemon. A test can stop, pause and kill these
+//! daemons, and can give each daemon different images.
 
 use std::fs::File;
 use std::ops::{Deref, DerefMut};
@@ -17,35 +17,36 @@ use tempfile::TempDir;
 
 use crate::{Lab, Output, SmallDisk, eventually, run, scaled, skiff};
 
-/// Time-out for the start of a Docker daemon.
+/// The timeout for starting a Docker daemon.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// A lab of one master and of nodes with Docker daemons of their own.
+/// A lab with one master, in which each node has its own Docker daemon.
 pub struct Dockers {
-    // Dropped in this order: the lab's clean-up needs the Docker daemons.
+    // `lab` must be dropped before `nodes`, because the lab's clean-up needs the Docker daemons.
     lab: Lab,
     nodes: Vec<Dockerd>,
     _dir: TempDir,
 }
 
 impl Dockers {
-    /// Starts the lab. `live_restore` says for each node whether containers outlive its
-    /// Docker daemon.
+    /// Starts the lab. `live_restore` has one entry for each node, which says whether containers
+    /// keep running when the node's Docker daemon stops.
     pub fn up(live_restore: &[bool]) -> Self {
         let mut dockers = Self::planned(live_restore, None);
         dockers.begin(1, u32::try_from(live_restore.len()).expect("a few nodes"));
         dockers
     }
 
-    /// Starts the Docker daemons, each on a disk of its own if a size in MiB is given,
-    /// but not the lab.
+    /// Starts the Docker daemons, but not the lab. If `disk` is a size in MiB, each daemon gets its
+    /// own disk of that size.
     pub fn planned(live_restore: &[bool], disk: Option<u32>) -> Self {
         let lab = Lab::planned();
         let dir = tempfile::Builder::new().prefix("skiff-docker-").tempdir().expect("a directory");
         let socket = format!("{}/{{node}}/docker.sock", dir.path().display());
         let count = u32::try_from(live_restore.len()).expect("a few nodes");
         let program = PathBuf::from(skiff(&[]).get_program());
-        // The Docker daemons run in the lab's network namespaces.
+        // Create the lab's network first, because the Docker daemons run in the nodes' network
+        // namespaces.
         let size = skiff_lab::Size { masters: 1, nodes: count, hollow: 0 };
         let planned = skiff_lab::Lab::create(&lab.path(), size, Some(&socket), &program);
         let planned = planned.expect("a plan");
@@ -119,11 +120,13 @@ pub struct Dockerd {
 }
 
 impl Dockerd {
-    /// Prepares a daemon with this `daemon.json`. Its socket and log are in `dir/NODE`.
+    /// Prepares a daemon with `config` as its `daemon.json`, but does not start it. The daemon's
+    /// socket and log are in `dir/NODE`.
     pub fn new(dir: &Path, node: &Machine, config: &Value) -> Self {
         let directory = dir.join(&node.name);
         std::fs::create_dir_all(&directory).expect("a directory");
-        // Docker refuses options that are both in the machine's file and in its flags.
+        // The daemon needs its own configuration file, because Docker rejects options that are both
+        // in the host's file and in its flags.
         std::fs::write(directory.join("daemon.json"), config.to_string()).expect("its settings");
         Self { directory, namespace: node.namespace.clone(), process: None, disk: None }
     }
@@ -132,7 +135,7 @@ impl Dockerd {
         format!("unix://{}/docker.sock", self.directory.display())
     }
 
-    /// Starts the daemon, also after a stop, and waits until it answers.
+    /// Starts or restarts the daemon, and waits until it responds.
     pub fn start(&mut self) {
         self.try_start().expect("a Docker");
     }
@@ -140,7 +143,8 @@ impl Dockerd {
     fn try_start(&mut self) -> Result<(), String> {
         let path = |name: &str| self.directory.join(name);
         let log = File::options().create(true).append(true).open(path("log")).expect("its log");
-        // A killed daemon leaves its PID file, and another process may have the PID now.
+        // Remove the PID file that a killed daemon leaves, because another process may have that
+        // PID now.
         let _ = std::fs::remove_file(path("pid"));
         let mut command = self.beside("dockerd");
         command.args(["--host", &self.socket()]);
@@ -148,7 +152,8 @@ impl Dockerd {
         command.arg("--data-root").arg(path("data"));
         command.arg("--exec-root").arg(path("exec"));
         command.arg("--pidfile").arg(path("pid"));
-        // All Docker daemons share the machine's containerd, if it has one.
+        // All Docker daemons share the host's containerd, if the host has one. So each daemon gets
+        // its own containerd namespaces.
         command.args(["--containerd-namespace", &self.namespace]);
         command.args(["--containerd-plugins-namespace", &format!("{}-plugins", self.namespace)]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("its log")).stderr(log);
@@ -163,29 +168,29 @@ impl Dockerd {
         Err(format!("Docker does not answer: {}", self.log()))
     }
 
-    /// A program in the network namespace of its node.
+    /// Returns a command that runs `program` in the network namespace of this daemon's node.
     pub fn beside(&self, program: &str) -> Command {
         skiff_lab::process::command(&self.namespace, Path::new(program))
             .expect("the node's namespace")
     }
 
-    /// Whether its process runs.
+    /// Returns whether the daemon's process is running.
     fn is_running(&mut self) -> bool {
         self.process.as_mut().is_some_and(|process| matches!(process.try_wait(), Ok(None)))
     }
 
-    /// Stops the daemon, as for an upgrade.
+    /// Stops the daemon with SIGTERM, as an upgrade of Docker would.
     pub fn stop(&mut self) {
         self.signal_and_wait(Signal::SIGTERM);
     }
 
-    /// Kills the daemon and waits for the end of its containerd, which the next daemon
-    /// would otherwise use.
+    /// Kills the daemon, and waits until its containerd has exited. Otherwise the next daemon would
+    /// use the old containerd.
     pub fn kill(&mut self) {
         let containerd_pid =
             std::fs::read_to_string(self.directory.join("exec/containerd/containerd.pid"));
         self.signal_and_wait(Signal::SIGKILL);
-        // With a containerd of the machine, Docker starts none.
+        // If the host has a containerd, Docker does not start its own, and there is no PID file.
         let Ok(pid) = containerd_pid else { return };
         let process = PathBuf::from(format!("/proc/{}", pid.trim()));
         eventually("containerd ends", START_LIMIT, || {
@@ -206,7 +211,7 @@ impl Dockerd {
     fn signal(&self, signal: Signal) {
         let Some(process) = &self.process else { return };
         match kill(Pid::from_raw(process.id().cast_signed()), signal) {
-            // It may have ended by itself.
+            // The daemon may have exited already.
             Ok(()) | Err(Errno::ESRCH) => {}
             Err(error) => panic!("cannot signal Docker: {error}"),
         }
@@ -226,7 +231,7 @@ impl Dockerd {
         run(command, None)
     }
 
-    /// Copies an image from the machine's own Docker.
+    /// Copies an image from the host's Docker daemon into this daemon.
     pub fn give(&self, image: &str) {
         let mut command = Command::new("sh");
         command.args(["-c", "docker save \"$1\" | docker --host \"$2\" load", "give", image]);
@@ -234,7 +239,8 @@ impl Dockerd {
         run(command, None).ok();
     }
 
-    /// Its containers in this format, sorted.
+    /// Lists all containers of this daemon as sorted lines. `format` is a template for
+    /// `docker ps --format`.
     pub fn containers(&self, format: &str) -> Vec<String> {
         let output = self.docker(&["ps", "--all", "--no-trunc", "--format", format]).ok();
         let mut lines: Vec<String> = output.lines().map(str::to_owned).collect();
@@ -250,7 +256,8 @@ impl Dockerd {
 impl Drop for Dockerd {
     fn drop(&mut self) {
         if self.is_running() {
-            // Containers of a lab that was not cleaned up would keep running.
+            // Remove the remaining containers. If the lab was not cleaned up, they would keep
+            // running.
             let left = self.docker(&["ps", "--all", "--quiet"]).stdout;
             let left: Vec<&str> = left.lines().collect();
             if !left.is_empty() {
@@ -260,7 +267,7 @@ impl Drop for Dockerd {
         }
         drop(self.disk.take());
         let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        // Inner mounts first.
+        // Go through the mounts in reverse order, so that inner mounts are unmounted first.
         let places = mounts.lines().rev().filter_map(|line| line.split(' ').nth(1));
         for place in places.filter(|place| Path::new(place).starts_with(&self.directory)) {
             if let Err(error) = umount2(place, MntFlags::MNT_DETACH) {

@@ -1,10 +1,11 @@
-//! Deploys the example `extension/`: webhooks and an aggregated API server in a pod.
+//! Deploys the example in `examples/extension/`, which runs webhooks and an aggregated API server
+//! in a pod.
 
 use std::path::Path;
 
 use crate::{kubectl_in, repository, run};
 
-/// Creates the example with a new certificate, and waits until its server answers.
+/// Deploys the example with a new certificate, and waits until its API server is available.
 pub fn deploy_extension(kubeconfig: &Path) {
     let kubectl_with = |line: &str, input: Option<&str>| {
         let words: Vec<&str> = ["-n", "kube-system"].into_iter().chain(line.split(' ')).collect();

@@ -1,16 +1,18 @@
-//! Host footprint: everything that Skiff could leave behind, as text to compare.
+//! Records the host's footprint, which is all state that Skiff could leave behind on the host. A
+//! test compares the footprints from before and after a cluster ran.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::run;
 
-/// Interfaces, routes, rules, namespaces and mounts of the host.
+/// A record of the host's network interfaces, addresses, routes, rules, network namespaces and
+/// mounts.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Footprint(Vec<(&'static str, String)>);
 
 impl Footprint {
-    /// Records the present state.
+    /// Records the host's current state.
     pub fn take() -> Self {
         let commands: [(&str, &[&str]); 7] = [
             ("interfaces", &["ip", "-o", "link", "show"]),
@@ -24,7 +26,7 @@ impl Footprint {
         Self(commands.map(|(name, words)| (name, normalize_output(name, &stdout_of(words)))).into())
     }
 
-    /// Panics with the first difference.
+    /// Panics if this footprint differs from `before`, and shows the first difference.
     #[track_caller]
     pub fn assert_unchanged_since(&self, before: &Self) {
         for ((name, now), (_, before)) in self.0.iter().zip(&before.0) {
@@ -33,8 +35,8 @@ impl Footprint {
     }
 }
 
-/// Ids of the containers of a data directory, sorted; with `running` only those that
-/// run.
+/// Returns the sorted IDs of the containers that belong to the cluster with this data directory. If
+/// `running` is true, only running containers are included.
 pub fn containers_of(data_dir: &Path, running: bool) -> Vec<String> {
     let mut hash = Command::new("sha256sum");
     hash.arg("-");
@@ -55,8 +57,8 @@ pub fn containers_of(data_dir: &Path, running: bool) -> Vec<String> {
     ids
 }
 
-/// Panics if an unused sandbox image stays in Docker. It waits some seconds, since
-/// another cluster may have loaded one and use it soon.
+/// Panics if an unused sandbox image is left in Docker. The check waits for some seconds, because
+/// another cluster may have just loaded an image that it will use soon.
 #[track_caller]
 pub fn assert_no_sandbox_image() {
     crate::eventually("no unused sandbox image", std::time::Duration::from_secs(10), || {
@@ -75,7 +77,8 @@ fn stdout_of(words: &[&str]) -> String {
     run(command, None).stdout
 }
 
-/// Removes differences without meaning: counters, and the order of lines.
+/// Normalizes a command's output, so that counters and the order of lines cause no differences.
+/// Only nftables rules keep their order.
 fn normalize_output(name: &str, text: &str) -> String {
     let mut lines: Vec<String> = text
         .lines()
@@ -99,9 +102,9 @@ fn without_counters(line: &str) -> String {
             continue;
         }
         match word {
-            // `counter packets 3 bytes 252` in rules.
+            // Skip the numbers of an nftables counter, such as `counter packets 3 bytes 252`.
             "packets" | "bytes" => skip = 1,
-            // The seconds that remain of a leased address or route.
+            // Skip the remaining lifetime of a leased address or route.
             "valid_lft" | "preferred_lft" | "expires" => skip = 1,
             word => words.push(word),
         }

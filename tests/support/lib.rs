@@ -1,9 +1,9 @@
-//! Support for end-to-end tests: the built programs, real `kubectl`, real Docker,
-//! and clusters that are removed even when a test fails.
+//! Helpers for end-to-end tests. They run the built binaries, the real `kubectl` and the real
+//! Docker, and they start clusters that are removed even if a test fails.
 //!
-//! Tests of one file can share a cluster ([`Shared`]); each creates its objects in a
-//! [`Namespace`] of its own. Tests wait for conditions with a time-out
-//! ([`eventually`]) instead of sleeping. Each ends by reading all objects back ([`read_back()`]).
+//! The tests of one file can share a cluster ([`Shared`]). Each test then creates its objects in
+//! its own [`Namespace`]. Tests wait for conditions with a timeout ([`eventually`]) instead of
+//! sleeping. Each test ends by reading all objects back ([`read_back()`]).
 
 mod browser;
 mod client;
@@ -48,11 +48,11 @@ pub use skiff_test_needs::scaled;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Bounds of the pause between two attempts of [`eventually`].
+/// The shortest and the longest pause between two attempts of [`eventually`].
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// The repository's directory.
+/// Returns the root directory of the repository.
 pub fn repository() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("..")
@@ -60,7 +60,8 @@ pub fn repository() -> PathBuf {
         .expect("the repository exists")
 }
 
-/// Repeats `check` until it returns a value. Panics with its last error after the scaled `limit`.
+/// Repeats `check` until it returns `Ok`, and returns the value. Panics with the last error after
+/// `limit`, which is multiplied by `TEST_SLOWDOWN`.
 #[track_caller]
 pub fn eventually<T>(
     what: &str,
@@ -73,12 +74,14 @@ pub fn eventually<T>(
         let attempt = Instant::now();
         match check() {
             Ok(value) => return value,
-            // An attempt that began in time may have seen an old state, and then stalled.
+            // Give up only if the attempt began after the deadline. An earlier attempt may have
+            // seen an old state and then stalled.
             Err(complaint) if attempt > begun + limit => {
                 panic!("{what}: not within {limit:?}: {complaint}")
             }
             Err(_) => {
-                // In a long wait, a costly check leaves the processors to the cluster.
+                // The longer the check takes and the wait lasts, the longer is the pause. This
+                // leaves CPU time for the cluster.
                 let pause = (3 * attempt.elapsed()).min(begun.elapsed() / 2);
                 std::thread::sleep(pause.min(MAX_PAUSE).max(scaled(MIN_PAUSE)));
             }
@@ -86,7 +89,7 @@ pub fn eventually<T>(
     }
 }
 
-/// A TCP port that stays reserved for the caller until this process ends.
+/// Reserves a free TCP port until this process exits, and returns its number.
 pub fn free_port() -> u16 {
     std::mem::ManuallyDrop::new(skiff_test_needs::Port::reserve()).number
 }
@@ -96,7 +99,7 @@ pub fn step(text: &str) {
     println!("--- {text}");
 }
 
-/// Panics unless the test runs as root, which network namespaces and rules need.
+/// Panics unless the test runs as root. Root is needed for network namespaces and firewall rules.
 pub fn need_root() {
     assert!(nix::unistd::Uid::effective().is_root(), "end-to-end tests run as root");
 }

@@ -1,4 +1,4 @@
-//! HTTP load: sends requests, each on a new connection, and counts failures.
+//! Generates HTTP load. Each request uses a new connection, and failed requests are recorded.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,25 +11,26 @@ use k8s_openapi::jiff::Timestamp;
 
 use crate::scaled;
 
-/// Time-out of a single request.
+/// The timeout of a single request that `fetch` sends.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time-out of a request under load. It outlasts a stall of the machine.
+/// The timeout of a request under load. It is long, so that a brief stall of the machine causes no
+/// failure.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Threads that send requests.
+/// A group of threads that send HTTP requests at a steady rate.
 pub struct Load {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<(u64, Vec<String>)>>,
 }
 
 impl Load {
-    /// Starts `clients` threads that fetch `/` from `target`, together `rate` times
-    /// a second. A client that falls behind catches up.
+    /// Starts `clients` threads that fetch `/` from `target`. Together they send `rate` requests
+    /// per second. A client that falls behind this schedule catches up.
     pub fn start(target: SocketAddr, clients: u32, rate: u32) -> Self {
         Self::start_with(target, clients, rate, LOAD_TIMEOUT)
     }
 
-    /// [`Self::start`] with another time-out for each request.
+    /// Works like [`Self::start`], but uses `timeout` for each request.
     pub fn start_with(target: SocketAddr, clients: u32, rate: u32, timeout: Duration) -> Self {
         let period = Duration::from_secs(1) * clients / rate;
         let stop = Arc::new(AtomicBool::new(false));
@@ -43,7 +44,8 @@ impl Load {
                     while !stop.load(Ordering::Relaxed) {
                         match fetch_within(target, "/", timeout) {
                             Ok(_) => successes += 1,
-                            // With the time, a failure can be found in the machines' logs.
+                            // Record the time, so that the failure can be found in the machines'
+                            // logs.
                             Err(error) => {
                                 failures.push(format!("{} {target}: {error}", Timestamp::now()));
                             }
@@ -58,8 +60,8 @@ impl Load {
         Self { stop, threads }
     }
 
-    /// Stops the threads and returns the number of successful requests and the errors of
-    /// the others.
+    /// Stops the threads. Returns the number of successful requests, and the error of each failed
+    /// request.
     pub fn stop(self) -> (u64, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
         let mut total = (0, Vec::new());
@@ -72,7 +74,8 @@ impl Load {
     }
 }
 
-/// Fetches a page. Everything but status 200 with a body is an error.
+/// Fetches a page over HTTP, and returns its body. Fails unless the response has status 200 and a
+/// body.
 pub fn fetch(target: SocketAddr, path: &str) -> Result<String, String> {
     fetch_within(target, path, FETCH_TIMEOUT)
 }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::read_back::{read_back, register_started_cluster};
 use crate::{Kubectl, Output, run, skiff};
 
-/// One `skiff server` on the loopback address.
+/// A master without nodes: one `skiff server` process that listens on the loopback address.
 pub struct Master {
     dir: TempDir,
     process: Child,
@@ -19,12 +19,12 @@ pub struct Master {
 }
 
 impl Master {
-    /// Starts a server in a directory of its own and waits until it serves.
+    /// Starts a master in a new temporary directory, and waits until it serves requests.
     pub fn up() -> Self {
         Self::up_for(Kubectl::machines())
     }
 
-    /// Starts a server for another client than the machine's `kubectl`.
+    /// Starts a master whose `kubectl` methods use `client` instead of the host's `kubectl`.
     pub fn up_for(client: Kubectl) -> Self {
         let dir = tempfile::Builder::new().prefix("skiff-api-").tempdir().expect("a directory");
         let port = crate::free_port();
@@ -35,7 +35,7 @@ impl Master {
         let mut process = command.stdout(Stdio::piped()).stderr(log).spawn().expect("skiff starts");
         let mut first_line = String::new();
         let stdout = process.stdout.take().expect("it is piped");
-        // If the process ends, the read ends too.
+        // This cannot hang after a crash, because the read returns when the process exits.
         BufReader::new(stdout).read_line(&mut first_line).expect("a line");
         let master = Self { dir, process, client };
         assert!(first_line.starts_with("skiff: serving on"), "{first_line:?}\n{}", master.log());
@@ -43,27 +43,27 @@ impl Master {
         master
     }
 
-    /// The administrator's kubeconfig.
+    /// Returns the path of the administrator's kubeconfig.
     pub fn kubeconfig(&self) -> PathBuf {
         self.dir.path().join("data/admin.kubeconfig")
     }
 
-    /// A directory for a test's own files.
+    /// Returns a temporary directory in which a test can keep its own files.
     pub fn directory(&self) -> PathBuf {
         self.dir.path().to_path_buf()
     }
 
-    /// Its client.
+    /// Returns the version of `kubectl` that is used with this master.
     pub fn client(&self) -> &Kubectl {
         &self.client
     }
 
-    /// Its client with arguments.
+    /// Returns a command that runs `kubectl` against this master with these arguments.
     pub fn kubectl_command(&self, arguments: &[&str]) -> Command {
         self.client.command(&self.kubeconfig(), arguments)
     }
 
-    /// Runs `kubectl`, its words separated by spaces.
+    /// Runs `kubectl` against this master. `line` contains the arguments, separated by spaces.
     pub fn kubectl(&self, line: &str) -> Output {
         run(self.kubectl_command(&line.split(' ').collect::<Vec<_>>()), None)
     }
@@ -84,7 +84,7 @@ impl Drop for Master {
             eprintln!("skiff's log:\n{}", self.log());
         }
         let read = read_back(&self.kubeconfig(), None);
-        // It may have ended already.
+        // Errors are ignored, because the process may have exited already.
         let _ = kill(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGTERM);
         let _ = self.process.wait();
         read.expect("no panics, no damaged objects");

@@ -12,11 +12,12 @@ use skiff_api::{gateway, mesh};
 use skiff_panics::{LOG_MESSAGE, METRIC};
 use skiff_test_needs::scaled;
 
-/// Time for the log of a gateway or of the mesh. Its node may be down on purpose.
+/// The timeout for reading the log of a gateway or mesh proxy pod. It is short, because a test may
+/// have stopped the pod's node on purpose.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The master's counters that are not zero, and the log lines of panics. The logs also cover
-/// the counters of other processes, and of those that have ended.
+/// Returns evidence of panics: the master's panic counters that are not zero, and the log lines
+/// that report a panic. The logs also cover other processes, including processes that have exited.
 pub(crate) async fn find_recovered_panics(
     client: &Client,
     kubeconfig: &Path,
@@ -47,7 +48,8 @@ pub(crate) async fn find_recovered_panics(
     Ok(counted.chain(logged).map(str::to_owned).collect())
 }
 
-/// A lab's logs are beside its kubeconfig, that of a single machine beside its data directory.
+/// Returns the paths at which a cluster may have log files. A lab's logs are beside its kubeconfig.
+/// A single machine's log is beside its data directory.
 fn log_files(kubeconfig: &Path) -> impl Iterator<Item = PathBuf> {
     let beside = std::fs::read_dir(kubeconfig.with_file_name("")).into_iter().flatten().flatten();
     (beside.map(|entry| entry.path()))

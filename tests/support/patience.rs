@@ -1,10 +1,11 @@
-//! Scales the time-outs in command lines with `TEST_SLOWDOWN`.
+//! Multiplies the timeouts in command lines by `TEST_SLOWDOWN`.
 
 use std::time::Duration;
 
 use crate::scaled;
 
-/// Scales the seconds in `--timeout=60s`, `curl --max-time 5` and `timeout 5 PROGRAM`.
+/// Returns the arguments with their timeouts multiplied by `TEST_SLOWDOWN`. It recognizes the forms
+/// `--timeout=60s`, `curl --max-time 5` and `timeout 5 PROGRAM`.
 pub fn scaled_words(words: &[&str]) -> Vec<String> {
     let seconds = |text: &str| Some(scaled(Duration::from_secs(text.parse().ok()?)).as_secs());
     let scale = |previous: &str, word: &str| {

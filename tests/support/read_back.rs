@@ -1,5 +1,5 @@
-//! The last step of every end-to-end test: all stored objects are read back as their kinds,
-//! and no process has recovered from a panic.
+//! The last step of every end-to-end test. It reads all stored objects back and checks that each
+//! object is valid for its kind. It also checks that no process has recovered from a panic.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -14,18 +14,19 @@ use serde_json::Value;
 use skiff_test_needs::scaled;
 use skiff_test_netns::run_in;
 
-/// Time for a cluster to answer after the faults of a test.
+/// The time within which a cluster must respond again after the faults of a test.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Kubeconfig and network namespace of each cluster that this program has started.
+/// The kubeconfig and the network namespace of each cluster that this test process has started.
 static STARTED_CLUSTERS: Mutex<Vec<(PathBuf, Option<String>)>> = Mutex::new(Vec::new());
 
-/// Notes a cluster for [`read_back_all`].
+/// Registers a cluster, so that [`read_back_all`] checks it.
 pub(crate) fn register_started_cluster(kubeconfig: PathBuf, namespace: Option<String>) {
     STARTED_CLUSTERS.lock().expect("nothing panics with the lock").push((kubeconfig, namespace));
 }
 
-/// [`read_back`] for the clusters that outlive a test.
+/// Runs [`read_back`] for every registered cluster. This covers the shared clusters, which keep
+/// running after a test.
 pub(crate) fn read_back_all() -> Result<(), String> {
     let started = STARTED_CLUSTERS.lock().expect("nothing panics with the lock").clone();
     started
@@ -33,8 +34,9 @@ pub(crate) fn read_back_all() -> Result<(), String> {
         .try_for_each(|(kubeconfig, namespace)| read_back(kubeconfig, namespace.as_deref()))
 }
 
-/// Fails with panics and objects that are not of their kind, or if the cluster does not answer.
-/// Does nothing after a failed test, or for a cluster that was never made or is removed.
+/// Reads all objects of a cluster. Fails if an object does not match its kind, if a process has
+/// panicked, or if the cluster does not respond. Does nothing if the test has already failed, or if
+/// the cluster was never created or has been removed.
 pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), String> {
     if std::thread::panicking() || !kubeconfig.exists() {
         return Ok(());
@@ -59,7 +61,7 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
             let network = std::fs::File::open(format!("/run/netns/{name}"));
             run_in(&network.map_err(|error| format!("network namespace {name}: {error}"))?, read)
         }
-        // The test may have a runtime of its own on this thread.
+        // Use another thread, because the test may already run a Tokio runtime on this thread.
         None => std::thread::scope(|scope| scope.spawn(read).join().expect("the reading ends")),
     }
 }
@@ -74,7 +76,7 @@ async fn find_problems(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>>
     for (resource, capabilities) in
         discovery.groups().flat_map(|group| group.resources_by_stability())
     {
-        // Only stored kinds can be watched.
+        // Skip kinds that cannot be watched, because their objects are not stored.
         if !capabilities.supports_operation(verbs::WATCH) {
             continue;
         }
@@ -93,7 +95,8 @@ async fn find_problems(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>>
     Ok(wrong)
 }
 
-/// Checks the type of an object, and for a built-in kind all its fields.
+/// Checks an object's `kind` and `apiVersion`. For a built-in kind, also checks that the object can
+/// be decoded and has no unknown fields.
 fn check_matches_kind(resource: &ApiResource, object: &mut Value) -> Result<(), String> {
     if object["kind"] != resource.kind || object["apiVersion"] != resource.api_version {
         return Err(format!("it is a {} of {}", object["kind"], object["apiVersion"]));

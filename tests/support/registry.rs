@@ -1,4 +1,4 @@
-//! An image registry with a password, in the network namespace of a node.
+//! Runs a password-protected image registry in the network namespace of a node.
 
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -8,24 +8,24 @@ use tempfile::TempDir;
 
 use crate::{Dockerd, eventually, run};
 
-/// A registry that runs until it is dropped.
+/// An image registry that runs until this value is dropped.
 pub struct Registry {
     dir: TempDir,
     process: Child,
 }
 
 impl Registry {
-    /// Its address, with which the names of its images begin. Only its own node reaches
-    /// it there, and Docker needs no TLS for a loopback address.
+    /// The registry's address, with which the names of its images begin. Only the registry's own
+    /// node can reach this loopback address, and Docker needs no TLS for it.
     pub const HOST: &str = "127.0.0.1:5000";
-    /// Its user.
+    /// The name of the registry's only user.
     pub const USER: &str = "skiff";
     /// The user's password.
     pub const PASSWORD: &str = "open sesame";
-    /// The password as `htpasswd -B` writes it.
+    /// The bcrypt hash of the password, as `htpasswd -B` writes it.
     const PASSWORD_HASH: &str = "$2y$05$GDG5N5vz2xYqGrIWX21HqOKK9j5jOoLbrL/iK9QrRKiY3tC/6NKJe";
 
-    /// Starts the registry and waits until it answers.
+    /// Starts the registry on the node of `docker`, and waits until the registry responds.
     pub fn start(docker: &Dockerd) -> Self {
         let dir =
             tempfile::Builder::new().prefix("skiff-registry-").tempdir().expect("a directory");
@@ -56,8 +56,8 @@ impl Registry {
         registry
     }
 
-    /// Pushes an image of `docker` as `name`, removes that name from `docker` and returns
-    /// the digest.
+    /// Pushes the local `image` to the registry under `name`, and returns its digest. Afterwards
+    /// removes the tag `name` from the Docker daemon.
     pub fn push(&self, docker: &Dockerd, image: &str, name: &str) -> String {
         let config = self.dir.path().to_str().expect("a plain path");
         let docker =
@@ -80,7 +80,7 @@ impl Drop for Registry {
         if std::thread::panicking() {
             eprintln!("== the registry\n{}", self.log());
         }
-        // It may have ended by itself.
+        // Errors are ignored, because the registry may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

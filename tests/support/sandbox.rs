@@ -7,15 +7,16 @@ use skiff_test_netns::run_in;
 
 use crate::{Lab, docker, words};
 
-/// The network of a running pod in the namespace `default`.
+/// The network namespace of a running pod or a machine, in which a test can open sockets.
 pub struct Sandbox {
     namespace: File,
-    /// The pod's addresses.
+    /// The IP addresses of the pod or machine.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Sandbox {
-    /// Waits until the pod is ready.
+    /// Waits until a pod in the namespace `default` is ready, and opens the pod's network
+    /// namespace.
     pub fn of(lab: &Lab, pod: &str) -> Self {
         lab.kubectl(&["wait", "--for=condition=Ready", "--timeout=90s", "pod", pod]).ok();
         let query = "jsonpath={.metadata.uid} {.status.podIPs[*].ip}";
@@ -31,12 +32,13 @@ impl Sandbox {
         }
     }
 
-    /// The network namespace with this file, of a pod or a machine.
+    /// Opens the network namespace of a pod or machine from its file, such as `/proc/PID/ns/net`.
     pub fn at(path: impl AsRef<std::path::Path>, addresses: Vec<IpAddr>) -> std::io::Result<Self> {
         Ok(Self { namespace: File::open(path)?, addresses })
     }
 
-    /// Runs `work` on a thread in the pod's network. Sockets that it returns stay there.
+    /// Runs `work` on a thread in this network namespace. Sockets that `work` returns still belong
+    /// to the namespace.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         run_in(&self.namespace, work)
     }

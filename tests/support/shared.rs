@@ -1,16 +1,16 @@
 //! Clusters that all tests of a file share.
 //!
-//! A shared cluster starts with the first test that uses it and is removed when the
-//! process exits. Tests use it one at a time. After a failed test it is removed at
-//! once, with its logs in the test's output, so that the next test gets a new one
-//! and no failure causes another.
+//! A shared cluster starts with the first test that uses it, and is removed when the process exits.
+//! Tests use the cluster one at a time. If a test fails, the cluster is removed at once and its
+//! logs are printed. The next test then gets a new cluster, so that one failure does not cause
+//! another.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 
 use crate::read_back::read_back_all;
 
-/// A cluster for all tests of a file, for use in a `static`.
+/// A cluster that all tests of a file share. Put it in a `static`.
 pub struct Shared<T: 'static> {
     start: fn() -> T,
     running: Mutex<Option<T>>,
@@ -18,12 +18,13 @@ pub struct Shared<T: 'static> {
 }
 
 impl<T: Send> Shared<T> {
-    /// A cluster that `start` starts when a test needs it.
+    /// Creates a shared cluster that is not running yet. `start` is called when a test first needs
+    /// the cluster.
     pub const fn new(start: fn() -> T) -> Self {
         Self { start, running: Mutex::new(None), registered: Once::new() }
     }
 
-    /// The cluster, for one test at a time.
+    /// Waits until no other test uses the cluster, starts the cluster if necessary, and returns it.
     pub fn get(&'static self) -> InUse<T> {
         self.registered.call_once(|| at_exit(|| self.remove()));
         let mut running = self.lock();
@@ -31,19 +32,19 @@ impl<T: Send> Shared<T> {
         InUse(running)
     }
 
-    /// Removes the cluster, for a test that needs the machine to itself. The next
-    /// `get` starts another one.
+    /// Removes the cluster, for a test that needs the whole machine for itself. The next call of
+    /// `get` starts a new cluster.
     pub fn remove(&'static self) {
         self.lock().take();
     }
 
     fn lock(&'static self) -> MutexGuard<'static, Option<T>> {
-        // A failed test has removed the cluster already.
+        // A poisoned lock is harmless, because the failed test has already removed the cluster.
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A shared cluster while a test uses it.
+/// Gives one test exclusive access to a shared cluster, until this value is dropped.
 pub struct InUse<T: 'static>(MutexGuard<'static, Option<T>>);
 
 impl<T> Deref for InUse<T> {
@@ -72,10 +73,10 @@ impl<T> Drop for InUse<T> {
 
 type ExitTask = Box<dyn FnOnce() + Send>;
 
-/// Tasks for the exit of the process.
+/// The tasks that run when the process exits.
 static EXIT_TASKS: Mutex<Vec<ExitTask>> = Mutex::new(Vec::new());
 
-/// Runs `task` when the process exits: statics are never dropped.
+/// Runs `task` when the process exits. This is needed because Rust never drops statics.
 fn at_exit(task: impl FnOnce() + Send + 'static) {
     extern "C" fn run_all() {
         let tasks = std::mem::take(&mut *EXIT_TASKS.lock().unwrap_or_else(PoisonError::into_inner));

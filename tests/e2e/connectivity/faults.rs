@@ -1,5 +1,6 @@
-//! Faults after which the matrix must hold again. They hit node-1, which in the lab has
-//! a routed peer and one behind the tunnel.
+//! Injects network faults, and checks after each fault that all connections of the matrix work
+//! again. The faults hit node-1. In the lab, node-1 reaches one peer by a direct route and the
+//! other peer through the VXLAN tunnel.
 
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -9,19 +10,22 @@ use super::matrix::{self, LIMIT};
 use super::probe;
 use super::world::{OUTSIDE_MACHINE, TestCluster, open_lab};
 
-/// Routes between the lab's network and that of a moved node. They stand for a router:
-/// the agent sees a peer outside its own networks.
+/// A script that adds routes between the lab's network and the network of a moved node. The routes
+/// simulate a router, so the agent sees a peer that is outside the agent's own networks.
 const ADD_ROUTES_SCRIPT: &str =
     "for to in 172.28.0.0/14 fd00:172::/32; do ip route replace $to dev eth0; done";
 
+/// A shell expression that lists the network interfaces that Skiff has created.
 const SKIFF_INTERFACES: &str = "$(ip -o link | grep -oE '^[0-9]+: skiff[0-9a-z]+' | cut -d' ' -f2)";
 
-/// Enables ufw with the ports that the documentation names. Its files are private copies.
+/// A script that enables the firewall ufw and opens the ports that the manual lists. The script
+/// works on a private copy of ufw's files.
 const ENABLE_UFW_SCRIPT: &str = "unshare --mount sh -ec '
     mount -t tmpfs none /run; cp -a /etc/ufw /run/etc; mount --bind /run/etc /etc/ufw
     ufw logging off; ufw allow 10250/tcp; ufw allow 8472/udp; ufw allow 8100/tcp; ufw --force enable'";
 
-/// Waits until the matrix holds, and pod `a` answers on a closed port or does not.
+/// Waits until all connections of the matrix work. Then waits until connections to a closed port of
+/// pod `a` are refused (if `expect_refusal` is true) or get no response (if it is false).
 #[track_caller]
 fn wait_for_matrix_and_closed_port(world: &TestCluster, what: &str, expect_refusal: bool) {
     matrix::wait_until_all_connect(world, what);
@@ -101,7 +105,7 @@ pub(crate) fn restart_node(world: &TestCluster) {
     world.lab.lab(&["start", "node-1"]).ok();
 }
 
-/// Gives node-3 addresses of another network.
+/// Moves node-3 to addresses in another network, as if the node were behind a router.
 pub(crate) fn move_behind_a_router(world: &mut TestCluster) {
     world.lab.lab(&["stop", "node-3"]).ok();
     let node = world.plan.machines.last_mut().unwrap();
@@ -115,7 +119,7 @@ pub(crate) fn move_behind_a_router(world: &mut TestCluster) {
     world.lab.lab(&["start", "node-3"]).ok();
 }
 
-/// Gives the only machine another IPv6 address, which the running daemon must notice.
+/// Gives the only machine a new IPv6 address, and waits until the running daemon has noticed it.
 pub(crate) fn change_ipv6_address(world: &mut TestCluster) {
     let address = "fd00:172:29::1:77";
     world.plan.machines.last_mut().unwrap().address = address.parse().unwrap();

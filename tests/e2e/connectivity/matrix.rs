@@ -1,4 +1,5 @@
-//! The matrix: every client connects to every address that it should reach.
+//! Checks the connectivity matrix: every client connects to every address that the client should be
+//! able to reach.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -28,7 +29,7 @@ enum AddressKind {
     LoadBalancer,
 }
 
-/// Waits until one whole pass succeeds.
+/// Waits until all connections of the matrix succeed in a single attempt.
 #[track_caller]
 pub(crate) fn wait_until_all_connect(world: &TestCluster, what: &str) {
     let began = Instant::now();
@@ -36,6 +37,7 @@ pub(crate) fn wait_until_all_connect(world: &TestCluster, what: &str) {
     println!("--- {what}: {count} connections after {:.1?}", began.elapsed());
 }
 
+/// Tries every connection of the matrix once, and returns the number of connections.
 fn try_all_connections(world: &TestCluster) -> Result<usize, String> {
     let networks = world.pod_networks()?;
     let services = world.get("services -A")?;
@@ -80,8 +82,9 @@ fn try_all_connections(world: &TestCluster) -> Result<usize, String> {
     Ok(count)
 }
 
-/// Whether pod `a` refuses connections of the other pods to a port without a server. While a
-/// NetworkPolicy forbids them, they get no answer at all.
+/// Connects from each other pod to a port of pod `a` on which no server listens. Returns for each
+/// attempt whether the connection was refused. If a NetworkPolicy forbids the connection, the
+/// client gets no response at all, and the result is `false`.
 pub(crate) fn closed_port_refusals(world: &TestCluster) -> Result<Vec<bool>, String> {
     let networks = world.pod_networks()?;
     let mut refused = Vec::new();
@@ -130,7 +133,8 @@ fn list_targets(
     targets
 }
 
-/// Connects to all targets. Within the cluster other pods must see one of `client_ips`.
+/// Connects to all targets, and returns the number of connections. If a pod connects to another pod
+/// by pod IP or cluster IP, the server must see one of `client_ips` as the source address.
 fn connect_to_targets(
     client: &str,
     client_ips: &[IpAddr],
@@ -158,8 +162,8 @@ fn connect_to_targets(
     Ok(count)
 }
 
-/// Checks the API server's Service, names in both directions, and the refusal of a port
-/// that no Service has.
+/// Checks that the API server's Service is reachable, that forward and reverse DNS lookups work,
+/// and that a cluster IP refuses connections to a port that its Service does not have.
 fn check_cluster_services(ips_of: impl Fn(&str) -> Vec<IpAddr>) -> Result<(), String> {
     let api = (ips_of("kubernetes")[0], 443).into();
     TcpStream::connect_timeout(&api, scaled(ATTEMPT_TIMEOUT))

@@ -1,8 +1,9 @@
-//! Connectivity matrix: pods, nodes and a machine outside reach every kind of address,
-//! over TCP and UDP in both IP families, before and after each fault.
+//! Tests that pods, nodes and a machine outside the cluster can reach every kind of address. This
+//! set of connections is called the connectivity matrix. It is checked over TCP and UDP in both IP
+//! families, before and after each fault.
 //!
-//! Every node has its own Docker, with Docker's firewall rules. Clients and servers are
-//! sockets that the test opens in the network namespaces, so a connection costs no process.
+//! Every node has its own Docker daemon, with Docker's firewall rules. Clients and servers are
+//! sockets that the test opens in the network namespaces, so a connection needs no new process.
 
 mod faults;
 mod matrix;
@@ -56,7 +57,7 @@ fn one_node_with_ipv6_only() {
     matrix::wait_until_all_connect(&world, "at first");
     let advertisements = world.sh("node-1", "cat /proc/sys/net/ipv6/conf/eth0/accept_ra");
     assert_eq!(advertisements, "2", "the host keeps the default route of its router");
-    // A restart needs no flags.
+    // A restart must work without the CIDR settings of the first start.
     world.standalone.as_mut().unwrap().variables.retain(|(name, _)| !name.contains("CIDR"));
     faults::change_ipv6_address(&mut world);
     matrix::wait_until_all_connect(&world, "another address");

@@ -1,5 +1,6 @@
-//! Servers that answer with their name and the client's address, and their clients.
-//! Clients run on a thread in the network namespace that asks.
+//! Small TCP and UDP servers and clients for the connectivity tests. A server responds with its
+//! pod's name and the client's address. A client must run on a thread in the network namespace from
+//! which the connection should come.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -13,10 +14,11 @@ use tokio::runtime::Runtime;
 
 pub(crate) const PORT: u16 = 8080;
 
-/// Time-out of one attempt. Callers repeat failed ones.
+/// The timeout of one attempt to connect or to read. Callers repeat an attempt that fails.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Answers TCP and UDP in each pod, until the runtime is dropped.
+/// Starts a TCP and a UDP server in each pod. The servers run until the returned runtime is
+/// dropped.
 pub(crate) fn start_servers<'a>(
     pods: impl Iterator<Item = (&'static str, &'a Sandbox)>,
 ) -> Runtime {
@@ -31,7 +33,8 @@ pub(crate) fn start_servers<'a>(
         let answer = move |client: SocketAddr| format!("{name} {}", client.ip().to_canonical());
         runtime.spawn(async move {
             while let Ok((mut stream, client)) = tcp.accept().await {
-                // Full-sized packets find a wrong MTU. The client reports failures.
+                // The response is padded to fill whole packets, so that a wrong MTU makes the test
+                // fail. A write error is ignored, because the client reports the failure.
                 let _ = stream.write_all(format!("{:4000}", answer(client)).as_bytes()).await;
             }
         });
@@ -75,7 +78,7 @@ pub(crate) fn send_and_receive(socket: &UdpSocket, question: &[u8]) -> io::Resul
     Ok(answer[..length].to_vec())
 }
 
-/// The answers of cluster DNS.
+/// Sends a DNS query to `server`, and returns the data of each record in the response.
 pub(crate) fn resolve(server: IpAddr, name: Name, kind: RecordType) -> io::Result<Vec<String>> {
     let mut question = Message::new(7, MessageType::Query, OpCode::Query);
     question.add_query(Query::query(name, kind));

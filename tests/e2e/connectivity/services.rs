@@ -1,5 +1,5 @@
-//! Fields of Services on three nodes, each in both families. The pods a and b run on
-//! node-1, c on node-2, and d on node-3.
+//! Tests the optional fields of Services on three nodes, in both IP families. The pods `a` and `b`
+//! run on node-1, `c` runs on node-2, and `d` runs on node-3.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -40,13 +40,14 @@ pub(crate) fn check_service_fields(world: &TestCluster) {
     restart_node(world);
     wait_until_all_connect(world, "agent restarted");
     let _servers = serve();
-    // A new Service shows that the new agent has loaded its tables.
+    // When a new Service works, the restarted agent must have loaded its nftables rules.
     let later = world.create_service("later", None, json!({"selector": {"pod": "a"}}));
     wait_for_responding_pods(&pods[0], &cluster_ips(&later), "a");
     assert_eq!(chosen(), before);
 }
 
-/// The names of the pods that answer forty connections.
+/// Opens forty connections to `ip`, and returns the sorted names of the pods that respond, such as
+/// `abc`.
 fn responding_pods(client: &Sandbox, ip: IpAddr) -> Result<String, String> {
     let name = |_| Ok(probe::query_tcp((ip, 80).into())?.chars().next());
     let names: std::io::Result<BTreeSet<_>> = client.run(|| (0..40).map(name).collect());
@@ -77,7 +78,8 @@ fn check_traffic_distribution(world: &TestCluster, pods: &[Sandbox]) {
     world.kubectl("label node node-3 topology.kubernetes.io/zone=west").ok();
     wait_for_responding_pods(&pods[2], &zone, "abc");
     wait_for_responding_pods(&pods[3], &zone, "d");
-    // Four endpoints cannot be shared two to one.
+    // The zones have two nodes and one node. Four endpoints cannot be divided in that ratio, so the
+    // mode `Auto` uses all endpoints.
     world.kubectl("annotate service node service.kubernetes.io/topology-mode=Auto").ok();
     wait_for_responding_pods(&pods[2], &node, "abcd");
     world.kubectl("label node node-1 node-role.kubernetes.io/control-plane=").ok();
@@ -172,10 +174,11 @@ fn check_headless_service(world: &TestCluster, pods: &[Sandbox]) {
     }
 }
 
-/// Raw sockets stand for client and server, because many kernels have no SCTP sockets.
+/// Checks that an SCTP packet reaches a Service's pod. The client and the server are raw sockets,
+/// because many kernels have no SCTP sockets.
 fn check_sctp(world: &TestCluster, pods: &[Sandbox]) {
     step("an SCTP INIT reaches the target port");
-    // From port 5000 to port 80, with its CRC32c.
+    // An SCTP INIT packet from port 5000 to port 80, including its CRC32c checksum.
     let init = [0x13880050_00000000_27642e9c_01000014, 0x00000001_00010000_00010001_00000001]
         .map(u128::to_be_bytes)
         .concat();

@@ -1,4 +1,4 @@
-//! The machines, pods and Services of the matrix.
+//! Sets up the machines, pods and Services that the connectivity tests use.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,23 +11,25 @@ use super::probe::PORT;
 
 const IMAGE: &str = "skiff-example/busybox:latest";
 
-/// The port of every node on which the gateway leads to pod `a`.
+/// The port on every node at which the gateway forwards connections to pod `a`.
 pub(crate) const GATEWAY_PORT: u16 = 8100;
 
-/// The machine that runs no pods and has no rules: a client outside the cluster.
+/// The machine that acts as a client outside the cluster. It runs no pods and has no nftables
+/// rules.
 pub(crate) const OUTSIDE_MACHINE: &str = "master-1";
 
-/// A lab, or one `skiff up` on a lab's machine.
+/// The cluster under test: either a whole lab, or a single `skiff up` on one machine of a lab.
 pub(crate) struct TestCluster {
-    // Dropped first, because it needs its Docker.
+    // The single `skiff up`, if there is one. This field comes first so that it is dropped before
+    // `lab`, because its clean-up needs the lab's Docker daemon.
     pub(crate) standalone: Option<Cluster>,
     pub(crate) lab: Dockers,
     pub(crate) plan: Plan,
-    /// Number of IP families of pods and Services.
+    /// The number of IP families that pods and Services have.
     pub(crate) families: usize,
 }
 
-/// A pod, with the Service of the same name that selects only it.
+/// A test pod. Each pod has a Service of the same name, which selects only that pod.
 pub(crate) struct Pod {
     pub(crate) name: &'static str,
     pub(crate) node: &'static str,
@@ -59,13 +61,13 @@ impl Pod {
     }
 }
 
-/// Addresses that the machine outside routes to node-1.
+/// Returns an IPv4 and an IPv6 address that the machine outside the cluster routes to node-1.
 pub(crate) fn externally_routed_ips(number: u16) -> [IpAddr; 2] {
     [format!("172.29.9.{number}"), format!("fd00:172:29::9:{number}")].map(|ip| ip.parse().unwrap())
 }
 
 impl TestCluster {
-    /// A running lab of three nodes.
+    /// Starts a lab of three nodes, and deploys the test's pods and Services.
     pub(crate) fn start_lab(cluster_cidr: &str) -> Self {
         let mut world = Self::prepare_machines(3, cluster_cidr);
         world.lab.set("SKIFF_CLUSTER_CIDR", cluster_cidr);
@@ -75,7 +77,8 @@ impl TestCluster {
         world
     }
 
-    /// One machine, with addresses of only these families.
+    /// Prepares one machine that has addresses only in the IP families of the CIDRs in `families`.
+    /// Skiff is not started yet.
     pub(crate) fn prepare_single_machine(families: &str) -> Self {
         let mut world = Self::prepare_machines(1, families);
         world.sh("node-1", "ip -4 address flush dev eth0");
@@ -97,7 +100,7 @@ impl TestCluster {
         }
     }
 
-    /// Runs `skiff up` on the machine.
+    /// Runs `skiff up` on the single machine, and deploys the test's pods and Services.
     pub(crate) fn start_standalone(&mut self, cluster_cidr: &str) {
         let variables = vec![
             ("SKIFF_DOCKER_SOCKET", self.docker_socket("node-1")),
@@ -164,7 +167,8 @@ impl TestCluster {
             .unwrap()
     }
 
-    /// Creates a LoadBalancer Service, and assigns `ips` as its controller would.
+    /// Creates a LoadBalancer Service, and writes `ips` into its status as a load balancer
+    /// controller would.
     pub(crate) fn create_load_balancer(
         &self,
         name: &str,
@@ -201,7 +205,8 @@ impl TestCluster {
         Sandbox::at(netns::path(&machine.namespace), machine.ips().iter().collect()).unwrap()
     }
 
-    /// The networks of all pods, if they run and have all their addresses.
+    /// Returns the network namespace of each pod. Fails unless all pods run and have an address in
+    /// every IP family.
     pub(crate) fn pod_networks(&self) -> Result<Vec<Sandbox>, String> {
         let list = self.get("pods")?;
         let network = |(pod, object): (&Pod, &Value)| {

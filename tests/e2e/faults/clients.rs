@@ -1,10 +1,11 @@
-//! Clients that use the cluster during faults: callers that create, replace, patch,
-//! delete and read ConfigMaps, one call at a time each, and watchers of all of them.
+//! The clients that use the cluster while faults are injected. *Callers* create, replace, patch,
+//! delete and read ConfigMaps, and each caller sends one request at a time. *Watchers* watch all of
+//! these ConfigMaps.
 //!
-//! Each client has a location. Some run in a master's own network namespace and use only
-//! that master, even while it is cut off, when a stale read would appear. Others run at
-//! the switch and use any master. The checker does not need to know which master served
-//! a call.
+//! Each client has a location. Some clients run in a master's own network namespace and use only
+//! that master, even while the master is partitioned, which is when a stale read would appear.
+//! Other clients run at the lab's switch and use any master. The checker does not need to know
+//! which master served a request.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -32,37 +33,40 @@ use tokio::time::{sleep, timeout};
 
 use super::record::{Answer, Recorder, Summary, WatchedRange};
 
-/// Namespace of the ConfigMaps.
+/// The namespace of the ConfigMaps that the clients write.
 pub(crate) const NAMESPACE: &str = "faults";
-/// Label of the clients' objects; controllers create others.
+/// The label that distinguishes the clients' ConfigMaps from those that controllers create.
 pub(crate) const LABEL: &str = "faults=yes";
-/// Names of the ConfigMaps: few, so that callers conflict.
+/// The names of the ConfigMaps. There are only a few names, so that the callers' writes conflict.
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// Time-out of a call.
+/// The timeout of one API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay before a retry.
+/// The delay before a failed request or watch is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Time-out of watches and last writes after the repair of all faults.
+/// The time within which the final writes must succeed and the watches must catch up, after all
+/// faults are repaired.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A network namespace and the masters that a client uses from there.
+/// The network namespace in which a client runs, and the masters that the client uses.
 #[derive(Debug, Clone)]
 pub(crate) struct Location {
-    /// The network namespace.
+    /// The name of the network namespace in which the client runs.
     pub(crate) namespace: String,
     pub(crate) kubeconfig: PathBuf,
-    /// `https://…` of each master that the client uses.
+    /// The URL (`https://…`) of each master that the client uses.
     pub(crate) masters: Vec<String>,
-    /// Whether a watch may have to list again: a master that received a snapshot from
-    /// others has no earlier history.
+    /// Whether a watcher may have to list the objects again. This happens if its master has
+    /// received a snapshot from another master, and so lacks the earlier history.
     pub(crate) may_list_again: bool,
-    /// Limit of the random pause between two calls, which leaves CPU time to the masters.
+    /// The upper limit of the random pause between two requests. The pause leaves CPU time for the
+    /// masters.
     pub(crate) longest_pause: Duration,
 }
 
 impl Location {
-    /// Runs `work` from here, on a thread of its own.
+    /// Runs `work` on a new thread in this location's network namespace, with one API client for
+    /// each master.
     fn spawn_client<T, F>(
         &self,
         work: impl FnOnce(Vec<Api<ConfigMap>>) -> F + Send + 'static,
@@ -89,21 +93,23 @@ impl Location {
     }
 }
 
-/// A call for one key, or for all.
+/// An API request for one ConfigMap, or a list of all ConfigMaps.
 #[derive(Debug, Clone, Copy)]
 enum Call {
     Create,
-    /// At this revision, or unconditionally.
+    /// Replaces the ConfigMap only if it has the given revision, or unconditionally if that is
+    /// `None`.
     Replace(Option<u64>),
     Patch,
-    /// At this revision, or unconditionally.
+    /// Deletes the ConfigMap only if it has the given revision, or unconditionally if that is
+    /// `None`.
     Delete(Option<u64>),
     Get,
-    /// The newest state, or whatever the master has.
+    /// Lists the ConfigMaps, either in their newest state or in any state that the master has.
     List(Freshness),
 }
 
-/// Freshness that a list requires.
+/// Says whether a list must show the newest state, or may be stale.
 #[derive(Debug, Clone, Copy)]
 enum Freshness {
     Newest,
@@ -111,7 +117,7 @@ enum Freshness {
 }
 
 impl Call {
-    /// Chooses a call, given the last known revision of the key.
+    /// Chooses a random request. `modified` is the last known revision of the ConfigMap.
     fn choose(rng: &mut StdRng, modified: Option<u64>) -> Self {
         match rng.random_range(0..20) {
             0..4 => Self::Create,
@@ -125,7 +131,7 @@ impl Call {
         }
     }
 
-    /// The same call as an operation of the store.
+    /// Describes this request as an operation of the store, which the checker understands.
     fn to_store_operation(self, key: &str, number: usize) -> Operation {
         let condition = match self {
             Self::Get => return Operation::Get(key.into()),
@@ -196,7 +202,8 @@ impl Call {
         })
     }
 
-    /// The effect of a call that failed, or an error if the answer is never valid.
+    /// Works out from an error what effect the failed request had. Returns `Err` if the server must
+    /// never respond to this request with that error.
     fn outcome_of_error(self, error: kube::Error) -> Result<Outcome, String> {
         let kube::Error::Api(status) = error else {
             // The connection broke, before or after the request arrived.
@@ -213,7 +220,7 @@ impl Call {
     }
 }
 
-/// A ConfigMap that names the call that wrote it.
+/// Builds a ConfigMap whose data contains the number of the request that writes it.
 fn build_config_map(key: &str, number: usize, seen: Option<u64>) -> ConfigMap {
     let (label, value) = LABEL.split_once('=').unwrap_or_default();
     // Padding makes the log grow, so that the test reaches full disks and snapshots.
@@ -238,18 +245,19 @@ fn revision_of(metadata: &ObjectMeta) -> u64 {
     metadata.resource_version.as_deref().map_or(0, parse_revision)
 }
 
-/// The revision of an object, and the call that wrote it.
+/// Returns the ConfigMap's revision, and the number (as text) of the request that wrote the
+/// ConfigMap.
 fn revision_and_writer(map: &ConfigMap) -> (u64, Vec<u8>) {
     let call = map.data.as_ref().and_then(|data| data.get("call"));
     (revision_of(&map.metadata), call.cloned().unwrap_or_default().into_bytes())
 }
 
-/// A client that sends one call after another.
+/// A client that sends one request after another.
 struct Caller {
     apis: Vec<Api<ConfigMap>>,
     recorder: Arc<Recorder>,
     rng: StdRng,
-    /// Last known revision of each key.
+    /// The last known revision of each ConfigMap, by name.
     known_revisions: BTreeMap<String, u64>,
 }
 
@@ -269,7 +277,8 @@ impl Caller {
         }
     }
 
-    /// Retries a call until it is answered, and returns the revision in the answer.
+    /// Retries a request until it succeeds, and returns the revision in the response. `key` returns
+    /// the ConfigMap's name for each attempt.
     async fn retry(&mut self, call: Call, key: impl Fn(usize) -> String) -> Result<u64, String> {
         let deadline = Instant::now() + scaled(CONVERGENCE_TIMEOUT);
         for attempt in 0.. {
@@ -284,7 +293,8 @@ impl Caller {
         Err(format!("{call:?} was not answered in time"))
     }
 
-    /// Sends one call for a key, or for all, and returns the revision in the answer.
+    /// Sends one request and records its outcome. Returns the revision in the response if a create,
+    /// replace, patch or list succeeded.
     async fn send_and_record(&mut self, call: Call, key: &str) -> Option<u64> {
         let number = self.recorder.record_call_start(|number| call.to_store_operation(key, number));
         let api = self.apis.choose(&mut self.rng).expect("somebody to ask").clone();
@@ -328,27 +338,29 @@ impl Caller {
     }
 }
 
-/// The revision that all watches must reach, and the deadline.
+/// The revision that all watches must reach at the end of the test, and the deadline for reaching
+/// it.
 #[derive(Debug, Clone, Copy)]
 struct WatchTarget {
     revision: u64,
     deadline: Instant,
 }
 
-/// A client that watches all ConfigMaps, on any of its masters.
+/// A client that watches all ConfigMaps. When a watch ends, the client continues with its next
+/// master.
 struct Watcher {
     apis: Vec<Api<ConfigMap>>,
     recorder: Arc<Recorder>,
-    /// The changes since the last complete range.
+    /// The changes that the watch has reported since the last range was recorded.
     range: WatchedRange,
     goal: watch::Receiver<Option<WatchTarget>>,
     lists_again: bool,
-    /// Reason for the end of the last watch.
+    /// The reason why the last watch ended.
     last_end_reason: String,
 }
 
 impl Watcher {
-    /// Watches until the goal is reached.
+    /// Starts one watch after another until the target revision is reached.
     async fn run(mut self) -> Result<(), String> {
         let apis = self.apis.clone();
         for api in apis.iter().cycle() {
@@ -360,7 +372,7 @@ impl Watcher {
         Err("there is nobody to ask".into())
     }
 
-    /// Runs one watch until it ends, and returns whether it reached the goal.
+    /// Runs one watch until it ends, and returns whether the watch reached the target revision.
     async fn watch_once(&mut self, api: &Api<ConfigMap>) -> Result<bool, String> {
         let params = WatchParams::default().labels(LABEL);
         let from = self.range.to.to_string();
@@ -400,7 +412,9 @@ impl Watcher {
         }
     }
 
-    /// Lists again and skips the changes since, which other watchers have seen.
+    /// Lists the ConfigMaps again, so that the next watch starts at the list's revision. This skips
+    /// some changes, but other watchers have seen them. Returns whether the target revision is
+    /// reached.
     async fn list_again(&mut self, api: &Api<ConfigMap>) -> Result<bool, String> {
         let list = Call::List(Freshness::Newest);
         let number = self.recorder.record_call_start(|number| list.to_store_operation("", number));
@@ -435,13 +449,16 @@ impl Watcher {
             .record_watched_range(WatchedRange { to, ..std::mem::replace(&mut self.range, next) });
     }
 
-    /// Ends a watch. The next one continues at the same revision.
+    /// Records that a watch has ended, and returns whether the target revision is reached. The next
+    /// watch continues at the same revision.
     fn end_watch(&mut self, reason: String) -> Result<bool, String> {
         self.last_end_reason = reason;
         self.record_range_up_to(self.range.to);
         self.has_reached_target()
     }
 
+    /// Returns whether the target revision is reached. Fails if the deadline has passed before
+    /// that.
     fn has_reached_target(&self) -> Result<bool, String> {
         let Some(goal) = *self.goal.borrow() else { return Ok(false) };
         if self.range.to >= goal.revision {
@@ -495,8 +512,8 @@ impl Clients {
         Self { locations: locations.to_vec(), recorder, stop, goal, callers, watchers }
     }
 
-    /// Starts a client that accepts any state of its master as the newest one, although
-    /// it may be stale.
+    /// Starts a client that accepts possibly stale lists from its master, but records them as the
+    /// newest state. The checker must detect this.
     pub(crate) fn start_stale_reader(&mut self, location: &Location) {
         let recorder = self.recorder.clone();
         let stop = self.stop.clone();
@@ -506,14 +523,14 @@ impl Clients {
         self.callers.push(location.spawn_client(read));
     }
 
-    /// Number of acknowledged writes so far.
+    /// Returns the number of writes that have been acknowledged so far.
     pub(crate) fn acknowledged(&self) -> usize {
         self.recorder.acknowledged()
     }
 
-    /// Stops the clients after the repair of all faults and checks the history. From each
-    /// location a last write and a last read must succeed, and every watch must reach
-    /// them.
+    /// Stops the clients and checks the recorded history. Call this after all faults are repaired.
+    /// From each location, a final write and a final read must succeed, and every watch must catch
+    /// up with them.
     pub(crate) fn finish(self) -> Result<Summary, String> {
         self.stop.store(true, Ordering::Relaxed);
         for caller in self.callers {
@@ -534,8 +551,8 @@ impl Clients {
         for location in last {
             revision = revision.max(location.join().map_err(|_| "a last caller panicked")??);
         }
-        // Watches need an event at or after the goal, and other objects may have moved
-        // the revision beyond the last ConfigMap.
+        // A watch needs an event at or after the target revision. Writes to other objects may have
+        // moved the revision beyond the last ConfigMap, so create one more ConfigMap.
         let recorder = self.recorder.clone();
         let last = self.locations[0].spawn_client(move |apis| async move {
             new_caller(apis, recorder, 0)

@@ -1,7 +1,7 @@
 //! Injects faults into the masters of a lab and repairs them.
 //!
-//! A seed decides the kind, target and duration of each fault, but not the exact moment
-//! at which it hits. Most faults leave a majority, some do not.
+//! A seed decides the kind, target and duration of each fault, but not the exact moment at which
+//! the fault hits. Most faults leave a quorum of masters working, but some do not.
 
 use std::time::{Duration, Instant};
 
@@ -12,33 +12,34 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use skiff_tests::{Lab, SmallDisk};
 
-/// Time after which a full disk is freed even if the master still runs: it may need no
-/// new space for a while.
+/// The longest time for which the test keeps filling a disk while it waits for the master to exit.
+/// A master may need no new space for a while, and then keeps running.
 const FULL_DISK_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
-    /// SIGKILL.
+    /// The master is killed with SIGKILL.
     Kill,
-    /// SIGSTOP, repaired by SIGCONT.
+    /// The master is paused with SIGSTOP, and later resumed with SIGCONT.
     Pause,
-    /// No packets to or from other machines.
+    /// The master is partitioned: it cannot exchange packets with other machines.
     Cut,
-    /// A full disk, only for the machine that has a small one.
+    /// The master's disk is filled. This fault hits only the machine that has a small disk.
     FullDisk,
 }
 
-/// Simultaneous faults and their duration.
+/// A set of faults that are injected at the same time, and their duration.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Round {
     pub(crate) faults: Vec<(Fault, String)>,
     pub(crate) fault_duration: Duration,
-    /// Time without faults afterwards.
+    /// The time without faults after this round.
     pub(crate) rest_duration: Duration,
 }
 
 impl Round {
-    /// Chooses the next faults.
+    /// Chooses the faults of the next round at random. `small_disk_machine` is the only machine
+    /// whose disk can be filled.
     pub(crate) fn choose(rng: &mut StdRng, machines: &[String], small_disk_machine: &str) -> Self {
         let random_fault = |rng: &mut StdRng| {
             let machine = machines.choose(rng).cloned().unwrap_or_default();
@@ -51,9 +52,9 @@ impl Round {
         };
         let mut faults = vec![random_fault(rng)];
         match rng.random_range(0..10) {
-            // A second fault of the same machine or of another.
+            // Add a second fault, which may hit the same machine or another machine.
             0..2 => faults.push(random_fault(rng)),
-            // A power cut.
+            // Simulate a power cut, which kills all masters.
             2 => faults = machines.iter().map(|name| (Fault::Kill, name.clone())).collect(),
             _ => {}
         }
@@ -68,7 +69,8 @@ impl Round {
         self.faults.iter().any(|(kind, name)| name == machine && kinds.contains(kind))
     }
 
-    /// Injects the faults and repairs them. Panics if a master without a fault ends.
+    /// Injects the faults and then repairs them. Panics if a master exits although it was not
+    /// killed and its disk was not filled.
     pub(crate) fn run(&self, lab: &Lab, machines: &[String], disk: &SmallDisk) {
         let cut: Vec<&str> = self.machines_with_fault(Fault::Cut);
         if !cut.is_empty() {
@@ -91,12 +93,13 @@ impl Round {
         lab.lab(&["heal"]).ok();
         for name in machines {
             if self.has_fault(name, &[Fault::FullDisk]) {
-                // It may be about to end, which must not look like a new failure.
+                // The master may be about to exit because its disk was full. Kill it now, so that
+                // the exit does not look like a new failure later.
                 lab.lab(&["kill", name]).ok();
             } else if !self.has_fault(name, &[Fault::Kill]) {
                 assert!(running_pid(lab, name).is_some(), "{name} has ended by itself in {self:?}");
             }
-            // This does not affect running masters.
+            // Starting a master that already runs has no effect.
             lab.lab(&["start", name]).ok();
         }
         std::thread::sleep(self.rest_duration);
@@ -107,14 +110,15 @@ impl Round {
         of_kind.map(|(_, name)| name.as_str()).collect()
     }
 
-    /// Keeps the disk full until the master has ended, or for the time `FULL`.
+    /// Keeps the disk full until the master has exited, but for at most `FULL_DISK_TIMEOUT`.
     fn keep_disk_full(&self, lab: &Lab, name: &str, disk: &SmallDisk) {
         let begin = Instant::now();
-        // A master that another fault keeps from writing needs no space.
+        // A master that is also killed or paused does not write, so it would not notice a full
+        // disk.
         let is_writing = !self.has_fault(name, &[Fault::Kill, Fault::Pause]);
         while is_writing && begin.elapsed() < FULL_DISK_TIMEOUT && running_pid(lab, name).is_some()
         {
-            // The master deletes old files, which frees space.
+            // Fill the disk again and again, because the master frees space by deleting old files.
             disk.fill();
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -126,18 +130,18 @@ impl Round {
     }
 }
 
-/// The log of a machine's processes.
+/// Reads the log file of a machine's processes.
 pub(crate) fn read_machine_log(lab: &Lab, machine: &str) -> String {
     std::fs::read_to_string(lab.path().join(format!("{machine}.log"))).expect("a log")
 }
 
-/// The process of a machine, if it runs.
+/// Returns the process ID of a machine's `skiff`, or `None` if the process does not run.
 fn running_pid(lab: &Lab, machine: &str) -> Option<u32> {
     skiff_lab::process::running(&lab.path().join(format!("{machine}.pid")))
 }
 
 fn send_signal(lab: &Lab, machine: &str, signal: Signal) {
-    // Another fault may have ended it.
+    // Another fault may have killed the process already.
     if let Some(pid) = running_pid(lab, machine) {
         kill(Pid::from_raw(pid.cast_signed()), signal).expect("it can be signalled");
     }

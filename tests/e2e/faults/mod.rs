@@ -1,12 +1,12 @@
-//! Fault injection: kills, pauses and partitions real masters and fills their disk, while
-//! clients write, read and watch.
+//! Tests that the store stays consistent under faults. The tests kill, pause and partition real
+//! masters and fill a master's disk, while clients write, read and watch.
 //!
-//! No acknowledged write may be lost, no read may be stale, and no watch may miss or
-//! repeat a change. The checker of the store's simulation verifies the recorded history.
-//! After the last fault every client has to be served.
+//! No acknowledged write may be lost, no read may be stale, and no watch may miss or repeat a
+//! change. The checker from the store's simulation verifies the recorded history. After the last
+//! fault, every client must be served again.
 //!
-//! `SKIFF_FAULT_SECONDS` and `SKIFF_KILL_ROUNDS` set the length, `SKIFF_FAULT_SEED`
-//! repeats the faults of another run, but not the exact moments at which they hit.
+//! `SKIFF_FAULT_SECONDS` and `SKIFF_KILL_ROUNDS` set the length of the tests. `SKIFF_FAULT_SEED`
+//! repeats the faults of another run, but not the exact moments at which the faults hit.
 
 pub(crate) mod clients;
 mod fault;
@@ -23,17 +23,19 @@ use skiff_tests::{Lab, SmallDisk, eventually, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const SEED: &str = "SKIFF_FAULT_SEED";
-/// The port that masters of a lab serve on.
+/// The port of the API server on each master of a lab.
 const PORT: u16 = 6443;
-/// More than a store with so little state ever uses (`docs/reference/control-plane.md#data-directory`),
-/// so that the disk is full only when the test fills it.
+/// The size of the disk that the test fills. A store with so little data never needs this much
+/// space (`docs/reference/control-plane.md#data-directory`), so the disk is full only when the test
+/// fills it.
 const SMALL_DISK_MEGABYTES: u32 = 160;
 
 pub(crate) fn number_from_env(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// The seed of this run, from a variable or the clock, printed.
+/// Reads the random seed from an environment variable, or else takes it from the clock. Prints the
+/// seed, so that the run can be repeated.
 pub(crate) fn choose_seed(variable: &str) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let seed = number_from_env(variable, now.as_millis() as u64 % 1_000_000);
@@ -45,8 +47,9 @@ pub(crate) fn read_lab_plan(lab: &Lab) -> Plan {
     serde_json::from_slice(&std::fs::read(lab.path().join("lab.json")).unwrap()).unwrap()
 }
 
-/// A location beside each master, and `roaming` ones at the switch, which use all
-/// masters.
+/// Returns the places from which clients connect. There is one location in each master's network
+/// namespace, which uses only that master. There are also `roaming` locations at the lab's switch,
+/// which use all masters.
 pub(crate) fn client_locations(lab: &Lab, roaming: usize) -> Vec<Location> {
     let plan = read_lab_plan(lab);
     let url = |master: &skiff_lab::Machine| format!("https://{}:{PORT}", master.address);
@@ -55,7 +58,8 @@ pub(crate) fn client_locations(lab: &Lab, roaming: usize) -> Vec<Location> {
     let location = |namespace: &str, masters: Vec<String>| Location {
         namespace: namespace.to_owned(),
         kubeconfig: lab.kubeconfig(),
-        // With several masters, one of them has the history that a watch needs.
+        // A client that uses all masters never needs to list again, because one of the masters has
+        // the history that a watch needs.
         may_list_again: masters.len() == 1 && !is_single_master,
         masters,
         longest_pause: Duration::from_millis(10),
@@ -71,7 +75,7 @@ fn create_test_namespace(lab: &Lab) -> u64 {
     lab.kubectl(&query).ok().parse().unwrap()
 }
 
-/// Waits until all masters serve.
+/// Waits until all masters serve requests.
 fn wait_for_all_masters(lab: &Lab) {
     lab.wait_for_machines(LIMIT);
 }
@@ -81,7 +85,8 @@ fn three_masters_stay_consistent_under_faults() {
     let seed = choose_seed(SEED);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut lab = Lab::planned();
-    // Declared after the lab, so that it is dropped first: the lab removes its directory.
+    // The disk is declared after the lab, so that the disk is unmounted before the lab removes its
+    // directory.
     let disk = SmallDisk::mount(&lab.path().join("master-3"), SMALL_DISK_MEGABYTES);
     lab.begin(3, 0);
     let machines: Vec<String> =
@@ -95,7 +100,8 @@ fn three_masters_stay_consistent_under_faults() {
         println!("{:>6} acknowledged, {round:?}", clients.acknowledged());
         round.run(&lab, &machines, &disk);
         rounds += 1;
-        // A slow machine needs a longer rest for its share of the writes.
+        // Wait for more than ten writes per round on average. A slow machine needs extra time for
+        // them.
         wait_for_more_writes(&clients, (10 * rounds + 1).saturating_sub(clients.acknowledged()));
     }
     step("repaired");
@@ -107,11 +113,11 @@ fn three_masters_stay_consistent_under_faults() {
         let log = fault::read_machine_log(&lab, machine);
         assert!(!log.contains("panicked at"), "{machine}: {log}");
     }
-    // A cluster that serves nobody is consistent, too.
+    // A cluster that serves no requests would also be consistent, so check that it made progress.
     assert!(summary.acknowledged > 10 * rounds && summary.watched > 10 * rounds);
 }
 
-/// Waits for this number of further acknowledged writes.
+/// Waits until `count` more writes have been acknowledged.
 fn wait_for_more_writes(clients: &Clients, count: usize) {
     let enough = clients.acknowledged() + count;
     eventually("writes", LIMIT, || {
@@ -128,7 +134,7 @@ fn the_checker_detects_stale_reads() {
     clients.start_stale_reader(&locations[2]);
     wait_for_more_writes(&clients, 20);
     lab.lab(&["partition", "master-3"]).ok();
-    // Its state stays the same while the others continue.
+    // The state of master-3 becomes stale while the other masters accept more writes.
     wait_for_more_writes(&clients, 50);
     lab.lab(&["heal"]).ok();
     wait_for_all_masters(&lab);

@@ -1,12 +1,12 @@
-//! Records the calls, answers and watch events of a real cluster in order, and checks
-//! them with the checker of the store's simulation.
+//! Records the requests, responses and watch events of a real cluster in order, and verifies them
+//! with the checker from the store's simulation.
 //!
-//! One lock orders the record: a call begins before its request is sent, and its answer
-//! is added after it was received. So if one call ends before another begins in the
-//! record, it did in reality.
+//! One lock puts the record in order. The start of a call is recorded before its request is sent,
+//! and its response is recorded after it was received. So if one call ends before another call
+//! begins in the record, the same was true in reality.
 //!
-//! The answer to a deletion has no revision, only the uid of the object. A watch reports
-//! both, so the revision is filled in afterwards.
+//! The response to a deletion has no revision, only the UID of the object. A watch reports both, so
+//! the revision is filled in afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -43,7 +43,7 @@ struct Record {
     deletions: BTreeMap<String, u64>,
     calls: usize,
     acknowledged: usize,
-    /// Answers that are never valid.
+    /// Descriptions of responses that a correct server never sends.
     invalid_responses: Vec<String>,
 }
 
@@ -51,7 +51,7 @@ struct Record {
 #[derive(Default)]
 pub(crate) struct Recorder(Mutex<Record>);
 
-/// Numbers of recorded events.
+/// The numbers of calls, acknowledged writes and watched changes in a record.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) calls: usize,
@@ -64,7 +64,8 @@ impl Recorder {
         self.0.lock().expect("nobody panics while writing")
     }
 
-    /// Adds the begin of a call and returns its number.
+    /// Records the start of a call, and returns the call's number. `operation_for` builds the
+    /// operation from that number.
     pub(crate) fn record_call_start(
         &self,
         operation_for: impl FnOnce(usize) -> Operation,
@@ -84,7 +85,8 @@ impl Recorder {
         record.events.push(Event::Answered(call, answer));
     }
 
-    /// Adds a change that a watch reported, for a deletion with the object's uid.
+    /// Records a change that a watch reported. If the change is a deletion, `deleted_uid` is the
+    /// object's UID.
     pub(crate) fn record_watch_event(
         &self,
         revision: u64,
@@ -98,22 +100,22 @@ impl Recorder {
         record.events.push(Event::Watched(revision, change));
     }
 
-    /// Adds a range of revisions that a watch has covered.
+    /// Records a range of revisions that a watch has covered.
     pub(crate) fn record_watched_range(&self, range: WatchedRange) {
         self.lock().ranges.push(range);
     }
 
-    /// Adds an answer that is never valid.
+    /// Records a response that a correct server never sends.
     pub(crate) fn record_invalid_response(&self, what: String) {
         self.lock().invalid_responses.push(what);
     }
 
-    /// Number of acknowledged writes so far.
+    /// Returns the number of writes that have been acknowledged so far.
     pub(crate) fn acknowledged(&self) -> usize {
         self.lock().acknowledged
     }
 
-    /// Checks the whole record.
+    /// Checks that the recorded history is consistent, and returns its summary.
     pub(crate) fn check(self) -> Result<Summary, String> {
         let record = self.0.into_inner().expect("nobody panics while writing");
         if let Some(wrong) = record.invalid_responses.first() {
@@ -147,7 +149,8 @@ impl Recorder {
     }
 }
 
-/// Tests with planted faults in a record, each of which the checker must find.
+/// Tests of the checker. They put deliberate errors into a record, and the checker must find each
+/// error.
 mod planted {
     use skiff_store::{Draft, Txn, Write};
 
@@ -173,15 +176,17 @@ mod planted {
 
     const DELETION_OF_A: fn() -> Change = || Change { key: "a".into(), value: None };
 
-    /// A run before a fault is planted.
+    /// A correct history into which a test can put an error.
     struct SampleHistory {
         recorder: Recorder,
         watched: Vec<(u64, Change, Option<String>)>,
-        /// Changes reported by one of two watches; the other reported all.
+        /// The changes that the second of two watches reported. The first watch reported all
+        /// changes in `watched`.
         second_watch: Vec<(u64, Change)>,
     }
 
-    /// Two writes and a deletion, all acknowledged and all watched; then a read.
+    /// Records two writes and a deletion, which are all acknowledged and watched. Then lets `plant`
+    /// change the history, adds a read, and checks the result.
     fn check_sample_history(plant: impl FnOnce(&mut SampleHistory)) -> Result<Summary, String> {
         let recorder = Recorder::default();
         let answers = [(10, "a"), (12, "b")].map(|(revision, key)| {
@@ -259,7 +264,7 @@ mod planted {
         let late = check_sample_history(|run| {
             let call = begin_put(&run.recorder, "c");
             run.recorder.record_answer(call, Answer::Outcome(Outcome::Unknown));
-            // No watch reported it, so it had no effect so far.
+            // No watch reported this write, so the write has had no effect so far.
         });
         assert!(late.is_ok(), "{late:?}");
         let stale = check_sample_history(|run| {

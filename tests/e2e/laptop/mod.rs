@@ -1,7 +1,9 @@
-//! A laptop's day: no network, two networks, a VPN, and a firewall that is saved and loaded.
+//! Tests a cluster on a laptop whose network keeps changing: no network, two different networks, a
+//! VPN, and a firewall whose rules are saved and loaded again.
 //!
-//! The script `stand-ins` changes the network of a namespace. In a guest, `TEST_LAPTOP` names the
-//! machine's own namespace, and the script `real-tools` uses NetworkManager and WireGuard.
+//! The script `stand-ins` simulates these changes in a network namespace. In a virtual machine,
+//! `TEST_LAPTOP` specifies the machine's own network namespace, and the script `real-tools` uses
+//! NetworkManager and WireGuard instead.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -11,7 +13,8 @@ use nix::sys::signal::Signal;
 use skiff_test_netns::Namespace;
 use skiff_tests::{Cluster, Output, eventually, run, step, words};
 
-/// Less than the time in which keep-alive ends a connection that has lost its address.
+/// The time within which the cluster must recover from a network change. It is shorter than the
+/// time that TCP keep-alive needs to close a connection whose address is gone.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(25);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const OFFLINE_ADDRESS: &str = "192.0.0.115";
@@ -26,7 +29,7 @@ struct Laptop {
 }
 
 impl Laptop {
-    /// Starts a cluster after the line `before`.
+    /// Runs the shell command `before`, and then starts a cluster.
     fn start(before: &str, variables: Vec<(&'static str, String)>) -> Self {
         let namespace = Namespace::new();
         let (name, tools) = match std::env::var("TEST_LAPTOP") {
@@ -40,7 +43,8 @@ impl Laptop {
         Self { cluster, name, tools, router, checks: 0, _namespace: namespace }
     }
 
-    /// Runs a line that may call the functions of the tools.
+    /// Runs a shell command on the laptop. The command may call the shell functions that `tools`
+    /// defines.
     fn sh(&self, line: &str) -> Output {
         let mut command = shell_command(&self.name, self.tools, &self.router, line);
         command.env("KUBECONFIG", self.cluster.kubeconfig());
@@ -64,7 +68,8 @@ impl Laptop {
         self.wait_until_cluster_works(address, RECOVERY_TIMEOUT);
     }
 
-    /// Each check gives the Ingress a new host, which only a gateway with a live watch learns.
+    /// Waits until the node has `address` and the shop is reachable in every way. Each call gives
+    /// the Ingress a new host name, which the gateway learns only if its watch still works.
     fn wait_until_cluster_works(&mut self, address: &str, limit: Duration) {
         self.checks += 1;
         let host = format!("shop-{}.test", self.checks);
@@ -90,7 +95,8 @@ impl Laptop {
         println!("all works after {:.1?}", begun.elapsed());
     }
 
-    /// Whether a neighbour that routes the address through the laptop gets a connection.
+    /// Returns whether a neighbouring machine can connect to `address` if it routes that address
+    /// through the laptop.
     fn is_exposed(&self, via: &str, address: &str, port: u16) -> bool {
         self.router.ip(&format!("route replace {address} via {via}"));
         let connect = format!("timeout 2 bash -c ': </dev/tcp/{address}/{port}'");

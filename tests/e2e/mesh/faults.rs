@@ -1,4 +1,5 @@
-//! After each fault the mesh recovers unaided, and nothing has passed in plain. They hit node-1.
+//! Tests that the mesh recovers from each fault without help, and that no traffic is sent
+//! unencrypted meanwhile. The faults hit node-1 and the master.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -13,10 +14,12 @@ use skiff_tests::{Sandbox, eventually, step, words};
 use super::load::Load;
 use super::world::{LIMIT, MeshLab, WEB_PORT, connect};
 
-/// No HTTP, so it takes no pooled connection and needs a handshake. `server` answers it with 400.
+/// A request that is not HTTP, so the mesh cannot use a pooled connection and needs a new TLS
+/// handshake. The pod `server` responds with status 400.
 const OPAQUE_REQUEST: &str = "\x01\r\n\r\n";
 
-/// The time depends on Docker and on the tests beside this one, so it is only printed.
+/// The recovery time is only printed, not checked, because it depends on Docker and on the tests
+/// that run in parallel.
 #[test]
 fn connections_wait_for_a_killed_process_which_has_no_back_off() {
     let world = MeshLab::get();
@@ -68,7 +71,7 @@ fn pods_return_as_members_after_docker_and_the_machine_restart() {
     let mut world = MeshLab::get();
     let before = world.plain_packets();
     let to = world.service_addresses("client", WEB_PORT)[0];
-    // These requests fail for a while; none may be readable.
+    // These requests fail for a while, but none of them may be sent unencrypted.
     let timeout = Duration::from_secs(5);
     let calls =
         world.pod_network("server").run(|| skiff_tests::Load::start_with(to, 4, 20, timeout));
@@ -79,7 +82,8 @@ fn pods_return_as_members_after_docker_and_the_machine_restart() {
     step("the machine restarts");
     world.lab.lab(&words("kill node-1")).ok();
     let running = world.lab.docker_on(1, &words("ps --quiet")).ok();
-    // One container may take another with it.
+    // Errors are ignored, because killing one container may also stop another container in the
+    // list.
     let _ = world.lab.docker_on(1, &Vec::from_iter(["kill"].into_iter().chain(running.lines())));
     world.lab.docker(1).stop();
     world.lab.exec("node-1", &words("nft flush ruleset")).ok();
@@ -112,12 +116,14 @@ fn expired_certificates_refuse_until_a_master_returns() {
     world.lab.wait_for_machines(LIMIT);
     wait_until_answered(true);
     assert_eq!(world.plain_packets(), before);
-    // The other tests need certificates that outlast a master's absence.
+    // Restore the default lifetime, because the other tests need certificates that stay valid while
+    // the master is down.
     world.kubectl(&format!("delete {settings}"));
     kill_mesh_proxy(&world);
 }
 
-/// The answer on a new connection, up to its end or reset.
+/// Sends a request on a new connection, and returns all text that arrives until the connection is
+/// closed or reset.
 fn send_on_new_connection(from: &Sandbox, to: SocketAddr, request: &str) -> String {
     let mut answer = String::new();
     let _ = connect(from, to).and_then(|mut stream| {
@@ -127,14 +133,16 @@ fn send_on_new_connection(from: &Sandbox, to: SocketAddr, request: &str) -> Stri
     answer
 }
 
-/// Sends SIGKILL to the process of node-1, waits for its end, and returns the time of the signal.
+/// Sends SIGKILL to the mesh proxy on node-1, and waits until the process has exited. Returns the
+/// time at which the signal was sent.
 fn kill_mesh_proxy(world: &MeshLab) -> Instant {
     let query = "-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh \
                  --field-selector spec.nodeName=node-1 -o json";
     let pid = eventually("the process runs", LIMIT, || {
         let pods: Value = world.kubectl(query).parse().unwrap();
         let mut pods = pods["items"].as_array().unwrap().iter();
-        // A process of an earlier test may still drain.
+        // Skip terminating pods, because the mesh proxy of an earlier test may still be draining
+        // its connections.
         world.container_pid(
             pods.find(|pod| pod["metadata"]["deletionTimestamp"].is_null()).ok_or("no pod")?,
         )

@@ -1,4 +1,5 @@
-//! Only a certificate gives an identity.
+//! Tests that only a certificate gives a client an identity in the mesh. Forged addresses, packet
+//! marks and headers do not.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
@@ -10,10 +11,11 @@ use socket2::{Domain, Socket, Type};
 
 use super::world::{LIMIT, MeshLab, WEB_PORT, accept, connect, wait_for_refusal};
 
-/// The packet marks of the mesh's outbound sockets and of replies to the mesh.
+/// The packet mark of the mesh proxy's outbound sockets.
 const OUTBOUND_MARK: u32 = 0x751;
+/// The packet mark of replies to the mesh proxy.
 const REPLY_MARK: u32 = 0x752;
-/// The time to live of the mesh's sockets.
+/// The IP time to live (TTL) that the mesh proxy sets on its sockets.
 const TTL: u32 = 192;
 
 #[test]
@@ -24,7 +26,8 @@ fn marks_addresses_and_headers_give_no_identity() {
     let direct = (server.addresses[0], WEB_PORT).into();
     let service = world.service_addresses("server", WEB_PORT)[0];
 
-    // The node disguises the outsider as the client, so that even the replies arrive.
+    // An SNAT rule on the node gives the outsider's packets the client's address. With SNAT, even
+    // the replies reach the outsider.
     let real = outsider.addresses[0];
     let forged = client.addresses[0];
     let table = format!(

@@ -1,4 +1,5 @@
-//! The gateway is a member: it reaches strict pods, under its own identity.
+//! Tests that the gateway is a mesh member: it reaches pods that require mutual TLS, and it uses
+//! its own identity.
 
 use serde_json::json;
 use skiff_tests::{eventually, fetch, step};

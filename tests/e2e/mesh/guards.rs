@@ -1,4 +1,5 @@
-//! Guards reach open connections, and bad input ends only its own connection.
+//! Tests that new access rules also apply to open connections, and that malformed input closes only
+//! the connection that sent it.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -68,7 +69,7 @@ fn garbage_ends_one_connection() {
 }
 
 fn assert_garbage_closes_connection(mut stream: TcpStream, garbage: &[u8]) {
-    // The other end may reset it at any point.
+    // A write error is ignored, because the peer may reset the connection at any time.
     let _ = stream.write_all(garbage).and_then(|()| stream.shutdown(Shutdown::Write));
     let ended = stream.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
     assert!(matches!(ended, Ok(_) | Err(ErrorKind::ConnectionReset)), "{ended:?}");

@@ -1,4 +1,5 @@
-//! The steps of Istio's tasks, with real requests.
+//! Follows the steps of the tasks in Istio's documentation, and checks each step with real
+//! requests.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -11,12 +12,14 @@ use super::world::{LIMIT, MeshLab, WEB_PORT, accept, connect, service_manifest, 
 
 const V1: &str = "route: [{destination: {host: reviews, subset: v1}}]";
 const V2: &str = "route: [{destination: {host: reviews, subset: v2}}]";
-/// An Ed25519 key, and a token that it verifies: issuer `lab`, subject `ann`, no expiry.
+/// An Ed25519 public key that verifies `TOKEN`.
 const KEY: &str = "8iymtULPxkHUdOuzD4iZ6684VK7AdyAMQGPVQQgo9Z0";
+/// A JSON Web Token with the issuer `lab`, the subject `ann` and no expiry.
 const TOKEN: &str = "eyJhbGciOiJFZERTQSJ9.eyJpc3MiOiJsYWIiLCJzdWIiOiJhbm4ifQ.\
     Px6cOnvTN0Aig-VlE1Erk7YhFPYxWQ7qwh6Bm7MP-0UjFIDYXz9yNfr33QNdLqKLKLCQz10r1tSrN-0mBs3IAA";
 
-/// The Service `reviews`, with the pod `server` as `v1` and `outsider` as `v2`.
+/// The setup for Istio's tasks: a client and the Service `reviews`. The pod `server` is the
+/// Service's version `v1`, and the pod `outsider` is `v2`.
 struct IstioTasks<'a> {
     world: &'a MeshLab,
     client: Sandbox,
@@ -126,7 +129,8 @@ impl IstioTasks<'_> {
             "why connect client GET http://server:8080/index.html",
             "no allow rule",
         );
-        // The trace has faults, rightly: the listeners behind `silent` and its like are closed by now.
+        // The exit code is ignored. The trace correctly reports failures, because the listeners
+        // behind `silent` and similar Services are closed by now.
         eventually("the policy in the trace", LIMIT, || {
             let output =
                 run(skiffctl(&self.world.lab.kubeconfig(), &["trace", "pod/server"]), None);
@@ -181,7 +185,8 @@ impl IstioTasks<'_> {
         stream.write_all(request.as_bytes()).ok().and(Some(stream))
     }
 
-    /// Returns the duration of the first request whose answer has `part`.
+    /// Repeats a request until its response contains `part`, and returns how long that last request
+    /// took.
     #[track_caller]
     fn wait_for_response(&self, path: &str, part: &str) -> Duration {
         eventually(part, LIMIT, || {
@@ -207,7 +212,7 @@ impl Drop for IstioTasks<'_> {
     }
 }
 
-/// The text up to the end of the connection, or up to an error.
+/// Reads text from the stream until the connection is closed or an error occurs.
 fn read_response(stream: Option<TcpStream>) -> String {
     let mut text = String::new();
     let _ = stream.map(|mut stream| stream.read_to_string(&mut text));

@@ -1,6 +1,8 @@
-//! 1,000 requests a second from `client` to `server`, mostly on reused connections.
+//! Generates load for the mesh tests: 1,000 requests per second from the pod `client` to the pod
+//! `server`, mostly on reused connections.
 //!
-//! The clients never repeat a request, so a connection that closes unannounced is a failure.
+//! The clients never retry a request, so a connection that closes without notice counts as a
+//! failure.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -12,7 +14,7 @@ use skiff_tests::{Sandbox, eventually};
 
 use super::world::{LIMIT, MeshLab, connect};
 
-/// The number of requests on each connection, for each client.
+/// For each client, the number of requests that the client sends on one connection.
 const REQUESTS_PER_CONNECTION: [u64; 10] = [1, 7, 20, 23, 26, 29, 32, 35, 38, 41];
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 const BODY_BYTES: usize = 1024;
@@ -26,7 +28,8 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Runs `work` under load on a new Service, and asserts that no request failed.
+    /// Creates a Service, and sends requests to it while `work` runs. Asserts that no request
+    /// failed.
     pub(super) fn run_during(world: &MeshLab, service: &str, work: impl FnOnce(&Self)) {
         let (listener, addresses) = &world.listen_behind_service(service);
         let client = &world.pod_network("client");
@@ -52,7 +55,7 @@ impl Load {
         load.assert_no_failure();
     }
 
-    /// Waits until each client has replaced its present connection.
+    /// Waits until each client has replaced its current connection with a new connection.
     #[track_caller]
     pub(super) fn wait_for_new_connections(&self) {
         let counts = || self.finished_connections.each_ref().map(|count| count.load(Relaxed));
@@ -93,7 +96,7 @@ impl Load {
     ) -> io::Result<()> {
         let mut stream = BufReader::new(connect(from, to)?);
         for number in 0..requests {
-            // A client that falls behind catches up.
+            // Requests follow a fixed schedule, so a client that falls behind catches up.
             *due += REQUEST_INTERVAL;
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             stream.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: server\r\n\r\n")?;

@@ -1,7 +1,7 @@
-//! The service mesh on two dual-stack nodes, each with a Docker of its own.
+//! Tests the service mesh on two dual-stack nodes, each of which has its own Docker daemon.
 //!
 //! The tests share one lab. Most clients and servers are sockets that a test opens in the pods'
-//! network namespaces, and nftables counts the plain packets between members.
+//! network namespaces. An nftables rule counts the unencrypted packets between mesh members.
 
 mod faults;
 mod forgery;

@@ -1,4 +1,5 @@
-//! Calls show in a tap, in the tables, on the dashboard and in Prometheus' form.
+//! Tests that requests in the mesh are visible in `skiffctl mesh tap`, in the statistics tables, on
+//! the dashboard and in the Prometheus metrics.
 
 use std::io::Write;
 use std::process::Command;

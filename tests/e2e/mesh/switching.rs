@@ -1,4 +1,5 @@
-//! Planned changes fail no request: the label, and a new process.
+//! Tests that no request fails during planned changes: when the mesh is switched off or on for a
+//! namespace, and when a new mesh proxy replaces the old proxy.
 
 use skiff_tests::{eventually, step};
 
@@ -13,7 +14,8 @@ fn ten_times_off_and_on_under_load() {
     let containers = world.kubectl(GET_CONTAINER_IDS);
     let client = world.pod_network("client");
     let (listener, to) = world.listen_behind_service("lasting");
-    // One connection from each phase, all of which go on through every later one.
+    // Each phase (mesh off, mesh on) opens one connection, which must keep working in all later
+    // phases.
     let mut streams = Vec::new();
     let mut use_streams = || {
         streams.push((connect(&client, to[0]).unwrap(), accept(&listener)));

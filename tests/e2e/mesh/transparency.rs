@@ -1,4 +1,4 @@
-//! Applications and tools work as they did without the mesh.
+//! Tests that applications and tools work in the mesh just as they do without the mesh.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, UdpSocket};
@@ -23,7 +23,8 @@ fn bytes_arrive_as_they_were_sent() {
                        X-Forwarded-For: 192.0.2.1\r\nX_Under: 2\r\nContent-Length: 2\r\n\r\nhi";
         let mut near = connect(&client, *to).unwrap();
         near.write_all(request.as_bytes()).unwrap();
-        // After a stall, a hop may have opened a connection in vain.
+        // After a stall, a mesh proxy may have opened a connection that it never uses. Skip such
+        // connections.
         let mut opened = std::iter::repeat_with(|| accept(&listener));
         let far = opened.find(|far| matches!(far.peek(&mut [0]), Ok(1))).unwrap();
         assert_eq!(far.peer_addr().unwrap().ip().to_canonical(), *client_ip);

@@ -1,4 +1,5 @@
-//! The lab: the members `client` on node-1 and `server` on node-2, and `outsider` beside `server`.
+//! Sets up the lab that the mesh tests share. The mesh member `client` runs on node-1, and the mesh
+//! member `server` runs on node-2. The pod `outsider` also runs on node-2, but is not in the mesh.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -10,7 +11,7 @@ use skiff_tests::{
 };
 
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
-/// The port on which every pod serves its name.
+/// The port on which every pod runs a web server that responds with the pod's name.
 pub(super) const WEB_PORT: u16 = 8080;
 const IMAGE: &str = "skiff-example/busybox:latest";
 
@@ -21,7 +22,8 @@ pub(super) struct MeshLab {
 }
 
 impl MeshLab {
-    /// The lab with the mesh on and without policies.
+    /// Returns the shared lab, after it has enabled the mesh and deleted the policies of earlier
+    /// tests.
     pub(super) fn get() -> InUse<Self> {
         let world = MESH_LAB.get();
         world.kubectl("delete trafficpolicies,networkpolicies --all");
@@ -60,10 +62,12 @@ impl MeshLab {
         world
     }
 
-    /// Counts the packets with data on connections that have no TLS handshake. Every pair of
-    /// members has an end on node-2, which no fault hits.
+    /// Adds an nftables counter for unencrypted packets, which are packets with data on connections
+    /// without a TLS handshake. The counter is on node-2, because every connection between mesh
+    /// members has one end there, and no fault hits that node.
     fn install_plain_packet_counter(&self) {
-        // These count also on ports that an encrypted connection has used before.
+        // Packets that begin like HTTP are always counted, even if an encrypted connection has used
+        // the same ports before.
         let [get, http] = [*b"GET ", *b"HTTP"].map(u32::from_be_bytes);
         let [v4, v6] = self.pod_network("outsider").addresses[..] else { panic!("two addresses") };
         let table = format!(
@@ -83,6 +87,7 @@ impl MeshLab {
         self.lab.exec("node-2", &["nft", &format!("add {table}")]).ok();
     }
 
+    /// Returns the number of unencrypted packets that mesh members have exchanged so far.
     pub(super) fn plain_packets(&self) -> u64 {
         let output = self.lab.exec("node-2", &words("nft -j list counter inet test plain")).ok();
         output.parse::<Value>().unwrap()["nftables"][1]["counter"]["packets"].as_u64().unwrap()
@@ -99,7 +104,8 @@ impl MeshLab {
         run(skiffctl(&self.lab.kubeconfig(), &["mesh", verb, "default"]), None).ok();
     }
 
-    /// Waits until the members reach each other in both families without a plain packet.
+    /// Waits until the mesh members reach each other in both IP families without sending an
+    /// unencrypted packet.
     #[track_caller]
     pub(super) fn wait_for_encryption(&self) {
         eventually("members reach each other", LIMIT, || {
@@ -114,12 +120,12 @@ impl MeshLab {
         });
     }
 
-    /// The names of the mesh's pods.
+    /// Returns the names of the mesh proxies' pods, one on each line.
     pub(super) fn proxy_pods(&self) -> String {
         self.kubectl("-n kube-system get pods -l app.kubernetes.io/name=skiff-mesh -o name")
     }
 
-    /// A port on both cluster IPs of a Service.
+    /// Returns both cluster IPs of a Service, each combined with `port`.
     pub(super) fn service_addresses(&self, name: &str, port: u16) -> Vec<SocketAddr> {
         let service = self.get_object("services", name).unwrap();
         let ips = service["spec"]["clusterIPs"].as_array().unwrap().iter();
@@ -133,11 +139,13 @@ impl MeshLab {
         Ok(run(get, None).result()?.parse().unwrap())
     }
 
-    /// Listens in `server` behind a new Service, and returns the Service's addresses.
+    /// Opens a listener in the pod `server`, and creates a Service for it. Returns the listener and
+    /// the Service's addresses.
     pub(super) fn listen_behind_service(&self, name: &str) -> (TcpListener, Vec<SocketAddr>) {
         let listener = self.pod_network("server").run(|| TcpListener::bind("[::]:0").unwrap());
         let port = listener.local_addr().unwrap().port();
-        // A second port tells when the Service works, without a connection to the listener.
+        // The Service also has the web port. Requests to that port show when the Service works,
+        // without a connection to the listener.
         let mut object = service_manifest(name, "server", WEB_PORT);
         object["spec"]["ports"].as_array_mut().unwrap().push(json!({"name": "test", "port": port}));
         self.lab.apply(&[object]);
@@ -161,7 +169,7 @@ impl MeshLab {
         Sandbox::at(path, addresses.collect()).map_err(|error| error.to_string())
     }
 
-    /// The process of a pod's first container.
+    /// Returns the process ID of a pod's first container.
     pub(super) fn container_pid(&self, pod: &Value) -> Result<i32, String> {
         let id = pod["status"]["containerStatuses"][0]["containerID"].as_str();
         let id = id.and_then(|id| id.strip_prefix("docker://")).ok_or("no container")?;
@@ -170,7 +178,7 @@ impl MeshLab {
         output.parse().ok().filter(|pid| *pid > 0).ok_or_else(|| "it does not run".to_owned())
     }
 
-    /// The network and the first address of a machine.
+    /// Returns the network namespace and the first address of a machine.
     pub(super) fn machine_network_and_ip(&self, name: &str) -> (Sandbox, IpAddr) {
         let machine =
             self.lab.machines().into_iter().find(|machine| machine["name"] == name).unwrap();
@@ -179,7 +187,7 @@ impl MeshLab {
         (Sandbox::at(path, Vec::new()).unwrap(), address)
     }
 
-    /// Replaces the TrafficPolicy of the namespace.
+    /// Creates or replaces the TrafficPolicy that applies to the namespace `default`.
     pub(super) fn apply_traffic_policy(&self, mut spec: Value) {
         spec["targetRefs"] = json!([{"kind": "Namespace", "name": "default"}]);
         self.lab.apply(&[json!({
@@ -189,7 +197,8 @@ impl MeshLab {
     }
 }
 
-/// A pod with an account of its name. Its first act is a request to `server`.
+/// Builds a pod that uses the ServiceAccount of the same name. As soon as the pod starts, it sends
+/// a request to `server`.
 pub(super) fn pod_manifest(name: &str, node: &str) -> Value {
     let script = "trap 'exit 0' TERM; wget -qO- server:8080 &
         mkdir /www; hostname > /www/index.html; httpd -f -p 8080 -h /www & wait";
@@ -225,12 +234,13 @@ pub(super) fn connect(from: &Sandbox, to: SocketAddr) -> io::Result<TcpStream> {
 
 #[track_caller]
 pub(super) fn accept(listener: &TcpListener) -> TcpStream {
-    // The accepted socket inherits the time-out.
+    // The accepted socket inherits the listener's read timeout.
     socket2::SockRef::from(listener).set_read_timeout(Some(scaled(LIMIT))).unwrap();
     listener.accept().unwrap().0
 }
 
-/// Asserts that a text arrives unchanged.
+/// Writes `text` to the stream `from`, and asserts that the text arrives unchanged at the stream
+/// `to`.
 #[track_caller]
 pub(super) fn assert_transmits(mut from: &TcpStream, to: &TcpStream, text: &str) {
     from.write_all(text.as_bytes()).unwrap();

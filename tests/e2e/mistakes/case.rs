@@ -1,31 +1,38 @@
-//! One mistake: its manifests, and the diagnosis that it must get.
+//! Describes one test case: the manifests that contain a mistake, and the diagnosis that Skiff must
+//! give.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_tests::Output;
 
-/// A mistake, or without `cause` a healthy control. It runs in a namespace of its name.
+/// A mistake and its expected diagnosis. A case without `cause` is healthy, and must get no
+/// warning. Each case runs in a namespace that has the case's name.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Case {
     /// The public page that describes the mistake.
     pub(super) source: String,
-    /// Whole manifests. Containers without an image or a command serve HTTP on port 8080.
+    /// Complete manifests. A container that specifies no image or command serves HTTP on port 8080.
     objects: Vec<Value>,
-    /// Each of these three adds the Deployment `app`, and sets fields of it.
+    /// Fields for the container of the Deployment `app`. That Deployment is added if `container`,
+    /// `pod` or `spec` is set.
     container: Option<Value>,
+    /// Fields for the pod spec of the Deployment `app`.
     pod: Option<Value>,
+    /// Fields for the spec of the Deployment `app`.
     spec: Option<Value>,
-    /// Lines for `skiffctl`. Each is repeated until it succeeds. A line
-    /// `docker tag IMAGE NAME` gives an image a name until the case ends.
+    /// `skiffctl` commands that run after the manifests are applied. Each command is repeated until
+    /// it succeeds. The special command `docker tag IMAGE NAME` tags an image until the case ends.
     pub(super) then: Vec<String>,
-    /// The line for `skiffctl` that must find the cause.
+    /// The `skiffctl` command that must find the cause. The default is `trace deploy/app`.
     ask: Option<String>,
-    /// Part of a step that has failed or warns; for other commands, of the output.
+    /// Text that must appear in a step of the trace that has failed or has a warning. For commands
+    /// other than `trace`, the text may appear anywhere in the output.
     cause: Option<String>,
-    /// Part of that step's advice.
+    /// Text that must appear in the advice for the cause.
     remedy: String,
-    /// The cause is in a neighbour, so the traced object must not count as failed.
+    /// Whether the cause is in a related object, so that the traced object itself must not count as
+    /// failed.
     spared: bool,
     /// Texts that must not be printed.
     never: Vec<String>,
@@ -56,7 +63,8 @@ impl Case {
         json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string()
     }
 
-    /// The output, as an error unless it is the expected diagnosis.
+    /// Returns the command's output: as `Ok` if it is the expected diagnosis, and otherwise as
+    /// `Err`.
     pub(super) fn check_diagnosis(&self, output: &Output) -> Result<String, String> {
         let text = format!("{}{}", output.stdout, output.stderr);
         let is_alarm = |line: &str| line.contains(" ✗ ") || line.contains(" ! ");
@@ -81,7 +89,8 @@ impl Case {
     }
 }
 
-/// Gives all pod specs in an object the fields that a case need not repeat.
+/// Adds default fields to all pod specs in an object, so that the cases need not repeat these
+/// fields.
 fn add_pod_defaults(value: &mut Value) {
     if value.get("containers").is_some() {
         add_missing_fields(value, json!({"terminationGracePeriodSeconds": 0}));

@@ -1,10 +1,12 @@
-//! Mistakes from public questions and troubleshooting guides get their cause and remedy.
+//! Tests that Skiff's diagnosis finds the cause and the remedy of common mistakes. The mistakes
+//! come from public questions and troubleshooting guides.
 //!
-//! Each YAML file of this directory maps names to a [`Case`]. The manifests reproduce what
-//! their sources describe, and the expectations are model-labelled.
+//! Each YAML file in this directory maps names to a [`Case`]. The manifests reproduce what their
+//! sources describe, and the expectations are model-labelled.
 //!
-//! `MISTAKES=a,b` selects the cases with one of these words in their file or name.
-//! `MISTAKES_DIR` names another directory, and `MISTAKES_KUBECONFIG` a running cluster.
+//! `MISTAKES=a,b` selects the cases whose name or file name contains one of these words.
+//! `MISTAKES_DIR` specifies another directory of cases. `MISTAKES_KUBECONFIG` specifies a running
+//! cluster to use instead of a new lab.
 
 mod case;
 
@@ -19,9 +21,9 @@ use skiff_tests::{Lab, docker, eventually, repository, run, skiffctl, words};
 use case::Case;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// Number of cases that run at once.
+/// The number of cases that run in parallel.
 const PARALLEL_CASES: usize = 8;
-/// Pause after an attempt, which leaves the processors to the cluster.
+/// The pause after a failed attempt. It leaves CPU time for the cluster.
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 
 #[test]
@@ -85,7 +87,8 @@ fn run_case(kubeconfig: &Path, name: &str, case: &Case) {
         eventually(name, LIMIT, || attempt().inspect_err(|_| std::thread::sleep(RETRY_DELAY)))
     };
     retry(&|| call(&format!("create namespace {name}"), None).result());
-    // Pods are refused until the namespace has its account and quotas have a status.
+    // This command is retried, because pods are rejected until the namespace has its default
+    // ServiceAccount and its quotas have a status.
     retry(&|| call("apply -f -", Some(&case.manifest())).result());
     for line in &case.then {
         retry(&|| call(line, None).result());

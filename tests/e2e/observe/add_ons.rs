@@ -1,4 +1,5 @@
-//! A node as log collectors, backup tools and Prometheus see it.
+//! Tests that add-ons such as log collectors, backup tools and Prometheus find the files and
+//! metrics that they expect on a node.
 
 use serde_json::{Value, json};
 use skiff_tests::Namespace;

@@ -1,4 +1,5 @@
-//! Broken manifests stop at the right step with advice, in the command and in the page.
+//! Tests that the trace of a broken manifest stops at the right step and gives advice, both in
+//! `skiffctl trace` and on the dashboard.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;

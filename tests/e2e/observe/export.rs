@@ -1,4 +1,4 @@
-//! OpenTelemetry spans, and request ids in JSON logs.
+//! Tests the export of OpenTelemetry spans, and the request IDs in JSON logs.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;

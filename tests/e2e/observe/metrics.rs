@@ -1,4 +1,5 @@
-//! Metrics as other people's programs read them, set up by `examples/monitoring/`.
+//! Tests that third-party monitoring tools can read Skiff's metrics, with the setup from
+//! `examples/monitoring/`.
 
 use std::process::Command;
 
@@ -8,7 +9,7 @@ use skiff_tests::{repository, run};
 
 use super::{LAB, LIMIT};
 
-/// Each has a result.
+/// PromQL queries, each of which must return a result.
 const QUERIES: [&str; 10] = [
     "sum(up) == 6",
     "apiserver_request_duration_seconds_bucket{verb='POST',resource='pods',scope='resource'} > 0",
@@ -46,8 +47,9 @@ fn the_example_is_scraped_and_promtool_accepts_all() {
     lab.kubectl(&["delete", "namespace", "monitoring", "--wait=false"]).ok();
 }
 
-/// The example with the machine's VictoriaMetrics in place of the image: tests reach no
-/// registry, and Debian's Prometheus has no Kubernetes discovery.
+/// Returns the example's manifests, changed to run the host's VictoriaMetrics instead of the
+/// Prometheus image. Tests cannot reach a registry, and Debian's Prometheus has no Kubernetes
+/// service discovery.
 fn example_manifests() -> String {
     let text = std::fs::read_to_string(repository().join("examples/monitoring/prometheus.yaml"));
     let text = text.unwrap().replace("15s", "2s");

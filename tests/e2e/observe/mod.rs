@@ -1,4 +1,4 @@
-//! Traces, the dashboard, metrics and logs on a lab of two nodes.
+//! Tests traces, the dashboard, metrics and logs on a lab of two nodes.
 
 mod add_ons;
 mod broken;
@@ -15,11 +15,11 @@ use std::time::Duration;
 use skiff_tests::{Lab, Shared};
 
 const LIMIT: Duration = Duration::from_secs(90);
-/// A Deployment and a Service that work.
+/// The manifests of a Deployment and a Service that have no mistakes.
 const WEB_MANIFESTS: &str = include_str!("web.yaml");
-/// A value in `WEB` that no trace may contain.
+/// A secret value in `WEB_MANIFESTS` that no trace may contain.
 const PASSWORD: &str = "swordfish";
-/// Address of the collector in the master's network namespace.
+/// The address of the fake OpenTelemetry collector, in the master's network namespace.
 const COLLECTOR: &str = "127.0.0.1:4318";
 
 static LAB: Shared<Lab> = Shared::new(|| {
@@ -31,8 +31,8 @@ static LAB: Shared<Lab> = Shared::new(|| {
     lab
 });
 
-/// Answers all requests with `status`, and passes on the bodies of POST requests with
-/// their first lines.
+/// Starts an HTTP server that responds to all requests with `status`. The returned channel receives
+/// the request line and the body of each POST request.
 pub(crate) fn fake_server(
     listener: TcpListener,
     status: &'static str,
@@ -49,7 +49,7 @@ pub(crate) fn fake_server(
             let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
             let mut body = vec![0; length.unwrap().parse().unwrap()];
             reader.read_exact(&mut body)?;
-            // The test may have ended.
+            // Sending fails if the test has already ended, which does no harm.
             let _ = requests_tx.send((head[0].clone(), body));
         }
         stream.write_all(

@@ -1,4 +1,4 @@
-//! The dashboard in Chromium, and the access control of its local port.
+//! Tests the dashboard in Chromium, and the access control of the dashboard's local port.
 
 use std::process::Command;
 
@@ -81,7 +81,8 @@ fn a_deployment_is_applied_scaled_and_entered() {
     apply_unusual_manifests(&mut browser, &namespace);
 }
 
-/// The search takes text, not a pattern, and the saved file has all lines in spite of it.
+/// Checks that the log search takes plain text, not a pattern. Also checks that the saved log has
+/// all lines, even while a search hides some of them.
 fn search_and_save(browser: &mut Browser, pod: &str) {
     browser.fill("aside [type=search]", "l.ter");
     browser.see(".tally", "0 of ");
@@ -174,7 +175,8 @@ fn apply_unusual_manifests(browser: &mut Browser, namespace: &Namespace<'_>) {
     browser.see(".editor", "name: wrong");
 }
 
-/// Saving changes only the edited value, whatever the others look like.
+/// Edits and deletes objects on the dashboard. Saving must change only the edited value, even if
+/// other values are hard to write in YAML.
 fn edit_and_delete(browser: &mut Browser, namespace: &Namespace<'_>) {
     browser.click("nav [value=ConfigMap]");
     browser.see("main td", "kube-root-ca.crt");

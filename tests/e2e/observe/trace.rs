@@ -1,4 +1,4 @@
-//! `skiffctl trace` on a workload that works, and the rights that it needs.
+//! Tests `skiffctl trace` on a healthy workload, and the permissions that the command needs.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ fn a_watch_follows_a_request_to_packets() {
     lab.exec("node-1", &["curl", "-sf", "--noproxy", "*", &format!("http://{ip}")]).ok();
     wait_for_lines(&["packets counted"]);
 
-    // A trace does not wait for a node that stalls.
+    // Repeat a trace until it is complete, because a trace does not wait for a slow node.
     let complete_trace = |line: &str| {
         eventually(line, LIMIT, || {
             let text = namespace.skiffctl(line).ok();
@@ -49,11 +49,12 @@ fn a_watch_follows_a_request_to_packets() {
     };
     assert!(complete_trace("trace service/web").contains("packets counted: "));
 
-    // A later trace has the same steps, from the store's history.
+    // A later trace must have the same steps, which it reads from the store's history.
     let text = complete_trace("trace deploy/web -o json");
     assert!(!text.contains(PASSWORD));
     let trace: Value = serde_json::from_str(&text).unwrap();
-    // The Service gets a request of its own if a slow kubectl creates it after the pod is ready.
+    // If a slow kubectl creates the Service after the pod is ready, the Service gets its own
+    // `Request` step. Ignore that step.
     let steps = trace["steps"].as_array().unwrap().iter().enumerate();
     let steps = steps.filter(|(index, step)| *index != 7 || step["stage"] != "Request");
     let steps = Vec::from_iter(steps.map(|(_, step)| step));
@@ -63,7 +64,8 @@ fn a_watch_follows_a_request_to_packets() {
         "Request Controller Controller Scheduler Image Container Probe Endpoint Rule Rule Endpoint Packets"
     );
     assert_eq!(steps[10]["socket"], true);
-    // The image's time comes from an event, which may still be on its way.
+    // The `Image` step may lack a time, because its time comes from an Event that may not have
+    // arrived yet.
     assert!(
         steps[..10].iter().all(|step| step["elapsedMillis"].is_u64() || step["stage"] == "Image"),
         "{trace:#}"

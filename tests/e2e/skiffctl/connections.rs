@@ -1,4 +1,5 @@
-//! Lost connections, and output that nobody reads.
+//! Tests how `skiffctl` behaves when its connection is lost, and when its standard output is
+//! closed.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -9,7 +10,7 @@ use skiff_tests::{Master, eventually, run, skiffctl};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
-/// Forwards connections to `server`, and resets the open ones at a notification.
+/// Forwards connections to `server`. When `reset` is notified, all open connections are reset.
 async fn relay_connections(listener: TcpListener, server: String, reset: Arc<Notify>) {
     while let Ok((mut near, _)) = listener.accept().await {
         socket2::SockRef::from(&near).set_linger(Some(Duration::ZERO)).unwrap();

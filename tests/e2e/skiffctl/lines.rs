@@ -1,5 +1,5 @@
-//! Runs the table in `lines.txt` with both clients, each on a master of its own, and
-//! compares exit codes and what is left in the cluster.
+//! Compares the effects of `skiffctl` and `kubectl`. Each client runs the commands in `lines.txt`
+//! against its own master. The test then compares the exit codes and the changes in the cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,12 +10,12 @@ use skiff_tests::{Kubectl, Master, Output, kubectl_in, repository, run, skiffctl
 
 use super::world::{Changes, ResettableCluster, normalize_object};
 
-/// The oldest `kubectl` whose behaviour `skiffctl` follows.
+/// The minor version of the oldest `kubectl` whose behaviour `skiffctl` follows.
 const REFERENCE_KUBECTL_MINOR: u32 = 32;
 
 struct CommandRow {
     expected: &'static str,
-    /// Whether `kubectl` has to do the same.
+    /// Whether `kubectl` also runs the command, and must have the same outcome as `skiffctl`.
     compared: bool,
     line: &'static str,
 }
@@ -29,7 +29,7 @@ struct Outcome {
 #[test]
 fn both_clients_leave_the_same_cluster() {
     let rows = parse_rows();
-    // Starting `kubectl` takes most of the time, so two halves run side by side.
+    // Starting `kubectl` takes most of the time, so the two halves of the table run in parallel.
     let (first, second) = rows.split_at(rows.len() / 2);
     let wrong = std::thread::scope(|scope| {
         let second = scope.spawn(|| compare_clients(second));
@@ -38,7 +38,7 @@ fn both_clients_leave_the_same_cluster() {
     assert!(wrong.is_empty(), "{wrong}");
 }
 
-/// Describes the rows with a wrong outcome.
+/// Runs the rows with both clients, and returns a description of each row that has a wrong outcome.
 fn compare_clients(rows: &[CommandRow]) -> String {
     let (ours, theirs) = std::thread::scope(|scope| {
         let theirs = scope.spawn(|| run_rows(rows.iter().filter(|row| row.compared), kubectl_in));
@@ -73,7 +73,8 @@ fn parse_rows() -> Vec<CommandRow> {
         .collect()
 }
 
-/// Runs each row from the same state.
+/// Starts a master and runs each row with `client`. The changes of a row are undone, so that every
+/// row starts from the same state.
 fn run_rows<'a>(
     rows: impl Iterator<Item = &'a CommandRow>,
     client: fn(&Path, &[&str]) -> Command,
@@ -116,7 +117,7 @@ fn outcomes_agree(row: &CommandRow, ours: &Outcome, theirs: &Outcome) -> bool {
         }
 }
 
-/// Parses the printed objects.
+/// Parses the YAML objects that a client printed, and normalizes them for comparison.
 fn printed_objects(output: &Output) -> Vec<Value> {
     let documents = serde_yaml::Deserializer::from_str(&output.stdout);
     documents.map(|document| normalize_object(&Value::deserialize(document).unwrap())).collect()

@@ -37,7 +37,7 @@ spec:
   volumes: [{name: config, configMap: {name: settings}}, {name: cache, emptyDir: {}}]
 "#;
 
-/// Commands that print the same, and end with the same code.
+/// Commands for which `skiffctl` and `kubectl` must have the same output and the same exit code.
 const COMPARED_COMMANDS: &str = "\
 api-resources -o name
 auth can-i create pods
@@ -75,7 +75,7 @@ fn run_skiffctl(master: &Master, line: &str, input: Option<&str>) -> Output {
     run(skiffctl(&master.kubeconfig(), &line.split(' ').collect::<Vec<_>>()), input)
 }
 
-/// A master with the objects.
+/// The master that these tests share. It has one Node object, but no agent.
 static MASTER: Shared<Master> = Shared::new(|| {
     let master = Master::up();
     run_skiffctl(
@@ -90,7 +90,7 @@ static MASTER: Shared<Master> = Shared::new(|| {
     master
 });
 
-/// The master, with the objects as they were written.
+/// Returns the shared master, after it has deleted `OBJECTS` and created them again.
 fn master_with_fresh_objects() -> InUse<Master> {
     let master = MASTER.get();
     run_skiffctl(&master, "delete -f - --ignore-not-found --force", Some(OBJECTS)).ok();
@@ -117,7 +117,8 @@ fn reading_prints_the_same_as_kubectl() {
     assert!(differences.is_empty(), "{differences}");
 }
 
-/// The expected objects are recorded, because each version of `kubectl` prints other fields.
+/// The expected objects come from a file, not from `kubectl`, because each version of `kubectl`
+/// prints different fields.
 #[test]
 fn generated_objects_have_the_fields_of_kubectl() {
     let master = master_with_fresh_objects();

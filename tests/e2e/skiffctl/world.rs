@@ -1,4 +1,5 @@
-//! The cluster in which each row of the table starts. Finds a row's changes and undoes them.
+//! Sets up the cluster state in which each command of `lines.txt` starts. After each command, finds
+//! the changes that the command made and undoes them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,15 +10,17 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_tests::{Master, client_of, eventually};
 
-/// Changed fields by object. A new object has all of its fields, a deleted one null.
+/// The changed fields of each object, by the object's path. For a new object the value has all
+/// fields, and for a deleted object the value is null.
 pub(crate) type Changes = BTreeMap<String, Value>;
 
-/// Objects by collection and name.
+/// API objects, by the URL path of their collection and their name.
 type Objects = BTreeMap<(String, String), Value>;
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Types that rows change.
+/// The resources that the tested commands change. Each entry has an API path and the resources
+/// below that path.
 const CHANGED_RESOURCES: [(&str, &str); 4] = [
     ("/api/v1", "namespaces nodes configmaps secrets services pods"),
     ("/apis/apps/v1", "deployments"),
@@ -73,7 +76,8 @@ impl ResettableCluster {
             let (collection, name) = &key;
             changes.insert(format!("{collection}/{name}"), change);
             let request = Request::new(collection);
-            // Deleting a node would delete its pods, at some later time.
+            // Patch a node instead of deleting it, because the deletion would also delete the
+            // node's pods at some later time.
             if let Some(old) = old.filter(|_| collection.ends_with("/nodes")) {
                 let spec = &old["spec"];
                 let patch = json!({"spec": {"taints": spec["taints"], "unschedulable": spec["unschedulable"]}});
@@ -89,7 +93,8 @@ impl ResettableCluster {
         changes
     }
 
-    /// Creates the missing objects as `apply` would.
+    /// Creates the objects of the initial state that are missing, with the annotation that
+    /// `kubectl apply` would add.
     fn create_missing_objects(&mut self) {
         for mut object in self.manifests.clone() {
             let plural = str_or_empty(&object["kind"]).to_lowercase() + "s";
@@ -101,8 +106,9 @@ impl ResettableCluster {
                 object["metadata"]["annotations"][LAST_APPLIED] = format!("{object}\n").into();
                 let create =
                     Request::new(&key.0).create(&PostParams::default(), object.to_string().into());
-                // The ReplicaSet of a former Deployment would cause a hash collision, as in
-                // Kubernetes. So would one that is created late, after the next deletion.
+                // A ReplicaSet left by an earlier Deployment would cause a hash collision, as in
+                // Kubernetes. So first wait until the old ReplicaSets are deleted. Then wait for
+                // the new ReplicaSet, so that it cannot appear after the next deletion.
                 self.await_replica_sets(&object, false);
                 let created = self.runtime.block_on(self.client.request(create.unwrap()));
                 self.before.insert(key, created.unwrap());
@@ -112,7 +118,8 @@ impl ResettableCluster {
         self.revision = self.current_revision();
     }
 
-    /// If `object` is a Deployment, waits until its name owns at least one ReplicaSet, or none.
+    /// If `object` is a Deployment, waits until a Deployment of that name owns at least one
+    /// ReplicaSet (if `exist` is true) or no ReplicaSet (if it is false).
     fn await_replica_sets(&self, object: &Value, exist: bool) {
         if object["kind"] != "Deployment" {
             return;
@@ -144,7 +151,7 @@ impl ResettableCluster {
         objects
     }
 
-    /// Revision of the whole store.
+    /// Returns the current revision of the whole store.
     fn current_revision(&self) -> Value {
         self.list("/api/v1/limitranges")["metadata"]["resourceVersion"].take()
     }
@@ -161,7 +168,7 @@ fn object_key(root: &str, plural: &str, object: &Value) -> (String, String) {
     (format!("{root}{namespace}/{plural}"), str_or_empty(&object["metadata"]["name"]).into())
 }
 
-/// Whether a client has made the object, not the master.
+/// Returns whether the object was created by a client, not by the master.
 fn is_created_by_client(object: &Value) -> bool {
     let metadata = &object["metadata"];
     let name = str_or_empty(&metadata["name"]);
@@ -172,7 +179,8 @@ fn is_created_by_client(object: &Value) -> bool {
         && metadata["generateName"].is_null()
 }
 
-/// An object without the fields that depend on chance, time or the client's name.
+/// Returns a copy of the object without the fields that depend on chance, time or the client's
+/// name.
 pub(crate) fn normalize_object(object: &Value) -> Value {
     let mut object = object.clone();
     for field in ["apiVersion", "kind", "status"] {
@@ -201,8 +209,8 @@ pub(crate) fn normalize_object(object: &Value) -> Value {
     without_generated_fields(object)
 }
 
-/// Removes what the server chooses anew for every object, and empty fields, which
-/// `kubectl` adds to known types.
+/// Removes the fields that the server generates for each object. Also removes empty fields, because
+/// `kubectl` adds such fields to the kinds that it knows.
 fn without_generated_fields(value: Value) -> Value {
     const GENERATED_FIELDS: [&str; 10] = [
         "batch.kubernetes.io/controller-uid",
@@ -224,13 +232,14 @@ fn without_generated_fields(value: Value) -> Value {
             kept.filter(|(_, value)| ![Value::Null, json!({}), json!([])].contains(value)).collect()
         }
         Value::Array(items) => items.into_iter().map(without_generated_fields).collect(),
-        // A volume whose name ends with random letters.
+        // The name of this volume ends with random letters.
         Value::String(text) if text.starts_with("kube-api-access-") => json!("kube-api-access"),
         plain => plain,
     }
 }
 
-/// The fields of `after` that differ; removed ones are null.
+/// Returns the fields of `after` that differ from `before`, with null for a removed field. Returns
+/// `None` if the two values are equal.
 fn changed_fields(before: &Value, after: &Value) -> Option<Value> {
     (before != after).then(|| match (before.as_object(), after.as_object()) {
         (Some(old), Some(new)) => (old.keys().chain(new.keys()))

@@ -1,7 +1,8 @@
-//! Backups of the soak test: steps that make them, a trial restore of each, and a real restore.
+//! The soak test's steps for backups: making backups, a trial restore of each backup, and a real
+//! restore of the cluster.
 //!
-//! A trial runs in a network namespace of its own, as `docs/operate/backup.md` demands: the restored
-//! master has the cluster's keys and knows the nodes' addresses.
+//! A trial restore runs in its own network namespace, as `docs/operate/backup.md` demands, because
+//! the restored master has the cluster's keys and knows the nodes' addresses.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,11 +18,12 @@ use super::plan::Step;
 use super::shop::{READ_SECRETS, Shop, home_node_of, scale};
 use super::world::{LIMIT, SoakLab};
 
-/// A backup that has reported success, with the entries that were acknowledged before it.
+/// A backup that reported success, and the entries that it must contain because they were
+/// acknowledged before it started.
 pub(super) struct Backup {
     file: PathBuf,
     objects: Entries,
-    /// The rows of the dump and the files, if it has volumes.
+    /// If the backup includes volumes: the database rows and the files that it must contain.
     volumes: Option<(Entries, Entries)>,
 }
 
@@ -31,7 +33,8 @@ pub(super) fn back_up_store(world: &SoakLab, shop: &Shop, step: &Step) {
     lock_ignoring_poison(&shop.backups).push(Backup { file, objects, volumes: None });
 }
 
-/// Dumps the database into its volume, and backs up while all pods run.
+/// Dumps the database into its volume, and then backs up the store and the volumes while all pods
+/// run.
 pub(super) fn back_up_volumes(world: &SoakLab, shop: &Shop, step: &Step) {
     let rows = shop.rows.acknowledged();
     let dump = "pg_dump -f /data/dump.new; mv /data/dump.new /data/dump.sql";
@@ -46,7 +49,7 @@ pub(super) fn back_up_volumes(world: &SoakLab, shop: &Shop, step: &Step) {
     });
 }
 
-/// Repeats `skiff backup` on one master until it succeeds.
+/// Repeats `skiff backup` on a master until it succeeds, and returns the path of the backup.
 fn back_up(world: &SoakLab, step: &Step, flags: &[&str]) -> PathBuf {
     let file = world.scratch_path("backups").join(step.kind.to_string());
     world.retry_until_success("backup", || {
@@ -61,8 +64,8 @@ fn back_up(world: &SoakLab, step: &Step, flags: &[&str]) -> PathBuf {
     file
 }
 
-/// Backs up with the database stopped. Then loses all stores and the database's volume, and
-/// restores them as `docs/operate/backup.md` says.
+/// Makes a backup while the database is stopped. Then deletes the stores of all masters and the
+/// database's volume, and restores them as `docs/operate/backup.md` describes.
 pub(super) fn lose_data_and_restore(world: &SoakLab, shop: &Shop, step: &Step) {
     scale(world, "statefulset/db", 0);
     let objects = shop.objects.acknowledged();
@@ -109,7 +112,8 @@ pub(super) fn lose_data_and_restore(world: &SoakLab, shop: &Shop, step: &Step) {
     std::fs::remove_file(file).unwrap();
 }
 
-/// Deletes the directories of volumes from after the backup, which stay until a person does that.
+/// Deletes the directories of volumes that were created after the backup. Skiff keeps such
+/// directories until an administrator deletes them.
 fn remove_newer_volumes(world: &SoakLab) {
     let dirs = world.machines.members("node").into_iter();
     let dirs = dirs.flat_map(|node| std::fs::read_dir(world.lab.path().join(node).join("volumes")));
@@ -128,7 +132,8 @@ pub(super) fn read_rows(world: &SoakLab, database: &str) -> Result<Entries, Stri
         .map(|output| parse_entries(&output))
 }
 
-/// Restores each new backup on a spare machine, and looks for the entries from before it.
+/// Restores each new backup on a spare master, and checks that the backup contains all entries that
+/// were acknowledged before it.
 pub(super) fn verify_new_backups(world: &SoakLab, shop: &Shop) {
     for Backup { file, objects, volumes } in
         std::mem::take(&mut *lock_ignoring_poison(&shop.backups))
@@ -149,7 +154,8 @@ pub(super) fn verify_new_backups(world: &SoakLab, shop: &Shop) {
     }
 }
 
-/// A master of a trial restore, which ends when this is dropped.
+/// The directory of the master that runs a trial restore. The master is killed when this value is
+/// dropped.
 struct SpareMaster(tempfile::TempDir);
 
 impl Drop for SpareMaster {
@@ -158,7 +164,7 @@ impl Drop for SpareMaster {
     }
 }
 
-/// Starts a master from a backup, and reads its Secrets.
+/// Starts a spare master from a backup, and returns the numbers in the restored Secrets.
 fn restore_and_read_secrets(world: &SoakLab, file: &Path) -> Entries {
     let network = skiff_test_netns::Namespace::new();
     let spare = SpareMaster(tempfile::tempdir().unwrap());
@@ -187,7 +193,7 @@ fn restore_and_read_secrets(world: &SoakLab, file: &Path) -> Entries {
     }))
 }
 
-/// The content of the files at a path of a volume in a backup.
+/// Returns the content of all files at `path` in a volume of the backup `file`.
 fn extract_from_volume(file: &Path, volume: &str, path: &str) -> String {
     let script = r#"tar -xOf "$0" "volumes/$1.tar.gz" | tar -xzO "$2""#;
     let mut command = Command::new("bash");

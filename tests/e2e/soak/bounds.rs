@@ -1,8 +1,8 @@
-//! Bounds on what the machines of a settled cluster use: memory, disk, descriptors, mounts,
-//! nftables rules, interfaces and containers.
+//! Checks that the machines of a stable cluster stay within limits for memory, disk space, file
+//! descriptors, mounts, nftables rules, network interfaces and containers.
 //!
-//! The bounds do not grow with the length of a run. Whatever belongs to a pod or a volume has to
-//! belong to one that exists.
+//! The limits do not grow with the length of a run. Every directory, mount and container of a pod
+//! or volume must belong to a pod or volume that still exists.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,29 +15,35 @@ use super::objects::{array_items, has_finished, require, string_or_empty};
 use super::shop::Shop;
 use super::world::SoakLab;
 
-/// Time for the clean-up after the last pod has ended.
+/// The time that a machine may take to clean up after its last pod has exited.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Resident memory in MiB. A master's includes up to 64 MiB of history.
+/// The limit for a master's resident memory, in MiB. It includes up to 64 MiB for the store's
+/// history.
 const MASTER_MEMORY: u64 = 300;
+/// The limit for the resident memory of an agent or a proxy, in MiB.
 const NODE_MEMORY: u64 = 100;
-/// Data directories in MiB, without volumes. `docs/reference/control-plane.md#data-directory` has a master's bound.
+/// The limit for a master's data directory, in MiB. It comes from
+/// `docs/reference/control-plane.md#data-directory`.
 const MASTER_DISK: u64 = 160;
+/// The limit for a node's data directory without volumes, in MiB.
 const NODE_DISK: u64 = 16;
-/// One master may have the watches of all clients.
+/// The limit for a master's file descriptors. One master may serve the watches of all clients.
 const MASTER_DESCRIPTORS: u64 = 300;
-/// Amounts for a node, and further ones for each of its pods.
+/// Each of these three limits has two parts: a fixed amount for the node, and an extra amount for
+/// each pod on the node.
 const DESCRIPTORS: (u64, u64) = (130, 12);
 const MOUNTS: (u64, u64) = (4, 3);
 const RULES: (u64, u64) = (350, 10);
-/// A sandbox and a container, each with its last attempt.
+/// A pod has a sandbox and a container, and the previous attempt of each may also be kept.
 const CONTAINERS_PER_POD: u64 = 4;
 
-/// Measured amounts of one machine.
+/// The measured resource usage of one machine, as one text for each resource.
 struct UsageReport(Vec<String>);
 
 impl UsageReport {
-    /// Notes an amount. None is zero unless the measurement is broken.
+    /// Records a measured amount, and fails if the amount exceeds `bound`. Zero also fails, because
+    /// it means that the measurement is broken.
     fn check_at_most(&mut self, what: &str, amount: u64, bound: u64) -> Result<(), String> {
         self.0.push(format!("{what} {amount}/{bound}"));
         require((1..=bound).contains(&amount), || format!("{what}: {amount}, bound {bound}"))
@@ -105,7 +111,7 @@ fn check_node(
         count_ruleset_entries(&run_json_command("nft -j list ruleset")?),
         with_pods(RULES),
     )?;
-    // The machine's own network card is a veth pair, too.
+    // Allow one extra veth pair, because the machine's own network interface is also a veth pair.
     let with_network = pods.iter().filter(|pod| pod["spec"]["hostNetwork"] != true).count() as u64;
     let pairs = array_items(&run_json_command("ip -j link show type veth")?).len() as u64;
     usage.check_at_most("veth pairs", pairs, 1 + with_network)?;
@@ -120,7 +126,7 @@ fn check_node(
         )?;
         let running = containers.iter().filter(|line| line.starts_with("running")).count();
         usage.check_at_most("running", running as u64, 2 * count)?;
-        // The processes of the gateway and the mesh, and their sandboxes.
+        // Measure the processes of the gateway and the mesh proxy, and of their sandboxes.
         let system =
             docker.docker(&words("ps -q -f label=skiff.pod.namespace=kube-system")).result()?;
         let inspect = ["inspect", "-f", "{{.State.Pid}}"].into_iter().chain(system.lines());
@@ -137,7 +143,7 @@ fn check_node(
     })
 }
 
-/// Fails unless each of `things` names one of the owners.
+/// Fails unless each name in `things` contains the name of one of the owners.
 fn require_owners(what: &str, things: &[String], owners: &[String]) -> Result<(), String> {
     let stray = things.iter().find(|thing| !owners.iter().any(|owner| thing.contains(owner)));
     stray.map_or(Ok(()), |thing| Err(format!("the {what} {thing} belongs to nothing")))
@@ -148,7 +154,8 @@ fn file_names_in(dir: &Path) -> Vec<String> {
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Counts chains, rules and the elements of sets and maps, except those that packets add.
+/// Counts the chains, rules, sets and maps of an nftables ruleset, and the elements of the sets and
+/// maps. Elements that packets add dynamically are not counted.
 fn count_ruleset_entries(ruleset: &Value) -> u64 {
     let size = |entry: &Value| {
         let set = if entry["map"].is_null() { &entry["set"] } else { &entry["map"] };
@@ -165,11 +172,11 @@ pub(super) fn resident_kib(pid: u32) -> u64 {
     line.trim_end_matches("kB").trim().parse().unwrap_or_default()
 }
 
-/// The size of a data directory on its disk, without volumes and their mounts in pods.
+/// Returns the size of a data directory in KiB, without volumes and their mounts in pods.
 pub(super) fn disk_kib(dir: &Path) -> Result<u64, String> {
     let mut du = Command::new("du");
     du.args(["-skx", "--exclude=volumes"]).arg(dir);
-    // It also prints a sum when files vanish meanwhile.
+    // The exit code is ignored, because `du` prints a sum even if files are deleted while it runs.
     let output = run(du, None);
     output.stdout.split('\t').next().and_then(|sum| sum.parse().ok()).ok_or(output.stderr)
 }

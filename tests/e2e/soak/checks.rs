@@ -1,6 +1,8 @@
-//! Checks of a cluster that has settled: data, policies, images and panics.
+//! The soak test's checks of a cluster that has become stable. They cover data, policies, images
+//! and panics.
 //!
-//! Each check first proves that its subject works, so that none passes because nothing happened.
+//! Each check first proves that the checked feature works, so that no check passes only because
+//! nothing happened.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,11 +18,13 @@ use super::settle::wait_for_workloads;
 use super::shop::{READ_SECRETS, Shop, fetch_through_ingress, kubectl_as_student};
 use super::world::{LIMIT, SoakLab};
 
-/// The probes that may reach `web`, as `PROBER:TARGET`. All of them have to.
+/// The probe requests that the policies allow to reach `web`, written as `PROBER:TARGET`. Each of
+/// these requests must arrive.
 const PERMITTED_PROBES: [&str; 5] =
     ["orders:admin", "orders:private", "orders:public", "student:public", "visitor:public"];
 
-/// Waits until a Job has used its claim since the last check.
+/// Waits until the CronJob has recorded a new report since the last check. A report shows that a
+/// Job has used its PersistentVolumeClaim.
 pub(super) fn wait_for_cron_job_run(world: &SoakLab, shop: &Shop) {
     let count = world.wait_for("a run of the CronJob", || {
         let count = recorded_lines(world, "reports").len() as u64;
@@ -29,7 +33,7 @@ pub(super) fn wait_for_cron_job_run(world: &SoakLab, shop: &Shop) {
     shop.reports.store(count, Relaxed);
 }
 
-/// Each writer succeeds again, and all that was acknowledged is there.
+/// Checks that each writer succeeds again, and that every acknowledged entry still exists.
 pub(super) fn assert_nothing_is_lost(world: &SoakLab, shop: &Shop) {
     let [objects, rows, files] = [&shop.objects, &shop.rows, &shop.files].map(|ledger| {
         ledger.wait_for_more(world, 1, LIMIT);
@@ -45,7 +49,8 @@ pub(super) fn assert_nothing_is_lost(world: &SoakLab, shop: &Shop) {
     world.note(&format!("check: all Secrets, rows and files are there, {counts:?}"));
 }
 
-/// No forbidden probe has ever arrived, although all probers still reach `web`.
+/// Checks that no forbidden probe request has ever reached `web`, although the permitted requests
+/// of all probing pods still arrive.
 pub(super) fn assert_policies_were_enforced(world: &SoakLab) {
     let before = recorded_lines(world, "requests").len();
     let count = world.wait_for("the permitted probes", || {
@@ -64,19 +69,21 @@ pub(super) fn assert_policies_were_enforced(world: &SoakLab) {
     world.note(&format!("check: {count} permitted probes have arrived, and no other"));
 }
 
-/// The complete lines that pods have added to a file of the test.
+/// Returns the complete lines that pods have appended to a file in the test's `record` directory.
 fn recorded_lines(world: &SoakLab, file: &str) -> Vec<String> {
     let all = std::fs::read_to_string(world.scratch_path("record").join(file)).unwrap_or_default();
     all.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(Into::into).collect()
 }
 
-/// Pods run the versions that the steps have asked for, and every node's gateway serves them.
+/// Checks that the pods run the versions that the steps have requested, and that the gateway on
+/// every node serves the new version.
 pub(super) fn assert_requested_versions_run(world: &SoakLab, shop: &Shop) {
     let [web, latest, site] =
         [&shop.web, &shop.latest, &shop.site].map(|version| version.load(Relaxed).to_string());
     assert_eq!(run_in_each_pod(world, "web", "cat /version"), [&*web; 2], "the versions of web");
     if run_in_each_pod(world, "visitor", "cat /version") != [&*latest] {
-        // A pod may run an older image while the registry fails, but not in silence.
+        // A pod may run an older image while the registry fails, but it must have a Warning Event
+        // about that.
         let messages = world.wait_for("the warnings", || {
             warning_messages(world, &world.active_pods("visitor")?[0])
         });
@@ -113,7 +120,7 @@ pub(super) fn assert_requested_versions_run(world: &SoakLab, shop: &Shop) {
     world.note(&format!("check: web runs {web}, the visitor {latest}, and the site shows {site}"));
 }
 
-/// Runs a script in the pods of an application of the shop.
+/// Runs a shell script in each pod with this `app` label, and returns the outputs.
 fn run_in_each_pod(world: &SoakLab, app: &str, script: &str) -> Vec<String> {
     world.wait_for(script, || {
         let pods = world.active_pods(app)?;
@@ -122,7 +129,8 @@ fn run_in_each_pod(world: &SoakLab, app: &str, script: &str) -> Vec<String> {
     })
 }
 
-/// No process has ended in a panic or recovered from one, and all objects can be read.
+/// Checks that no process has exited because of a panic or has recovered from a panic, and that all
+/// objects can be read.
 pub(super) fn assert_nothing_has_panicked(world: &SoakLab) {
     read_back(&world.lab.kubeconfig(), None).expect("no panics, no damaged objects");
     let logs = world.log_files();
@@ -137,7 +145,7 @@ pub(super) fn assert_nothing_has_panicked(world: &SoakLab) {
         world.wait_for("the system's pods", || world.list("/api/v1/namespaces/kube-system/pods"))
     {
         for container in array_items(&pod["status"]["containerStatuses"]) {
-            // Rust's exit code after a panic, and SIGABRT.
+            // A Rust process exits with code 101 after a panic, and with 134 after SIGABRT.
             let end = &container["lastState"]["terminated"];
             let has_panicked = end["exitCode"] == 101 || end["exitCode"] == 134;
             assert!(

@@ -1,7 +1,8 @@
-//! Endurance test: a million updates and thousands of short-lived pods leave memory and disk
-//! within a fifth of their peak during the first tenth.
+//! The endurance test: it makes a million updates and runs thousands of short-lived pods. At the
+//! end, memory and disk usage may be at most 20% above their peak during the first tenth of the
+//! run.
 //!
-//! Events stay for an hour by design, so the test deletes them after each tenth.
+//! Events are kept for an hour by design, so the test deletes them after each tenth.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,17 +17,20 @@ use super::bounds::{disk_kib, resident_kib};
 use super::objects::require;
 use crate::faults::{number_from_env, read_lab_plan};
 
-/// Number of ConfigMaps, each with a client of its own, and the size of their data.
+/// The number of ConfigMaps that are updated. Each ConfigMap has its own client.
 const OBJECTS: u64 = 32;
+/// The approximate size of each ConfigMap's data.
 const OBJECT_BYTES: usize = 1000;
-/// Pods of one Job, which are deleted with it, and the number of those that run at once.
+/// The number of pods in one Job. The pods are deleted together with the Job.
 const PODS_PER_JOB: u64 = 50;
+/// The number of a Job's pods that run in parallel.
 const PARALLEL_PODS: u64 = 6;
-/// Growth in KiB that counts as none: a node's directory has only a few blocks.
+/// Growth up to this many KiB is always allowed, because a node's data directory has only a few
+/// blocks.
 const TOLERATED_GROWTH_KIB: u64 = 256;
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// KiB by machine and resource.
+/// Memory and disk usage in KiB, by keys such as `node-1 memory`.
 type Usage = BTreeMap<String, u64>;
 
 #[test]
@@ -38,7 +42,8 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
     for object in 0..OBJECTS {
         lab.kubectl_line(&format!("create configmap object-{object}")).ok();
     }
-    // The first `kubectl apply` fetches the OpenAPI documents, whose peak would widen the bound.
+    // The first `kubectl apply` fetches the OpenAPI documents, which causes a peak in memory usage.
+    // Do this before measuring, so that the peak does not raise the limit.
     run_pods(&lab, 0, 1);
     let begun = Instant::now();
     let mut first_peak = Usage::new();
@@ -54,7 +59,8 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
             first_peak = peak;
         }
     }
-    // A checkpoint may be under way, and the allocator trims with a delay.
+    // Wait for the usage to fall: the store may be writing a checkpoint, and the allocator returns
+    // memory with a delay.
     let last = eventually("memory and disk", Duration::from_secs(60), || {
         let last = measure_usage(&lab);
         let grown = Vec::from_iter(last.iter().filter(|(what, now)| {
@@ -67,7 +73,7 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
     last.iter().for_each(|(what, now)| println!("| {what} | {} | {now} |", first_peak[what]));
 }
 
-/// Does both pieces of work at once, and returns the highest usage meanwhile.
+/// Runs two functions in parallel, and returns the highest usage that was measured while they ran.
 fn peak_usage_during(
     lab: &Lab,
     first_work: impl FnOnce() + Send,
@@ -98,7 +104,7 @@ fn measure_usage(lab: &Lab) -> Usage {
     usage
 }
 
-/// Makes at least `count` updates, each with a new value.
+/// Updates the ConfigMaps at least `count` times in total, each time with a new value.
 fn update_config_maps(lab: &Lab, tenth: u32, count: u64) {
     let server = format!("https://127.0.0.1:{}", read_lab_plan(lab).port);
     let write = async |object: u64| {
@@ -110,7 +116,7 @@ fn update_config_maps(lab: &Lab, tenth: u32, count: u64) {
         for iteration in 0..count.div_ceil(OBJECTS) {
             let value = format!("{tenth}-{iteration:x<OBJECT_BYTES$}");
             let patch = Patch::Merge(json!({"data": {"value": value}}));
-            // A busy machine can cause an election.
+            // Retry after an error, because a busy machine can cause a leader election.
             while let Err(error) = api.patch_metadata(&name, &params, &patch).await {
                 failures += 1;
                 assert!(failures < 20, "{name}: {error}");
@@ -122,7 +128,7 @@ fn update_config_maps(lab: &Lab, tenth: u32, count: u64) {
     runtime.block_on(join_all((0..OBJECTS).map(write)));
 }
 
-/// Runs `count` pods to their end, and deletes them.
+/// Runs `count` pods to completion, and deletes them.
 fn run_pods(lab: &Lab, tenth: u32, count: u64) {
     for first in (0..count).step_by(PODS_PER_JOB as usize) {
         let name = format!("batch-{tenth}-{first}");

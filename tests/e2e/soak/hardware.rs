@@ -1,7 +1,8 @@
-//! Faults of the soak test's machines: power, links, disks and Docker.
+//! Injects hardware faults into the soak test's machines: power cuts, bad network links, slow or
+//! full disks, and restarts of Docker.
 //!
-//! Each fault ends with what a person or systemd would do. Where Skiff promises service during
-//! a fault, the fault stays on until that is checked.
+//! Each fault ends with the repair that an administrator or systemd would make. If Skiff promises
+//! to keep working during a fault, the fault continues until that has been checked.
 
 use std::process::Command;
 use std::thread::sleep;
@@ -18,13 +19,16 @@ use super::plan::Step;
 use super::shop::Shop;
 use super::world::SoakLab;
 
-/// Time for the service that is promised during a fault. It outlasts the round's other faults.
+/// The time within which Skiff must do the work that it promises during a fault. This is longer
+/// than the other faults of the round.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
-/// Length of a stall of the leader, and the time between two.
+/// The time for which the leader is paused in each stall.
 const STALL_DURATION: Duration = Duration::from_secs(2);
+/// The time between two stalls of the leader.
 const BETWEEN_STALLS: Duration = Duration::from_secs(8);
-/// ConfigMaps that make a snapshot large, and their size.
+/// The number of large ConfigMaps (the "ballast") that make a snapshot of the store big.
 const BALLAST_CONFIG_MAPS: usize = 10;
+/// The size of the data in each ballast ConfigMap.
 const BALLAST_BYTES: usize = 800_000;
 
 pub(super) fn cut_power(world: &SoakLab, step: &Step) {
@@ -45,7 +49,7 @@ fn without_power(world: &SoakLab, machines: &[String], meanwhile: impl FnOnce())
     machines.iter().for_each(|machine| world.start_machine(machine));
 }
 
-/// Cuts one or two machines off from the others.
+/// Partitions the network: one or two machines cannot reach the other machines.
 pub(super) fn partition(world: &SoakLab, step: &Step) {
     let reservation = world.reserve_machines(|| {
         let all = world.machines.members("");
@@ -57,7 +61,7 @@ pub(super) fn partition(world: &SoakLab, step: &Step) {
     world.note(&format!("    {line}"));
     world.lab.lab(&words(&line)).ok();
     sleep(step.duration);
-    // It fails while the port of a machine that leaves is going away.
+    // Retry `heal`, because it fails while the switch port of a leaving machine is being removed.
     world.retry_until_success("heal", || world.lab.lab(&["heal"]).result());
 }
 
@@ -72,7 +76,7 @@ pub(super) fn slow_masters(world: &SoakLab, shop: &Shop, step: &Step) {
     });
 }
 
-/// The masters lose their power, and have to elect a leader on slow disks.
+/// Cuts the power of all masters, so that they must elect a leader while their disks are slow.
 pub(super) fn reboot_masters_on_slow_disks(world: &SoakLab, shop: &Shop, step: &Step) {
     let reservation = world.reserve_machines(|| world.machines.members("master"));
     with_slow_syncs(world, &reservation.names.clone(), || {
@@ -87,7 +91,8 @@ fn wait_for_writes_during_fault(world: &SoakLab, shop: &Shop, step: &Step) {
     shop.objects.wait_for_more(world, 3, PROGRESS_TIMEOUT);
 }
 
-/// Makes each `fdatasync` of these masters take 1.5 s; see `slow_sync.c`.
+/// Makes each `fdatasync` call of these masters take 1.5 seconds while `meanwhile` runs. See
+/// `slow_sync.c`.
 fn with_slow_syncs(world: &SoakLab, masters: &[String], meanwhile: impl FnOnce()) {
     world.note(&format!("    slow syncs on {}", masters.join(" ")));
     let flags =
@@ -96,7 +101,7 @@ fn with_slow_syncs(world: &SoakLab, masters: &[String], meanwhile: impl FnOnce()
     meanwhile();
     world.wait_with_timeout("a slow sync", PROGRESS_TIMEOUT, || {
         let has_hit = flags.iter().any(|flag| flag.metadata().unwrap().len() > 0);
-        // A master that has left syncs nothing.
+        // A master that has left the cluster makes no `fdatasync` calls.
         let are_gone =
             !world.machines.members("master").iter().any(|member| masters.contains(member));
         require(has_hit || are_gone, || "the preloaded library has no effect".into())
@@ -104,7 +109,8 @@ fn with_slow_syncs(world: &SoakLab, masters: &[String], meanwhile: impl FnOnce()
     flags.iter().for_each(|flag| std::fs::remove_file(flag).unwrap());
 }
 
-/// The student's node dies while the leader stalls again and again. The pod has to be replaced.
+/// Cuts the power of the node that runs the pod `student`, and pauses the leader again and again.
+/// The pod must still be replaced.
 pub(super) fn kill_node_and_stall_leader(world: &SoakLab) {
     let ready_pod = |not_on: &str| {
         let mut pods = world.active_pods("student")?.into_iter();
@@ -126,7 +132,7 @@ pub(super) fn kill_node_and_stall_leader(world: &SoakLab) {
                 sleep(BETWEEN_STALLS);
                 let replacement = ready_pod(&reservation.names[0]);
                 let pid = world.pid(&world.leader()?).ok_or("the leader has ended")?;
-                // Another fault may end the process meanwhile.
+                // The signal may fail, because another fault may have killed the process.
                 let signal = |signal| kill(Pid::from_raw(pid.cast_signed()), signal).is_ok();
                 stalls += u32::from(signal(Signal::SIGSTOP));
                 sleep(STALL_DURATION);
@@ -143,7 +149,8 @@ pub(super) fn throttle_one_machine(world: &SoakLab, step: &Step) {
     with_limited_bandwidth(world, &reservation.names[0], "1mbit", || sleep(step.duration));
 }
 
-/// A master misses more than the others' logs keep, and has to catch up over a narrow link.
+/// Stops a master until it has missed more writes than the other masters' Raft logs keep. The
+/// master must then receive a snapshot over a slow network link.
 pub(super) fn force_snapshot_over_slow_link(world: &SoakLab, step: &Step) {
     let reservation =
         world.reserve_machines(|| vec![step.choose(&world.machines.members("master"))]);
@@ -163,7 +170,7 @@ pub(super) fn force_snapshot_over_slow_link(world: &SoakLab, step: &Step) {
     world.kubectl("delete configmaps -l ballast --wait=false");
 }
 
-/// Gives the ballast new random content.
+/// Writes new random content into the ballast ConfigMaps.
 fn write_ballast(world: &SoakLab) {
     let letters = rand::rng().sample_iter(rand::distr::Alphanumeric).take(BALLAST_BYTES);
     let content = String::from_utf8(letters.collect()).unwrap();
@@ -178,7 +185,7 @@ fn write_ballast(world: &SoakLab) {
     }
 }
 
-/// Limits both directions of a machine's link.
+/// Limits the bandwidth of a machine's network link in both directions while `meanwhile` runs.
 fn with_limited_bandwidth(world: &SoakLab, machine: &str, rate: &str, meanwhile: impl FnOnce()) {
     world.note(&format!("    {rate} for {machine}"));
     let tool = |program: &str, line: String| {
@@ -203,7 +210,8 @@ fn with_limited_bandwidth(world: &SoakLab, machine: &str, rate: &str, meanwhile:
     }
 }
 
-/// Keeps the disk of a master or node full. A process that has ended for that starts again.
+/// Keeps the disk of a master or node full for the step's duration. Afterwards, restarts the
+/// machine's process if it has exited.
 pub(super) fn fill_disk(world: &SoakLab, role: &str, step: &Step) {
     let reservation = world.reserve_machines(|| vec![step.choose(&world.machines.members(role))]);
     let machine = &reservation.names[0];
@@ -211,7 +219,7 @@ pub(super) fn fill_disk(world: &SoakLab, role: &str, step: &Step) {
     world.note(&format!("    a full disk on {machine}"));
     let disk = world.machines.disk(machine);
     while begun.elapsed() < step.duration {
-        // Skiff deletes files, which frees space.
+        // Fill the disk again and again, because Skiff frees space by deleting files.
         disk.fill();
         sleep(Duration::from_millis(200));
     }

@@ -1,4 +1,5 @@
-//! Progress of a soak run: prints each step, and repeats seed and steps after a failure.
+//! Reports the progress of a soak run. The journal prints each step, and after a failure it prints
+//! the seed and the steps again.
 
 use std::any::Any;
 use std::sync::{Mutex, OnceLock};
@@ -8,10 +9,10 @@ use super::plan::{Step, StepKind};
 
 pub(super) struct Journal {
     pub(super) seed: u64,
-    /// A line for each round.
+    /// One line for each round, which lists the round's steps.
     rounds: Mutex<Vec<String>>,
     lines: Mutex<Vec<String>>,
-    /// The first step that failed, with its message.
+    /// The first step that failed, and its panic message.
     failure: OnceLock<String>,
 }
 
@@ -20,7 +21,8 @@ impl Journal {
         Self { seed, rounds: Mutex::default(), lines: Mutex::default(), failure: OnceLock::new() }
     }
 
-    /// Prints a line with the time in UTC, as the machines' logs have it.
+    /// Prints and records a line. The line begins with the time in UTC, to match the machines'
+    /// logs.
     pub(super) fn note(&self, text: &str) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let line = format!("{:02}:{:02}:{:02} {text}", now / 3600 % 24, now / 60 % 60, now % 60);
@@ -35,7 +37,7 @@ impl Journal {
         self.rounds.lock().unwrap().push(line);
     }
 
-    /// Records the panic of a step, unless another one has failed before.
+    /// Records the panic of a step, unless another step has failed earlier.
     pub(super) fn record_failure(&self, kind: StepKind, panic: &(dyn Any + Send)) {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default();
@@ -46,12 +48,12 @@ impl Journal {
         self.failure.get().is_some()
     }
 
-    /// Everything that was printed.
+    /// Returns all lines that the journal has printed.
     pub(super) fn printed_text(&self) -> String {
         self.lines.lock().unwrap().join("\n") + "\n"
     }
 
-    /// The seed, the rounds and the failure.
+    /// Returns a text with the seed, the steps of each round, and the failure.
     pub(super) fn summary(&self) -> String {
         let failure =
             self.failure.get().map_or("A check failed; see the panic above.", |message| message);

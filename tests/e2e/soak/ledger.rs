@@ -1,6 +1,8 @@
-//! Writers of numbered entries, which remember the ones that the cluster has acknowledged.
+//! Background writers that store numbered entries in the cluster, and remember which entries the
+//! cluster has acknowledged.
 //!
-//! A writer tries each number once, so an entry that it could not confirm may exist or not.
+//! A writer tries each number only once. So an entry that was not acknowledged may or may not
+//! exist.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,14 +14,15 @@ use super::machines::lock_ignoring_poison;
 use super::objects::require;
 use super::world::SoakLab;
 
-/// Pause between two entries.
+/// The pause between writing two entries.
 const WRITE_INTERVAL: Duration = Duration::from_millis(700);
 
 pub(super) type Entries = BTreeSet<u64>;
 
-/// A thread that writes until this is dropped.
+/// A thread that writes numbered entries, and the record of the acknowledged entries. The thread
+/// stops when this value is dropped.
 pub(super) struct Ledger {
-    /// The entries' name in messages.
+    /// The word for the entries in error messages, such as `rows`.
     what: &'static str,
     state: Arc<LedgerState>,
     writer: Option<JoinHandle<()>>,
@@ -29,7 +32,7 @@ pub(super) struct Ledger {
 struct LedgerState {
     acknowledged: Mutex<Entries>,
     last_error: Mutex<String>,
-    /// Locked during a write and during a pause.
+    /// The writer holds this lock during each write. Holding the lock elsewhere pauses the writer.
     write_lock: Mutex<()>,
     is_closed: AtomicBool,
 }
@@ -59,8 +62,8 @@ impl Ledger {
         lock_ignoring_poison(&self.state.acknowledged).clone()
     }
 
-    /// Waits for further acknowledged entries, and returns them. The first one may have begun
-    /// before this call.
+    /// Waits until at least `count` more entries are acknowledged, and returns the new entries. The
+    /// write of the first new entry may have begun before this call.
     #[track_caller]
     pub(super) fn wait_for_more(&self, world: &SoakLab, count: usize, limit: Duration) -> Entries {
         let before = self.acknowledged();
@@ -72,13 +75,14 @@ impl Ledger {
         })
     }
 
-    /// Does `work` while no entry is under way.
+    /// Runs `work` while the writer is paused.
     pub(super) fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
         let _write_guard = lock_ignoring_poison(&self.state.write_lock);
         work()
     }
 
-    /// Forgets the entries that a restore may take back.
+    /// Resets the acknowledged entries to `to`, because restoring a backup may remove the later
+    /// entries.
     pub(super) fn rewind(&self, to: &Entries) {
         self.while_paused(|| lock_ignoring_poison(&self.state.acknowledged).clone_from(to));
     }
@@ -87,17 +91,19 @@ impl Ledger {
 impl Drop for Ledger {
     fn drop(&mut self) {
         self.state.is_closed.store(true, Ordering::Relaxed);
-        // A writer that has panicked has failed the test by its missing entries.
+        // A panic of the writer is ignored here, because its missing entries have already failed
+        // the test.
         let _ = self.writer.take().map(JoinHandle::join);
     }
 }
 
-/// The numbers in a text.
+/// Returns all numbers that appear as separate words in a text.
 pub(super) fn parse_entries(text: &str) -> Entries {
     text.split_whitespace().filter_map(|word| word.parse().ok()).collect()
 }
 
-/// Panics unless `found` has all of the `acknowledged` entries, of which there must be some.
+/// Panics unless `found` contains all `acknowledged` entries. Also panics if no entry was
+/// acknowledged.
 #[track_caller]
 pub(super) fn assert_complete(what: &str, acknowledged: &Entries, found: &Entries) {
     assert!(!acknowledged.is_empty(), "{what}: nothing was acknowledged");

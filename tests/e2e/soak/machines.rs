@@ -1,8 +1,9 @@
-//! Disks and Docker daemons of the soak test's machines, and the steps that hold them.
+//! Manages the disks and Docker daemons of the soak test's machines, and lets a step reserve
+//! machines.
 //!
-//! Each machine has its data directory on a small disk, and each node has a Docker daemon in its
-//! own network namespace. A step holds the machines that it stops or cuts off, so that no other
-//! step starts or removes them meanwhile.
+//! Each machine has its data directory on a small disk, and each node has a Docker daemon in the
+//! node's network namespace. A step reserves the machines that it stops or partitions, so that no
+//! other step starts or removes them meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -14,15 +15,17 @@ use skiff_tests::{Dockerd, SmallDisk};
 
 use super::registry;
 
-/// Sizes of the disks in MiB. A node's has room for the database's volume and a spare copy.
+/// The size of a master's disk, in MiB.
 const MASTER_DISK: u32 = 320;
+/// The size of a node's disk, in MiB. It has room for the database's volume and a spare copy.
 const NODE_DISK: u32 = 800;
-/// Images that every node has from the start. The others come from the registry.
+/// The images that every node has from the start. All other images are pulled from the test's
+/// registry.
 const PRELOADED_IMAGES: [&str; 3] =
     ["skiff-example/busybox:latest", "skiff-example/postgres:v1", "skiff-example/site-operator:v1"];
 
 pub(super) struct Machines {
-    // Dropped in this order: containers use the disks.
+    // The Docker daemons must be dropped before the disks, because containers use the disks.
     dockers: Mutex<BTreeMap<String, Arc<Mutex<Dockerd>>>>,
     disks: Mutex<BTreeMap<String, Arc<SmallDisk>>>,
     state: Mutex<Membership>,
@@ -32,12 +35,13 @@ pub(super) struct Machines {
 
 #[derive(Default)]
 struct Membership {
-    /// Machines that have joined and are not leaving. Only these meet faults.
+    /// The machines that have joined the cluster and are not leaving. Faults hit only these
+    /// machines.
     members: BTreeSet<String>,
     reserved: BTreeSet<String>,
 }
 
-/// Machines that one step has for itself, until this is dropped.
+/// Machines that one step has reserved for itself. Dropping this value releases them.
 pub(super) struct Reservation<'a> {
     machines: &'a Machines,
     pub(super) names: Vec<String>,
@@ -54,7 +58,7 @@ impl Machines {
         }
     }
 
-    /// Gives a new machine its disk, and a node its Docker.
+    /// Mounts a disk for a new machine. If the machine is a node, also starts its Docker daemon.
     pub(super) fn add_disk_and_docker(&self, machine: &Machine) {
         let size = if machine.role == Role::Node { NODE_DISK } else { MASTER_DISK };
         let disk = SmallDisk::mount(&self.lab_dir.join(&machine.name), size);
@@ -74,7 +78,7 @@ impl Machines {
             .insert(machine.name.clone(), Arc::new(Mutex::new(docker)));
     }
 
-    /// Removes the Docker and the disk of a machine that has left the lab.
+    /// Removes the Docker daemon and the disk of a machine that has left the lab.
     pub(super) fn remove_disk_and_docker(&self, name: &str) {
         let docker = lock_ignoring_poison(&self.dockers).remove(name);
         drop(docker);
@@ -97,7 +101,8 @@ impl Machines {
         lock_ignoring_poison(&self.disks).values().for_each(|disk| disk.free());
     }
 
-    /// The members whose names begin with `master`, `node` or nothing.
+    /// Returns the members whose names begin with `role`, which is `master` or `node`. An empty
+    /// `role` selects all members.
     pub(super) fn members(&self, role: &str) -> Vec<String> {
         lock_ignoring_poison(&self.state)
             .members
@@ -115,7 +120,8 @@ impl Machines {
         lock_ignoring_poison(&self.state).members.remove(name);
     }
 
-    /// Holds all of these members, or none.
+    /// Reserves all of these machines. Fails and reserves nothing if a machine is already reserved
+    /// or is not a member.
     pub(super) fn try_reserve(&self, names: Vec<String>) -> Result<Reservation<'_>, String> {
         let mut state = lock_ignoring_poison(&self.state);
         let is_taken =
@@ -132,7 +138,7 @@ impl Drop for Machines {
     fn drop(&mut self) {
         lock_ignoring_poison(&self.dockers).clear();
         lock_ignoring_poison(&self.disks).clear();
-        // The mount points have kept the lab from removing its temporary directory.
+        // The lab could not remove its temporary directory while the disks were mounted in it.
         if let Err(error) = skiff_files::remove_tree(self.lab_dir.parent().unwrap()) {
             eprintln!("{} stays: {error}", self.lab_dir.display());
         }
@@ -147,7 +153,8 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Locks also after a failure, because the clean-up needs the content.
+/// Locks a mutex even if a panic has poisoned it, because the clean-up after a failure needs the
+/// data.
 pub(super) fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! Operations on the soak test's machines: the upgrade, and machines that join and leave.
+//! The soak test's steps that change the set of machines: upgrading machines, adding machines and
+//! removing machines.
 
 use skiff_lab::Role;
 use skiff_tests::words;
@@ -10,7 +11,8 @@ use super::plan::Step;
 use super::shop::{Shop, home_node_of, scale};
 use super::world::SoakLab;
 
-/// Upgrades the next machines, masters first, as `docs/operate/upgrade.md` says.
+/// Upgrades the next `step.pick` machines. Masters are upgraded first, as `docs/operate/upgrade.md`
+/// describes.
 pub(super) fn upgrade(world: &SoakLab, step: &Step) {
     let next =
         Vec::from_iter(lock_ignoring_poison(&world.outdated).iter().take(step.pick).cloned());
@@ -35,7 +37,7 @@ pub(super) fn replace_master(world: &SoakLab, step: &Step) {
     remove_machine(world, &old, || ());
 }
 
-/// Adds a node, moves the pods and volumes of another one there, and removes that.
+/// Adds a node, moves the pods and volumes away from an old node, and removes the old node.
 pub(super) fn replace_node(world: &SoakLab, shop: &Shop, step: &Step) {
     let old = step.choose(&world.machines.members("node"));
     let has_files = home_node_of(world, &shop.files_volume) == old;
@@ -50,7 +52,8 @@ pub(super) fn replace_node(world: &SoakLab, shop: &Shop, step: &Step) {
     if has_files {
         scale(world, "deployment/web", 2);
     }
-    // The CronJob may have had a claim there that was not bound yet.
+    // If the removal is refused, move the volumes again. The CronJob may have had a claim on the
+    // old node that was not bound yet during the first move.
     remove_machine(world, &old, || drop(move_volumes()));
 }
 
@@ -60,7 +63,7 @@ fn add_machine(world: &SoakLab, role: Role) -> String {
     world.machines.add_disk_and_docker(&machine);
     let line = ["add", if role == Role::Master { "master" } else { "node" }];
     world.retry_until_success(&format!("lab add {}", machine.name), || {
-        // `lab add` has recorded the machine, and advises `lab up`.
+        // If a failed `lab add` has already recorded the machine, it advises running `lab up`.
         if world.plan().machine(&machine.name).is_some() {
             return lab_up(world);
         }
@@ -71,24 +74,27 @@ fn add_machine(world: &SoakLab, role: Role) -> String {
     machine.name
 }
 
-/// Lets machines without data join. The command switches all machines on, so it waits for the
-/// end of their faults.
+/// Runs `skiff lab up`, which lets machines without data join the cluster. The command switches all
+/// machines on, so this function first waits until the faults of all machines are over.
 fn lab_up(world: &SoakLab) -> Result<(), String> {
     let _all = world.reserve_machines(|| world.machines.members(""));
     world.lab.lab(&["up"]).result().map(drop)
 }
 
-/// Removes a machine, and calls `after_refusal` before each further attempt.
+/// Removes a machine from the cluster. Each time the removal fails, calls `after_refusal` and tries
+/// again.
 fn remove_machine(world: &SoakLab, name: &str, after_refusal: impl Fn()) {
     let reservation = world.reserve_machines(|| vec![name.to_owned()]);
     world.machines.remove_member(name);
     drop(reservation);
-    // The removal deletes the log, which the search for panics needs.
+    // Keep a link to the machine's log. The removal deletes the log, but the search for panics
+    // still needs it.
     let log = format!("{name}.log");
     std::fs::hard_link(world.lab.path().join(&log), world.scratch_path("removed").join(&log))
         .unwrap();
     world.retry_until_success(&format!("lab remove {name}"), || {
-        // The command can fail after the removal, while it waits for a leader.
+        // An earlier attempt may have removed the machine, and then failed while it waited for a
+        // leader.
         if world.plan().machine(name).is_none() {
             return Ok(());
         }

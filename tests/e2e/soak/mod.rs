@@ -1,8 +1,9 @@
-//! Soak test: three masters and three nodes run everything at once, while seeded operations and
-//! faults overlap. After each round the cluster has to settle and pass all checks.
+//! The soak test: three masters and three nodes run many workloads at once, while random operations
+//! and faults overlap. A seed makes the choices repeatable. After each round, the cluster must
+//! become stable and pass all checks.
 //!
-//! `README.md` beside this file lists the steps, checks and bounds. Both long tests are ignored;
-//! `make soak` and `make endurance` run them.
+//! `README.md` in this directory lists the steps, checks and resource limits. The two long tests
+//! are marked `#[ignore]`; `make soak` and `make endurance` run them.
 
 mod plan;
 
@@ -37,10 +38,11 @@ use world::SoakLab;
 use crate::faults::clients::{Clients, LABEL, Location, NAMESPACE};
 use crate::faults::{choose_seed, client_locations, number_from_env};
 
-/// A run of at least this length goes on until it has met every kind of step.
+/// A run of at least this length continues until every kind of step has run.
 const COMPLETE_RUN_LENGTH: Duration = Duration::from_secs(20 * 60);
-/// Time without writes after each round, and after the last one.
+/// The time for which the cluster must make no unnecessary writes after each round.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
+/// The time for which the cluster must make no unnecessary writes after the last round.
 const LAST_QUIET_PERIOD: Duration = Duration::from_secs(45);
 
 #[test]
@@ -75,13 +77,15 @@ fn a_year_of_operations_and_faults_loses_nothing() {
     world.note(&format!("seed {seed} passed; kinds that did not run: {kinds_not_run:?}"));
 }
 
-/// Starts the clients of the `faults` test. Their checker knows no restore.
+/// Starts the clients of the `faults` test. Returns `None` if the round restores a backup, because
+/// the clients' checker cannot handle a restore.
 fn start_clients(world: &SoakLab, steps: &[Step], seed: u64) -> Option<Clients> {
     if steps.iter().any(|step| step.kind == StepKind::Restore) {
         return None;
     }
     world.kubectl(&format!("-n {NAMESPACE} delete configmaps -l {LABEL} --wait=false"));
-    // A client that knows only one master would end with that master's removal.
+    // Use only clients that know several masters. A client with only one master would stop working
+    // if that master were removed.
     let roaming =
         client_locations(&world.lab, 2).into_iter().filter(|location| location.masters.len() > 1);
     let slowed = |location| Location { longest_pause: Duration::from_millis(200), ..location };
@@ -89,7 +93,7 @@ fn start_clients(world: &SoakLab, steps: &[Step], seed: u64) -> Option<Clients> 
     Some(Clients::start(&Vec::from_iter(roaming.map(slowed)), from, seed))
 }
 
-/// Runs the steps side by side. The first failure ends the waits of the others.
+/// Runs the steps in parallel. When one step fails, the other steps stop waiting.
 fn run_steps_in_parallel(world: &SoakLab, shop: &Shop, steps: &[Step]) {
     std::thread::scope(|scope| {
         for step in steps {
@@ -140,7 +144,7 @@ fn run_step(world: &SoakLab, shop: &Shop, step: &Step) {
     }
 }
 
-/// The checks after a round. All faults are over.
+/// Runs all checks at the end of a round, when all faults are over.
 fn check_after_round(world: &SoakLab, shop: &Shop, clients: Option<Clients>, quiet: Duration) {
     world.note("check: the cluster settles");
     settle::wait_for_machines(world);

@@ -1,8 +1,9 @@
-//! Fields of API objects in JSON, and conditions for waits.
+//! Small helpers that read fields of API objects in JSON, and that build the results of checks in
+//! wait loops.
 
 use serde_json::Value;
 
-/// `Ok` if `condition`, for waits.
+/// Returns `Ok` if `condition` is true, and otherwise an error with the text from `error_message`.
 pub(super) fn require(
     condition: bool,
     error_message: impl FnOnce() -> String,
@@ -30,7 +31,7 @@ pub(super) fn has_finished(pod: &Value) -> bool {
     pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed"
 }
 
-/// Whether a pod or node is ready, and not being deleted.
+/// Returns whether a pod or node is ready and not terminating.
 pub(super) fn is_ready(object: &Value) -> bool {
     let is_ready_condition =
         |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";

@@ -1,7 +1,8 @@
-//! Everyday operations of the soak test: rollouts, pushes, drains, volume moves, keys and users.
+//! The soak test's everyday operations: rollouts, image pushes, node drains, volume moves, key
+//! rotations and changes of users.
 //!
-//! An operation repeats its commands until they succeed, and the checks after the round judge
-//! what the failed attempts have left behind.
+//! An operation repeats its commands until they succeed. The checks after the round find any damage
+//! that the failed attempts have left.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::shop::{
 };
 use super::world::SoakLab;
 
-/// Time for a new pod to report the registry's error.
+/// The time within which a new pod must have a Warning Event with the registry's error.
 const WARNING_LIMIT: Duration = Duration::from_secs(180);
 
 pub(super) fn roll_out(world: &SoakLab, shop: &Shop) {
@@ -26,7 +27,8 @@ pub(super) fn roll_out(world: &SoakLab, shop: &Shop) {
     world.kubectl(&format!("-n shop set image deployment/web web={image}"));
 }
 
-/// Pushes a new `latest`, and restarts its pod.
+/// Pushes a new image with the tag `latest`, and restarts the Deployment `visitor`, which uses that
+/// tag.
 pub(super) fn push_latest_image(world: &SoakLab, shop: &Shop) {
     world.registry.push("latest", next_version(&shop.latest));
     restart_visitor(world);
@@ -36,7 +38,8 @@ pub(super) fn restart_visitor(world: &SoakLab) {
     world.kubectl("-n shop rollout restart deployment/visitor");
 }
 
-/// Pushes while the registry answers 429. A new pod has to show that answer.
+/// Pushes an image while the registry responds to pulls with status 429. A new pod must show that
+/// error in a Warning Event.
 pub(super) fn push_at_rate_limit(world: &SoakLab, shop: &Shop, step: &Step) {
     let earlier = world.wait_for("the visitor", || world.active_pods("visitor"));
     world.registry.set_rate_limited(true);
@@ -44,7 +47,8 @@ pub(super) fn push_at_rate_limit(world: &SoakLab, shop: &Shop, step: &Step) {
     std::thread::sleep(step.duration);
     let mut attempts = 0;
     world.wait_with_timeout("a warning with the registry's 429", WARNING_LIMIT, || {
-        // Another fault may have taken the pod's Events.
+        // Restart the pod from time to time, because another fault may have caused the loss of its
+        // Events.
         attempts += 1;
         if attempts % 30 == 0 {
             restart_visitor(world);
@@ -65,7 +69,7 @@ pub(super) fn push_at_rate_limit(world: &SoakLab, shop: &Shop, step: &Step) {
     restart_visitor(world);
 }
 
-/// The messages of the Warning events of a pod of the shop.
+/// Returns the messages of the Warning Events of a pod in the namespace `shop`.
 pub(super) fn warning_messages(world: &SoakLab, pod: &Value) -> Result<String, String> {
     let mut events = world.list("/api/v1/namespaces/shop/events?fieldSelector=type%3DWarning")?;
     events.retain(|event| event["involvedObject"]["uid"] == pod["metadata"]["uid"]);
@@ -78,7 +82,8 @@ pub(super) fn drain(world: &SoakLab, step: &Step) {
     world.kubectl(&format!("uncordon {node}"));
 }
 
-/// Cordons a node and evicts its pods, or those with a label.
+/// Cordons a node and evicts its pods. If `label` is not empty, only pods with that label are
+/// evicted.
 pub(super) fn drain_node(world: &SoakLab, node: &str, label: &str) {
     let flags = format!("--ignore-daemonsets --timeout=60s --pod-selector={label}");
     world.kubectl(&format!("drain {node} {flags}"));
@@ -112,7 +117,8 @@ pub(super) fn rotate_key(world: &SoakLab) {
     assert_ne!(status(), before);
 }
 
-/// Replaces the student's kubeconfig, as after its loss, and uses the new one.
+/// Replaces the kubeconfig of the user `student`, as if the file had been lost, and then uses the
+/// new kubeconfig.
 pub(super) fn renew_student(world: &SoakLab) {
     world.retry_until_success("user remove", || world.skiff("user remove student"));
     world.wait_for("the end of the old kubeconfig", || {

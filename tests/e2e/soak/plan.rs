@@ -1,8 +1,9 @@
-//! Steps of the soak test, dealt from a shuffled deck of their kinds.
+//! Plans the steps of the soak test. The kinds of steps are shuffled like a deck of cards, and each
+//! round takes some kinds from the top.
 //!
-//! A seed decides the kinds of each round, their targets, delays and durations, but not the exact
-//! moments at which they hit. The rounds of the upgrade come first, with only those kinds that
-//! meet no known fault of the released program.
+//! A seed decides the kinds, targets, delays and durations of each round's steps, but not the exact
+//! moments at which they hit. The rounds of the upgrade come first. They use only kinds of steps
+//! that trigger no known bug in the released binary.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,10 +14,10 @@ use rand::{Rng as _, SeedableRng as _};
 
 use StepKind::*;
 
-/// Number of machines that the upgrade restarts.
+/// The number of machines that the upgrade restarts.
 const UPGRADED_MACHINES: usize = 6;
 
-/// An operation or a fault. `README.md` describes them.
+/// The kind of a step, which is an operation or a fault. `README.md` describes each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StepKind {
     Upgrade,
@@ -58,7 +59,7 @@ const FAULTS: [StepKind; 13] = [
     PowerCut, Blackout, Partition, SlowLeader, SlowMasters, SlowBoot, Stalls, NarrowLink,
     NarrowSnapshot, FullMaster, FullNode, DockerRestart, RateLimit,
 ];
-/// Kinds that may run beside the upgrade.
+/// The kinds of steps that may run in the same round as an upgrade.
 const ALLOWED_DURING_UPGRADE: [StepKind; 8] =
     [Rollout, Drain, RenewStudent, EditSite, Backup, PowerCut, Partition, DockerRestart];
 
@@ -67,7 +68,8 @@ impl StepKind {
         FAULTS.contains(&self)
     }
 
-    /// Things that the step needs for itself, because another one would undo its work.
+    /// Returns the parts of the cluster that the step must have for itself, because another step
+    /// could undo its work. Two steps that need the same part never run in the same round.
     fn exclusive_resources(self) -> &'static [&'static str] {
         match self {
             Rollout | MoveFiles => &["web"],
@@ -79,7 +81,8 @@ impl StepKind {
             SlowLeader | SlowMasters | SlowBoot => &["timing"],
             NarrowSnapshot => &["timing", "links"],
             NarrowLink => &["links"],
-            // It would take back the changes of any other operation.
+            // A restore would undo the changes of any other operation, so `conflicts_with` also
+            // keeps it apart from all operations.
             Restore => &["visitor", "timing"],
             _ => &[],
         }
@@ -102,7 +105,8 @@ impl fmt::Display for StepKind {
     }
 }
 
-/// The kinds that `only` names, or all, less those that `without` names.
+/// Returns the kinds of steps that are listed in `only` (or all kinds if `only` is empty), except
+/// those that are listed in `without`.
 pub(super) fn select_kinds(only: &str, without: &str) -> Vec<StepKind> {
     let all = Vec::from_iter(OPERATIONS.into_iter().chain(FAULTS));
     let named = |names: &str| {
@@ -122,28 +126,31 @@ pub(super) fn select_kinds(only: &str, without: &str) -> Vec<StepKind> {
 #[derive(Debug, PartialEq)]
 pub(super) struct Step {
     pub(super) kind: StepKind,
-    /// Delay from the start of the round.
+    /// The time between the start of the round and the start of this step.
     pub(super) start_delay: Duration,
-    /// Duration of a fault. One with a check of its own also lasts until that has passed.
+    /// The minimum duration of a fault. A fault that has its own check continues until that check
+    /// has passed.
     pub(super) duration: Duration,
-    /// Selects the target; for the upgrade, the number of machines.
+    /// A random number that selects the step's target. For an upgrade, it is the number of machines
+    /// to upgrade.
     pub(super) pick: usize,
 }
 
 impl Step {
-    /// One of `items`.
+    /// Returns the item that this step's random number selects.
     pub(super) fn choose<T: Clone>(&self, items: &[T]) -> T {
         items[self.pick % items.len()].clone()
     }
 }
 
-/// The endless rounds of a seed.
+/// An endless iterator over the rounds that a seed produces.
 pub(super) struct Rounds {
     rng: StdRng,
-    /// All kinds of this run but the upgrade.
+    /// All kinds of steps in this run, except the upgrade.
     kinds: Vec<StepKind>,
     deck: Vec<StepKind>,
-    /// Numbers of machines for the remaining rounds of the upgrade.
+    /// For each remaining round of the upgrade, the number of machines to upgrade. The next round
+    /// is last.
     upgrades: Vec<usize>,
 }
 
@@ -163,7 +170,8 @@ impl Rounds {
         cards
     }
 
-    /// Adds the faults or the operations below the deck when it has run out of them.
+    /// If the deck has no faults left, adds all faults at its bottom in random order. Does the same
+    /// for operations.
     fn refill_deck(&mut self) {
         let lacks = |faults| self.deck.iter().all(|kind| kind.is_fault() != faults);
         let faults = lacks(true);
@@ -173,7 +181,7 @@ impl Rounds {
     }
 
     fn random_step(&mut self, kind: StepKind) -> Step {
-        // Operations begin later, so that most of them meet a fault.
+        // Operations begin later than faults, so that most operations run during a fault.
         let after = if kind.is_fault() { 0..6_000 } else { 2_000..12_000 };
         Step {
             kind,
@@ -206,7 +214,8 @@ impl Iterator for Rounds {
     }
 }
 
-/// Takes the topmost cards that go together. The top card always does, so none waits for ever.
+/// Removes from the deck the topmost kinds that do not conflict, up to the given numbers of
+/// operations and faults. The top kind is always taken, so no kind waits forever.
 fn take_compatible_kinds(
     deck: &mut Vec<StepKind>,
     operations: usize,

@@ -1,7 +1,9 @@
-//! Image registry on the lab's switch, which the test can make answer 429.
+//! A small image registry that runs on the lab's switch. The test can make it respond with status
+//! 429, like a registry with a rate limit.
 //!
-//! Its one repository is busybox with the file `/version`. A push builds the image in memory, so it
-//! needs no Docker that a fault could have stopped. Pulls cross the lab's links and partitions.
+//! The registry has one repository, whose images are busybox plus the file `/version`. A push
+//! builds the image in memory, so it needs no Docker daemon, which a fault could have stopped.
+//! Pulls go through the lab's network, so slow links and partitions affect them.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -13,27 +15,29 @@ use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use skiff_tests::docker;
 
-/// The switch's address, and a port.
+/// The registry's address: the IP address of the lab's switch, and a port.
 pub(super) const HOST: &str = "172.29.255.1:5000";
-/// Error code of the rate limit, as Docker Hub has it.
+/// The error code with which Docker Hub reports its rate limit.
 pub(super) const RATE_LIMIT_CODE: &str = "toomanyrequests";
 const MANIFEST_MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
 pub(super) struct Registry {
-    /// Manifests by tag and digest, blobs by digest.
+    /// The stored data: each manifest under its tag and under its digest, and each blob under its
+    /// digest.
     content: Mutex<HashMap<String, Vec<u8>>>,
     is_limited: AtomicBool,
-    /// The configuration of busybox, and its only layer.
+    /// The configuration and the only layer of the busybox image, on which all pushed images are
+    /// based.
     base: (Value, Vec<u8>),
 }
 
-/// The name of the image with this tag.
+/// Returns the full name of the registry's image with this tag.
 pub(super) fn image_name(tag: &str) -> String {
     format!("{HOST}/shop:{tag}")
 }
 
 impl Registry {
-    /// Serves in a network namespace until this process ends.
+    /// Starts the registry in a network namespace. The registry runs until the test process exits.
     pub(super) fn start(namespace: &str) -> Arc<Self> {
         let (content, is_limited) = Default::default();
         let registry = Arc::new(Self { content, is_limited, base: load_busybox_image() });
@@ -44,14 +48,14 @@ impl Registry {
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let served = served.clone();
-                // Faults break connections; Docker reports that.
+                // Errors are ignored here. Faults break connections, and Docker reports that.
                 std::thread::spawn(move || served.serve_request(&stream));
             }
         });
         registry
     }
 
-    /// Makes `tag` the image whose `/version` has this number.
+    /// Builds an image whose file `/version` contains `version`, and stores the image under `tag`.
     pub(super) fn push(&self, tag: &str, version: u64) {
         let text = format!("{version}\n");
         let mut header = tar::Header::new_gnu();
@@ -91,7 +95,8 @@ impl Registry {
 
     fn serve_request(&self, mut stream: &TcpStream) -> io::Result<()> {
         let mut reader = BufReader::new(stream);
-        // Docker tries TLS first.
+        // Docker tries TLS first. Reject the TLS handshake, so that Docker falls back to plain
+        // HTTP.
         if reader.fill_buf()?.first() == Some(&0x16) {
             return stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
         }
@@ -125,7 +130,8 @@ impl Registry {
     }
 }
 
-/// Reads the example image from the machine's Docker.
+/// Reads the busybox example image from the host's Docker daemon, and returns its configuration and
+/// its uncompressed layer.
 fn load_busybox_image() -> (Value, Vec<u8>) {
     let dir = tempfile::tempdir().unwrap();
     let archive = dir.path().join("busybox.tar");
@@ -136,7 +142,7 @@ fn load_busybox_image() -> (Value, Vec<u8>) {
     let manifest = &parse("manifest.json")[0];
     let layer = read(manifest["Layers"][0].as_str().unwrap());
     let mut plain = Vec::new();
-    // Docker's containerd store saves compressed layers.
+    // If Docker uses containerd's image store, the saved layer is compressed.
     let is_gzip = flate2::read::GzDecoder::new(&layer[..]).read_to_end(&mut plain).is_ok();
     (parse(manifest["Config"].as_str().unwrap()), if is_gzip { plain } else { layer })
 }

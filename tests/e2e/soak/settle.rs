@@ -1,6 +1,7 @@
-//! Waits until the cluster has settled after a round: machines, workloads, and no more writes.
+//! Waits until the cluster has become stable after a round: the machines are ready, the workloads
+//! run, and nothing writes any more.
 //!
-//! The only help is that of systemd, which starts a process that has ended.
+//! The test repairs nothing, except that it restarts a process that has exited, as systemd would.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,15 +14,17 @@ use super::objects::{
 use super::shop::Shop;
 use super::world::SoakLab;
 
-/// Kinds in which a failure looks for the writes of a cluster that is not quiet.
+/// The resources that the test searches for recent changes if the cluster does not stop writing.
+/// The result goes into the failure message.
 const RESOURCES_TO_SEARCH: &str = "nodes,all,events,endpoints,endpointslices,configmaps,secrets,pv,pvc,\
     ingresses,pdb,resourcequotas,trafficpolicies,sites";
-/// Number of Deployments, DaemonSets and StatefulSets: the shop's, the operator with its site,
-/// the student's, gateway and mesh.
+/// The expected numbers of Deployments, DaemonSets and StatefulSets. They cover the shop, the
+/// operator and its site, the student's Deployment, the gateway and the mesh.
 const WORKLOAD_COUNTS: [(&str, usize); 3] =
     [("deployments", 6), ("daemonsets", 2), ("statefulsets", 1)];
 
-/// Waits until all machines serve, and the cluster knows exactly these.
+/// Waits until all machines are ready, and the cluster's masters and nodes are exactly these
+/// machines.
 pub(super) fn wait_for_machines(world: &SoakLab) {
     world.wait_for("the machines settle", || {
         for machine in
@@ -50,12 +53,13 @@ pub(super) fn wait_for_machines(world: &SoakLab) {
         }
         let is_exact = array_items(&group["members"]).len() == 3 && known.len() == 6;
         require(is_exact && known.iter().eq(&world.machines.members("")), || format!("{known:?}"))?;
-        // It fails while a rotation is unfinished.
+        // This command fails while a key rotation is unfinished.
         world.skiff("key status")
     });
 }
 
-/// Waits until exactly the wanted pods run, and only the two lasting volumes are left.
+/// Waits until exactly the desired pods run, and only the two permanent volumes (for the database
+/// and the files) exist.
 pub(super) fn wait_for_workloads(world: &SoakLab, shop: &Shop) {
     world.wait_for("the workloads settle", || {
         let mut wanted = 0;
@@ -67,7 +71,7 @@ pub(super) fn wait_for_workloads(world: &SoakLab, shop: &Shop) {
         let jobs = world.list("/apis/batch/v1/jobs")?;
         jobs.first().map_or(Ok(()), |job| Err(format!("{}: {}", name_of(job), job["status"])))?;
         let mut pods = world.list("/api/v1/pods")?;
-        // Evicted pods stay, as in Kubernetes.
+        // Ignore evicted pods, because their objects are kept, as in Kubernetes.
         pods.retain(|pod| !has_finished(pod) || !pod["metadata"]["deletionTimestamp"].is_null());
         let unready = pods.iter().find(|pod| !is_ready(pod));
         unready.map_or(Ok(()), |pod| Err(format!("{}: {}", name_of(pod), pod["status"])))?;
@@ -87,7 +91,7 @@ pub(super) fn wait_for_workloads(world: &SoakLab, shop: &Shop) {
     });
 }
 
-/// The number of a workload's pods, if all of them are new and ready.
+/// Returns the number of a workload's pods. Fails unless all of them are up to date and ready.
 fn rolled_out_pod_count(workload: &Value) -> Result<u64, String> {
     let status = &workload["status"];
     let (wanted, counts) = match workload["spec"]["replicas"].as_u64() {
@@ -99,7 +103,8 @@ fn rolled_out_pod_count(workload: &Value) -> Result<u64, String> {
     require(is_done, || format!("{}: {status}", name_of(workload))).map(|()| wanted)
 }
 
-/// Waits for a time in which every revision of the store is a Lease, or the expiry of an Event.
+/// Waits for a period of `length` in which the only writes to the store are changes of Leases and
+/// deletions of expired Events.
 pub(super) fn wait_for_quiet(world: &SoakLab, length: Duration) {
     world.note(&format!("check: nothing but leases for {length:?}"));
     world.retry_until_success("a quiet time", || {

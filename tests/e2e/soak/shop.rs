@@ -1,8 +1,9 @@
-//! Workloads of the soak test, their writers, and the state that the steps have asked for.
+//! Deploys the soak test's workloads (a small web shop), starts the writers that store data in it,
+//! and remembers the versions that the steps have requested.
 //!
-//! Orders go through the Ingress and the mesh into PostgreSQL, files into a shared volume, and
-//! Secrets into the store. Three pods probe the policies of `web`, which records every request
-//! that reaches it in a directory of the test.
+//! Orders go through the Ingress and the mesh into PostgreSQL. Files go into a shared volume, and
+//! Secrets go into the store. Three pods send probe requests to test the policies that protect
+//! `web`. The pods of `web` record every request that reaches them in a directory of the test.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -18,8 +19,9 @@ use super::registry;
 use super::world::{LIMIT, SoakLab};
 use crate::faults::clients::NAMESPACE;
 
-/// The loop of a prober, whose name is `$0`. A NetworkPolicy guards the first request, and the
-/// mesh the second. The third is open to all, and tells that the prober works.
+/// The shell script of a probing pod, whose name is `$0`. It sends three requests in a loop. A
+/// NetworkPolicy restricts the first request, and the mesh restricts the second. The third request
+/// is open to all, and shows that the probing pod works.
 const PROBE_SCRIPT: &str = "trap exit TERM; while :; do \
     for to in 9090/cgi-bin/note?$0:private 8080/cgi-bin/admin?$0:admin 8080/cgi-bin/note?$0:public; \
     do timeout 1 wget -qO /dev/null http://probed.shop:$to; done 2>/dev/null; sleep 0.5; done";
@@ -28,16 +30,19 @@ pub(super) struct Shop {
     pub(super) objects: Ledger,
     pub(super) rows: Ledger,
     pub(super) files: Ledger,
-    /// Names of the PersistentVolumes.
+    /// The name of the database's PersistentVolume.
     pub(super) database_volume: String,
+    /// The name of the PersistentVolume for the shop's files.
     pub(super) files_volume: String,
-    /// Versions that the steps have asked for.
+    /// The image version that the steps have requested for the Deployment `web`.
     pub(super) web: AtomicU64,
+    /// The image version that was last pushed with the tag `latest`.
     pub(super) latest: AtomicU64,
+    /// The version that the operator's site should show.
     pub(super) site: AtomicU64,
-    /// Backups that have reported success and are not tried yet.
+    /// The successful backups that have not had a trial restore yet.
     pub(super) backups: Mutex<Vec<Backup>>,
-    /// Number of the CronJob's reports at the last check.
+    /// The number of reports that the CronJob had written at the last check.
     pub(super) reports: AtomicU64,
 }
 
@@ -52,7 +57,8 @@ impl Shop {
         world.kubectl("label namespace shop skiff.dev/mesh=enabled");
         let example = |file| std::fs::read_to_string(repository().join("examples").join(file));
         apply(world, "shop", &fill_in_placeholders(world, include_str!("shop.yaml")));
-        // On a busy machine the example's probe times out, and its Events disturb the quiet.
+        // Relax the example's probe. On a busy machine it would time out, and its Events would fail
+        // the check that the cluster stops writing.
         let database = example("database/postgres.yaml").unwrap();
         let database = database.replace("periodSeconds: 2", "periodSeconds: 5");
         apply(world, "shop", &database.replace("timeoutSeconds: 5", "timeoutSeconds: 60"));
@@ -97,12 +103,13 @@ impl Shop {
     }
 }
 
-/// Raises a version and returns it.
+/// Increments a version number and returns the new value.
 pub(super) fn next_version(version: &AtomicU64) -> u64 {
     version.fetch_add(1, Ordering::Relaxed) + 1
 }
 
-/// Scales a workload of the shop. For no replicas it also waits for the end of its pods.
+/// Scales a workload of the shop. If `replicas` is 0, also waits until the workload has no running
+/// pods.
 pub(super) fn scale(world: &SoakLab, workload: &str, replicas: u32) {
     world.kubectl(&format!("-n shop scale {workload} --replicas={replicas}"));
     if replicas == 0 {
@@ -114,7 +121,7 @@ pub(super) fn scale(world: &SoakLab, workload: &str, replicas: u32) {
     }
 }
 
-/// The node that has the directory of a volume.
+/// Returns the home node of a volume, which is the node that has the volume's directory.
 pub(super) fn home_node_of(world: &SoakLab, volume: &str) -> String {
     let has_volume =
         |node: &String| world.lab.path().join(node).join("volumes").join(volume).exists();
@@ -123,7 +130,7 @@ pub(super) fn home_node_of(world: &SoakLab, volume: &str) -> String {
     homes[0].clone()
 }
 
-/// Asks the operator for a page with this number.
+/// Updates the Site object, so that the operator serves a page with this version number.
 pub(super) fn set_site_version(world: &SoakLab, version: u64) {
     let site = json!({
         "apiVersion": "example.com/v1", "kind": "Site", "metadata": {"name": "hello"},
@@ -142,7 +149,8 @@ pub(super) fn kubectl_as_student(world: &SoakLab, line: &str, input: Option<&str
     run(kubectl_in(&world.scratch_path("student.kubeconfig"), &words(&line)), input)
 }
 
-/// Fetches a page of the Ingress at a node's address, from the lab's switch.
+/// Fetches a page through the Ingress at a node's address. The request comes from the network
+/// namespace of the lab's switch.
 pub(super) fn fetch_through_ingress(
     switch: &str,
     node: SocketAddr,
@@ -163,7 +171,8 @@ fn fill_in_placeholders(world: &SoakLab, manifest: &str) -> String {
     manifest.replace("@RECORD", world.scratch_path("record").to_str().unwrap())
 }
 
-/// Secrets are encrypted, so they also show what key rotations and restores do to old data.
+/// Starts a writer that creates numbered Secrets. Secrets are stored encrypted, so they also show
+/// whether key rotations and restores damage old data.
 fn start_secret_writer(world: &SoakLab) -> Ledger {
     let kubeconfig = world.lab.kubeconfig();
     Ledger::start("Secrets", move |number| {
@@ -175,7 +184,8 @@ fn start_secret_writer(world: &SoakLab) -> Ledger {
     })
 }
 
-/// The arguments of `skiffctl` that print the numbers in all those Secrets.
+/// The arguments with which `skiffctl` prints the numbers in all Secrets that the writer has
+/// created.
 pub(super) const READ_SECRETS: [&str; 6] = [
     "--namespace=ledger",
     "--request-timeout=60s",
@@ -185,7 +195,8 @@ pub(super) const READ_SECRETS: [&str; 6] = [
     "go-template={{range .items}}{{base64decode .data.number}} {{end}}",
 ];
 
-/// Calls a script of the shop through each node in turn.
+/// Starts a writer that calls a CGI script of the shop through the Ingress. Each call uses the next
+/// node.
 fn start_ingress_writer(world: &SoakLab, what: &'static str, script: &'static str) -> Ledger {
     let dir = world.lab.path();
     Ledger::start(what, move |number| {

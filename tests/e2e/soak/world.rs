@@ -1,7 +1,8 @@
-//! The lab of the soak test, and the commands with which steps and checks use it.
+//! Sets up the lab of the soak test, and provides the commands that the steps and checks run
+//! against it.
 //!
-//! Any command may fail while a fault is on. Steps repeat it, as a person would, and it has to
-//! succeed within [`LIMIT`]. After a failure the logs and objects are kept.
+//! Any command may fail during a fault. A step repeats the command, as a person would, and the
+//! command must succeed within [`LIMIT`]. If the test fails, the logs and objects are saved.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -19,26 +20,29 @@ use super::machines::{Machines, Reservation, lock_ignoring_poison};
 use super::objects::{array_items, has_finished, revision_of, string_or_empty};
 use super::registry::Registry;
 
-/// Time-out of waits. It outlasts the faults of a round and a container's longest back-off.
+/// The default timeout of a wait. It is longer than the faults of a round and than a container's
+/// longest back-off.
 pub(super) const LIMIT: Duration = Duration::from_secs(360);
-/// Time after which a wait prints its obstacle.
+/// The interval at which a long wait prints what it is still waiting for.
 const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(45);
-/// Pause between attempts, which leaves the processors to the cluster.
+/// The pause after a failed attempt. It leaves CPU time for the cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct SoakLab {
-    // Dropped in this order: the lab's clean-up needs the disks and the Docker daemons.
+    // `lab` must be dropped before `machines`, because the lab's clean-up needs the disks and the
+    // Docker daemons.
     pub(super) lab: Lab,
     pub(super) machines: Machines,
     pub(super) registry: Arc<Registry>,
     pub(super) journal: Journal,
-    /// Machines that still run the released program.
+    /// The machines that are not upgraded yet, and so still run the released binary.
     pub(super) outdated: Mutex<BTreeSet<String>>,
     scratch: TempDir,
 }
 
 impl SoakLab {
-    /// Starts three masters and three nodes, on request with `TEST_OLD_PROGRAM`.
+    /// Starts three masters and three nodes. If `is_outdated` is true, they run the binary that
+    /// `TEST_OLD_PROGRAM` specifies, if that variable is set.
     pub(super) fn start(seed: u64, is_outdated: bool) -> Self {
         let mut lab = Lab::planned();
         let scratch = tempfile::Builder::new().prefix("skiff-soak-").tempdir().unwrap();
@@ -53,7 +57,8 @@ impl SoakLab {
         let planned = skiff_lab::Lab::create(&lab.path(), size, Some(&socket), &new_binary());
         let planned = planned.unwrap();
         planned.ensure_network().unwrap();
-        // No upgrade replaces the front proxy, which is no part of the cluster.
+        // Start the lab's front proxy with the new binary. The proxy is not part of the cluster, so
+        // no upgrade replaces it.
         planned.ensure_front().unwrap();
         let names = planned.plan.machines.iter().map(|machine| machine.name.clone());
         let world = Self {
@@ -82,7 +87,7 @@ impl SoakLab {
         self.journal.note(text);
     }
 
-    /// A path in the test's own directory.
+    /// Returns a path in the test's temporary directory.
     pub(super) fn scratch_path(&self, name: &str) -> PathBuf {
         self.scratch.path().join(name)
     }
@@ -100,30 +105,33 @@ impl SoakLab {
         String::from_utf8_lossy(&log).into_owned()
     }
 
-    /// The `skiff` that is installed on a machine.
+    /// Returns the path of the `skiff` binary that a machine runs, which depends on whether the
+    /// machine is upgraded yet.
     pub(super) fn binary_of(&self, machine: &str) -> PathBuf {
         let old = std::env::var_os("TEST_OLD_PROGRAM").map(PathBuf::from);
         old.filter(|_| lock_ignoring_poison(&self.outdated).contains(machine))
             .unwrap_or_else(new_binary)
     }
 
-    /// Switches a machine on and starts its process, unless that runs.
+    /// Switches a machine on and starts its process, unless the process already runs.
     pub(super) fn start_machine(&self, machine: &str) {
         self.lab.lab_of(&self.binary_of(machine), &["start", machine]).ok();
     }
 
-    /// Waits until no other step holds the machines that `choose` names, and holds them.
+    /// Waits until no other step has reserved the machines that `choose` returns, and then reserves
+    /// them.
     pub(super) fn reserve_machines(&self, choose: impl Fn() -> Vec<String>) -> Reservation<'_> {
         self.wait_for("machines for a step", || self.machines.try_reserve(choose()))
     }
 
-    /// Repeats `check` until it returns a value.
+    /// Repeats `check` until it returns `Ok`. Panics after the default timeout.
     #[track_caller]
     pub(super) fn wait_for<T>(&self, what: &str, check: impl FnMut() -> Result<T, String>) -> T {
         self.wait_with_timeout(what, LIMIT, check)
     }
 
-    /// [`Self::until`] with another time-out.
+    /// Repeats `check` until it returns `Ok`. Panics after `limit`, or as soon as another step has
+    /// failed.
     #[track_caller]
     pub(super) fn wait_with_timeout<T>(
         &self,
@@ -147,7 +155,7 @@ impl SoakLab {
         })
     }
 
-    /// Repeats a command until it succeeds, and notes its first failure.
+    /// Repeats a command until it succeeds, and writes its first failure to the journal.
     #[track_caller]
     pub(super) fn retry_until_success<T>(
         &self,
@@ -187,14 +195,14 @@ impl SoakLab {
         self.skiffctl(&["-n", "shop", "exec", pod, "--", "sh", "-ec", script], None).result()
     }
 
-    /// Runs a command of `skiff` for this cluster.
+    /// Runs a `skiff` command with this cluster's data directory.
     pub(super) fn skiff(&self, line: &str) -> Result<String, String> {
         let mut command = skiff(&words(line));
         command.arg("--data-dir").arg(self.lab.path());
         run(command, None).result()
     }
 
-    /// Reads a path of the API.
+    /// Sends a GET request for an API path, and returns the response body.
     pub(super) fn get_raw(&self, path: &str) -> Result<String, String> {
         self.skiffctl(&["get", "--request-timeout=20s", "--raw", path], None).result()
     }
@@ -207,14 +215,14 @@ impl SoakLab {
         Ok(array_items(&self.get(path)?["items"]).to_vec())
     }
 
-    /// The pods with this label `app`, except those that have ended.
+    /// Returns the pods with this `app` label, except pods that have succeeded or failed.
     pub(super) fn active_pods(&self, app: &str) -> Result<Vec<Value>, String> {
         let mut pods = self.list(&format!("/api/v1/pods?labelSelector=app%3D{app}"))?;
         pods.retain(|pod| !has_finished(pod));
         Ok(pods)
     }
 
-    /// The store's newest revision.
+    /// Returns the store's newest revision.
     pub(super) fn revision(&self) -> Result<u64, String> {
         self.get("/api/v1/namespaces").map(|list| revision_of(&list))
     }
@@ -227,7 +235,8 @@ impl SoakLab {
             .ok_or_else(|| format!("no leader: {group}"))
     }
 
-    /// Copies the logs and the objects to a directory that stays.
+    /// Copies the logs and the objects to a directory that is kept after the test, and returns that
+    /// directory.
     fn save_logs_and_objects(&self) -> std::io::Result<PathBuf> {
         let directory = repository().join(format!("target/test-logs/soak/{}", self.journal.seed));
         skiff_files::remove_tree(&directory)?;
@@ -254,7 +263,7 @@ impl SoakLab {
         Ok(directory)
     }
 
-    /// The logs of all machines, also of those that have left.
+    /// Returns the log files of all machines, including machines that have left the cluster.
     pub(super) fn log_files(&self) -> Vec<PathBuf> {
         let dirs = [self.lab.path(), self.scratch_path("removed")];
         let files = dirs.into_iter().flat_map(std::fs::read_dir).flatten().flatten();
@@ -268,7 +277,7 @@ impl Drop for SoakLab {
         if !std::thread::panicking() {
             return;
         }
-        // A step that has failed leaves its fault on.
+        // Repair the disks here, because a step that has failed does not repair its fault.
         self.machines.free_disks();
         for master in self.machines.members("master") {
             let _ = std::fs::remove_file(self.scratch_path("slow").join(master));
@@ -277,12 +286,14 @@ impl Drop for SoakLab {
             Ok(dir) => eprintln!("{}\nThe logs are in {}.", self.journal.summary(), dir.display()),
             Err(error) => eprintln!("{}\nThe logs are lost: {error}", self.journal.summary()),
         }
-        // Otherwise the lab would print its logs and objects after the summary.
+        // Remove the lab now. Otherwise its `Drop` would print its logs and objects after the
+        // summary.
         self.lab.lab(&["down"]);
     }
 }
 
-/// The last line of an error. `Output::result` begins it with the command's quoted words.
+/// Returns the last line of an error, without the quoted command that `Output::result` puts at the
+/// start of the error.
 fn last_error_line(error: &str) -> &str {
     error.rsplit_once("\": ").map_or(error, |(_, rest)| rest).lines().last().unwrap_or_default()
 }
@@ -291,7 +302,8 @@ fn new_binary() -> PathBuf {
     skiff(&[]).get_program().into()
 }
 
-/// Builds the library that slows the syncs of each machine with a file in `dir`.
+/// Compiles the library that slows down `fdatasync`, and returns its path. The library affects each
+/// machine for which `dir` contains a file.
 fn compile_slow_sync(dir: &Path) -> PathBuf {
     let library = dir.with_extension("so");
     let mut cc = Command::new("cc");

@@ -1,4 +1,5 @@
-//! Load balancers on several nodes. The master runs no proxy, so it is an outside client.
+//! Tests load balancers on several nodes. The master runs no Service proxy, so it can act as a
+//! client outside the cluster.
 
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -42,7 +43,8 @@ fn addresses_come_from_nodes_and_from_the_pool() {
     wait_until("the freed port", || fetch_page(&client, "172.29.1.3").is_some());
 
     step("a pool takes over");
-    // Only nodes without the pod are candidates, so that the pod outlives the holder.
+    // Exclude the pod's node from announcing addresses, so that the pod stays reachable when the
+    // announcing node is lost.
     lab.kubectl(&words(
         "label node node-1 node.kubernetes.io/exclude-from-external-load-balancers=",
     ))
@@ -59,7 +61,8 @@ fn addresses_come_from_nodes_and_from_the_pool() {
     assert!(url.starts_with("http://127.0.0.1:"), "the host has no route to the pool: {url}");
     assert!(skiffctl(&lab, "service list").ok().contains(&url));
     POOL_ADDRESSES.iter().for_each(|ip| wait_until(ip, || fetch_page(&client, ip).is_some()));
-    // Without cached announcements the client has to ask.
+    // Flush the client's neighbour cache, so that the client must look up the addresses with ARP
+    // and NDP.
     lab.exec("master-1", &words("ip neigh flush dev eth0")).ok();
     POOL_ADDRESSES.iter().for_each(|ip| wait_until(ip, || fetch_page(&client, ip).is_some()));
     let node = namespace_of(&lab, "node-2");
@@ -113,7 +116,8 @@ fn wait_for_condition_message(lab: &Lab, service: &str, part: &str) {
     lab.wait(part, LIMIT, &words(&line), |message| message.contains(part));
 }
 
-/// The node to which the client sends packets for an address.
+/// Returns the node to which the client sends the packets for an address, according to the client's
+/// neighbour cache.
 fn announcing_node(lab: &Lab, address: &str) -> &'static str {
     let entry = lab.exec("master-1", &["ip", "neigh", "show", address]).ok();
     let mac = entry.split(' ').skip_while(|word| *word != "lladdr").nth(1).unwrap();
@@ -121,7 +125,8 @@ fn announcing_node(lab: &Lab, address: &str) -> &'static str {
     ["node-2", "node-3"].into_iter().find(has_mac).unwrap()
 }
 
-/// The page on port 80 of an address, for a client in this network namespace.
+/// Fetches the page on port 80 of an address, as a client in the network namespace `namespace`.
+/// Returns `None` if that fails.
 pub(crate) fn fetch_page(namespace: &str, address: &str) -> Option<String> {
     let to = (address.parse::<IpAddr>().unwrap(), 80).into();
     run_in_namespace(namespace, || {

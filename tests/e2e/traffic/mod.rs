@@ -1,4 +1,4 @@
-//! NetworkPolicies and load balancers, on dual-stack labs and on one machine.
+//! Tests NetworkPolicies and load balancers, on dual-stack labs and on a single machine.
 
 mod load_balancers;
 mod one_machine;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use skiff_tests::{Lab, Output, run, words};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// A command that serves the pod's name on port 8080.
+/// A shell script that serves the pod's name over HTTP on port 8080.
 const SERVE_NAME_SCRIPT: &str =
     "mkdir /www; hostname > /www/index.html; exec httpd -f -p 8080 -h /www";
 
@@ -34,7 +34,7 @@ fn list_manifest(objects: &[Value]) -> String {
     json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
 }
 
-/// A pod whose label `app` is its name up to the first dash.
+/// Builds a pod that runs `script`. The pod's `app` label is its name up to the first dash.
 fn pod_manifest(name: &str, node: &str, script: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -46,7 +46,7 @@ fn pod_manifest(name: &str, node: &str, script: &str) -> Value {
     })
 }
 
-/// A policy for the pods with this label `app`, for `Ingress` or `Egress`.
+/// Builds a NetworkPolicy for the pods with this `app` label. `type_` is `Ingress` or `Egress`.
 fn network_policy_manifest(app: &str, type_: &str, rules: Value) -> Value {
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": app},
@@ -57,7 +57,8 @@ fn network_policy_manifest(app: &str, type_: &str, rules: Value) -> Value {
     })
 }
 
-/// A load balancer on port 80 for the pods `web`, with `extra` in its spec.
+/// Builds a LoadBalancer Service on port 80 for the pods of `web`. The fields of `extra` are added
+/// to its spec.
 fn load_balancer_manifest(name: &str, extra: Value) -> Value {
     let mut spec = json!({
         "type": "LoadBalancer", "ipFamilyPolicy": "PreferDualStack",

@@ -1,5 +1,5 @@
-//! `skiff up` in a network namespace, where the node itself is load balancer, DNS server
-//! and API server.
+//! Tests a single `skiff up` in a network namespace. There, the node itself is also the load
+//! balancer, the DNS server and the API server.
 
 use std::process::Command;
 use std::time::Duration;
@@ -53,7 +53,8 @@ fn the_node_serves_balancers_and_obeys_egress_rules() {
     let connect = format!("exec web -- nc -w {}", scaled(Duration::from_secs(1)).as_secs());
     let reaches = |to: &str| cluster.kubectl(&words(&format!("{connect} {to} -e true"))).code == 0;
     let node = format!("{NODE_ADDRESS}/32");
-    // Rules, and whether they allow the API server and DNS.
+    // Each case has the egress rules, and whether they allow connections to the API server and to
+    // DNS.
     let cases = [
         (json!([]), [false, false]),
         (

@@ -1,4 +1,5 @@
-//! NetworkPolicies on real nodes. `network/policy/tests/` covers the meaning of each field.
+//! Tests NetworkPolicies on real nodes. The tests in `network/policy/tests/` cover the meaning of
+//! each field.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -68,7 +69,8 @@ fn policies_hold_through_changes_and_faults() {
     step("a restart of the agent opens no gap");
     lab.lab(&words("kill node-1")).ok();
     assert!(connectivity_is(false));
-    // A replaced table has another handle.
+    // A table gets a new nftables handle when it is replaced, so the handle shows when the agent
+    // has reloaded the rules.
     let handle = || {
         lab.exec("node-1", &words("nft -a list table inet skiff-policy"))
             .ok()
@@ -103,7 +105,7 @@ fn policies_hold_through_changes_and_faults() {
 
 #[track_caller]
 fn assert_explained(lab: &Lab, to: &str, reason: &str) {
-    // The command does not wait for the counters of a node that stalls.
+    // Repeat the command, because it does not wait for the packet counters of a slow node.
     wait_until("counted", || {
         let output = skiffctl(lab, &format!("why connect client {to} -o json")).ok();
         let answer: Value = serde_json::from_str(&output).unwrap();
@@ -113,7 +115,8 @@ fn assert_explained(lab: &Lab, to: &str, reason: &str) {
     });
 }
 
-/// `FIRST_PACKET_ROUNDS=100` starts 1,000 pods.
+/// Checks that a policy already applies to the first packet of a new pod. Each round starts 10
+/// pods, so `FIRST_PACKET_ROUNDS=100` starts 1,000 pods.
 fn first_packets_are_denied(lab: &Lab, target: &Sandbox) {
     step("pods whose first act is forbidden");
     let [forbidden, allowed] = [9001, 9002].map(|port| {

@@ -1,7 +1,9 @@
-//! An operator's ordinary week: each step twice, and no data is lost.
+//! Tests that no data is lost during an administrator's ordinary week. Each maintenance step runs
+//! twice.
 //!
-//! After each step the two pods of a StatefulSet add its name to a journal in their
-//! volumes. Custom objects own the claims, as with a database operator.
+//! After each step, the two pods of a StatefulSet append the step's name to a journal in their
+//! volumes. Custom resources own the PersistentVolumeClaims, as they would with a database
+//! operator.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +14,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const NODES: [&str; 2] = ["node-1", "node-2"];
 const DATABASES: [&str; 2] = ["db-0", "db-1"];
 
-/// A step takes the number of its round, 1 or 2.
+/// A maintenance step. Its second argument is the number of the round, which is 1 or 2.
 type MaintenanceStep = fn(&Lab, usize);
 
 const STEPS: [(&str, MaintenanceStep); 7] = [
@@ -61,7 +63,8 @@ fn drain(lab: &Lab, round: usize) {
         kubectl(lab, &format!("get pods --field-selector spec.nodeName={node} -o name")),
         ""
     );
-    // One database waits for its node, so the budget protects the other.
+    // One database pod is pending until its node returns, so the PodDisruptionBudget must protect
+    // the other pod.
     let other = kubectl(lab, "get pods -l app=db --field-selector status.phase=Running -o name");
     let other = other.strip_prefix("pod/").unwrap();
     let path = format!("/api/v1/namespaces/default/pods/{other}/eviction");
@@ -88,8 +91,8 @@ fn scale_down_and_up(lab: &Lab, _: usize) {
     wait_for_chart_pods(lab);
 }
 
-/// Adds a version of the definition and retires the one before. One claim keeps its
-/// owner from the first version; the other gets a new owner.
+/// Adds a new version to the chart's CRD, and removes the previous version. One claim keeps its
+/// owner from the first version, and the other claim gets a new owner.
 fn upgrade_chart(lab: &Lab, round: usize) {
     install_chart(lab, round, round + 1);
     install_chart(lab, round + 1, round + 1);
@@ -105,7 +108,8 @@ fn delete_in_foreground(lab: &Lab, _: usize) {
     assert!(!left.contains("report"), "{left}");
 }
 
-/// First with a clean stop, then with a power cut.
+/// Switches all machines off and on again. Round 1 stops them cleanly, and round 2 kills them, like
+/// a power cut.
 fn switch_off_and_on(lab: &Lab, round: usize) {
     let pods = || kubectl(lab, "get pods -o jsonpath={.items[*].metadata.uid}");
     let before = pods();
@@ -120,7 +124,7 @@ fn switch_off_and_on(lab: &Lab, round: usize) {
     assert_eq!(pods(), before);
 }
 
-/// Restores one backup twice, while the nodes run.
+/// Makes a backup and restores it twice, while the nodes keep running.
 fn back_up_and_restore(lab: &Lab, round: usize) {
     let data = lab.path().join("master-1");
     let spare = tempfile::tempdir().unwrap();
@@ -140,13 +144,15 @@ fn back_up_and_restore(lab: &Lab, round: usize) {
     }
 }
 
-/// Installs or upgrades the chart, which serves these versions of its definition.
+/// Installs or upgrades the Helm chart, so that its CRD serves the versions from `oldest` to
+/// `newest`.
 fn install_chart(lab: &Lab, oldest: usize, newest: usize) {
     let values = format!("--set oldest={oldest},newest={newest}");
     helm(lab, "default", &format!("upgrade --install shop tests/e2e/week/chart {values}")).ok();
 }
 
-/// Makes a new custom object of this version the only owner of a claim.
+/// Creates a custom resource of this API version, and makes it the only owner of a
+/// PersistentVolumeClaim.
 fn give_claim_new_owner(lab: &Lab, claim: &str, version: usize) {
     let api_version = format!("example.com/v{version}");
     let name = format!("shop-{version}");
@@ -159,7 +165,8 @@ fn give_claim_new_owner(lab: &Lab, claim: &str, version: usize) {
     kubectl(lab, &format!("patch pvc {claim} --type=merge -p {patch}"));
 }
 
-/// The claims' identities and volumes, and whether they are being deleted.
+/// Returns a table of the databases' claims, with the UID, the volume and the deletion timestamp of
+/// each claim.
 fn describe_claims(lab: &Lab) -> String {
     let columns = "UID:.metadata.uid,VOLUME:.spec.volumeName,DELETED:.metadata.deletionTimestamp";
     kubectl(lab, &format!("get pvc data-db-0 data-db-1 -o custom-columns={columns}"))
@@ -183,7 +190,8 @@ fn assert_new_service_works(lab: &Lab, new_service: &str) {
     assert_serves(lab, new_service, "first");
 }
 
-/// Asks a Service by its name from both nodes; each runs one database.
+/// Waits until a request to the Service's DNS name returns `page` on both nodes. The requests come
+/// from the database pods, because each node runs one of them.
 fn assert_serves(lab: &Lab, service: &str, page: &str) {
     let url = format!("http://{service}:8080/");
     for pod in DATABASES {

@@ -2,7 +2,8 @@
 
 use skiff_api::expressions::admission::{Data, Options, Scope};
 
-// Expressions of a policy, apart by zero bytes: the variables `v0`, `v1` and so on.
+// The input contains the expressions of an admission policy, separated by zero bytes. They become
+// the variables `v0`, `v1` and so on.
 libfuzzer_sys::fuzz_target!(|sources: &str| {
     let mut options = Options { messages: true, ..Options::default() };
     let declare =

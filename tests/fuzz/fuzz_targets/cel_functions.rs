@@ -1,5 +1,6 @@
-//! Calls of CEL's functions, generated from their table. Most arguments have the type that
-//! the function wants, some have another; `dyn` takes them past the type checker.
+//! Fuzzes CEL's functions with calls that are generated from the table of functions. Most arguments
+//! have the type that the function expects, but some have another type. Each argument is wrapped in
+//! `dyn`, so that it passes the type checker.
 
 #![cfg_attr(not(test), no_main)]
 
@@ -59,7 +60,8 @@ impl Authorizer for AllowAll {
     }
 }
 
-/// The input as a series of decisions. Behind its end each is 0, the simplest.
+/// Reads the fuzzer's input as a series of random decisions. After the end of the input, each
+/// decision is 0, which is the simplest choice.
 struct Choices<'a>(std::slice::Iter<'a, u8>);
 
 impl Choices<'_> {
@@ -75,7 +77,7 @@ impl Choices<'_> {
         self.pick(&Vec::from_iter(words.split(' '))).to_owned()
     }
 
-    /// A call of a function whose result is `wanted`.
+    /// Generates the source of a call to a function whose result type is accepted by `wanted`.
     fn generate_call(&mut self, depth: i8, wanted: impl Fn(Sig) -> bool) -> String {
         let fitting =
             Vec::from_iter(OVERLOADS.iter().filter(|(_, overload)| wanted(overload.result)));
@@ -131,7 +133,8 @@ impl Choices<'_> {
             Sig::Timestamp => {
                 format!("timestamp({})", self.pick_word("0 -62135596800 253402000000"))
             }
-            // Sorting notices a broken order only from about 20 items.
+            // Some lists are long, because sorting detects an inconsistent order only in lists of
+            // about 20 items or more.
             Sig::List(item) => {
                 let length = small % if depth > 0 { 64 } else { 3 };
                 let items = Vec::from_iter(

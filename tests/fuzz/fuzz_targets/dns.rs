@@ -5,7 +5,7 @@ use hickory_proto::serialize::binary::{BinDecodable, BinEncodable};
 use skiff_proxy::dns::answer::{Zone, answer};
 use skiff_proxy::view::View;
 
-// A packet that a pod sends to cluster DNS.
+// The input is a packet that a pod sends to the cluster's DNS server.
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let Ok(message) = Message::from_bytes(data) else { return };
     let range = |first| ipnet::IpNet::new_assert([10, first, 0, 0].into(), 16).into();

@@ -5,7 +5,7 @@ use skiff_api::custom::rules::Rules;
 use skiff_api::custom::schema::Schema;
 use skiff_api::custom::{default, prune, validate::validate};
 
-// The schema of a custom kind and an object, as a list of two.
+// The input is a JSON list of two items: the schema of a CRD, and a custom resource.
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let Ok([schema, old]) = from_slice::<[Value; 2]>(data) else { return };
     let rules = Rules::new(&schema);

@@ -4,7 +4,8 @@ use bytes::BytesMut;
 use skiff_agent::server::spdy::frame::{self, Frame};
 use skiff_agent::server::spdy::headers::Decoder;
 
-// What an older kubectl sends on a connection for exec, attach or port-forward.
+// The input is the SPDY data that an older kubectl sends on a connection for exec, attach or
+// port-forward.
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let mut buffer = BytesMut::from(data);
     let mut headers = Decoder::default();

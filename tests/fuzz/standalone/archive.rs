@@ -1,7 +1,8 @@
-//! Feeds archives to the agent's tar reader, which unpacks them into temporary directories.
+//! Fuzzes the agent's tar reader, which unpacks each input into a volume in a temporary directory.
 //!
-//! Nothing outside the volume may change. An accepted archive gives the same tree when it is
-//! compressed, or packed again, and is refused without its last byte.
+//! Nothing outside the volume may change. If the reader accepts an archive, the archive must give
+//! the same files after it is compressed or packed again. The reader must reject the archive if its
+//! last byte is missing.
 
 #[path = "../../../agent/src/volume/archive/mod.rs"]
 #[expect(dead_code, reason = "`copy` only joins the two parts that are tested here")]
@@ -19,11 +20,12 @@ use rustix::fs::{FileType, Mode, OFlags, openat, readlinkat};
 use skiff_files::tree::{Entry, walk};
 
 const TAR_BLOCK_BYTES: usize = 512;
-/// The volume within its temporary directory, and the steps from there to the top.
+/// The path of the volume inside its temporary directory.
 const VOLUME: &str = "a/a/a";
+/// The number of directory levels between the volume and the temporary directory.
 const VOLUME_DEPTH: usize = 3;
 
-/// Checks one input. Returns whether the reader accepts it.
+/// Checks the tar reader with one input. Returns whether the reader accepts the input.
 pub fn check(data: &[u8]) -> bool {
     let data = with_checksums(data);
     if !is_safe_to_unpack(&data) {
@@ -59,7 +61,7 @@ pub fn check(data: &[u8]) -> bool {
     true
 }
 
-/// Archives of GNU tar.
+/// Returns valid archives, which GNU tar creates in several formats.
 pub fn seeds() -> Vec<Vec<u8>> {
     let trees = [
         "mkdir d; echo a > d/f; ln d/f hard; mkfifo pipe",
@@ -78,7 +80,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     trees.iter().flat_map(|tree| formats.map(|format| pack(tree, format))).collect()
 }
 
-/// A temporary directory with a volume, and a file beside it.
+/// A temporary directory that contains a volume, and a file outside the volume that must not
+/// change.
 struct ScratchDirectory(PathBuf);
 
 impl ScratchDirectory {
@@ -121,7 +124,8 @@ impl Drop for ScratchDirectory {
     }
 }
 
-/// Repairs the checksums of headers, which a fuzzer would hardly hit.
+/// Returns the input with correct checksums in its tar headers, because a fuzzer would hardly ever
+/// find them.
 fn with_checksums(data: &[u8]) -> Vec<u8> {
     let mut data = data.to_vec();
     for block in data.chunks_exact_mut(TAR_BLOCK_BYTES).filter(|block| block[257] == b'u') {
@@ -132,8 +136,9 @@ fn with_checksums(data: &[u8]) -> Vec<u8> {
     data
 }
 
-/// Whether even a faulty reader would stay in the temporary directory: no compression hides the
-/// names, none is absolute, and few lead up.
+/// Returns whether the input is safe to unpack, because even a faulty reader would stay inside the
+/// temporary directory. The input must not be compressed (which would hide its paths), must have no
+/// absolute path, and may have only a few `..`.
 fn is_safe_to_unpack(data: &[u8]) -> bool {
     let count = |pair: &[u8]| data.windows(2).filter(|found| *found == pair).count();
     let is_absolute =
@@ -144,7 +149,7 @@ fn is_safe_to_unpack(data: &[u8]) -> bool {
         && count(b"..") <= VOLUME_DEPTH
 }
 
-/// The metadata and first bytes of each file.
+/// Returns the metadata and the first 16 KiB of each file below `root`.
 fn describe_files(root: &Path) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let add = |entry: &Entry<'_>| {
@@ -158,7 +163,8 @@ fn describe_files(root: &Path) -> Vec<(String, Vec<u8>)> {
             }
             _ => {}
         }
-        // A directory that the archive only implies has the time of its creation.
+        // Ignore the time of a directory. If the archive has no entry for a directory, the
+        // directory gets the time at which it was unpacked.
         let data = (!entry.is_dir()).then_some((stat.st_size, stat.st_mtime, stat.st_mtime_nsec));
         let inode = (stat.st_mode, stat.st_uid, stat.st_gid, stat.st_nlink, stat.st_rdev);
         files.push((format!("{name:?} {inode:?} {data:?}"), content));

@@ -1,8 +1,10 @@
-//! Feeds chains to the second check of certificates, which follows a refusal by rustls.
+//! Fuzzes Skiff's fallback check of certificate chains, which runs after rustls has rejected a
+//! chain.
 //!
-//! No changed certificate would keep its signature, so an input has unsigned ones, each after the
-//! number of the key that signs it here. The model thus knows every signer without verifying.
-//! A chain that only the second check accepts must have a valid path in the model.
+//! A mutated certificate would have an invalid signature. So an input contains unsigned
+//! certificates, each preceded by the number of a key, and this module signs them. A simple model
+//! of the rules therefore knows every signer without verifying signatures. If only the fallback
+//! check accepts a chain, the model must find a valid path to the root.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -20,16 +22,18 @@ const NOW: i64 = 2_000_000_000;
 const SEPARATOR: u8 = 0xf8;
 const SEQUENCE: u8 = 0x30;
 const ED25519: &[u8] = b"\x30\x05\x06\x03\x2b\x65\x70";
-/// The number of the trusted key.
+/// The number of the key that belongs to the trusted root certificate.
 const ROOT_KEY: u8 = 0;
 
-/// Keys whose public part lacks the separator.
+/// The signing keys. No public key contains the byte `SEPARATOR`, so public keys can be part of an
+/// input.
 static KEYS: LazyLock<Vec<Ed25519KeyPair>> = LazyLock::new(|| {
     let all = (0..=u8::MAX).flat_map(|seed| Ed25519KeyPair::from_seed_unchecked(&[seed; 32]));
     all.filter(|key| !key.public_key().as_ref().contains(&SEPARATOR)).take(4).collect()
 });
 
-/// Checks one input. Returns whether the second check accepts it for a client.
+/// Checks one input. Returns whether rustls rejects it as a client's certificate chain but the
+/// fallback check accepts it.
 pub fn check(data: &[u8]) -> bool {
     let parts = data.split(|byte| *byte == SEPARATOR).filter_map(<[u8]>::split_first).take(8);
     let (signers, chain): (Vec<u8>, Vec<_>) =
@@ -64,7 +68,8 @@ pub fn check(data: &[u8]) -> bool {
     is_reconsidered
 }
 
-/// Chains of one to three certificates whose leaf has version 1, or is marked as an authority.
+/// Returns chains of one to three certificates. Each leaf either has X.509 version 1 or is marked
+/// as a certificate authority.
 pub fn seeds() -> Vec<Vec<u8>> {
     let extension = |id: u8, value: &[u8]| {
         encode_der(
@@ -74,10 +79,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let purpose = |id: u8| encode_der(6, &[b"\x2b\x06\x01\x05\x05\x07\x03", &[id]]);
     let extensions = [
-        // An authority with a path length of 1, which signs certificates.
+        // Basic constraints and key usage: a certificate authority with a path length of 1, which
+        // may sign certificates.
         extension(19, b"\x30\x06\x01\x01\xff\x02\x01\x01"),
         extension(15, b"\x03\x02\x02\x84"),
-        // A server and client with a name.
+        // Extended key usage and subject alternative name: a server and client named `a.test`.
         extension(37, &encode_der(SEQUENCE, &[&purpose(1), &purpose(2)])),
         extension(17, b"\x30\x08\x82\x06a.test"),
     ];
@@ -107,7 +113,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     (1..=3).flat_map(|leaf| [chain(leaf, true), chain(leaf, false)]).collect()
 }
 
-/// The model: whether `path`, places in `chain` from the leaf up, can be continued to the root.
+/// The model of certificate validation. Returns whether `path` can be continued to the trusted
+/// root. `path` contains indexes into `chain`, starting with the leaf.
 fn has_path_to_root(
     chain: &[CertificateDer<'_>],
     signers: &[u8],
@@ -127,7 +134,7 @@ fn has_path_to_root(
     let is_understood =
         certificate.extensions().iter().all(|extension| match extension.oid.as_bytes() {
             [0x55, 0x1d, 15 | 17 | 19 | 31 | 32 | 37] => true,
-            // Constraints on names and policies.
+            // These extensions are name constraints, policy mappings and policy constraints.
             [0x55, 0x1d, 30 | 33 | 36] => false,
             _ => !extension.critical,
         });
@@ -173,7 +180,7 @@ fn key_info(number: u8) -> Vec<u8> {
     [ED25519, &encode_der(3, &[&[0], public_key(number)])].concat()
 }
 
-/// A common name of one digit.
+/// Encodes an X.509 common name that consists of one digit.
 fn common_name(number: u8) -> Vec<u8> {
     encode_der(0x31, &[&encode_der(SEQUENCE, &[b"\x06\x03\x55\x04\x03\x0c\x01", &[b'0' + number]])])
 }

@@ -1,5 +1,6 @@
-//! Messages of CSI's node service and of plug-in registration, numbered as in their specifications.
-//! As a message, `i64` stands for one whose first field is a number.
+//! The protobuf messages of CSI's node service and of the kubelet's plug-in registration. The field
+//! numbers are those of the specifications. Where a nested message has the type `i64`, it stands
+//! for a message whose first field is a number.
 
 use std::collections::BTreeMap;
 
@@ -99,7 +100,7 @@ pub(super) struct PublishRequest {
     pub(super) context: BTreeMap<String, String>,
 }
 
-/// The request to unstage, unpublish or measure.
+/// The request to unstage or unpublish a volume, or to get its statistics.
 #[derive(Message)]
 pub(super) struct VolumePathRequest {
     #[prost(string, tag = "1")]

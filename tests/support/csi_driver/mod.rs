@@ -1,7 +1,9 @@
-//! A CSI driver in the test's process, for the nodes of a lab. It shares no code with the agent.
+//! A fake CSI driver for the nodes of a lab. It runs in the test's process, and shares no code with
+//! the agent.
 //!
-//! It plays the registrar and the attacher too, checks the order of calls, and can hang, die or
-//! lie in each. Tests provision its volumes by [`CsiDriver::volume`].
+//! The driver also does the work of the node registrar and the external attacher. It checks the
+//! order of calls, and in each call it can hang, break the connection or report a false success.
+//! Tests provision its volumes with [`CsiDriver::volume`].
 
 mod messages;
 mod node;
@@ -29,18 +31,18 @@ use storage::Storage;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A fault of a call.
+/// A fault that a test can inject into a call of the CSI driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Waits until the driver is healed.
+    /// The call waits until the test removes the fault with [`CsiDriver::heal`].
     Hang,
-    /// Does the work, and breaks the connection in place of an answer.
+    /// The call does its work, but then breaks the connection instead of responding.
     Die,
-    /// Does nothing, and reports success with an empty answer.
+    /// The call does nothing, but reports success with an empty response.
     Lie,
 }
 
-/// The driver. It removes its mounts and volumes when dropped.
+/// The fake CSI driver. Its mounts and volumes are removed when this value is dropped.
 pub struct CsiDriver {
     runtime: Runtime,
     storage: watch::Sender<Storage>,
@@ -50,10 +52,10 @@ pub struct CsiDriver {
 }
 
 impl CsiDriver {
-    /// Its name in the API.
+    /// The driver's name in CSIDriver, StorageClass and PersistentVolume objects.
     pub const NAME: &'static str = "csi.example.com";
 
-    /// Creates the CSIDriver and its class `csi`, and starts the attacher.
+    /// Creates the CSIDriver object and the StorageClass `csi`, and starts the attacher.
     pub fn install(lab: &Lab) -> Self {
         lab.apply(&[
             json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIDriver", "metadata": {"name": Self::NAME},
@@ -73,7 +75,8 @@ impl CsiDriver {
         Self { runtime, storage, nodes: BTreeMap::new(), lab_dir: lab.path(), dir }
     }
 
-    /// A `ReadWriteOnce` volume and its claim in `default`, both named like the volume's id.
+    /// Builds a `ReadWriteOnce` PersistentVolume and its claim for the namespace `default`. `name`
+    /// is the name of both objects and also the volume's ID.
     pub fn volume(name: &str) -> [Value; 2] {
         let modes = ["ReadWriteOnce"];
         let size = json!({"storage": "1Mi"});
@@ -87,12 +90,13 @@ impl CsiDriver {
         ]
     }
 
-    /// Starts or restarts it on a node.
+    /// Starts or restarts the driver on a node.
     pub fn start(&mut self, node: &str) {
         self.stop(node);
         let _entered = self.runtime.enter();
         let registry = self.lab_dir.join(node).join("agent/kubelet/plugins_registry");
-        // The whole path may be too long for a socket's address.
+        // Bind the socket through `/proc/self/fd`, because the full path may be too long for a Unix
+        // socket address.
         let dir = std::fs::File::open(&registry).expect("the node's plug-in registry");
         let listener = UnixListener::bind(format!("/proc/self/fd/{}/csi.sock", dir.as_raw_fd()));
         let socket = registry.join("csi.sock");
@@ -105,7 +109,7 @@ impl CsiDriver {
         self.nodes.insert(node.into(), (socket, task));
     }
 
-    /// Stops it on a node. Its mounts stay.
+    /// Stops the driver on a node. The driver's mounts are kept.
     pub fn stop(&mut self, node: &str) {
         if let Some((socket, task)) = self.nodes.remove(node) {
             task.abort();
@@ -113,34 +117,36 @@ impl CsiDriver {
         }
     }
 
-    /// Removes a node's mounts, as a power cut does.
+    /// Removes the driver's mounts on a node, as a power cut would.
     pub fn lose_mounts(&self, node: &str) {
         self.storage.send_modify(|storage| storage.lose_mounts(node));
     }
 
-    /// Gives a method a fault for one volume; `""` for a method without a volume.
+    /// Injects a fault into the calls of `method` for one volume. If the method takes no volume,
+    /// pass `""` as the volume.
     pub fn inject(&self, method: &str, volume: &str, fault: Fault) {
         self.storage.send_modify(|storage| {
             storage.faults.extend([((method.into(), volume.into()), fault)])
         });
     }
 
-    /// Ends all faults.
+    /// Removes all injected faults.
     pub fn heal(&self) {
         self.storage.send_modify(|storage| storage.faults.clear());
     }
 
-    /// The directory with a volume's data.
+    /// Returns the directory that contains a volume's data.
     pub fn data(&self, volume: &str) -> PathBuf {
         self.dir.path().join(volume)
     }
 
-    /// The calls that contain a text, each as `METHOD VOLUME NODE FAULT REQUEST`.
+    /// Returns the recorded calls that contain `text`. Each call is a line of the form
+    /// `METHOD VOLUME NODE FAULT REQUEST`.
     pub fn calls(&self, text: &str) -> Vec<String> {
         self.storage.borrow().calls.iter().filter(|call| call.contains(text)).cloned().collect()
     }
 
-    /// Waits for one of [`Self::calls`], and returns the latest.
+    /// Waits until a recorded call contains `text`, and returns the latest such call.
     #[track_caller]
     pub fn called(&self, text: &str) -> String {
         eventually(text, LIMIT, || self.calls(text).pop().ok_or_else(|| "no such call".to_owned()))
@@ -173,7 +179,7 @@ impl Drop for CsiDriver {
     }
 }
 
-/// Attaches and detaches as VolumeAttachments ask.
+/// Watches VolumeAttachments, and attaches or detaches volumes as they request.
 async fn run_attacher(api: Api<VolumeAttachment>, storage: watch::Sender<Storage>) {
     let mut changes = watcher(api.clone(), watcher::Config::default())
         .default_backoff()
@@ -186,7 +192,8 @@ async fn run_attacher(api: Api<VolumeAttachment>, storage: watch::Sender<Storage
         let volume = spec.source.persistent_volume_name.unwrap_or_default();
         let finalizers = |all: &[&str]| Patch::Merge(json!({"metadata": {"finalizers": all}}));
         let params = PatchParams::default();
-        // Each write causes the event for the next step, and fails only if the object is gone.
+        // Each patch causes the watch event that triggers the next step. Errors are ignored,
+        // because a patch fails only if the object was deleted.
         if metadata.deletion_timestamp.is_some() {
             if storage.send_if_modified(|storage| storage.detach(&node, &volume).is_ok()) {
                 let _ = api.patch(&name, &params, &finalizers(&[])).await;

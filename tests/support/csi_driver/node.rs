@@ -1,4 +1,5 @@
-//! The driver's node service and registrar on one socket, and the faults of their calls.
+//! Serves the driver's CSI node service and the plug-in registration on one Unix socket, and
+//! applies the injected faults to their calls.
 
 use std::convert::Infallible;
 use std::fmt::Debug;
@@ -24,12 +25,13 @@ use super::messages::{
 use super::storage::Storage;
 use super::{CsiDriver, Fault};
 
-/// Staging, statistics and expansion.
+/// The numbers of the CSI node capabilities that the driver has: staging, volume statistics and
+/// expansion.
 const CAPABILITIES: [i64; 3] = [1, 2, 3];
 
 type ResponseFuture = BoxFuture<'static, hyper::Response<tonic::body::Body>>;
 
-/// The driver on one node.
+/// The instance of the driver that runs on one node.
 #[derive(Clone)]
 pub(super) struct NodeService {
     pub(super) name: String,
@@ -37,7 +39,7 @@ pub(super) struct NodeService {
     pub(super) storage: watch::Sender<Storage>,
 }
 
-/// A request, and the means to break its connection.
+/// A gRPC request, and the `Notify` that breaks the request's connection when it is notified.
 struct GrpcCall(hyper::Request<Incoming>, Arc<Notify>);
 
 impl NodeService {
@@ -169,9 +171,11 @@ impl NodeService {
         async move { server.unary(service, request).await }.boxed()
     }
 
-    /// Notes a call, waits while it hangs, and returns its fault.
+    /// Records a call, and waits as long as the call has the fault `Hang`. Returns the fault that
+    /// was injected when the call began, if any.
     async fn begin_call(&self, method: String, request: &(impl Message + Debug)) -> Option<Fault> {
-        // A volume's id is the first field of each request that has one.
+        // If a request has a volume ID, the ID is its first field. Decoding the request as a
+        // `String` reads that field.
         let volume = String::decode(request.encode_to_vec().as_slice()).unwrap_or_default();
         let key = (method, volume);
         let fault = self.storage.borrow().faults.get(&key).copied();

@@ -1,5 +1,6 @@
-//! The driver's volumes: directories that it bind-mounts. A call that the specification forbids
-//! in the volume's state is refused, and noted as a violation.
+//! Keeps the state of the driver's volumes, which are directories that the driver bind-mounts. If
+//! the CSI specification forbids a call in a volume's current state, the call is rejected and
+//! recorded as a violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,7 +13,7 @@ use tonic::Status;
 use super::Fault;
 use super::messages::{PublishRequest, StageRequest, VolumePathRequest};
 
-/// A node and a volume.
+/// The name of a node and the ID of a volume.
 type NodeAndVolume = (String, String);
 
 fn node_and_volume(node: &str, volume: &str) -> NodeAndVolume {
@@ -22,14 +23,15 @@ fn node_and_volume(node: &str, volume: &str) -> NodeAndVolume {
 #[derive(Default)]
 pub(super) struct Storage {
     pub(super) dir: PathBuf,
-    /// Faults by method and volume.
+    /// The injected faults, by method name and volume ID.
     pub(super) faults: BTreeMap<(String, String), Fault>,
-    /// Each call as `METHOD VOLUME NODE FAULT REQUEST`.
+    /// One line for each call so far, in the form `METHOD VOLUME NODE FAULT REQUEST`.
     pub(super) calls: Vec<String>,
     pub(super) violations: Vec<String>,
     pub(super) attached: BTreeSet<NodeAndVolume>,
-    /// Volumes by path.
+    /// The staged volumes, by their staging path.
     pub(super) staged: BTreeMap<String, NodeAndVolume>,
+    /// The published volumes, by their target path.
     pub(super) published: BTreeMap<String, NodeAndVolume>,
 }
 
@@ -86,7 +88,8 @@ impl Storage {
         let is_inline =
             call.context.get("csi.storage.k8s.io/ephemeral").is_some_and(|value| value == "true");
         if !is_inline && self.staged.get(&call.staging) != Some(&key) {
-            // The driver may have lied about it.
+            // This is no violation if an injected fault made the driver falsely report that it had
+            // staged the volume.
             let stage = format!("NodeStageVolume {volume} {node} Some(Lie)");
             let has_lied = self.calls.iter().any(|line| line.starts_with(&stage));
             self.require(has_lied, volume, "published before it is staged")?;
@@ -97,7 +100,7 @@ impl Storage {
             return Ok(());
         }
         if call.capability.as_ref().is_some_and(|capability| capability.block.is_some()) {
-            // Linux reserves this major number for local use.
+            // Linux reserves the major device number 60 for local use.
             let made = mknod(target, SFlag::S_IFBLK, Mode::S_IRWXU, makedev(60, 1));
             return Ok(made.map_err(std::io::Error::from)?);
         }
@@ -144,6 +147,6 @@ fn bind_mount(source: &Path, target: &str) -> std::io::Result<()> {
 }
 
 fn unmount(path: &str) {
-    // A block device is no mount.
+    // Errors are ignored, because the path may be a block device instead of a mount point.
     let _ = umount2(path, MntFlags::MNT_DETACH);
 }
