@@ -31,14 +31,17 @@ fn a_virtual_machine_advertises_its_second_network() {
     };
     wait_for_advice("cannot reach this machine at 10.0.2.15");
 
-    step("a late card takes the place of the NAT, also with a new lease");
+    step(
+        "an interface that appears later replaces the NAT interface, also after its address \
+         changes",
+    );
     add_interface(&machine, "card", FIRST_ADDRESS);
     wait_for_advice(&url(FIRST_ADDRESS));
     machine.ip(&format!("address delete {FIRST_ADDRESS}/24 dev card"));
     machine.ip(&format!("address add {SECOND_ADDRESS}/24 dev card"));
     wait_for_advice(&url(SECOND_ADDRESS));
 
-    step("a third network is offered, and enters the certificate");
+    step("Skiff suggests the address of a third network, and adds that address to the certificate");
     add_interface(&machine, "third", "10.8.0.1");
     wait_for_advice("--node-ip 10.8.0.1");
     eventually("the certificate", LIMIT, || {
@@ -111,7 +114,7 @@ fn pods_survive_an_address_change() {
     assert_eq!(container_id_after, container_id, "nothing was restarted");
     assert_eq!(cluster.pid(), skiff_pid, "the daemon is the same process");
 
-    step("a new pod starts, and the API's service leads to the new address");
+    step("a new pod starts, and the Service `kubernetes` points to the new address");
     cluster.kubectl(&[&["run", "new", image], &sleep[..]].concat()).ok();
     cluster.kubectl(&["wait", "--for=condition=Ready", "pod/new", "--timeout=60s"]).ok();
     let endpoint = get_field(".subsets[0].addresses[0].ip", &["endpoints", "kubernetes"]).unwrap();

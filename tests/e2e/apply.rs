@@ -112,7 +112,11 @@ fn kubectl_server_side_apply() {
     assert_eq!(config_map_data(&lab), r#"{"a":"2"}"#);
     let before = resource_version().ok();
     kubectl_with_stdin(&lab, on_server, &changed.replace(", b: \"1\"", "")).ok();
-    assert_eq!(resource_version().ok(), before, "the same again is no write");
+    assert_eq!(
+        resource_version().ok(),
+        before,
+        "applying the same manifest again must not write the object"
+    );
     kubectl_with_stdin(&lab, "apply -f -", &CONFIG_MAP.replace("b: \"1\"", "c: \"1\"")).ok();
     kubectl_with_stdin(&lab, "apply -f -", CONFIG_MAP).ok();
     assert_eq!(config_map_data(&lab), r#"{"a":"1","b":"1"}"#);

@@ -45,7 +45,7 @@ fn copies_and_reused_addresses_are_not_the_pods() {
     };
     let inspect = |id: &str, format: &str| docker(&["inspect", "-f", format, id]).ok();
 
-    step("the proxy of a finished pod does not lead to the next holder of its address");
+    step("the API proxy of a finished pod does not reach a new pod that reuses its address");
     run_pod(&lab, "job", "sleep 1");
     wait_for_kubectl_text(&lab, "get pod job", "Completed");
     let address = status("job", "podIP");
@@ -69,7 +69,7 @@ fn copies_and_reused_addresses_are_not_the_pods() {
     let container_id = current_container_id();
     assert_eq!(inspect(&container_id, "{{.Config.StopTimeout}}").trim(), "3");
 
-    step("a renamed container stays the pod's, and a committed one is the user's");
+    step("a renamed container still belongs to the pod, but a copy from `docker commit` does not");
     let copy = UserContainerAndImage(format!("copy-{}", &container_id[..12]));
     let image = format!("{}:1", copy.0);
     docker(&["commit", &container_id, &image]).ok();

@@ -29,12 +29,12 @@ fn a_node_follows_no_new_cluster_until_it_is_moved() {
     let containers = || containers_of(&lab.path().join("node-1"), true);
     let before = containers();
 
-    step("master-1 founds a cluster, and is the only master that the running node reaches");
+    step("master-1 bootstraps a new cluster, and is the only master that the running node reaches");
     run_lab_command(&lab, "kill master-1 master-2 master-3");
     bootstrap_new_cluster(&lab);
     let log_line = wait_for_log_line(&lab, "node-1", "`skiff move-node ");
 
-    step("the other masters start beside it, and a restarted node finds them");
+    step("the other masters start too, and a restarted node finds them");
     run_lab_command(&lab, "stop node-1");
     run_lab_command(&lab, "start master-2 master-3");
     let heartbeat = "-n kube-node-lease get lease node-1 -o jsonpath={.spec.renewTime}";
@@ -72,7 +72,7 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
     run_lab_command(&lab, "start master-1");
 
     step("the running group loses its majority");
-    eventually("the end of its leader", LIMIT, || {
+    eventually("the old leader reports its outdated store", LIMIT, || {
         let find_report = |master| find_in_log(&lab, master, "store is outdated");
         find_report("master-2").or_else(|_| find_report("master-3"))
     });
@@ -80,7 +80,7 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
     let marker_file = |master: &str| root.join(master).join("store/REPLACED");
     assert!(old_masters.into_iter().any(|master| marker_file(master).exists()));
 
-    step("its masters do not start again, even while the restored one is down");
+    step("the old masters do not start again, even while the restored master is down");
     run_lab_command(&lab, "stop master-2 master-3");
     let assert_start_fails = |master: &str| {
         let error = lab.exec(master, &[&program, "server", "--data-dir", &path(master)]).refused();
@@ -93,7 +93,7 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
     run_lab_command(&lab, "stop master-1");
     old_masters.into_iter().for_each(assert_start_fails);
 
-    step("by hand, the old group comes back");
+    step("after a manual fix, the old Raft group runs again");
     for master in old_masters {
         std::fs::remove_file(marker_file(master)).unwrap();
     }
@@ -105,7 +105,7 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
         |_| true,
     );
 
-    step("by hand, its masters join the restored one");
+    step("after a manual fix, the old masters join the restored master");
     run_lab_command(&lab, "stop master-2 master-3");
     for master in old_masters {
         move_out_of_lab(&lab, &format!("{master}/store"));

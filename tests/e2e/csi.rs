@@ -263,7 +263,7 @@ fn a_volume_outlives_restarts_and_is_on_one_node_at_a_time() {
     lab.lab(&["start", "node-2"]).ok();
     wait_for_writers(&driver, "once", "a b c c");
 
-    step("the volume leaves a lost node only when that is out of service");
+    step("the volume leaves a lost node only after the node is tainted as out of service");
     power_off(&driver, "node-2");
     let lost = r#"{"status":{"conditions":[{"type":"Ready","status":"Unknown"}]}}"#;
     lab.kubectl_line(&format!("patch node node-2 --subresource=status -p {lost}")).ok();

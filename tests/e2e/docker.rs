@@ -201,7 +201,7 @@ fn interrupted_image_transfers_are_repeated() {
     lab.apply(&[sleeping_pod("heavy", "node-2", "heavy:1", "IfNotPresent")]);
     let deadline = Instant::now() + scaled(LIMIT);
     while bytes_sent(sender_pid) < before + 20 * MIB {
-        assert!(Instant::now() < deadline, "no image on its way");
+        assert!(Instant::now() < deadline, "the image transfer did not start");
         std::thread::sleep(Duration::from_millis(1));
     }
     kill(Pid::from_raw(i32::try_from(sender_pid).unwrap()), Signal::SIGKILL).unwrap();
@@ -211,7 +211,10 @@ fn interrupted_image_transfers_are_repeated() {
     let message =
         container_status(&broken, "c")["state"]["waiting"]["message"].as_str().unwrap().to_owned();
     assert!(message.contains("from node node-1: "), "{message}");
-    assert!(!list_images(lab.docker(2)).contains("heavy"), "half an image");
+    assert!(
+        !list_images(lab.docker(2)).contains("heavy"),
+        "a partly transferred image must not be listed"
+    );
     lab.lab(&["start", "node-1"]).ok();
     wait_for_object(&lab, "pod", "heavy", is_ready);
     let messages = event_messages(&lab, "heavy");
@@ -416,7 +419,7 @@ fn killed_agent_starts_each_pod_once() {
     let pods: Vec<Value> =
         names.iter().map(|name| sleeping_pod(name, "node-2", BUSYBOX, "Never")).collect();
     lab.apply(&pods);
-    eventually("some of them", LIMIT, || {
+    eventually("the first containers of the ten pods", LIMIT, || {
         let container_names = lab.docker(2).containers("{{.Names}}");
         if container_names.iter().any(|name| name.contains("_ten-")) {
             Ok(())

@@ -67,7 +67,7 @@ fn etcd_as_the_store() {
     let data_dir = dir.path().join("data");
     let etcd_port = free_port();
 
-    step("without etcd, the server reports an error and ends");
+    step("without etcd, the server reports an error and exits");
     let refused = run(server_command(&data_dir, free_port(), etcd_port), None).refused();
     assert!(refused.contains(&etcd_port.to_string()) && refused.lines().count() == 1, "{refused}");
 
@@ -79,7 +79,7 @@ fn etcd_as_the_store() {
     let mut first = ProcessKilledOnDrop::start(server_command(&data_dir, free_port(), etcd_port));
     wait_until_ready(&data_dir);
     kubectl(&data_dir, "create namespace shop").ok();
-    eventually("its account", LIMIT, || {
+    eventually("the namespace's default ServiceAccount", LIMIT, || {
         kubectl(&data_dir, "get serviceaccount default -n shop").result()
     });
     assert!(!data_dir.join("store").exists());
@@ -98,7 +98,7 @@ fn etcd_as_the_store() {
     let _second = ProcessKilledOnDrop::start(server_command(&other, port, etcd_port));
     wait_until_ready(&other);
     kubectl(&other, "delete configmap skiff-cluster -n kube-public --wait=false").ok();
-    eventually("nodes are told of it", LIMIT, || {
+    eventually("the cluster's ConfigMap lists the second server", LIMIT, || {
         let output =
             kubectl(&other, "get configmap skiff-cluster -n kube-public -o yaml").result()?;
         if output.contains(&format!(":{port}")) { Ok(()) } else { Err(output) }
@@ -108,7 +108,7 @@ fn etcd_as_the_store() {
     first.signal_and_wait(Signal::SIGKILL);
     kubectl(&other, "get namespace shop").ok();
     kubectl(&other, "create namespace again").ok();
-    eventually("the second one leads", LIMIT, || {
+    eventually("the second server runs the controllers", LIMIT, || {
         kubectl(&other, "get serviceaccount default -n again").result()
     });
     read_back(&other.join("admin.kubeconfig"), None).unwrap();
@@ -159,7 +159,7 @@ fn a_data_directory_refuses_another_store() {
     }
     assert_starts("a", Some(cluster_etcd));
 
-    step("a master gives its cluster up; then that is a foreign one");
+    step("a master switches to another etcd, and then refuses the etcd of its former cluster");
     std::fs::remove_file(path_of("a/store.json")).unwrap();
     assert_starts("a", Some(other_etcd));
     assert_refuses("a", Some(cluster_etcd), "holds another cluster");

@@ -323,7 +323,7 @@ fn check_services(lab: &Lab) {
     }
     let responding_pods: BTreeSet<String> =
         (0..8).map(|_| fetch_from_client("http://sticky/")).collect();
-    assert_eq!(responding_pods.len(), 1, "one client always meets the same pod");
+    assert_eq!(responding_pods.len(), 1, "one client must always reach the same pod");
     let node = kubectl(lab, "get node node-2 -o jsonpath={.status.addresses[0].address}");
     assert!(names.contains(fetch_page(lab, &format!("http://{node}:30081/")).as_str()));
 

@@ -16,7 +16,7 @@ const FAILOVER_LIMIT: Duration = Duration::from_secs(20);
 fn leader_name(lab: &Lab) -> Result<String, String> {
     let machines = lab.machines();
     let leader = machines.iter().find(|machine| machine["leader"] == true);
-    let leader = leader.ok_or_else(|| format!("nobody leads: {machines:?}"))?;
+    let leader = leader.ok_or_else(|| format!("no master is the leader: {machines:?}"))?;
     Ok(leader["name"].as_str().unwrap().to_owned())
 }
 
@@ -140,7 +140,7 @@ fn raft_members(lab: &Lab) -> Result<Vec<serde_json::Value>, String> {
 fn a_removed_master_can_join_again() {
     let mut lab = Lab::up_with(3, 0);
     lab.lab(&["stop", "master-3"]).ok();
-    let id = eventually("its removal", LIMIT, || {
+    let id = eventually("the removal of master-3", LIMIT, || {
         let members = raft_members(&lab)?;
         let third = members.iter().find(|member| member["name"] == "master-3");
         let id = third.ok_or(format!("{members:?}"))?["id"].clone();
@@ -149,7 +149,7 @@ fn a_removed_master_can_join_again() {
     });
     assert_eq!(lab.machines()[2]["pid"], serde_json::Value::Null);
 
-    step("with its old data it reports the removal and ends");
+    step("with its old data, the master reports its removal and exits");
     let dir = lab.path().join("master-3");
     let serve = [&skiff_binary_path(), "server", "--master-name", "master-3", "--data-dir"];
     let output = lab.exec("master-3", &[&serve[..], &[dir.to_str().unwrap()]].concat());
@@ -159,7 +159,7 @@ fn a_removed_master_can_join_again() {
     assert!(last.contains("was removed from the group"), "{error}");
     assert!(last.contains(" member rejoin "), "{error}");
 
-    step("without them it joins under a new id");
+    step("without its old data, the master joins with a new ID");
     #[allow(clippy::disallowed_methods, reason = "nothing is mounted in a store")]
     std::fs::remove_dir_all(dir.join("store")).unwrap();
     std::fs::remove_file(dir.join("master.json")).unwrap();
@@ -197,7 +197,7 @@ fn the_encryption_key_is_rotated_on_all_masters() {
     });
     assert_eq!(read_keys(), first_keys);
 
-    step("any master rotates the key of all");
+    step("any master can rotate the key of all masters");
     lab.lab(&["start", "master-3"]).ok();
     for master in ["master-3", "master-1"] {
         let old = read_keys();
@@ -206,7 +206,7 @@ fn the_encryption_key_is_rotated_on_all_masters() {
         assert!(new != old && new.iter().all(|key| *key == new[0]));
     }
 
-    step("the new keys restore an old backup; the old key restores no new one");
+    step("the new keys can restore an old backup, but the old key cannot restore a new backup");
     let restore = |file, pki: &str| {
         let target = path(&format!("{file}.restored"));
         run(skiff(&["restore", &path(file), "--pki", pki, "--data-dir", &target]), None)
@@ -222,7 +222,9 @@ fn the_encryption_key_is_rotated_on_all_masters() {
         lab.lab(&["kill", master]).ok();
         std::fs::remove_file(lab.path().join(master).join("pki/sealing.history")).unwrap();
         lab.lab(&["start", master]).ok();
-        eventually("its start", LIMIT, || skiff_on_master(master, &["key", "status"]).result());
+        eventually("the start of the master", LIMIT, || {
+            skiff_on_master(master, &["key", "status"]).result()
+        });
     }
     let value = ["get", "secret", "s", "-o", "jsonpath={.data.k}"];
     lab.wait("the Secret", LIMIT, &value, |output| output.contains("a2VwdA=="));
@@ -263,7 +265,7 @@ fn clients_leave_a_master_without_quorum() {
     };
     let isolated_url = url(0);
     let other_url = url(1);
-    eventually("it is not ready", LIMIT, || {
+    eventually("the isolated master is not ready", LIMIT, || {
         let curl = ["curl", "-sk", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "3"];
         let status_code =
             lab.exec("node-1", &[&curl[..], &[&format!("{isolated_url}/readyz")]].concat()).stdout;

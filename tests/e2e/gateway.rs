@@ -64,7 +64,7 @@ fn the_gateway_runs_while_it_is_needed() {
     let address = check_gateway_has_separate_address(&lab);
     check_another_gateway_pod_takes_over(&lab, &address);
 
-    step("nothing stays");
+    step("the gateway's pods and Services are removed with the last Ingress and Gateway");
     kubectl(&lab, "delete ingresses,gateways --all");
     wait_for_kubectl_output(&lab, GET_GATEWAY_PODS, "");
     wait_for_kubectl_output(
@@ -294,7 +294,7 @@ fn check_gateway_has_separate_address(lab: &Lab) -> String {
 }
 
 fn check_another_gateway_pod_takes_over(lab: &Lab, address: &str) {
-    step("the pods leave their nodes in turn");
+    step("the gateway is removed from one node at a time");
     for (node, other) in [("node-1", "172.29.1.2"), ("node-2", "172.29.1.1")] {
         kubectl(lab, &format!("label node {node} skiff.dev/gateway=false"));
         wait_for_kubectl_output(lab, GET_INGRESS_ADDRESSES, other);

@@ -52,7 +52,7 @@ fn a_small_cluster_has_what_k3s_users_expect() {
 }
 
 fn check_custom_dns_names(lab: &Lab) {
-    step("own names and a stub zone");
+    step("custom DNS names and a stub zone");
     let server = start_on_machine(lab, "master-1", &["python3", "-c", NAME_SERVER]);
     assert_eq!(server.read(), "listening");
     let apply_dns_settings = |data: Value| {
@@ -81,7 +81,7 @@ fn check_scheduled_backups(lab: &Lab, dir: &Path) {
     };
     let early_backup = eventually("a backup", LIMIT, latest_backup);
     assert!(Path::new(&early_backup).starts_with(dir), "{early_backup}");
-    eventually("its deletion", LIMIT, || {
+    eventually("the deletion of the early backup", LIMIT, || {
         if Path::new(&early_backup).exists() { Err("it exists".into()) } else { Ok(()) }
     });
     assert!(skiff_status(lab, &[]).contains("backup    master-1: "));
@@ -131,7 +131,7 @@ fn check_node_becomes_master(lab: &Lab) {
         assert!(listening.contains(&format!(" {node_address}:{port} ")), "{listening}");
     }
 
-    step("it leaves the masters, and is a node again");
+    step("the machine leaves the Raft group, and is only a node again");
     let mut remove = skiff(&["member", "remove", "2", "--data-dir"]);
     remove.arg(lab.path());
     run(remove, None).ok();

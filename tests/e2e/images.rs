@@ -48,7 +48,7 @@ fn wait_for_pull_failure(lab: &Dockers, name: &str, cause: &str) {
     let field = format!("involvedObject.name={name}");
     let path = r#"jsonpath={range .items[*]}{.reason}: {.message}{"\n"}{end}"#;
     let events = ["get", "events", "--field-selector", &field, "-o", path];
-    lab.wait("its events", LIMIT, &events, |messages| {
+    lab.wait("the pod's Events", LIMIT, &events, |messages| {
         let is_pull_failure = |line: &str| {
             line.starts_with("Failed: Failed to pull image \"") && line.contains(cause)
         };
@@ -192,7 +192,10 @@ fn pulls_take_secrets_of_pods_and_service_accounts() {
     }
     wait_for_container_status(lab, "mounting", is_running);
     let inside = lab.kubectl(&["exec", "mounting", "--", "ls", "/v/bin"]).ok();
-    assert!(inside.contains("busybox"), "the image of a volume as well: {inside}");
+    assert!(
+        inside.contains("busybox"),
+        "the pull Secret must also work for an image volume: {inside}"
+    );
     // The policy `Always` needs the password even for an image that is on the node.
     wait_for_pull_failure(lab, "asked", "no basic auth credentials");
 }
@@ -320,7 +323,7 @@ fn image_garbage_collection() {
         lab.docker(1).docker(&["ps", "--all", "--quiet", "--filter", &filter]).ok()
     };
 
-    step("stop using two");
+    step("stop using two of the pulled images");
     lab.kubectl(&["delete", "pod", "first", "second"]).ok();
     eventually("their containers are gone", LIMIT, || {
         let container_ids = containers(&mut lab, "first") + &containers(&mut lab, "second");

@@ -225,7 +225,7 @@ fn a_service_outlasts_a_bad_flag_and_the_removal_of_other_copies() {
     );
     assert_eq!(machine.run_built_skiff(&install).ok(), "skiff: nothing to change");
 
-    step("a failed upgrade brings the former program back");
+    step("a failed upgrade restores the previous binary");
     machine.run_script("touch --no-create --date @1 /usr/local/bin/skiff").ok();
     assert!(machine.run_built_skiff(&bad).refused().contains("is as it was"));
     assert_eq!(machine.run_script("stat --format %Y /usr/local/bin/skiff").ok(), "1");
@@ -238,7 +238,7 @@ fn a_service_outlasts_a_bad_flag_and_the_removal_of_other_copies() {
     assert!(machine.run_built_skiff("uninstall --prefix /usr/local").ok().contains("restarted"));
     machine.run_script("KUBECONFIG= /usr/bin/skiff token list").ok();
 
-    step("the keys of other clusters outlast the purge");
+    step("the kubeconfig entries of other clusters survive the uninstallation");
     machine.run_script("skiffctl config set-cluster mine --server https://mine.test").ok();
     machine.run_built_skiff("uninstall").ok();
     machine.run_script(&format!("grep mine.test {dir}/kept-*.kubeconfig")).ok();
@@ -270,7 +270,7 @@ fn an_installation_that_was_killed_leaves_no_trace() {
     machine.run_script(foreign).ok();
     let before = machine.footprint();
 
-    step("run a pod, then kill the program");
+    step("run a pod, then kill Skiff");
     machine.install_cluster();
     let pod = repository().join("examples/pods/init-and-sidecar.yaml");
     machine.run_script(&format!("skiffctl apply -f {}", pod.display())).ok();

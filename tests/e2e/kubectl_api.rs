@@ -331,7 +331,7 @@ fn lists_are_sorted_chunked_and_deleted_by_label() {
         let kubectl = |line: &str| master.kubectl(line);
         let both = config_map_yaml("one", "1") + &config_map_yaml("two", "2");
         master.kubectl_with("apply -f -", &both).ok();
-        eventually("the namespace's own map", LIMIT, || {
+        eventually("the namespace's ConfigMap with the root certificate", LIMIT, || {
             kubectl("get configmap kube-root-ca.crt").result()
         });
         let sorted = "get configmaps --sort-by=.metadata.name --no-headers -o custom-columns=N:.metadata.name";

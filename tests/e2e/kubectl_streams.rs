@@ -186,7 +186,7 @@ fn port_forward_outlasts_a_reset_and_answers_after_the_end_of_a_request() {
             .lab
             .apply(&[json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "resets"},
             "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]}})]);
-        eventually("it listens", LIMIT, || {
+        eventually("the server listens", LIMIT, || {
             let log = client.kubectl("logs resets").stdout;
             if log.contains("listening") { Ok(()) } else { Err(log) }
         });
@@ -376,9 +376,9 @@ fn check_exec_with_terminal(client: &LabKubectl<'_>) {
     kill(Pid::from_raw(shell.0.id().cast_signed()), Signal::SIGWINCH).unwrap();
     shown.wait_for_line("41 137");
     let is_running = || client.kubectl("exec web -c httpd -- ps").ok().contains("stty size");
-    assert!(is_running(), "it runs");
+    assert!(is_running(), "the shell must be running");
     drop(shell);
-    eventually("what it ran has ended", LIMIT, || {
+    eventually("the shell exits after kubectl is killed", LIMIT, || {
         if is_running() { Err("it still runs".to_owned()) } else { Ok(()) }
     });
 }
@@ -388,7 +388,7 @@ fn logs_follow_across_rotated_files() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "numbers");
     namespace.kubectl_with("apply -f -", NUMBERS_POD).ok();
-    let log = eventually("its log", LIMIT, || namespace.kubectl("logs -f numbers").result());
+    let log = eventually("the pod's log", LIMIT, || namespace.kubectl("logs -f numbers").result());
     let numbers = log.lines().map(|line| line.split(' ').next().unwrap_or_default());
     let numbers: Vec<usize> = numbers.map(|number| number.parse().unwrap()).collect();
     let jump = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]);
@@ -396,7 +396,7 @@ fn logs_follow_across_rotated_files() {
 
     // After the restart, read the previous container's log with `--tail`, `--since-time` and
     // `--limit-bytes`.
-    eventually("the next try", LIMIT, || {
+    eventually("the restart of the container", LIMIT, || {
         let log = namespace.kubectl("logs numbers").result()?;
         if log == "again" { Ok(()) } else { Err(log.chars().take(80).collect()) }
     });
@@ -409,7 +409,10 @@ fn logs_follow_across_rotated_files() {
     assert!(line.starts_with("14999 x"), "{line}");
     let since = previous_log(&[&format!("--since-time={timestamp}")]);
     assert!(since.ends_with(last[1].split_once(' ').unwrap().1));
-    assert!(since.lines().count() < LOG_LINE_COUNT, "not all of it");
+    assert!(
+        since.lines().count() < LOG_LINE_COUNT,
+        "--since-time must leave out the earlier lines"
+    );
     assert_eq!(previous_log(&["--tail=1", "--limit-bytes=9"]), "15000 xxx");
 }
 

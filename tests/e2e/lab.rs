@@ -150,7 +150,7 @@ fn pods_services_and_names_are_reached_across_nodes() {
         curl(&lab, machine, &format!("http://{address}:30080/")).ok();
     }
     let unused = curl(&lab, "node-1", "http://10.96.200.200/");
-    assert!(unused.code != 0, "an address without a service refuses");
+    assert!(unused.code != 0, "a request to a cluster IP without a Service must fail");
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn an_exported_lab_applies_to_another_cluster() {
     let all_manifests: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
     let counts = ["PersistentVolume", "Endpoints", "EndpointSlice"]
         .map(|kind| all_manifests.matches(&format!("\nkind: {kind}\n")).count());
-    assert_eq!(counts, [0, 1, 0], "only those that a user has made");
+    assert_eq!(counts, [0, 1, 0], "only the objects that a user created are exported");
     let get_statefulset_spec = "get statefulsets -o jsonpath={.items[0].spec}";
     assert_eq!(other.kubectl(get_statefulset_spec).ok(), kubectl(get_statefulset_spec));
 }

@@ -92,7 +92,7 @@ fn the_host_reaches_a_lab_also_after_a_power_cut() {
     let local = run_lab_command(&lab, "open local").ok();
     assert_page_contains(&local, "first");
 
-    step("a deleted Service gives its port up");
+    step("a deleted Service frees its port on the host");
     lab.kubectl_line("delete service local").ok();
     lab.kubectl_line("expose pod web --name=heir --port=8080").ok();
     let port = local.rsplit(':').next().unwrap();
@@ -143,7 +143,7 @@ fn a_reset_brings_back_machines_objects_and_volumes() {
     user("add lost --revoke");
     user("remove gone");
 
-    step("a warning of the host's disk");
+    step("a hostPath volume causes a warning about the host's disk");
     let on_host =
         format!("---{SHOP_MANIFEST}").replace("emptyDir: {medium: Memory}", "hostPath: {path: /a}");
     let output = lab.kubectl_with(&words("create --dry-run=server -n kube-public -f -"), &on_host);

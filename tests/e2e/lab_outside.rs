@@ -82,14 +82,14 @@ fn check_outside_access() {
     let connect_command = |to: &str| format!("exec client -- nc -w 3 {to}");
     lab.kubectl_line(&connect_command("198.51.100.2 80")).refused();
 
-    step("the flag opens a running lab; the outside sees the host's address");
+    step("the flag connects a running lab to the outside, which sees the host's address");
     lab.lab(&["up", "--outside"]).ok();
     wait_for_kubectl_text(&lab, &connect_command("site.example. 80"), "site 198.51.100.1");
     lab.kubectl_line(&connect_command("172.29.254.2 81")).refused();
     lab.kubectl_line(&connect_command("172.29.254.3 81")).refused();
     assert_eq!(host_network_state(), before);
 
-    step("the lab keeps it, for new nodes too, whose loopback leads to the host's name server");
+    step("the lab keeps the setting, and a new node reaches the host's name server over loopback");
     let router_pid_file = lab.path().join("outside.pid");
     skiff_lab::process::kill_now(&router_pid_file).unwrap();
     let overrides =
@@ -106,7 +106,7 @@ fn check_outside_access() {
     lab.lab(&words("kill --power node-2")).ok();
     assert_eq!(lab.exec("master-1", &words(curl_closed_port)).code, CURL_TIMED_OUT);
 
-    step("it closes on request");
+    step("--outside=false disconnects the lab from the outside");
     lab.lab(&["up", "--outside=false"]).ok();
     lab.kubectl_line(&connect_command("198.51.100.2 80")).refused();
     assert_eq!(lab.exec("node-1", &words("ip route show default")).ok(), "");
@@ -122,7 +122,7 @@ fn check_outside_access() {
     eventually("the former port", Duration::from_secs(30), || lab.lab(&back).result());
     lab.kubectl_line("delete pod client --grace-period=1").ok();
 
-    step("down ends the router");
+    step("`skiff lab down` stops the router");
     let pid = skiff_lab::process::running(&router_pid_file).unwrap();
     lab.lab(&["down"]).ok();
     let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();

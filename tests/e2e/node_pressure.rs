@@ -80,7 +80,9 @@ fn disk_pressure_evicts_the_pod_furthest_above_its_request() {
     write_file_of_size(&volume("modest"), 60);
     let files = volume("hoarder");
     write_file_of_size(&files, 160);
-    wait_until("it is evicted", || ok_if_equal(get("pod hoarder", ".status.reason"), "Evicted"));
+    wait_until("the pod `hoarder` is evicted", || {
+        ok_if_equal(get("pod hoarder", ".status.reason"), "Evicted")
+    });
     let message = get("pod hoarder", ".status.message");
     let expected_prefix =
         "The node was low on resource: ephemeral-storage. Threshold quantity: 200Mi, available: ";
@@ -106,7 +108,7 @@ fn disk_pressure_evicts_the_pod_furthest_above_its_request() {
         if files.exists() { Err("still there".into()) } else { Ok(()) }
     });
     lab.lab(&["start", "master-1"]).ok();
-    wait_until("it is told", || {
+    wait_until("the eviction is reported", || {
         let reason = kubectl("get pod late -o jsonpath={.status.reason}").result()?;
         ok_if_equal(reason, "Evicted")
     });

@@ -30,7 +30,7 @@ fn a_panic_ends_only_its_piece_of_work() {
     );
     lab.begin(1, 1);
 
-    step("a request gets 500, and the next one its answer");
+    step("a request fails with status 500, and the next request gets a normal response");
     for reason in ["(InternalError)", "(NotFound)"] {
         let error = lab.kubectl_line("get configmap bug").stderr;
         assert!(error.contains(reason), "{error}");

@@ -307,7 +307,7 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     lab.kubectl_with(&["apply", "-f", "-"], GREEDY_PODS).ok();
     kubectl("wait --for=condition=Ready pod/bystander pod/flood --timeout=60s").ok();
 
-    step("an endless log is rotated, without memory in the agent");
+    step("a very long log is rotated, and the agent's memory does not grow with the log");
     let before = resident_memory_bytes(agent_pid);
     wait_until("the flood is over", || kubectl("logs flood --tail=1").ok() == "the end");
     let id = field("flood", "containerStatuses[0].containerID");
@@ -322,7 +322,7 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     let [max_pids, max_threads] = ["pid_max", "threads-max"].map(|name| -> u64 {
         std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap().trim().parse().unwrap()
     });
-    wait_until("it has started", || !kubectl("logs bomb").stdout.is_empty());
+    wait_until("the fork bomb has started", || !kubectl("logs bomb").stdout.is_empty());
     let first = kubectl("logs bomb").ok().lines().next().unwrap_or_default().to_owned();
     assert_eq!(first, (max_pids.min(max_threads) / 4).to_string(), "the kernel's limit");
     // This command returns only when all processes of the pod are gone, however many the fork bomb
@@ -330,12 +330,16 @@ fn pods_that_exceed_their_limits_do_not_affect_others() {
     kubectl("delete pod bomb").ok();
 
     step("a pod that exceeds the limit of its volume is evicted with its files");
-    wait_until("it is evicted", || field("hoarder", "reason") == "Evicted");
+    wait_until("the pod `hoarder` is evicted", || field("hoarder", "reason") == "Evicted");
     assert_eq!(field("hoarder", "phase"), "Failed");
     let expected_message = r#"Usage of EmptyDir volume "scratch" exceeds the limit "1Mi". "#;
     assert_eq!(field("hoarder", "message"), expected_message.trim_end());
     let target = "conditions[?(@.type=='DisruptionTarget')].reason";
-    assert_eq!(field("hoarder", target), "", "the failure is its own");
+    assert_eq!(
+        field("hoarder", target),
+        "",
+        "a pod that exceeds its limit is not a target of a disruption"
+    );
     let uid = kubectl("get pod hoarder -o jsonpath={.metadata.uid}").ok();
     wait_until("its containers are gone", || {
         docker(&["ps", "-aq", "--filter", &format!("label=skiff.pod.uid={uid}")]).ok().is_empty()
@@ -408,16 +412,20 @@ fn pod_limits_apply_to_the_sum_of_its_containers() {
 
     step("one container stays within the limits");
     for pod in ["forks-one", "takes-one"] {
-        wait_until("it has all", || kubectl(&format!("logs {pod}")).stdout.trim() == "all");
+        wait_until("the container gets all the processes or memory that it needs", || {
+            kubectl(&format!("logs {pod}")).stdout.trim() == "all"
+        });
         assert_eq!(get(pod, "{.status.phase}"), "Running", "{pod}");
     }
 
     step("two containers exceed them");
     let ended = "{.status.containerStatuses[*].state.terminated.reason}";
-    wait_until("one has too few processes", || get("forks-two", ended).contains("Error"));
+    wait_until("a container cannot start enough processes", || {
+        get("forks-two", ended).contains("Error")
+    });
     let logs = kubectl("logs forks-two --all-containers").ok();
     assert!(logs.contains("can't fork"), "{logs}");
-    wait_until("one has too little memory", || get("takes-two", ended).contains("OOMKilled"));
+    wait_until("a container runs out of memory", || get("takes-two", ended).contains("OOMKilled"));
 
     step("their cgroups are removed");
     let uids = kubectl("get pod -o jsonpath={.items[*].metadata.uid}").ok();

@@ -17,7 +17,7 @@ fn each_accident_of_a_master_has_its_command() {
     skiff_on_master(&lab, "master-1", &format!("backup {file}")).ok();
     lab.kubectl_line("create configmap later").ok();
 
-    step("slips beside a quorum change nothing");
+    step("mistaken repair commands change nothing while a quorum exists");
     assert!(skiff_on_master(&lab, "master-3", "member rejoin").ok().contains("nothing to repair"));
     run_lab_command(&lab, "stop master-3");
     for mistaken_command in ["member recover", "server --force-new-group", &restore] {
@@ -28,7 +28,9 @@ fn each_accident_of_a_master_has_its_command() {
     assert!(error.contains("has the id"), "{error}");
     assert!(!lab.path().join("master-3/former").exists());
 
-    step("a copy of a running master neither starts nor leaves for it");
+    step(
+        "a copy of a running master cannot start, and purging the copy does not remove the member",
+    );
     let copy = lab.path().with_file_name("copy").display().to_string();
     lab.exec("master-3", &["cp", "-a", lab.path().join("master-3").to_str().unwrap(), &copy]).ok();
     run_lab_command(&lab, "start master-3");
@@ -39,7 +41,7 @@ fn each_accident_of_a_master_has_its_command() {
     wait_for_voter_count(&lab, "master-1", 3);
     run_lab_command(&lab, "stop master-3");
 
-    step("a master without its store follows its advice, twice");
+    step("a master without its store prints a repair command, which can be run twice");
     skiff_files::remove_tree(&lab.path().join("master-3/store")).unwrap();
     let error = skiff_on_master(&lab, "master-3", "server").refused();
     for _ in 0..2 {
@@ -48,7 +50,7 @@ fn each_accident_of_a_master_has_its_command() {
     run_lab_command(&lab, "start master-3");
     wait_for_voter_count(&lab, "master-3", 3);
 
-    step("a founder that has forgotten the others hears them dial");
+    step("the first master loses its list of members, and rejoins when the other masters connect");
     run_lab_command(&lab, "stop master-1");
     skiff_files::remove_tree(&lab.path().join("master-1/store")).unwrap();
     std::fs::write(lab.path().join("master-1/store.json"), "").unwrap();
@@ -56,7 +58,7 @@ fn each_accident_of_a_master_has_its_command() {
     run_lab_command(&lab, "start master-1");
     wait_for_voter_count(&lab, "master-1", 3);
 
-    step("a survivor continues alone, restores by mistake, and goes back");
+    step("the last master continues alone, restores a backup by mistake, and undoes the restore");
     run_lab_command(&lab, "kill master-1 master-2 master-3");
     skiff_on_master(&lab, "master-3", "member recover").ok();
     skiff_on_master(&lab, "master-3", &restore).ok();
@@ -73,14 +75,14 @@ fn each_accident_of_a_master_has_its_command() {
     run_lab_command(&lab, "start master-3");
     wait_for_output_on_master(&lab, "master-3", "get configmap later", |_| true);
 
-    step("the outdated masters join it");
+    step("the outdated masters join the recovered master");
     for (master, voters) in [("master-1", 2), ("master-2", 3)] {
         skiff_on_master(&lab, master, "member rejoin").ok();
         run_lab_command(&lab, &format!("start {master}"));
         wait_for_voter_count(&lab, master, voters);
     }
 
-    step("a purge leaves the group, whether its master runs or the other needs its vote");
+    step("a purged master leaves the Raft group, whether it is running or stopped");
     assert!(
         skiff_on_master(&lab, "master-3", "down --purge").stderr.contains("has left its group")
     );
@@ -139,7 +141,7 @@ fn revoked_access_outlasts_a_restore() {
         "get secret bootstrap-token-again0 -n kube-system -o jsonpath={.data.token-secret}";
     assert_eq!(lab.kubectl_line(secret).ok(), "ZmVkY2JhOTg3NjU0MzIxMA==", "the newer secret");
 
-    step("its advice grants access again");
+    step("the commands that the restore suggests grant access again");
     for subject in ["user purged stays revoked", "gone00 stays revoked"] {
         let line =
             restore_output.lines().find(|line| line.contains(subject)).expect(&restore_output);

@@ -84,7 +84,7 @@ fn a_restored_pod_waits_for_late_and_newer_nodes() {
     wait_for_all_writers();
     std::fs::write(scratch.path().join("closed"), "").unwrap();
 
-    step("a silent node holds all volumes");
+    step("a node that has not reported since the restore blocks all volumes");
     lab.lab(&["kill", "node-2", "master-1"]).ok();
     run(skiff(&["restore", &file, "--replace", "--data-dir", dir]), None).ok();
     lab.lab(&["start", "master-1"]).ok();
@@ -93,12 +93,12 @@ fn a_restored_pod_waits_for_late_and_newer_nodes() {
         description.contains("a restore")
     });
 
-    step("each removed pod holds its own, also for the next leader");
+    step("each removed pod blocks only its own volume, also after the master restarts");
     lab.lab(&["kill", "master-1"]).ok();
     lab.lab(&["start", "master-1", "node-2"]).ok();
     wait_for_held_by(&["node-2=default/many", "node-2=default/once", "node-3=default/static"]);
 
-    step("the restored pods follow");
+    step("the restored pods start after the removed pods have exited");
     std::fs::remove_file(scratch.path().join("closed")).unwrap();
     wait_for_all_writers();
     for [claim, .., node] in CLAIMS {

@@ -88,7 +88,7 @@ fn one_volume_does_not_stop_the_backups_of_the_others() {
     let media = LocalClaim::create(&lab, "media");
     db.write_and_await_backup("monday", &backups);
 
-    step("an emptied volume keeps its last copy, but not the old files of the others");
+    step("an emptied volume keeps its last copy, but the old copies of other volumes are deleted");
     inbox.write_and_await_backup("letter", &backups);
     std::fs::remove_file(inbox.dir.join("note")).unwrap();
     await_status(&lab, "the kept copy", |status| status.contains("last copy of default/inbox"));
@@ -110,7 +110,7 @@ fn one_volume_does_not_stop_the_backups_of_the_others() {
     db.write_and_await_backup("thursday", &backups);
     assert_eq!(media.saved_notes(&backups), "film");
 
-    step("the kept copy restores");
+    step("the kept copy can be restored");
     let has_letter = format!("tar -xOf $file volumes/{}.tar.gz | tar -tz ./note", inbox.volume);
     let find = format!("for file in *.incomplete; do ! {has_letter} >&2 || echo $file; done");
     let kept_backup = backups.join(run_shell_in_dir(&backups, &find));

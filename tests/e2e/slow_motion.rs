@@ -41,7 +41,7 @@ fn a_deployment_comes_up_one_action_at_a_time() {
     lab.lab(&["pause"]).ok();
     lab.kubectl_line("create deployment web --image=skiff-example/flask-web:v1").ok();
     // Retry, because `skiff lab status` stops waiting if a master responds slowly.
-    eventually("the status names the pause", LIMIT, || {
+    eventually("the status reports the pause", LIMIT, || {
         let status = lab.lab(&["status"]).ok();
         if status.contains("The lab is paused") { Ok(()) } else { Err(status) }
     });
@@ -63,13 +63,13 @@ fn a_deployment_comes_up_one_action_at_a_time() {
     assert_json_contains(&binding["diff"], "+   nodeName: node-1");
     assert_json_contains(&binding["saw"], "Node node-1: fits");
 
-    step("the pause outlasts its machines");
+    step("the lab is still paused after its machines restart");
     lab.lab(&["kill", "master-1", "node-1"]).ok();
     lab.lab(&["up", "--nodes", "1"]).ok();
     assert_eq!(containers(), 0);
     step_until_action(&lab, "agent of node-1 sets up the sandbox");
 
-    step("the page shows the next action, and resumes");
+    step("the dashboard shows the next action, and resumes the lab");
     let (_relay, url) = dashboard(&lab.kubeconfig(), &[]);
     let mut page = Browser::open(&url);
     page.see(".slow-list", "waits: agent of node-1 starts container");

@@ -80,6 +80,9 @@ fn a_database_survives_the_drain_of_its_node() {
     run(skiffctl(&lab.kubeconfig(), &["volume", "move", "data-db-0", "--to", to]), None).ok();
     lab.wait("the row", LIMIT, &sql("table notes"), |rows| rows.trim() == "kept");
     let disk = lab.kubectl_line("exec db-0 -- df /data").ok();
-    assert!(disk.contains("/dev/loop"), "the limit moves along: {disk}");
+    assert!(
+        disk.contains("/dev/loop"),
+        "the volume must keep its size limit on the new node: {disk}"
+    );
     lab.kubectl_line(&format!("uncordon {from}")).ok();
 }

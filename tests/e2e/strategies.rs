@@ -62,7 +62,7 @@ fn check_policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
     let get = |node: &str, key: &str| {
         lab.exec(node, &["curl", "-s", "-H", &format!("X-API-Key: {key}"), "localhost"]).ok()
     };
-    api.wait("the Deployment sleeps", "get pods -o name", str::is_empty);
+    api.wait("the Deployment is scaled to zero", "get pods -o name", str::is_empty);
     assert!(get("node-1", "wrong").starts_with("401"));
     // If the peer gateway stalls for a second, a gateway counts requests on its own, and the limit
     // is not exact. In that case, the test tries again with the next user. Both counters start at 1

@@ -50,14 +50,14 @@ fn parts_run_only_while_skiff_holds_their_lease() {
     wait_for_pending_explanation(&lab, "No scheduler runs");
     wait_for_kubectl_output(&lab, pods, "Pending");
 
-    step("another program keeps its Leases");
+    step("Skiff does not take Leases that another process holds");
     take_leases(3600);
     lab_up_with_flags(&lab, "--without none");
     wait_for_pending_explanation(&lab, "the scheduler mine");
     wait_for_kubectl_output(&lab, GET_LEASE_HOLDERS, "mine mine");
     wait_for_kubectl_output(&lab, pods, "Pending");
 
-    step("Skiff takes them when they expire");
+    step("Skiff takes the Leases when they expire");
     take_leases(1);
     wait_for_kubectl_output(&lab, pods, "Running Running");
     wait_for_kubectl_output(&lab, GET_LEASE_HOLDERS, "skiff skiff");

@@ -144,7 +144,7 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     assert_eq!(append_to_volume_file(&lab, "old", "back"), "first\nupgraded\nback");
     assert_eq!(append_to_volume_file(&lab, "new", "back"), "first\nback");
 
-    step("the nodes have learnt their cluster in the upgrade, and follow no new one");
+    step("the nodes learnt their cluster's ID during the upgrade, and refuse a new cluster");
     let nodes = &MACHINES[3..];
     lab.lab(&[&["stop"], &MACHINES[..]].concat()).ok();
     bootstrap_new_cluster(&lab);
@@ -153,7 +153,7 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
         wait_for_log_line(&lab, node, "`skiff move-node ");
     }
 
-    step("they follow a restore of the old version's backup");
+    step("the nodes accept a cluster that is restored from the old version's backup");
     lab.lab(&["stop", "master-1"]).ok();
     std::fs::rename(format!("{master}/store"), lab.path().with_file_name("founded")).unwrap();
     run(skiff(&["restore", &backup, "--data-dir", &master]), None).ok();

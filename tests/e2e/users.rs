@@ -81,7 +81,7 @@ fn a_user_has_one_namespace_until_removed() {
         wait_until_refused(line, "forbidden");
     }
 
-    step("removal ends the rights that were passed on, too");
+    step("removing a user also revokes the rights that the user gave to others");
     as_user_one("create serviceaccount spare").ok();
     as_user_one("create rolebinding a?b --clusterrole=admin --serviceaccount=one:spare").ok();
     as_user_one(r#"patch rolebinding a?b -p {"metadata":{"finalizers":["example.test/stay"]}}"#)
@@ -90,7 +90,7 @@ fn a_user_has_one_namespace_until_removed() {
     eventually("the spare account", LIMIT, || as_user_one(&spare).result());
     fs::copy(dir.join("one.kubeconfig"), dir.join("lost")).unwrap();
     user("add one --revoke").ok();
-    eventually("the end of the lost file", LIMIT, || {
+    eventually("the lost kubeconfig stops working", LIMIT, || {
         match with_kubeconfig("lost", "get pods").result() {
             Err(error) if error.contains("logged in") => Ok(()),
             other => Err(format!("{other:?}")),
@@ -104,7 +104,9 @@ fn a_user_has_one_namespace_until_removed() {
     with_kubeconfig("two.kubeconfig", "get pods").ok();
     assert!(user("list").ok().contains("removed"));
 
-    step("the work stays, and the old kubeconfig stays dead");
+    step(
+        "a user who is added again keeps the old objects, but the old kubeconfig is still invalid",
+    );
     fs::copy(dir.join("one.kubeconfig"), dir.join("old")).unwrap();
     let report = user("add one").stderr;
     assert!(report.contains("one was removed") && !report.contains("still work"), "{report}");
@@ -116,7 +118,7 @@ fn a_user_has_one_namespace_until_removed() {
         with_kubeconfig("pupil-10.kubeconfig", "get pods").result()
     });
 
-    step("bindings that name a user are listed, and a purge takes the user out of them");
+    step("bindings that refer to a user are listed, and a purge removes the user from them");
     let subjects = "--serviceaccount=skiff-users:two --serviceaccount=two:default --user=teacher";
     for binding in ["clusterrolebinding tutors", "rolebinding graders -n shop"] {
         master.kubectl(&format!("create {binding} --clusterrole=view {subjects}")).ok();

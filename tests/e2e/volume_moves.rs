@@ -411,7 +411,7 @@ fn the_advice_for_a_deleted_claim_spares_the_claims_of_other_replicas() {
             .contains("do not stop that pod yet")
     );
 
-    step("a backup without files still rescues them");
+    step("a restore rescues the files even if the backup does not contain them");
     let backup = volumes[0].scratch.path().join("plain").display().to_string();
     skiff_for_master(&lab, &format!("backup {backup}")).ok();
     lab.kubectl_line("delete pvc data-db-0 --wait=false").ok();
@@ -518,7 +518,7 @@ fn archives_and_backups_bring_data_back() {
     run_shell_in_dir(&moved_volume.dir_on_node("node-2"), "echo newer > file");
     lab.kubectl_line("delete pod lost").ok();
 
-    step("a backup that lacks a volume leaves the good one alone");
+    step("a backup that lacks a volume does not replace the last complete backup");
     let complete_backup = std::fs::read(file).unwrap();
     let away = lost_volume.dir_on_node("node-1").with_file_name("away");
     std::fs::rename(lost_volume.dir_on_node("node-1"), &away).unwrap();
@@ -590,7 +590,7 @@ fn archives_and_backups_bring_data_back() {
     lab.wait("the report", LIMIT, &describe, |description| description.contains("VolumeKept"));
     assert_eq!(run_shell_in_dir(&moved_volume.dir_on_node("node-2"), "cat file"), "newer");
 
-    step("one claim comes back");
+    step("a single claim is restored");
     let restore_with = |arguments: &str| {
         run(skiff(&words(&format!("restore {file} --data-dir {master} {arguments}"))), None)
     };

@@ -67,7 +67,7 @@ fn local_volumes_are_provisioned_reused_and_deleted() {
     apply_manifest(&namespace, &pod_manifest("reader", "data", "cat /data/file; sleep 3600"));
     wait_until_ready(&namespace, "reader");
     assert_eq!(get_field(&namespace, "pod/reader", ".spec.nodeName"), node);
-    namespace.wait("its output", "logs reader", |log| log.trim() == "kept");
+    namespace.wait("the reader's output", "logs reader", |log| log.trim() == "kept");
     namespace.kubectl(&format!("cordon {node}")).ok();
     apply_manifest(&namespace, &pod_manifest("stranger", "data", "true"));
     namespace.wait("the scheduler's reason", "describe pod stranger", |described| {
@@ -145,7 +145,8 @@ fn an_images_volume_below_a_claim_is_on_the_claim() {
     ] {
         let pod = pod_manifest(name, "data", script).replace(base, &image);
         apply_manifest(&namespace, &pod.replace("/data\n", &format!("/data\n      {option}\n")));
-        namespace.wait("its end", &format!("get pod {name}"), |row| row.contains("Completed"));
+        namespace
+            .wait("the pod completes", &format!("get pod {name}"), |row| row.contains("Completed"));
         assert_eq!(
             namespace.kubectl(&format!("logs {name}")).ok().trim(),
             format!("70:71 70:71 {rows}")
@@ -173,7 +174,8 @@ fn an_event_reports_the_files_of_a_later_image_that_a_claim_hides() {
             &namespace,
             &pod_manifest(name, "data", "cat /data/lib/version").replace(base, &image),
         );
-        namespace.wait("its end", &format!("get pod {name}"), |row| row.contains("Completed"));
+        namespace
+            .wait("the pod completes", &format!("get pod {name}"), |row| row.contains("Completed"));
         assert_eq!(namespace.kubectl(&format!("logs {name}")).ok().trim(), "1");
     }
     let events = "get events --no-headers --field-selector reason=ImageFilesHidden";
@@ -273,7 +275,7 @@ fn kubectl_top_shows_nodes_and_pods() {
     wait_until_ready(&namespace, "busy");
     let nodes = namespace.kubectl("top nodes --no-headers").ok();
     assert_eq!(nodes.lines().count(), 2, "{nodes}");
-    namespace.wait("its use of CPU", "top pod busy --no-headers", |row| {
+    namespace.wait("the pod's CPU usage", "top pod busy --no-headers", |row| {
         let milli =
             row.split_whitespace().nth(1).and_then(|cpu| cpu.strip_suffix('m')?.parse().ok());
         milli.is_some_and(|milli: u64| milli > 50)
@@ -403,7 +405,7 @@ fn ephemeral_image_and_host_path_volumes() {
     assert_eq!(
         shell_in_pod("ls -a /tool | grep -c dockerenv").stdout.trim(),
         "0",
-        "the engine's file"
+        "Docker's file .dockerenv must not appear in an image volume"
     );
     assert!(shell_in_pod("touch /tool/new").refused().contains("Read-only file system"));
 
@@ -454,7 +456,7 @@ fn a_claim_without_a_class_gets_a_later_default() {
     assert_eq!(get_field(&namespace, "pvc/early", ".spec.storageClassName"), "");
     set_default_class("true");
     let class = "get pvc/early -o jsonpath={.spec.storageClassName}";
-    namespace.wait("its class", class, |class| class == "local");
+    namespace.wait("the claim's storage class", class, |class| class == "local");
 }
 
 #[test]
