@@ -14,10 +14,27 @@ mod tests;
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
-use clap::{ArgMatches, Command, Error};
+use clap::{Arg, ArgMatches, Command, Error};
 
 use entry::Entry;
 use page::PageLength;
+
+/// Returns the whole help of a flag as one paragraph.
+///
+/// A flag's help begins with a summary, which is all that `-h` shows and has no full stop. Further
+/// paragraphs explain the conditions.
+pub(crate) fn full_help(flag: &Arg) -> String {
+    let Some(help) = flag.get_long_help().or(flag.get_help()) else {
+        return String::new();
+    };
+    let help = help.to_string();
+    let Some((summary, details)) = help.split_once("\n\n") else {
+        return help;
+    };
+    let summary = summary.trim_end_matches('.');
+    let details = details.replace("\n\n", " ");
+    format!("{summary}. {details}")
+}
 
 /// Parses a command line. As in clap, a request for help is returned as an error, and the error's
 /// method `exit` prints the help.

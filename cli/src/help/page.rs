@@ -119,7 +119,10 @@ fn render_flags(command: Command, entry: &Entry, length: PageLength) -> String {
             let mut position = 0;
             let command = entry.apply_headings(command).max_term_width(100).mut_args(|flag| {
                 position += 1;
-                flag.hide_short_help(false).display_order(position)
+                // clap's own long layout takes several lines for every flag. Use the compact
+                // layout of the short help instead, and give it the whole text.
+                let help = super::full_help(&flag);
+                flag.help(help).hide_short_help(false).display_order(position)
             });
             // `mut_arg` also moves `--help` to the end of the list of flags.
             command.mut_arg("help", |flag| {

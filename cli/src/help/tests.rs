@@ -78,6 +78,21 @@ fn every_short_page_fits_a_screen() {
 }
 
 #[test]
+fn only_the_long_page_explains_the_conditions_of_a_flag() {
+    let flag = clap::Arg::new("fast")
+        .long("fast")
+        .help("Skip the checks")
+        .long_help("Skip the checks\n\nThis needs root.");
+    let mut command = Command::new("example").arg(flag);
+    command.build();
+
+    let long_page = render_without_styles(&command, PageLength::Long);
+    assert!(long_page.contains("Skip the checks. This needs root."), "{long_page}");
+    let short_page = render_without_styles(&command, PageLength::Short);
+    assert!(short_page.contains("Skip the checks\n"), "{short_page}");
+}
+
+#[test]
 fn a_long_page_has_every_command_and_flag() {
     for (_, command) in all_visible_commands() {
         let page = render_without_styles(&command, PageLength::Long);

@@ -123,8 +123,7 @@ fn describe_argument(argument: &Arg) -> String {
     let is_shown = takes_values && !argument.is_hide_default_value_set();
     let defaults = defaults.filter(|value| is_shown && !value.is_empty());
 
-    let help = argument.get_long_help().or(argument.get_help());
-    let mut help = escape_markdown(&help.map(ToString::to_string).unwrap_or_default());
+    let mut help = escape_markdown(&crate::help::full_help(argument));
     let values = argument.get_possible_values();
     let visible_values = values.iter().filter(|value| !value.is_hide_set());
     let values = code_list(visible_values.map(|value| value.get_name()));
