@@ -19,4 +19,5 @@ def test_apparmor_is_off_only_for_the_type_unconfined(cluster):
     assert "docker-default (enforce)" in profile_of("loaded")
     assert "unconfined" in profile_of("free")
     waiting = ".status.containerStatuses[*].state.waiting.message"
-    eventually("the refusal", lambda: "no profile of the node" in cluster.field("pod reserved", waiting))
+    refusal = "is not allowed; specify a profile that is loaded on the node"
+    eventually("the refusal", lambda: refusal in cluster.field("pod reserved", waiting))
