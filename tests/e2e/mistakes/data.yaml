@@ -37,7 +37,7 @@ sub-path-is-no-key:
   objects: *settings
   container: {volumeMounts: [{name: settings, mountPath: /color, subPath: color}]}
   pod: *mounted
-  cause: is no key
+  cause: is not a key
   remedy: colour
 directory-over-file:
   source: https://github.com/devopsaitoolkit/kubernetes-troubleshooting/blob/main/docs/errors/pods/runcontainererror.md

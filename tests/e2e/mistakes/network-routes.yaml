@@ -34,7 +34,7 @@ ingress-keeps-the-prefix:
   - expose deploy/app --port=80 --target-port=8080
   - create ingress app --rule=prefix.test/shop*=app:80
   ask: trace ingress/app
-  cause: "answers: 404 ("
+  cause: "responses: 404 ("
   remedy: with /shop in front
 ingress-speaks-another-protocol:
   container:
@@ -53,7 +53,7 @@ ingress-path-with-a-star:
   - expose deploy/app --port=80 --target-port=8080
   - create ingress app --rule=star.test/**=app:80
   ask: trace ingress/app
-  cause: /* is no pattern
+  cause: /* is not a pattern
   remedy: Use / as a prefix
 ingress-without-its-secret:
   source: https://www.youngju.dev/transcribe/kubernetes/2026-06-14-ingress-troubleshooting-playbook.en
@@ -136,7 +136,7 @@ route-names-no-listener:
     spec: {parentRefs: [{name: front, sectionName: http}]}
   ask: trace httproute/app
   cause: NoMatchingParent
-  remedy: "listener's: web"
+  remedy: "those of a listener: web"
 route-without-a-grant:
   source: https://deploy-preview-2163--vcluster-docs-site.netlify.app/docs/vcluster/next/troubleshoot/gateway-api-sync
   objects:

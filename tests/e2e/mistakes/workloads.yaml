@@ -38,7 +38,7 @@ broken-rollout:
   source: https://github.com/devopsaitoolkit/kubernetes-troubleshooting/blob/main/docs/errors/deployments/deployment-new-replicaset-imagepull.md
   container: {}
   then: [rollout status deploy/app, "set image deploy/app main=skiff-example/absent:v2"]
-  cause: 1 pod of an earlier one still serving
+  cause: 1 pod of an earlier revision still serving
   remedy: rollout undo
   never: [0 of 1 pod ready]
 autoscaler-without-requests:

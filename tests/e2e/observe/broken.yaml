@@ -56,7 +56,7 @@ out-of-memory:
   expect: [Container, out of memory, above 16Mi]
 failing-readiness:
   container: {readinessProbe: {httpGet: {port: 81, path: /ready}, periodSeconds: 1}}
-  expect: [Probe, Readiness probe failed, answer GET /ready on port 81]
+  expect: [Probe, Readiness probe failed, respond to GET /ready on port 81]
 failing-liveness:
   container: {livenessProbe: {tcpSocket: {port: 82}, periodSeconds: 1, failureThreshold: 1}}
   expect: [Probe, Liveness probe failed, listen on port 82]
