@@ -16,23 +16,23 @@ impl<L: LogStore> Core<L> {
     /// Publishes a change of the term or the leader, and sends the open requests to the new leader.
     pub(super) fn handle_leadership_change(&mut self) {
         if self.has_applied_current_term() {
-            self.recent_elections = 0;
+            self.election.recent_elections = 0;
         }
 
         // Publish the leadership if it has changed.
-        let previous = self.leadership;
+        let previous = self.election.leadership;
         let current = self.node.leadership();
         if current == previous {
             return;
         }
-        self.leadership = current;
+        self.election.leadership = current;
         self.shared.leadership_tx.send_replace(current);
 
         // Record since when the group has had no leader.
         if current.leader.is_some() {
-            self.leaderless_since = None;
+            self.election.leaderless_since = None;
         } else if previous.leader.is_some() {
-            self.leaderless_since = Some(self.ticks);
+            self.election.leaderless_since = Some(self.clock.ticks);
         }
 
         // A new term without a leader means that an election has begun. Term 0 is only the
@@ -50,13 +50,13 @@ impl<L: LogStore> Core<L> {
 
         // Only a leader offers snapshots.
         if !self.node.is_raft_leader() {
-            self.outgoing_snapshots.clear();
+            self.snapshots.outgoing.clear();
         }
     }
 
     /// Counts a new election, and logs a warning if several elections in a row have failed.
     fn count_election(&mut self) {
-        self.recent_elections += 1;
+        self.election.recent_elections += 1;
         if self.failed_elections() > 1 {
             let timeout = TICK * self.election_timeout() as u32;
             tracing::warn!(
@@ -70,7 +70,7 @@ impl<L: LogStore> Core<L> {
     /// entry. A member without a quorum starts no new term, so this number does not grow while
     /// the other members are down.
     fn failed_elections(&self) -> u64 {
-        self.recent_elections.saturating_sub(1)
+        self.election.recent_elections.saturating_sub(1)
     }
 
     /// Returns whether this member has applied a log entry of the current term. Such an entry
@@ -82,7 +82,9 @@ impl<L: LogStore> Core<L> {
     /// Returns whether the group has had no leader for so long that requests should stop waiting.
     pub(super) fn is_leaderless_too_long(&self) -> bool {
         let max_wait_ticks = LEADERLESS_TIMEOUTS * self.election_timeout();
-        self.leaderless_since.is_some_and(|since| self.ticks >= since + max_wait_ticks)
+        self.election
+            .leaderless_since
+            .is_some_and(|since| self.clock.ticks >= since + max_wait_ticks)
     }
 
     /// Returns the current election timeout, in ticks.
@@ -91,11 +93,12 @@ impl<L: LogStore> Core<L> {
         if crate::sim::planted::is_planted(crate::sim::planted::PlantedBug::FixedTimeout) {
             return timing::ticks_of(timing::DEFAULT_ELECTION_TIMEOUT);
         }
-        self.timing.timeout(self.ticks, self.failed_elections())
+        self.clock.timing.timeout(self.clock.ticks, self.failed_elections())
     }
 
     /// Returns the tick at which a request that arrives now will time out.
     pub(super) fn request_deadline(&self) -> u64 {
-        self.ticks + timing::request_timeout(self.timeout_ticks, self.election_timeout())
+        self.clock.ticks
+            + timing::request_timeout(self.clock.request_timeout_ticks, self.election_timeout())
     }
 }

@@ -35,13 +35,13 @@ impl<L: LogStore> Core<L> {
         if !is_replication_message && message.get_msg_type() != MsgRequestVoteResponse {
             return;
         }
-        let contact = LastContact { tick: self.ticks, term: message.term };
+        let contact = LastContact { tick: self.clock.ticks, term: message.term };
         if let Some(previous) = self.peers.insert(from, contact)
             && previous.term == message.term
         {
             // One heartbeat interval between two messages is normal. The rest is a delay.
-            let delay = (self.ticks - previous.tick).saturating_sub(HEARTBEAT_TICKS as u64);
-            self.timing.record_delay(self.ticks, delay);
+            let delay = (self.clock.ticks - previous.tick).saturating_sub(HEARTBEAT_TICKS as u64);
+            self.clock.timing.record_delay(self.clock.ticks, delay);
         }
     }
 
@@ -54,7 +54,7 @@ impl<L: LogStore> Core<L> {
 
     /// Returns whether the last message from member `id` arrived between the last two ticks.
     pub(super) fn was_heard_in_last_tick(&self, id: u64) -> bool {
-        self.peers.get(&id).is_some_and(|contact| contact.tick + 1 == self.ticks)
+        self.peers.get(&id).is_some_and(|contact| contact.tick + 1 == self.clock.ticks)
     }
 
     /// Returns the progress of the other members, or an empty list if this member is not the
@@ -66,7 +66,7 @@ impl<L: LogStore> Core<L> {
             let has_answered = self
                 .peers
                 .get(&id)
-                .is_some_and(|contact| self.ticks < contact.tick + max_silent_ticks);
+                .is_some_and(|contact| self.clock.ticks < contact.tick + max_silent_ticks);
             Follower { id, matched, is_alive: matched > 0 && has_answered }
         };
         self.node.follower_match_indexes().into_iter().map(to_follower).collect()

@@ -197,15 +197,15 @@ impl<L: LogStore> Core<L> {
                 answers.push((ticket, answer.clone()));
             }
         }
-        self.removed |= self.members().has_removed(self.member);
+        self.membership.is_removed |= self.members().has_removed(self.member);
         Ok(())
     }
 
     /// Asks the other members whether this member still belongs to the group. The query is repeated
     /// at regular intervals for as long as no message from a leader arrives.
     pub(super) fn query_membership(&mut self) {
-        let ticks_without_leader = self.ticks - self.leader_heard_at;
-        if self.leadership.is_leader
+        let ticks_without_leader = self.clock.ticks - self.election.leader_heard_at;
+        if self.election.leadership.is_leader
             || ticks_without_leader == 0
             || !ticks_without_leader.is_multiple_of(MEMBERSHIP_QUERY_INTERVAL_TICKS)
         {
@@ -213,7 +213,7 @@ impl<L: LogStore> Core<L> {
         }
         let others = self.members().ids().into_iter().filter(|id| *id != self.member);
         let queries: Vec<_> = others.map(|id| (id, PeerMessage::MembershipQuery)).collect();
-        self.outbox.extend(queries);
+        self.queued.messages.extend(queries);
     }
 
     /// Handles another member's query whether it still belongs to the group. Only a member that was
@@ -226,7 +226,7 @@ impl<L: LogStore> Core<L> {
                 && !self.members().voters.contains(&from);
         if removed {
             let position = self.applied.position;
-            self.outbox.push((from, PeerMessage::Removed { position }));
+            self.queued.messages.push((from, PeerMessage::Removed { position }));
         }
     }
 
@@ -243,7 +243,7 @@ impl<L: LogStore> Core<L> {
             index = position.index,
             "this member was removed from the Raft group"
         );
-        self.removed = true;
+        self.membership.is_removed = true;
     }
 
     /// Returns whether this member believes that it is the only voter, although member `from` acts
@@ -273,10 +273,10 @@ impl<L: LogStore> Core<L> {
     /// any. The change publishes the member's new address or name, or promotes a learner.
     fn plan_automatic_change(&self) -> Option<Change> {
         let members = self.members();
-        if members.is_joint() || self.leadership.leader.is_none() {
+        if members.is_joint() || self.election.leadership.leader.is_none() {
             return None;
         }
-        if let Some(contact) = &self.contact
+        if let Some(contact) = &self.membership.contact
             && members.contains(self.member)
         {
             let published = members.contacts.get(&self.member);
@@ -286,7 +286,7 @@ impl<L: LogStore> Core<L> {
                 return Some(Change::Contact { id: self.member, contact });
             }
         }
-        if !self.leadership.is_leader || members.voters.len() >= MAX_VOTERS {
+        if !self.election.leadership.is_leader || members.voters.len() >= MAX_VOTERS {
             return None;
         }
         self.followers().into_iter().find_map(|follower| {
@@ -306,14 +306,13 @@ impl<L: LogStore> Core<L> {
     /// Proposes the next automatic membership change, unless this member has proposed one very
     /// recently.
     pub(super) fn propose_automatic_change(&mut self) {
-        if self
-            .own_change_at
-            .is_some_and(|proposed_at| self.ticks < proposed_at + AUTOMATIC_CHANGE_INTERVAL_TICKS)
-        {
+        if self.membership.own_change_at.is_some_and(|proposed_at| {
+            self.clock.ticks < proposed_at + AUTOMATIC_CHANGE_INTERVAL_TICKS
+        }) {
             return;
         }
         if let Some(change) = self.plan_automatic_change() {
-            self.own_change_at = Some(self.ticks);
+            self.membership.own_change_at = Some(self.clock.ticks);
             self.propose_membership_change(None, change);
         }
     }

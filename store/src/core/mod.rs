@@ -156,62 +156,104 @@ pub(crate) struct Core<L: LogStore> {
     machine: StateMachine,
     /// The position of the last applied log entry, and the group's members at that position.
     applied: Applied,
-    /// Saves the applied data to disk in the background.
-    checkpointer: Box<dyn Checkpointer>,
-    /// Decides how much of the log is kept for slow followers.
-    retention: LogRetention,
+    /// Keeps the files on disk small and up to date.
+    files: Files,
     /// Encrypts and decrypts the values of log entries and snapshots.
     cipher: Arc<Cipher>,
     /// The state that readers and watches see.
     shared: Arc<Shared>,
-    /// The address and name of this member, if it has peers.
-    contact: Option<Contact>,
-
-    /// The core's clock: the number of ticks since the start.
-    ticks: u64,
-    /// Adapts the election timeout to slow disks and peers.
-    timing: Timing,
-    /// The number of elections since this member last applied an entry of the current term.
-    recent_elections: u64,
-    /// The configured timeout of a request, in ticks.
-    timeout_ticks: u64,
+    /// The current tick, and the timeouts that are measured in ticks.
+    clock: Clock,
 
     /// This member's writes and membership changes that are not applied yet.
     proposals: Proposals,
     /// This member's reads that are not answered yet.
     reads: Reads,
 
-    /// The snapshots that this member, as the leader, has offered to its followers.
-    outgoing_snapshots: OutgoingSnapshots,
-    /// The snapshot that this member is downloading from the leader.
-    incoming_snapshot: Option<IncomingSnapshot>,
-    /// A completely downloaded snapshot that is not installed yet.
-    received_snapshot: Option<ReceivedSnapshot>,
+    /// The snapshots that this member is sending or receiving.
+    snapshots: SnapshotTransfers,
+    /// What this member knows about the leader and about recent elections.
+    election: ElectionState,
+    /// The last contact with each other member, by id.
+    peers: BTreeMap<u64, LastContact>,
+    /// This member's own place in the group.
+    membership: OwnMembership,
 
+    /// The evidence, if there is any, that this member's data is unusable.
+    damage: Damage,
+    /// The messages and answers that wait for the next turn.
+    queued: QueuedOutput,
+}
+
+/// The parts of the core that save checkpoints, truncate the log and rewrite the files.
+struct Files {
+    /// Saves the applied data to disk in the background.
+    checkpointer: Box<dyn Checkpointer>,
+    /// Decides how much of the log is kept for slow followers.
+    retention: LogRetention,
+    /// The open requests to rewrite the files, each with the position applied when it arrived.
+    rewrites: Vec<(Ticket, Position)>,
+}
+
+/// The core's logical clock, which only [`Core::tick`] advances, and the timeouts that use it.
+struct Clock {
+    /// The number of ticks since the start.
+    ticks: u64,
+    /// Adapts the election timeout to slow disks and peers.
+    timing: Timing,
+    /// The configured timeout of a request, in ticks.
+    request_timeout_ticks: u64,
+}
+
+/// The snapshots that are on their way from the leader to a follower that is too far behind.
+#[derive(Default)]
+struct SnapshotTransfers {
+    /// The snapshots that this member, as the leader, has offered to its followers.
+    outgoing: OutgoingSnapshots,
+    /// The snapshot that this member is downloading from the leader.
+    incoming: Option<IncomingSnapshot>,
+    /// A completely downloaded snapshot that is not installed yet.
+    received: Option<ReceivedSnapshot>,
+}
+
+/// The facts from which a member judges whether its group has a working leader.
+struct ElectionState {
     /// The term and the leader that were last published.
     leadership: Leadership,
     /// The tick since which this member knows no leader, or `None` if it knows one.
     leaderless_since: Option<u64>,
     /// The tick at which the last message from a leader arrived.
     leader_heard_at: u64,
-    /// The last contact with each other member, by id.
-    peers: BTreeMap<u64, LastContact>,
+    /// The number of elections since this member last applied an entry of the current term.
+    recent_elections: u64,
+}
 
+/// A member's local state about its own membership. The list of all members is in [`Applied`].
+struct OwnMembership {
+    /// The address and name of this member, if it has peers.
+    contact: Option<Contact>,
     /// Whether this member or another member has applied this member's removal from the group.
-    removed: bool,
-    /// An error that is set if a peer's message shows that this member's data is unusable, for
-    /// example because its log has lost entries. The next turn fails with this error.
-    damage: Option<StoreError>,
-    /// The id of a peer whose message has proved that this member's store is an outdated copy.
-    /// In that copy, this member is still the only voter.
-    pub(crate) outdated_by: Option<u64>,
+    is_removed: bool,
     /// The tick at which this member last proposed a membership change without a client's request.
     own_change_at: Option<u64>,
-    /// The open requests to rewrite the files, each with the position applied when it arrived.
-    rewrites: Vec<(Ticket, Position)>,
+}
 
+/// What the messages of peers have revealed about damage to this member's data.
+#[derive(Default)]
+struct Damage {
+    /// An error that is set if a peer's message shows that this member's data is unusable, for
+    /// example because its log has lost entries. The next turn fails with this error.
+    error: Option<StoreError>,
+    /// The id of a peer whose message has proved that this member's store is an outdated copy.
+    /// In that copy, this member is still the only voter.
+    outdated_by: Option<u64>,
+}
+
+/// The output that arises outside Raft. It is queued, because only a turn can use [`Effects`].
+#[derive(Default)]
+struct QueuedOutput {
     /// The messages that the next turn sends, each with the id of its receiver.
-    outbox: Vec<(u64, PeerMessage)>,
+    messages: Vec<(u64, PeerMessage)>,
     /// The answers that the next turn delivers to clients.
     answers: Vec<Answer>,
 }
@@ -222,37 +264,44 @@ impl<L: LogStore> Core<L> {
         let CoreParts { member, log, applied, .. } = parts;
         let node = RaftNode::new(member, log, applied.position.index, &applied.members, parts.seed)
             .map_err(fatal_log_error)?;
-        let removed = applied.members.has_removed(member);
+        let files = Files {
+            checkpointer: parts.checkpointer,
+            retention: LogRetention::new(parts.kept_log_bytes, applied.position),
+            rewrites: Vec::new(),
+        };
+        let clock = Clock {
+            ticks: 0,
+            timing: Timing::new(parts.election_timeout),
+            request_timeout_ticks: parts.timeout_ticks,
+        };
+        let election = ElectionState {
+            leadership: Leadership::default(),
+            leaderless_since: Some(0),
+            leader_heard_at: 0,
+            recent_elections: 0,
+        };
+        let membership = OwnMembership {
+            contact: parts.contact,
+            is_removed: applied.members.has_removed(member),
+            own_change_at: None,
+        };
         Ok(Self {
             member,
             node,
             machine: parts.machine,
-            retention: LogRetention::new(parts.kept_log_bytes, applied.position),
             applied,
-            checkpointer: parts.checkpointer,
+            files,
             cipher: parts.cipher,
             shared: parts.shared,
-            contact: parts.contact,
-            ticks: 0,
-            timing: Timing::new(parts.election_timeout),
-            recent_elections: 0,
-            timeout_ticks: parts.timeout_ticks,
+            clock,
             proposals: Proposals::new(parts.run),
             reads: Reads::new(parts.run),
-            outgoing_snapshots: OutgoingSnapshots::default(),
-            incoming_snapshot: None,
-            received_snapshot: None,
-            leadership: Leadership::default(),
-            leaderless_since: Some(0),
-            leader_heard_at: 0,
+            snapshots: SnapshotTransfers::default(),
+            election,
             peers: BTreeMap::new(),
-            removed,
-            damage: None,
-            outdated_by: None,
-            own_change_at: None,
-            rewrites: Vec::new(),
-            outbox: Vec::new(),
-            answers: Vec::new(),
+            membership,
+            damage: Damage::default(),
+            queued: QueuedOutput::default(),
         })
     }
 
@@ -282,8 +331,14 @@ impl<L: LogStore> Core<L> {
     pub(crate) fn needs_ticks(&self) -> bool {
         let is_idle =
             self.proposals.is_empty() && self.reads.is_empty() && !self.has_automatic_change();
-        let is_lone_leader = self.is_only_member() && self.leadership.is_leader;
+        let is_lone_leader = self.is_only_member() && self.election.leadership.is_leader;
         !(is_lone_leader && is_idle)
+    }
+
+    /// Returns the id of the peer whose message has proved that this member's store is an outdated
+    /// copy, if there is such a peer.
+    pub(crate) fn outdated_by(&self) -> Option<u64> {
+        self.damage.outdated_by
     }
 
     /// Returns whether the group has no other member, not even a learner.
@@ -296,7 +351,7 @@ impl<L: LogStore> Core<L> {
     pub(crate) fn tick(&mut self) {
         // Let Raft send heartbeats if this member leads, or start an election if the leader is
         // silent.
-        self.ticks += 1;
+        self.clock.ticks += 1;
         self.node.tick(self.election_timeout());
 
         // Messages may be lost, so send unanswered messages again. Also fail the requests that have
@@ -340,8 +395,8 @@ impl<L: LogStore> Core<L> {
 
         // If the sender is a voter that this member does not know, the local store is outdated.
         if self.is_from_unknown_voter(from, message_type) {
-            self.outdated_by = Some(from);
-            self.damage = Some(StoreError::Damaged(format!(
+            self.damage.outdated_by = Some(from);
+            self.damage.error = Some(StoreError::Damaged(format!(
                 "the store is an earlier copy, made before member {from} became a voter"
             )));
             return;
@@ -350,7 +405,7 @@ impl<L: LogStore> Core<L> {
         // Record that the sender is alive.
         self.record_peer_contact(from, &message);
         if is_from_leader(message_type) {
-            self.leader_heard_at = self.ticks;
+            self.election.leader_heard_at = self.clock.ticks;
         }
 
         // Raft gets a snapshot message only after the snapshot's data has been downloaded.
@@ -362,14 +417,14 @@ impl<L: LogStore> Core<L> {
         // Raft must not see a heartbeat that commits entries which this member has lost.
         match self.node.check_heartbeat(&message) {
             Ok(()) => self.node.step(message),
-            Err(damage) => self.damage = Some(damage),
+            Err(damage) => self.damage.error = Some(damage),
         }
     }
 
     /// Does all the work that is possible now: saves, replicates and applies log entries, and
     /// answers clients. After an error, the core must not be used again.
     pub(crate) fn turn(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
-        if let Some(damage) = &self.damage {
+        if let Some(damage) = &self.damage.error {
             return Err(damage.clone());
         }
 
@@ -386,10 +441,10 @@ impl<L: LogStore> Core<L> {
         }
 
         // Send the queued messages and answers, which do not come from Raft itself.
-        for (to, message) in self.outbox.drain(..) {
+        for (to, message) in self.queued.messages.drain(..) {
             effects.send(to, message);
         }
-        for (ticket, answer) in self.answers.drain(..) {
+        for (ticket, answer) in self.queued.answers.drain(..) {
             effects.answer(ticket, answer);
         }
 
@@ -403,7 +458,7 @@ impl<L: LogStore> Core<L> {
         counters.election_ticks.store(self.election_timeout(), Ordering::Relaxed);
 
         // Stop if the group has removed this member.
-        if self.removed {
+        if self.membership.is_removed {
             // Close the log cleanly, so that it needs no repair if a service manager keeps
             // restarting this member.
             let _ = self.node.close();
@@ -414,7 +469,7 @@ impl<L: LogStore> Core<L> {
 
     /// Saves the state and closes the log cleanly.
     pub(crate) fn close(&mut self) -> Result<(), StoreError> {
-        self.checkpointer.close()?;
+        self.files.checkpointer.close()?;
         self.node.close().map_err(fatal_log_error)
     }
 
@@ -458,8 +513,8 @@ impl<L: LogStore> Core<L> {
         for entry in entries {
             self.apply_entry(entry, &mut answers, &mut events)?;
             let entry_bytes = entry.data.len() as u64;
-            self.checkpointer.record_applied_bytes(entry_bytes);
-            self.retention.record_applied_entry(self.applied.position, entry_bytes);
+            self.files.checkpointer.record_applied_bytes(entry_bytes);
+            self.files.retention.record_applied_entry(self.applied.position, entry_bytes);
         }
 
         // Show the new state to readers and watches, and tell Raft how much is applied.
@@ -572,12 +627,16 @@ impl<L: LogStore> Core<L> {
     fn checkpoint_and_truncate_log(&mut self) -> Result<(), StoreError> {
         let log_bytes = self.node.log().size_bytes();
         let state_bytes = self.machine.bytes();
-        let finished =
-            self.checkpointer.checkpoint_if_due(state_bytes, log_bytes, self.applied.position)?;
+        let finished = self.files.checkpointer.checkpoint_if_due(
+            state_bytes,
+            log_bytes,
+            self.applied.position,
+        )?;
         let Some(checkpoint_position) = finished else { return Ok(()) };
 
         // If the group has other members, keep some older entries for slow followers.
-        let retained_position = self.retention.choose_truncation_position(checkpoint_position);
+        let retained_position =
+            self.files.retention.choose_truncation_position(checkpoint_position);
         let truncate_to =
             if self.is_only_member() { checkpoint_position } else { retained_position };
         self.node.truncate_log(truncate_to).map_err(fatal_log_error)?;
@@ -587,13 +646,15 @@ impl<L: LogStore> Core<L> {
 
     /// Adds the time since the last tick to the ages of the revisions, if the group can write.
     fn advance_revision_ages(&mut self) {
-        let elapsed_ticks = self.timing.take_elapsed();
+        let elapsed_ticks = self.clock.timing.take_elapsed();
 
         // A learner remembers its leader's id throughout an outage, so also check that the
         // leader was heard recently.
-        let has_live_leader = self.leadership.leader.is_some()
-            && self.ticks < self.leader_heard_at + self.election_timeout();
-        if self.has_applied_current_term() && (self.leadership.is_leader || has_live_leader) {
+        let has_live_leader = self.election.leadership.leader.is_some()
+            && self.clock.ticks < self.election.leader_heard_at + self.election_timeout();
+        if self.has_applied_current_term()
+            && (self.election.leadership.is_leader || has_live_leader)
+        {
             let elapsed_millis = elapsed_ticks * TICK.as_millis() as u64;
             self.shared.ages.lock().advance_clock(elapsed_millis, self.machine.revision());
         }
@@ -604,7 +665,7 @@ impl<L: LogStore> std::fmt::Debug for Core<L> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Core")
             .field("member", &self.member)
-            .field("ticks", &self.ticks)
+            .field("ticks", &self.clock.ticks)
             .field("proposals", &self.proposals)
             .field("reads", &self.reads)
             .finish_non_exhaustive()

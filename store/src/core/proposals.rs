@@ -202,7 +202,7 @@ impl<L: LogStore> Core<L> {
             // Reject the write if too much data is already waiting to be committed.
             if self.proposals.pending_bytes + batch_bytes > MAX_PENDING_BYTES {
                 let reason = "too many writes are waiting to be committed";
-                self.answers.push((ticket, Err(StoreError::Unavailable(reason.into()))));
+                self.queued.answers.push((ticket, Err(StoreError::Unavailable(reason.into()))));
                 continue;
             }
 
@@ -270,12 +270,12 @@ impl<L: LogStore> Core<L> {
                 proposal.sent_in_term = Some(term);
                 proposal.resend_timer = Some(ResendTimer {
                     forward_number: number,
-                    resend_at: self.ticks + election_timeout,
+                    resend_at: self.clock.ticks + election_timeout,
                     backoff_ticks: 2 * election_timeout,
                 });
                 let payload = proposal.payload.clone();
                 let forward = Forward { term, run: self.proposals.run, number, seq, payload };
-                self.outbox.push((leader, PeerMessage::Forward(forward)));
+                self.queued.messages.push((leader, PeerMessage::Forward(forward)));
                 continue;
             }
 
@@ -310,7 +310,7 @@ impl<L: LogStore> Core<L> {
         }
         let Some(leader) = self.node.leadership().leader else { return };
         let term = self.node.term();
-        let now = self.ticks;
+        let now = self.clock.ticks;
 
         for (&seq, proposal) in &mut self.proposals.pending {
             let Some(timer) = &mut proposal.resend_timer else { continue };
@@ -324,7 +324,7 @@ impl<L: LogStore> Core<L> {
             let number = timer.forward_number;
             let payload = proposal.payload.clone();
             let forward = Forward { term, run: self.proposals.run, number, seq, payload };
-            self.outbox.push((leader, PeerMessage::Forward(forward)));
+            self.queued.messages.push((leader, PeerMessage::Forward(forward)));
         }
     }
 
@@ -353,7 +353,7 @@ impl<L: LogStore> Core<L> {
                 // refusal to its client, so a repeated message must not make the change later.
                 self.proposals.handled_forwards.mark_handled(run, number);
                 if let Err(refusal) = self.propose_change(&data) {
-                    self.outbox.push((from, PeerMessage::Refused { seq, refusal }));
+                    self.queued.messages.push((from, PeerMessage::Refused { seq, refusal }));
                 }
             }
         }
@@ -366,7 +366,7 @@ impl<L: LogStore> Core<L> {
             return;
         }
         if let Some(proposal) = self.proposals.take_pending(seq) {
-            fail_requests(&mut self.answers, proposal.tickets, &refusal.into());
+            fail_requests(&mut self.queued.answers, proposal.tickets, &refusal.into());
         }
     }
 
@@ -403,20 +403,21 @@ impl<L: LogStore> Core<L> {
         self.send_unsent_proposals();
         self.resend_forwarded_proposals();
 
-        let now = self.ticks;
+        let now = self.clock.ticks;
         let is_leaderless = self.is_leaderless_too_long();
         let is_expired = |proposal: &PendingProposal| {
             let is_unsent = proposal.sent_in_term.is_none();
             proposal.deadline <= now || (is_leaderless && is_unsent)
         };
         for proposal in self.proposals.take_pending_if(is_expired) {
-            let reason = if proposal.sent_in_term.is_none() && self.leadership.leader.is_none() {
-                "there is no leader"
-            } else {
-                "the Raft group did not respond in time; the write may still take effect"
-            };
+            let reason =
+                if proposal.sent_in_term.is_none() && self.election.leadership.leader.is_none() {
+                    "there is no leader"
+                } else {
+                    "the Raft group did not respond in time; the write may still take effect"
+                };
             let error = StoreError::Unavailable(reason.into());
-            fail_requests(&mut self.answers, proposal.tickets, &error);
+            fail_requests(&mut self.queued.answers, proposal.tickets, &error);
         }
     }
 
@@ -427,7 +428,7 @@ impl<L: LogStore> Core<L> {
         let was_sent = |proposal: &PendingProposal| proposal.sent_in_term.is_some();
         for proposal in self.proposals.take_pending_if(was_sent) {
             let error = StoreError::Unavailable(reason.into());
-            fail_requests(&mut self.answers, proposal.tickets, &error);
+            fail_requests(&mut self.queued.answers, proposal.tickets, &error);
         }
     }
 }

@@ -163,7 +163,7 @@ impl<L: LogStore> Core<L> {
 
     /// Sends the next read index query to Raft, if a query is due.
     pub(super) fn send_read_index_query(&mut self) {
-        if let Some(context) = self.reads.start_query_if_due(self.ticks) {
+        if let Some(context) = self.reads.start_query_if_due(self.clock.ticks) {
             self.node.read_index(context);
         }
     }
@@ -173,10 +173,10 @@ impl<L: LogStore> Core<L> {
         self.send_read_index_query();
 
         // If the group has had no leader for too long, treat every deadline as passed.
-        let now = if self.is_leaderless_too_long() { u64::MAX } else { self.ticks };
+        let now = if self.is_leaderless_too_long() { u64::MAX } else { self.clock.ticks };
         for ticket in self.reads.take_expired(now) {
             let error = StoreError::Unavailable("no leader confirms the read".into());
-            self.answers.push((ticket, Err(error)));
+            self.queued.answers.push((ticket, Err(error)));
         }
     }
 }

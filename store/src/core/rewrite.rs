@@ -12,19 +12,19 @@ use crate::types::StoreError;
 impl<L: LogStore> Core<L> {
     /// Handles a request to rewrite all of this member's files with the current encryption key.
     pub(crate) fn start_file_rewrite(&mut self, ticket: Ticket) {
-        self.rewrites.push((ticket, self.applied.position));
-        self.checkpointer.request_rewrite();
+        self.files.rewrites.push((ticket, self.applied.position));
+        self.files.checkpointer.request_rewrite();
     }
 
     /// Completes a rewrite of the member's files, if the checkpointer has finished its part. Erases
     /// the old log entries, and responds to the waiting requests.
     pub(super) fn finish_rewrite(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
-        let Some(&(_, position)) = self.rewrites.last() else { return Ok(()) };
-        let Some(result) = self.checkpointer.rewrite_result() else { return Ok(()) };
+        let Some(&(_, position)) = self.files.rewrites.last() else { return Ok(()) };
+        let Some(result) = self.files.checkpointer.rewrite_result() else { return Ok(()) };
         if result.is_ok() {
             self.node.erase_log(position).map_err(fatal_log_error)?;
         }
-        for (ticket, _) in self.rewrites.drain(..) {
+        for (ticket, _) in self.files.rewrites.drain(..) {
             effects.answer(ticket, result.clone().map(|()| RequestOutcome::Rewritten));
         }
         Ok(())

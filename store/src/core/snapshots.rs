@@ -139,7 +139,7 @@ impl<L: LogStore> Core<L> {
                 return;
             }
         };
-        match &mut self.incoming_snapshot {
+        match &mut self.snapshots.incoming {
             // This snapshot is already being received, perhaps from another leader. Continue the
             // transfer where it stopped.
             Some(incoming) if incoming.meta == meta => {
@@ -148,8 +148,8 @@ impl<L: LogStore> Core<L> {
             }
             _ => {
                 let entries = Entries::new();
-                let wait = TransferWait::starting_at(self.ticks);
-                self.incoming_snapshot =
+                let wait = TransferWait::starting_at(self.clock.ticks);
+                self.snapshots.incoming =
                     Some(IncomingSnapshot { from, offer, meta, entries, wait });
             }
         }
@@ -159,11 +159,11 @@ impl<L: LogStore> Core<L> {
     /// Requests the next chunk of the incoming snapshot, which begins after the last key that has
     /// arrived.
     fn pull_next_chunk(&mut self) {
-        let Some(incoming) = &mut self.incoming_snapshot else { return };
-        incoming.wait.start_next_wait(self.ticks);
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
+        incoming.wait.start_next_wait(self.clock.ticks);
         let position = incoming.meta.applied.position;
         let after = incoming.entries.get_max().map(|(key, _)| key.to_string());
-        self.outbox.push((incoming.from, PeerMessage::Pull { position, after }));
+        self.queued.messages.push((incoming.from, PeerMessage::Pull { position, after }));
     }
 
     /// Responds to a follower's pull with the snapshot's next chunk, which begins after the key
@@ -174,9 +174,9 @@ impl<L: LogStore> Core<L> {
         position: Position,
         after: Option<String>,
     ) {
-        let now = self.ticks;
+        let now = self.clock.ticks;
         let sending =
-            self.outgoing_snapshots.0.get_mut(&from).filter(|sending| sending.position == position);
+            self.snapshots.outgoing.0.get_mut(&from).filter(|sending| sending.position == position);
         let (records, is_last_chunk) = match sending {
             None => (None, false),
             Some(sending) => {
@@ -205,7 +205,8 @@ impl<L: LogStore> Core<L> {
                 (Some(records), is_last_chunk)
             }
         };
-        self.outbox
+        self.queued
+            .messages
             .push((from, PeerMessage::Chunk { position, after, records, last: is_last_chunk }));
     }
 
@@ -219,7 +220,7 @@ impl<L: LogStore> Core<L> {
         records: Option<Vec<Bytes>>,
         is_last_chunk: bool,
     ) {
-        let Some(incoming) = &mut self.incoming_snapshot else { return };
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
         let last_key = incoming.entries.get_max().map(|(key, _)| key.to_string());
         if incoming.from != from || incoming.meta.applied.position != position || last_key != after
         {
@@ -228,7 +229,7 @@ impl<L: LogStore> Core<L> {
         }
         let Some(records) = records else {
             // The leader no longer has this snapshot, and will offer a new one.
-            self.incoming_snapshot = None;
+            self.snapshots.incoming = None;
             return;
         };
         for record in records {
@@ -240,7 +241,7 @@ impl<L: LogStore> Core<L> {
                 // transfer would fail in the same way.
                 Err(error @ wire::WireError::Encryption(_)) => {
                     let why = format!("cannot read the snapshot from member {from}: {error}");
-                    self.damage = Some(crate::StoreError::Damaged(why));
+                    self.damage.error = Some(crate::StoreError::Damaged(why));
                     return;
                 }
                 Err(error) => {
@@ -250,7 +251,7 @@ impl<L: LogStore> Core<L> {
                         "discarding a snapshot from the leader, because one of its records cannot \
                          be decoded"
                     );
-                    self.incoming_snapshot = None;
+                    self.snapshots.incoming = None;
                     return;
                 }
             }
@@ -262,7 +263,7 @@ impl<L: LogStore> Core<L> {
     /// leader's offer to Raft.
     fn verify_snapshot(&mut self) {
         let Some(IncomingSnapshot { from, offer, meta, entries, .. }) =
-            self.incoming_snapshot.take()
+            self.snapshots.incoming.take()
         else {
             return;
         };
@@ -275,7 +276,7 @@ impl<L: LogStore> Core<L> {
             );
             return;
         }
-        self.received_snapshot = Some(ReceivedSnapshot { meta, machine });
+        self.snapshots.received = Some(ReceivedSnapshot { meta, machine });
         // Raft installs the snapshot, unless the snapshot is outdated by now.
         self.node.step(offer);
     }
@@ -283,11 +284,11 @@ impl<L: LogStore> Core<L> {
     /// Replaces the applied state in memory with the received snapshot. The log and the state on
     /// disk have already been replaced when this is called.
     pub(super) fn install_snapshot(&mut self, position: Position) {
-        let Some(received) = self.received_snapshot.take() else { return };
+        let Some(received) = self.snapshots.received.take() else { return };
         tracing::info!(index = position.index, "installed a snapshot");
         self.machine = received.machine;
         self.applied = received.meta.applied;
-        self.retention.restart(position);
+        self.files.retention.restart(position);
         self.fail_sent_proposals();
         self.publish_applied_state(Vec::new(), std::time::Duration::ZERO, true);
         self.node.advance_apply(position.index);
@@ -296,16 +297,16 @@ impl<L: LogStore> Core<L> {
     /// Checks the snapshot transfers once per tick. Repeats a pull that seems to be lost, and stops
     /// the transfers that the other side has abandoned.
     pub(super) fn retry_snapshot_transfers(&mut self) {
-        if let Some(mut incoming) = self.incoming_snapshot.take()
+        if let Some(mut incoming) = self.snapshots.incoming.take()
             && self.tick_transfer(incoming.from, &mut incoming.wait)
         {
             // After a slow chunk, wait for more heartbeats before assuming a loss.
-            let wait = &self.incoming_snapshot.insert(incoming).wait;
+            let wait = &self.snapshots.incoming.insert(incoming).wait;
             if wait.heartbeats >= PULL_RETRY_HEARTBEATS + wait.previous_wait_ticks / 2 {
                 self.pull_next_chunk();
             }
         }
-        for (id, mut sending) in std::mem::take(&mut self.outgoing_snapshots.0) {
+        for (id, mut sending) in std::mem::take(&mut self.snapshots.outgoing.0) {
             if !self.node.is_sending_snapshot(id) {
                 continue;
             }
@@ -313,7 +314,7 @@ impl<L: LogStore> Core<L> {
             if self.tick_transfer(id, wait)
                 && wait.heartbeats < OFFER_TIMEOUT_HEARTBEATS + wait.previous_wait_ticks
             {
-                self.outgoing_snapshots.0.insert(id, sending);
+                self.snapshots.outgoing.0.insert(id, sending);
             } else {
                 self.node.report_snapshot_failure(id);
             }
@@ -324,7 +325,7 @@ impl<L: LogStore> Core<L> {
     /// no progress for too long, and must be abandoned.
     fn tick_transfer(&self, peer: u64, wait: &mut TransferWait) -> bool {
         wait.heartbeats += u64::from(self.was_heard_in_last_tick(peer));
-        let has_timed_out = self.ticks >= wait.start_tick + TRANSFER_TIMEOUT_TICKS;
+        let has_timed_out = self.clock.ticks >= wait.start_tick + TRANSFER_TIMEOUT_TICKS;
         if has_timed_out {
             tracing::warn!(
                 peer,

@@ -192,7 +192,7 @@ impl<L: LogStore> Driver<L> {
     /// Returns the id of the peer whose message has proved that this store is an outdated copy, if
     /// there is such a peer.
     pub(crate) fn outdated_by(&self) -> Option<u64> {
-        self.core.outdated_by
+        self.core.outdated_by()
     }
 
     /// Serves requests until the store is closed, all its handles are dropped, or an error occurs.

@@ -176,11 +176,11 @@ impl Cluster {
             self.run_ticks(1);
             let leaders: BTreeSet<_> = (self.members.iter())
                 .filter(|(id, _)| !self.cut_off.contains(id))
-                .map(|(_, member)| member.core.leadership.leader)
+                .map(|(_, member)| member.core.election.leadership.leader)
                 .collect();
             if let [Some(leader)] = leaders.into_iter().collect::<Vec<_>>()[..]
                 && !self.cut_off.contains(&leader)
-                && self.core(leader).leadership.is_leader
+                && self.core(leader).election.leadership.is_leader
             {
                 return leader;
             }

@@ -71,7 +71,7 @@ fn an_earlier_copy_stops_without_a_word() {
         let mut cluster = cluster_with_earlier_disk_copy(size, starts);
         let Member { mut core, mut outbox, .. } = cluster.members.remove(&1).unwrap();
         let before = (core.node.log().last_index(), core.node.log().hard_state());
-        let sender = cluster.core(2).leadership.leader.unwrap_or(2);
+        let sender = cluster.core(2).election.leadership.leader.unwrap_or(2);
         let other = cluster.members.get_mut(&sender).unwrap();
         while other.outbox.messages.is_empty() {
             other.core.tick();
@@ -80,7 +80,7 @@ fn an_earlier_copy_stops_without_a_word() {
         let (_, first_message) = other.outbox.messages.drain(..).find(|(to, _)| *to == 1).unwrap();
         core.step(sender, first_message);
         assert!(matches!(core.turn(&mut outbox), Err(StoreError::Damaged(_))), "{size} {starts}");
-        assert_eq!(core.outdated_by, Some(sender));
+        assert_eq!(core.damage.outdated_by, Some(sender));
         assert!(outbox.messages.is_empty());
         assert_eq!((core.node.log().last_index(), core.node.log().hard_state()), before);
     }

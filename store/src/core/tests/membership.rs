@@ -10,7 +10,7 @@ use crate::types::Revision;
 #[test]
 fn a_member_joins_by_snapshot_and_becomes_a_voter() {
     let mut cluster = Cluster::new(1);
-    assert!(cluster.core(1).leadership.is_leader);
+    assert!(cluster.core(1).election.leadership.is_leader);
     // Write more data than an in-memory log keeps, and more than fits into one chunk of a snapshot.
     for n in 0..15_000 {
         cluster.propose_put(1, &format!("k{n}"), vec![]);
@@ -90,7 +90,7 @@ fn slow_members_catch_up_from_the_log() {
         // checkpoint that covers its whole log.
         write(&mut cluster, missed_bytes);
         let leader_core = &mut cluster.members.get_mut(&leader).unwrap().core;
-        leader_core.checkpointer = Box::new(InstantCheckpointer);
+        leader_core.files.checkpointer = Box::new(InstantCheckpointer);
         write(&mut cluster, 1);
         let truncated_index = cluster.core(leader).node.log().truncated_position().index;
         assert_eq!(
@@ -184,10 +184,10 @@ fn a_leader_transfers_leadership_before_its_removal() {
     assert!(!cluster.core(successor).members().contains(leader));
     // When the removed member returns, the other members tell it that it was removed. Its messages
     // must not cause an election.
-    let term = cluster.core(successor).leadership.term;
+    let term = cluster.core(successor).election.leadership.term;
     cluster.cut_off.clear();
     cluster.run_ticks(40);
-    assert_eq!(cluster.core(successor).leadership.term, term);
+    assert_eq!(cluster.core(successor).election.leadership.term, term);
     assert!(cluster.removed.contains(&leader));
 }
 
@@ -226,7 +226,7 @@ fn a_member_that_was_removed_while_down_is_told() {
         cluster.request_membership_change(leader, Change::Remove { id: removed_id });
         cluster.run_ticks(2);
         assert!(!cluster.core(leader).members().contains(removed_id));
-        let term = cluster.core(leader).leadership.term;
+        let term = cluster.core(leader).election.leadership.term;
 
         cluster.members.insert(removed_id, restart());
         cluster.run_ticks(3 * SECOND + 1);
@@ -235,7 +235,7 @@ fn a_member_that_was_removed_while_down_is_told() {
             "the {role} never learned that it was removed"
         );
         assert_eq!(
-            cluster.core(leader).leadership.term,
+            cluster.core(leader).election.leadership.term,
             term,
             "the removed member must not cause an election"
         );
@@ -280,7 +280,7 @@ fn a_member_that_is_behind_removes_nobody() {
     // Member 4 ignores a notice of removal that is not newer than its own state.
     let position = cluster.core(4).applied.position;
     cluster.members.get_mut(&4).unwrap().core.step(behind, PeerMessage::Removed { position });
-    assert!(!cluster.core(4).removed);
+    assert!(!cluster.core(4).membership.is_removed);
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn a_changed_address_is_published() {
     let mut cluster = Cluster::new(3);
     cluster.wait_for_leader();
     let moved = Contact { address: "10.9.9.9:1".into(), ..contact_of_member(2) };
-    cluster.members.get_mut(&2).unwrap().core.contact = Some(moved.clone());
+    cluster.members.get_mut(&2).unwrap().core.membership.contact = Some(moved.clone());
     cluster.run_ticks(15);
     assert_eq!(cluster.core(3).members().contacts[&2], moved);
 }
@@ -355,7 +355,7 @@ fn a_member_whose_join_response_was_lost_joins_again() {
     // Once the new member has connected, another request to join from the same address does not
     // replace that member.
     let mut joined = start_new_member(3, &Members::default());
-    joined.core.contact = Some(contact_of_member(2));
+    joined.core.membership.contact = Some(contact_of_member(2));
     cluster.members.insert(3, joined);
     cluster.run_ticks(2 * SECOND);
     let taken = cluster.request_membership_change(1, add());

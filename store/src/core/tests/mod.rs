@@ -52,7 +52,7 @@ fn a_group_of_one_leads_at_once_after_a_crash() {
     // of its address again.
     let applied = Applied { position: FIRST_POSITION, members: Arc::new(initial_members) };
     let restarted = start_member_from_log(1, cluster.core(1).node.log().clone(), applied);
-    assert!(restarted.core.leadership.is_leader);
+    assert!(restarted.core.election.leadership.is_leader);
     assert_eq!(*restarted.core.members(), members_with_address);
 }
 
@@ -61,7 +61,7 @@ fn runs_are_deterministic() {
     let run = || {
         let mut cluster = Cluster::new(3);
         let leader = cluster.wait_for_leader();
-        (leader, cluster.members.values().map(|member| member.core.ticks).collect::<Vec<_>>())
+        (leader, cluster.members.values().map(|member| member.core.clock.ticks).collect::<Vec<_>>())
     };
     assert_eq!(run(), run());
 }
@@ -92,7 +92,7 @@ fn no_write_is_lost_with_the_leader() {
     );
     cluster.run_ticks(10);
     assert_eq!(
-        cluster.core(first).leadership.leader,
+        cluster.core(first).election.leadership.leader,
         None,
         "the cut-off leader must have stepped down"
     );
@@ -135,7 +135,7 @@ fn without_a_quorum_callers_get_an_error_in_time() {
         );
     }
     assert!(cluster.core(leader).proposals.is_empty() && cluster.core(leader).reads.is_empty());
-    assert_eq!(cluster.core(leader).leadership.leader, None);
+    assert_eq!(cluster.core(leader).election.leadership.leader, None);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_forwarded_write_that_is_lost_is_sent_again() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.wait_for_leader();
     let other = if leader == 1 { 2 } else { 1 };
-    let term = cluster.core(leader).leadership.term;
+    let term = cluster.core(leader).election.leadership.term;
     // The follower forwards two writes to the leader. The first write is lost, and the second write
     // arrives.
     cluster.cut_off.insert(other);
@@ -157,7 +157,7 @@ fn a_forwarded_write_that_is_lost_is_sent_again() {
     cluster.run_ticks(SECOND);
     assert_eq!(cluster.committed_revision(other, lost), Some(2));
     assert_eq!(
-        cluster.core(leader).leadership.term,
+        cluster.core(leader).election.leadership.term,
         term,
         "the write must be committed without a new election"
     );
@@ -196,7 +196,7 @@ fn a_slow_write_is_sent_again_and_takes_effect_once() {
         }
         forwards
     };
-    let term = cluster.core(leader).leadership.term;
+    let term = cluster.core(leader).election.leadership.term;
     let slow = cluster.propose_put(other, "slow", vec![]);
     let last = cluster.core(leader).node.log().last_index();
     assert_eq!(tick_without_responses(&mut cluster, SECOND / 2), 1);
@@ -205,13 +205,13 @@ fn a_slow_write_is_sent_again_and_takes_effect_once() {
     // Advance only the follower's clock, so that the follower sends the write again before the
     // leader notices that nobody responds.
     let waiting = &mut cluster.members.get_mut(&other).unwrap().core;
-    waiting.ticks += SECOND as u64;
+    waiting.clock.ticks += SECOND as u64;
     assert_eq!(
         tick_without_responses(&mut cluster, 1),
         1,
         "the follower must send the write again"
     );
-    assert_eq!(cluster.core(leader).leadership.term, term);
+    assert_eq!(cluster.core(leader).election.leadership.term, term);
     assert_eq!(
         cluster.core(leader).node.log().last_index(),
         forwarded,
@@ -227,7 +227,7 @@ fn requests_fail_early_after_a_long_time_without_a_leader() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.wait_for_leader();
     cluster.cut_off.extend([1, 2, 3]);
-    while cluster.core(leader).leadership.leader.is_some() {
+    while cluster.core(leader).election.leadership.leader.is_some() {
         cluster.run_ticks(1);
     }
     // The leader was lost only just now, and an election may still succeed. So these requests wait.
@@ -264,7 +264,7 @@ fn requests_fail_early_after_a_long_time_without_a_leader() {
 fn late_writes_of_a_deposed_leader_are_refused() {
     let mut cluster = Cluster::new(3);
     let first = cluster.wait_for_leader();
-    let term = cluster.core(first).leadership.term;
+    let term = cluster.core(first).election.leadership.term;
     let timely = cluster.propose_put(first, "a", vec![Compare::Term(term)]);
     cluster.deliver_all_messages();
     assert_eq!(cluster.committed_revision(first, timely), Some(1));

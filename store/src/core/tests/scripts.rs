@@ -185,10 +185,10 @@ impl ScriptRunner {
             }
             "compact" => {
                 let core = self.core(id());
-                core.retention = LogRetention::new(0, core.applied.position);
-                core.checkpointer = Box::new(InstantCheckpointer);
+                core.files.retention = LogRetention::new(0, core.applied.position);
+                core.files.checkpointer = Box::new(InstantCheckpointer);
                 self.run_turn(id());
-                self.core(id()).checkpointer = Box::new(MemoryCheckpointer);
+                self.core(id()).files.checkpointer = Box::new(MemoryCheckpointer);
             }
             "add" => {
                 let new = ids()[1];

@@ -27,7 +27,7 @@ fn a_snapshot_crosses_a_narrow_link_once() {
         let mut chunks = Vec::new();
         while learner.core.machine.digest() != leader.core.machine.digest() {
             assert!(
-                leader.core.ticks < 6_000_000 / bytes_per_tick as u64 + 50,
+                leader.core.clock.ticks < 6_000_000 / bytes_per_tick as u64 + 50,
                 "the transfer of the snapshot takes too long"
             );
             for member in [&mut leader, &mut learner] {
