@@ -59,11 +59,11 @@ fn phase_and_agent_conditions(status: &PodStatus) -> BTreeSet<(&str, &str)> {
 impl Worker {
     /// Computes the pod's status, and starts a job that writes it to the API if it has changed.
     pub(super) fn report_status(&mut self, now: Timestamp) {
-        self.report_deferred_until = None;
+        self.reporting.deferred_until = None;
         if self.gone
-            || self.is_writing_status
-            || self.has_deleted_object
-            || self.report_retry.is_waiting(now)
+            || self.reporting.is_writing
+            || self.removal.has_deleted_object
+            || self.reporting.retry.is_waiting(now)
         {
             return;
         }
@@ -82,7 +82,7 @@ impl Worker {
             && self.observed.ips.is_empty()
             && self.observed.setup_failure.is_none();
         let has_pod_ip = current_pod.status.as_ref().is_some_and(|status| status.pod_ip.is_some());
-        let is_first_report = self.reported.is_none();
+        let is_first_report = self.reporting.last_accepted.is_none();
         let uses_host_network = spec(&self.pod).host_network == Some(true);
         if is_ip_unknown && has_pod_ip && is_first_report && !uses_host_network {
             return;
@@ -97,7 +97,8 @@ impl Worker {
 
         // Compute the status. Stop here if the API already has it, or if the update can wait.
         let mut computed = status::compute(&current_pod, &self.observed, &self.ctx.node_ips, now);
-        self.companions
+        self.add_ons
+            .companions
             .iter()
             .for_each(|companion| companion.add_to_status(&mut computed, &current_pod, now));
         let old_status = current_pod.status.as_ref();
@@ -105,8 +106,9 @@ impl Worker {
             return;
         }
         let ending_since = self.observed.ending_since;
-        self.report_deferred_until = update_delayed_until(old_status, &computed, ending_since, now);
-        if self.report_deferred_until.is_some() {
+        self.reporting.deferred_until =
+            update_delayed_until(old_status, &computed, ending_since, now);
+        if self.reporting.deferred_until.is_some() {
             return;
         }
 
@@ -121,13 +123,13 @@ impl Worker {
         let was_pending = old_status.is_some_and(|old| old.phase.as_deref() == Some("Pending"));
         if was_pending
             && computed.phase.as_deref() == Some("Running")
-            && let Some(arrived) = self.arrived_at.take()
+            && let Some(arrived) = self.reporting.arrived_at.take()
         {
             self.ctx.metrics.pod_start_seconds.observe(arrived.elapsed().as_secs_f64());
         }
 
         // Write the status to the API in a background job.
-        self.is_writing_status = true;
+        self.reporting.is_writing = true;
         let ctx = self.ctx.clone();
         self.spawn_job(async move {
             let result = api::write_status(&ctx.client, &current_pod, &computed).await;
@@ -171,7 +173,7 @@ impl Worker {
     /// clients come from `api_pod`.
     fn pod_with_latest_status(&self, api_pod: &Pod) -> Pod {
         let mut pod = api_pod.clone();
-        let last_write = match &self.reported {
+        let last_write = match &self.reporting.last_accepted {
             Some(reported) if !reported.is_overwritten_by(api_pod) => &reported.status,
             _ => return pod,
         };

@@ -33,7 +33,7 @@ impl Worker {
             match action {
                 Action::SetUp { attempt } => self.spawn_set_up(*attempt),
                 // An add-on can delay the start of all containers.
-                Action::Start { .. } if self.wishes.holds_starts => {}
+                Action::Start { .. } if self.add_ons.requests.holds_starts => {}
                 Action::Start { container, attempt, crashes } => {
                     self.spawn_start(container, *attempt, *crashes)
                 }
@@ -61,7 +61,7 @@ impl Worker {
                 }
                 // The remaining steps remove the pod. After a failure, they wait for the back-off.
                 Action::ReleaseSandbox | Action::CleanUp | Action::DeleteObject
-                    if self.end_retry.is_waiting(now) => {}
+                    if self.removal.retry.is_waiting(now) => {}
                 Action::ReleaseSandbox => self.spawn_sandbox_release(),
                 Action::CleanUp => self.spawn_clean_up(now),
                 Action::DeleteObject => self.spawn_object_deletion(),
@@ -76,7 +76,7 @@ impl Worker {
     /// the plan contains no such step.
     pub(super) fn release_leftover_volumes(&mut self, plan: &Plan, now: Timestamp) {
         let has_other_work = !plan.actions.is_empty() || !self.observed.busy.is_empty();
-        if has_other_work || self.is_runtime_down || self.end_retry.is_waiting(now) {
+        if has_other_work || self.is_runtime_down || self.removal.retry.is_waiting(now) {
             return;
         }
         if volume::has_driver_records(&self.ctx.config.pod_dir(uid(&self.pod))) {
@@ -140,14 +140,14 @@ impl Worker {
             return true;
         }
         self.report_status(now);
-        !self.is_writing_status && !self.report_retry.is_waiting(now)
+        !self.reporting.is_writing && !self.reporting.retry.is_waiting(now)
     }
 
     /// Spawns the job that deletes the Pod object from the API, unless the object is already
     /// deleted or another job must finish first.
     fn spawn_object_deletion(&mut self) {
-        let is_busy = self.is_writing_status || self.observed.busy.contains_key(labels::SANDBOX);
-        if self.has_deleted_object || is_busy {
+        let is_busy = self.reporting.is_writing || self.observed.busy.contains_key(labels::SANDBOX);
+        if self.removal.has_deleted_object || is_busy {
             return;
         }
         self.observed.busy.insert(labels::SANDBOX.into(), Work::Clearing);

@@ -53,7 +53,7 @@ impl Worker {
 
         // Call each add-on, and combine the requests of all add-ons.
         let mut combined = CompanionRequests::default();
-        for companion in &mut self.companions {
+        for companion in &mut self.add_ons.companions {
             let requests = companion.observe_pod(&self.pod, &sandbox, now);
             if let Some((reason, message)) = requests.warning {
                 self.ctx.recorder.pod(&self.pod, None, Severity::Warning, reason, message);
@@ -62,6 +62,6 @@ impl Worker {
             combined.restart_grace = combined.restart_grace.or(requests.restart_grace);
             combined.due = [combined.due, requests.due].into_iter().flatten().min();
         }
-        self.wishes = combined;
+        self.add_ons.requests = combined;
     }
 }

@@ -84,7 +84,7 @@ impl Worker {
                 && revision_of(&known.metadata) <= revision_of(&mirror.metadata)
         });
         if !continues_known_object {
-            self.reported = None;
+            self.reporting.last_accepted = None;
         }
 
         // Combine the static pod's spec with the mirror pod's metadata and status.

@@ -109,29 +109,14 @@ pub struct Worker {
     volumes: VolumeState,
     /// The ids of the containers whose probes are running.
     probed_containers: BTreeSet<String>,
-    /// One companion for each add-on that follows this pod. The worker calls them before each plan.
-    pub(super) companions: Vec<Box<dyn Companion>>,
-    /// The combined requests of all add-ons for the next plan.
-    wishes: CompanionRequests,
+    /// The add-ons that follow this pod, and their requests.
+    pub(super) add_ons: AddOnState,
 
-    // `pod/report.rs` uses these fields to write the pod's status.
-    /// The last status of the pod that the API server has accepted.
-    pub(super) reported: Option<ReportedStatus>,
-    /// Whether a job is writing the pod's status now.
-    pub(super) is_writing_status: bool,
-    /// The back-off after a failed write of the pod's status.
-    pub(super) report_retry: Retry,
-    /// The time until which a new status is delayed, so that one write can include more changes.
-    pub(super) report_deferred_until: Option<Timestamp>,
-    /// The time at which the worker was created. It becomes `None` when the duration of the pod's
-    /// start has been recorded in a metric.
-    pub(super) arrived_at: Option<std::time::Instant>,
-
-    // These fields track the removal of the pod.
-    /// The back-off after a failure to release the sandbox, to clean up, or to delete the object.
-    end_retry: Retry,
-    /// Whether this worker has deleted the Pod object from the API.
-    pub(super) has_deleted_object: bool,
+    // These fields track the worker's own progress.
+    /// The state of the writes of the pod's status.
+    pub(super) reporting: StatusReporting,
+    /// The state of the pod's removal from this node and from the API.
+    pub(super) removal: Removal,
 
     // Between two passes, the worker waits for its inbox and for these two fields.
     /// The slow steps that are running in separate tasks.
@@ -139,6 +124,39 @@ pub struct Worker {
     /// The timer for the next pass. It also detects whether the clock has jumped since the
     /// beginning of the last pass.
     timer: WallTimer,
+}
+
+/// The state through which add-ons influence the plan for one pod (see `add_ons.rs`).
+pub(super) struct AddOnState {
+    /// One companion for each add-on that follows this pod. The worker calls them before each plan.
+    pub(super) companions: Vec<Box<dyn Companion>>,
+    /// The combined requests of all add-ons for the next plan.
+    requests: CompanionRequests,
+}
+
+/// The state from which `pod/report.rs` decides whether and when to write the pod's status.
+#[derive(Default)]
+pub(super) struct StatusReporting {
+    /// The last status of the pod that the API server has accepted.
+    pub(super) last_accepted: Option<ReportedStatus>,
+    /// Whether a job is writing the pod's status now.
+    pub(super) is_writing: bool,
+    /// The back-off after a failed write of the pod's status.
+    pub(super) retry: Retry,
+    /// The time until which a new status is delayed, so that one write can include more changes.
+    pub(super) deferred_until: Option<Timestamp>,
+    /// The time at which the worker was created. It becomes `None` when the duration of the pod's
+    /// start has been recorded in a metric.
+    pub(super) arrived_at: Option<std::time::Instant>,
+}
+
+/// The progress of the steps that remove a pod from this node and from the API.
+#[derive(Default)]
+pub(super) struct Removal {
+    /// The back-off after a failure to release the sandbox, to clean up, or to delete the object.
+    retry: Retry,
+    /// Whether this worker has deleted the Pod object from the API.
+    pub(super) has_deleted_object: bool,
 }
 
 /// The running jobs of one worker, and the state that these jobs share.
@@ -186,8 +204,10 @@ impl Worker {
             observed.live_sandbox().is_some() && spec(&pod).host_network == Some(true);
 
         Self {
-            companions: add_ons::create_companions(&ctx, &inbox),
-            wishes: CompanionRequests::default(),
+            add_ons: AddOnState {
+                companions: add_ons::create_companions(&ctx, &inbox),
+                requests: CompanionRequests::default(),
+            },
             ctx,
             inbox,
             desired: pod.clone(),
@@ -198,13 +218,11 @@ impl Worker {
             is_runtime_down: false,
             volumes: VolumeState::new(are_volumes_stale),
             probed_containers: BTreeSet::new(),
-            reported: None,
-            is_writing_status: false,
-            report_retry: Retry::default(),
-            report_deferred_until: None,
-            arrived_at: Some(std::time::Instant::now()),
-            end_retry: Retry::default(),
-            has_deleted_object: false,
+            reporting: StatusReporting {
+                arrived_at: Some(std::time::Instant::now()),
+                ..StatusReporting::default()
+            },
+            removal: Removal::default(),
             jobs: Jobs::default(),
             timer: WallTimer::start(),
         }
@@ -280,7 +298,13 @@ impl Worker {
         if self.is_runtime_down {
             return Plan::default();
         }
-        plan_pod_with(&self.desired, self.gone, &self.observed, self.wishes.restart_grace, now)
+        plan_pod_with(
+            &self.desired,
+            self.gone,
+            &self.observed,
+            self.add_ons.requests.restart_grace,
+            now,
+        )
     }
 
     /// Returns the time for this pass. Also handles a clock that was set back since the last pass.
@@ -312,10 +336,10 @@ impl Worker {
         let deadlines = [
             plan.deadline,
             self.next_volume_refresh(now),
-            self.end_retry.waits_until(now),
-            self.report_retry.waits_until(now),
-            self.report_deferred_until,
-            self.wishes.due,
+            self.removal.retry.waits_until(now),
+            self.reporting.retry.waits_until(now),
+            self.reporting.deferred_until,
+            self.add_ons.requests.due,
             self.observed.settled_at(now),
             self.mirror.retry.waits_until(now),
         ];
@@ -409,7 +433,7 @@ impl Worker {
     /// status must have finished too, but it may have failed if the API server is unavailable.
     fn has_shut_down(&self) -> bool {
         let is_shutdown = matches!(self.observed.disruption, Some(Disruption::Shutdown { .. }));
-        is_shutdown && self.is_idle() && !self.is_writing_status
+        is_shutdown && self.is_idle() && !self.reporting.is_writing
     }
 
     /// Handles a job whose task has finished, has panicked or was aborted.

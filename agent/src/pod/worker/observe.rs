@@ -96,7 +96,7 @@ impl Worker {
         // An older revision means that a restore has undone the last status write. Forget that
         // write, so that the status is written again.
         if revision_of(&pod.metadata) < revision_of(&self.pod.metadata) {
-            self.reported = None;
+            self.reporting.last_accepted = None;
         }
 
         self.pod = pod;
@@ -167,7 +167,7 @@ impl Worker {
         self.volumes.is_stale = true;
 
         // A missing object or volume driver may exist now, so do not wait for the back-offs.
-        self.end_retry.reset();
+        self.removal.retry.reset();
         self.observed.setup_failure = None;
         self.forget_config_errors();
     }
@@ -230,7 +230,8 @@ impl Worker {
     /// Finds out as which user each container runs. The user is read only once for each attempt,
     /// because a process may change its user later.
     async fn read_container_users(&mut self) {
-        let reported_status = self.reported.as_ref().map(|last_write| &last_write.status);
+        let reported_status =
+            self.reporting.last_accepted.as_ref().map(|last_write| &last_write.status);
         let statuses = [reported_status, self.pod.status.as_ref()];
         for attempt in self.observed.containers.values_mut().flatten() {
             if attempt.user.is_some() || attempt.container.state == State::Created {

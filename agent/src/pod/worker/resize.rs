@@ -41,7 +41,7 @@ impl Worker {
 
     /// Returns the status that this worker has last written, or else the status from the API.
     fn newest_status(&self) -> Option<&PodStatus> {
-        match &self.reported {
+        match &self.reporting.last_accepted {
             Some(reported) => Some(&reported.status),
             None => self.pod.status.as_ref(),
         }

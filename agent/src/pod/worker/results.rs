@@ -84,7 +84,7 @@ impl Worker {
             }
             JobResult::Deleted(result) => {
                 if self.on_removal_step_finished(result, "cannot delete the Pod object", now) {
-                    self.has_deleted_object = true;
+                    self.removal.has_deleted_object = true;
                 }
             }
             JobResult::Mirrored(result) => self.on_mirror_created(result, now),
@@ -246,15 +246,15 @@ impl Worker {
         result: Result<Option<Revision>, StepError>,
         now: Timestamp,
     ) {
-        self.is_writing_status = false;
+        self.reporting.is_writing = false;
         match result {
             Ok(revision) => {
-                self.report_retry.reset();
-                self.reported = Some(ReportedStatus { status, revision });
+                self.reporting.retry.reset();
+                self.reporting.last_accepted = Some(ReportedStatus { status, revision });
             }
             Err(error) => {
                 debug!(error = error.to_string(), "cannot write the pod's status, will try again");
-                self.report_retry.record_failure(now);
+                self.reporting.retry.record_failure(now);
             }
         }
     }
@@ -270,11 +270,11 @@ impl Worker {
     ) -> bool {
         self.observed.busy.remove(labels::SANDBOX);
         let Err(error) = result.map_err(String::from) else {
-            self.end_retry.reset();
+            self.removal.retry.reset();
             return true;
         };
         warn!(error, pod = self.pod.metadata.name, "{failure_message}, will try again");
-        self.end_retry.record_failure(now);
+        self.removal.retry.record_failure(now);
         false
     }
 
