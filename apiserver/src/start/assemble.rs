@@ -31,7 +31,7 @@ use crate::pki::Pki;
 use crate::registry::field_cache::FieldCache;
 use crate::registry::marks::RevisionRecorder;
 use crate::registry::{Registry, gateway};
-use crate::server::handler::{ApiService, MAX_CONCURRENT_LARGE_BODIES, ServerState};
+use crate::server::handler::{Additions, ApiService, MAX_CONCURRENT_LARGE_BODIES, ServerState};
 use crate::stored::Objects;
 use crate::stream::Streams;
 
@@ -87,8 +87,13 @@ pub(super) fn build_service(
     let scheduling = Arc::new(SchedulingExplainer::new(Arc::clone(pki)));
     let observability =
         Observability::new(registry.clone(), scheduling.clone(), pki.clone(), large.clone());
-    Ok(ApiService(Arc::new(ServerState {
+    let additions = Additions {
         reports: MasterReports::new(store.clone(), Arc::clone(pki), advertise),
+        observability: Arc::new(observability),
+        scheduling,
+        slow_motion: OnceLock::new(),
+    };
+    Ok(ApiService(Arc::new(ServerState {
         mode,
         authenticator: Arc::clone(&registry.authenticator),
         authorizer: Arc::clone(&registry.authorizer),
@@ -101,10 +106,8 @@ pub(super) fn build_service(
         has_caught_up: store.is_etcd().into(),
         metrics: Metrics::new()?,
         in_flight: InFlightLimits::new(config.max_reading, config.max_writing),
-        observability: Arc::new(observability),
         large_body_permits: large,
-        scheduling,
-        slow_motion: OnceLock::new(),
+        additions,
         registry,
         audit,
         config,

@@ -15,13 +15,13 @@ use crate::bootstrap;
 use crate::masters::cluster_settings;
 use crate::pki::Pki;
 use crate::request::user::UserInfo;
-use crate::server::handler::{ApiService, ServerState};
+use crate::server::handler::{Additions, ApiService, ServerState};
 
 impl ApiServer {
     /// Sets or clears the callback with which the scheduler explains its decisions. The callback is
     /// set while this master is the leader.
     pub fn set_scheduler(&self, explain: Option<Explain>) {
-        self.service.0.scheduling.set_local_scheduler(explain);
+        self.service.0.additions.scheduling.set_local_scheduler(explain);
     }
 
     /// Makes the scheduled backups of this master. `name` is the master's name, and `store_dir` is
@@ -40,7 +40,8 @@ impl ApiServer {
         nodes: Option<&dyn Nodes>,
     ) {
         let client = self.unreviewed_client(UserInfo::loopback());
-        let ServerState { registry, reports, config, .. } = &*self.service.0;
+        let ServerState { registry, additions, config, .. } = &*self.service.0;
+        let reports = &additions.reports;
         let own_dirs = [config.data_dir.clone(), store_dir];
         scheduled_backups::run(settings, own_dirs, name, &registry.store, reports, client, nodes)
             .await;
@@ -57,7 +58,8 @@ impl ApiServer {
     /// Enables slow motion, in which administrators can pause the scheduler, the controllers and
     /// the agents. This is meant for labs.
     pub fn allow_slow_motion(&self, current_pass: CurrentPass) {
-        let ServerState { registry, scheduling, slow_motion, .. } = &*self.service.0;
+        let ServerState { registry, additions, .. } = &*self.service.0;
+        let Additions { scheduling, slow_motion, .. } = additions;
         slow_motion
             .get_or_init(|| SlowMotion::new(registry.clone(), scheduling.clone(), current_pass));
     }

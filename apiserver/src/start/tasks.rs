@@ -72,7 +72,10 @@ impl ApiServer {
         });
         if let Some(endpoint) = self.service.0.config.otlp_endpoint.clone() {
             self.spawn_while_leading(ApiService::client, move |state, _| {
-                observability::export::run(Arc::clone(&state.observability), endpoint.clone())
+                observability::export::run(
+                    Arc::clone(&state.additions.observability),
+                    endpoint.clone(),
+                )
             });
         }
         self.spawn_while_leading(ApiService::client, |state, client| {

@@ -95,7 +95,12 @@ impl ServerState {
             return self.serve_resource_metrics(&info, &user, parts, body).await;
         }
         if SchedulingExplainer::is_scheduling_request(&info) {
-            return Box::pin(self.scheduling.handle_request(&self.registry, &info, &user)).await;
+            return Box::pin(self.additions.scheduling.handle_request(
+                &self.registry,
+                &info,
+                &user,
+            ))
+            .await;
         }
         if mesh_certificates::is_certificate_request(&info) {
             return self.serve_mesh_certificate(&info, &user, body).await;
@@ -261,15 +266,15 @@ impl ServerState {
             "/metrics" => {
                 let quota = self.registry.store_quota.quota_bytes();
                 let aggregated = self.aggregation.unavailable_servers_metric();
-                let backups = self.reports.backup_metrics();
+                let backups = self.additions.reports.backup_metrics();
                 return Ok(self.metrics.metrics_response(store, quota, aggregated, backups));
             }
             backup::PATH => return backup::stream_backup(&self.registry.store).await,
             master_reports::PATH => {
-                return ok_json_response(&self.reports.collect_all_reports().await);
+                return ok_json_response(&self.additions.reports.collect_all_reports().await);
             }
             crate::masters::OWN_REPORT_PATH => {
-                return ok_json_response(&self.reports.local_report());
+                return ok_json_response(&self.additions.reports.local_report());
             }
             "/.well-known/openid-configuration" => {
                 return ok_json_response(&self.authenticator.openid_configuration());
@@ -285,7 +290,7 @@ impl ServerState {
         }
         let make_client = || super::ApiService(Arc::clone(self)).client(user.clone());
         if let Some(response) =
-            self.observability.handle_request(user, make_client, &info.path, query).await
+            self.additions.observability.handle_request(user, make_client, &info.path, query).await
         {
             return response;
         }

@@ -36,6 +36,7 @@ use skiff_panics::{Panicked, Work, guard};
 use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 
+use crate::additions::master_reports::MasterReports;
 use crate::additions::observability::Observability;
 use crate::additions::scheduling::SchedulingExplainer;
 use crate::additions::slow_motion::SlowMotion;
@@ -85,22 +86,29 @@ pub(crate) struct ServerState {
     pub(crate) has_caught_up: AtomicBool,
     /// Counts and times requests, and serves `/metrics`.
     pub(crate) metrics: Metrics,
-    /// Serves each master's report about its disk and its backups.
-    pub(crate) reports: crate::additions::master_reports::MasterReports,
     /// Whether the API server is part of a cluster, or runs alone for a test suite.
     pub(crate) mode: crate::config::ServerMode,
     /// Limits the number of concurrent requests. Watches and streams such as `exec` do not count.
     pub(crate) in_flight: InFlightLimits,
     /// Limits how many requests with large bodies are processed at the same time.
     pub(crate) large_body_permits: Arc<Semaphore>,
+    /// The features that Skiff adds to the Kubernetes API.
+    pub(crate) additions: Additions,
+    /// The audit log, or `None` if no audit log is configured.
+    pub(crate) audit: Option<Arc<AuditLog>>,
+}
+
+/// The components behind the features that Skiff adds to the Kubernetes API. You can skip them
+/// when you follow an ordinary request.
+pub(crate) struct Additions {
+    /// Serves each master's report about its disk and its backups.
+    pub(crate) reports: MasterReports,
     /// Serves Skiff's own paths for diagnosis, such as `/skiff/trace`.
     pub(crate) observability: Arc<Observability>,
     /// Serves the subresource `pods/scheduling`, in which the scheduler explains a pod's placement.
     pub(crate) scheduling: Arc<SchedulingExplainer>,
     /// The state of slow motion, which can pause the writes of components. It is set only in a lab.
     pub(crate) slow_motion: OnceLock<SlowMotion>,
-    /// The audit log, or `None` if no audit log is configured.
-    pub(crate) audit: Option<Arc<AuditLog>>,
 }
 
 /// The tower service that handles all requests to the API server. Clones share the same state, so
@@ -330,8 +338,8 @@ impl ServerState {
         let access = Attributes::new(user, info);
 
         // In a lab, nodes and masters may use some paths of slow motion without any role.
-        let is_allowed_in_lab =
-            self.slow_motion.get().is_some() && SlowMotion::is_allowed_for_lab_machine(user, info);
+        let is_allowed_in_lab = self.additions.slow_motion.get().is_some()
+            && SlowMotion::is_allowed_for_lab_machine(user, info);
         let mut decision =
             if is_allowed_in_lab { Ok(()) } else { self.authorizer.require(&access).await };
 

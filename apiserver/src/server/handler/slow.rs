@@ -77,7 +77,7 @@ impl ServerState {
         info: &RequestInfo,
         parts: &Parts,
     ) -> Option<&'static str> {
-        let slow_motion = self.slow_motion.get()?;
+        let slow_motion = self.additions.slow_motion.get()?;
         slow_motion.paused_sender(user, info, parts)
     }
 
@@ -89,7 +89,7 @@ impl ServerState {
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let operation = info.path.trim_start_matches(PATH).trim_start_matches('/');
-        let result = match (self.slow_motion.get(), info.verb, operation) {
+        let result = match (self.additions.slow_motion.get(), info.verb, operation) {
             // Outside a lab, clients can only find out that slow motion is off.
             (None, "get", "") => json!(Mode::default()),
             (None, ..) => return Err(ApiError::no_such_resource()),
@@ -154,7 +154,7 @@ impl ServerState {
         };
         let send = |is_dry_run| send(is_dry_run).boxed();
 
-        if let Some(slow_motion) = self.slow_motion.get()
+        if let Some(slow_motion) = self.additions.slow_motion.get()
             && let Some(component) = self.paused_sender(user, info, parts)
         {
             return slow_motion.delay_write(component, user, info, body, send).await;
