@@ -114,7 +114,9 @@ impl Indexes {
         let mut left_ranges = self.0.iter().peekable();
         let mut right_ranges = other.0.iter().peekable();
         let mut shared = Vec::new();
-        while let (Some(left), Some(right)) = (left_ranges.peek(), right_ranges.peek()) {
+        while let Some(left) = left_ranges.peek()
+            && let Some(right) = right_ranges.peek()
+        {
             let first = left.0.max(right.0);
             let last = left.1.min(right.1);
             if first <= last {

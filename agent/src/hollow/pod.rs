@@ -140,7 +140,9 @@ impl PodAddressAllocator {
     /// Frees the address of a pod that was deleted.
     pub(super) fn release_address(&mut self, pod: &Pod) {
         let used = hollow_node_number(pod).and_then(|number| self.0.get_mut(&number));
-        if let (Some(used), Some(last)) = (used, last_byte_of_pod_ip(pod)) {
+        if let Some(used) = used
+            && let Some(last) = last_byte_of_pod_ip(pod)
+        {
             used[bitmap_index(last)] &= !bitmap_mask(last);
         }
     }

@@ -85,7 +85,9 @@ fn cpu_labels(info: &str) -> BTreeMap<String, String> {
         }
     }
     let number = |key| field(key).and_then(|text| text.parse::<u32>().ok());
-    if let (Some(threads), Some(cores)) = (number("siblings"), number("cpu cores")) {
+    if let Some(threads) = number("siblings")
+        && let Some(cores) = number("cpu cores")
+    {
         labels.insert("cpu-hardware_multithreading".into(), (threads > cores).to_string());
     }
     labels

@@ -144,7 +144,9 @@ fn huge_pages() -> BTreeMap<String, u64> {
         let count = fs::read_to_string(size.path().join("nr_hugepages"))
             .ok()
             .and_then(|text| text.trim().parse::<u64>().ok());
-        if let (Some(kib), Some(count)) = (kib, count) {
+        if let Some(kib) = kib
+            && let Some(count) = count
+        {
             let unit = Amount::from_bytes(i64::try_from(kib << 10).unwrap_or(i64::MAX));
             bytes_by_resource.insert(format!("hugepages-{unit}"), count * (kib << 10));
         }

@@ -243,7 +243,9 @@ fn limit_update_to_resize(map: &mut Map<String, Value>, old: &Map<String, Value>
         let Some(Value::Array(containers)) = spec.get_mut(list) else { continue };
         let Some(Value::Array(wanted)) = wanted else { continue };
         for (container, wanted) in containers.iter_mut().zip(&wanted) {
-            if let (Value::Object(container), Value::Object(wanted)) = (container, wanted) {
+            if let Value::Object(container) = container
+                && let Value::Object(wanted) = wanted
+            {
                 copy_or_remove_field(container, wanted, "resources");
                 copy_or_remove_field(container, wanted, "resizePolicy");
             }

@@ -143,7 +143,10 @@ fn for_each_embedded_resource<'v>(
         };
         for_each_embedded_resource(value, field, Some(&path), visit);
     }
-    if let (Value::Array(items), Some(item), Some(path)) = (value, &schema.items, path) {
+    if let Value::Array(items) = value
+        && let Some(item) = &schema.items
+        && let Some(path) = path
+    {
         for (index, value) in items.iter().enumerate() {
             for_each_embedded_resource(value, item, Some(&path.index(index)), visit);
         }

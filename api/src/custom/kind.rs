@@ -247,7 +247,8 @@ impl Behaviour for CustomKindBehaviour {
         if part == Part::Status {
             // Validate only the status. The schema may have become stricter since the other fields
             // were written, and that must not block a status update.
-            if let (Some(status), Some(schema)) = (object.get("status"), schema.property("status"))
+            if let Some(status) = object.get("status")
+                && let Some(schema) = schema.property("status")
             {
                 errors.extend(validate::validate(status, old.get("status"), schema, "status"));
                 errors.extend(validate::duplicates(status, schema, "status"));

@@ -196,7 +196,9 @@ impl Summary {
         let kind = kinds
             .iter()
             .find(|kind| to["kind"].as_str().is_none_or(|written_kind| written_kind == **kind));
-        if let (Some(kind), "") = (kind, text(&to["group"])) {
+        if let Some(kind) = kind
+            && text(&to["group"]).is_empty()
+        {
             self.add_target(kind, to["namespace"].as_str(), text(&to["name"]));
         }
     }

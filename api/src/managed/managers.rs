@@ -327,7 +327,9 @@ fn canonical_copy(object: &Value, object_type: Type<'_>) -> Value {
         // In a custom resource, only the metadata has a built-in type that can be normalized.
         Type::Custom(_) => (object.get_mut("metadata"), Struct::named("meta.v1.ObjectMeta")),
     };
-    if let (Some(part), Some(shape)) = (part, shape) {
+    if let Some(part) = part
+        && let Some(shape) = shape
+    {
         repair(part, Shape::Struct(shape));
         // Ignore errors here, because validation rejects an object with malformed values later.
         let _ = canonicalize(part, shape);

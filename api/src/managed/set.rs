@@ -106,10 +106,13 @@ impl FieldSet {
                 (None, None) => return,
             };
             let mut next = if order.is_gt() { right.next() } else { left.next() };
-            if order.is_eq()
-                && let (Some((_, next)), Some((_, right_child))) = (&mut next, right.next())
-            {
-                next.union(right_child);
+            if order.is_eq() {
+                let right_entry = right.next();
+                if let Some((_, next)) = &mut next
+                    && let Some((_, right_child)) = right_entry
+                {
+                    next.union(right_child);
+                }
             }
             self.children.extend(next);
         }

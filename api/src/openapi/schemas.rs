@@ -100,7 +100,9 @@ pub(super) fn build_schemas<'a>(
 
     for (name, schema) in &mut schemas {
         adapt_schema_for_document(current_names.get(name).unwrap_or(name), schema, dialect);
-        if let (Some(kinds), Value::Object(schema)) = (kinds.remove(name), schema) {
+        if let Some(kinds) = kinds.remove(name)
+            && let Value::Object(schema) = schema
+        {
             schema.insert("x-kubernetes-group-version-kind".into(), Value::Array(kinds));
         }
     }

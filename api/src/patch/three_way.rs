@@ -256,9 +256,11 @@ impl MergeKeyList<'_> {
         modified: &Value,
         current: &Value,
     ) -> Option<Value> {
-        let (Value::Object(modified), Value::Object(current)) = (modified, current) else {
+        if !modified.is_object() || !current.is_object() {
             return (modified != current).then(|| modified.clone());
-        };
+        }
+        let modified = modified.as_object()?;
+        let current = current.as_object()?;
         let empty = Object::new();
         let original = original.and_then(Value::as_object).unwrap_or(&empty);
         let mut item_patch = diff_map(original, modified, current, self.item_shape);

@@ -25,7 +25,8 @@ pub fn equal<T: PartialEq + Serialize>(left: &T, right: &T) -> bool {
     if left == right {
         return true;
     }
-    let (Ok(first), Ok(second)) = (encode(left), encode(right)) else { return false };
+    let Ok(first) = encode(left) else { return false };
+    let Ok(second) = encode(right) else { return false };
     match shape_of_rust_type(type_name::<T>()) {
         Some(shape) => equal_with_shape([first, second], shape),
         // A transparent wrapper has no shape, but it is serialized under the name of the type
@@ -109,7 +110,9 @@ fn collect_respelled_quantities(
         _ if old == new => {}
         (Shape::Struct(shape), Value::Object(old), Value::Object(new)) => {
             for (name, old) in old {
-                if let (Some(field), Some(new)) = (shape.field(name), new.get(name)) {
+                if let Some(field) = shape.field(name)
+                    && let Some(new) = new.get(name)
+                {
                     visit_child(name, old, new, field.shape());
                 }
             }
@@ -127,7 +130,8 @@ fn collect_respelled_quantities(
             }
         }
         (Shape::Quantity, Value::String(old), Value::String(text)) => {
-            if let (Ok(old), Ok(new)) = (old.parse::<Quantity>(), text.parse::<Quantity>())
+            if let Ok(old) = old.parse::<Quantity>()
+                && let Ok(new) = text.parse::<Quantity>()
                 && old == new
             {
                 found.push((path.clone(), text.clone()));

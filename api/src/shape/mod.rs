@@ -334,7 +334,9 @@ mod tests {
         for shape in types() {
             assert!(shape.fields.is_sorted_by_key(|f| f.name), "{}", shape.name);
             for field in &shape.fields {
-                if let (Merge::ByKey(key), Shape::List(item)) = (field.merge, field.shape()) {
+                if let Merge::ByKey(key) = field.merge
+                    && let Shape::List(item) = field.shape()
+                {
                     let Shape::Struct(item) = item.shape() else {
                         panic!("{} {}", shape.name, field.name)
                     };

@@ -170,7 +170,9 @@ fn user_from_valid_claims(
     }
     // A token that is bound to a pod mentions the pod's node only for information. The Node must
     // exist only if the token is bound to the Node itself.
-    if let (Some(node), None) = (node, pod) {
+    if let Some(node) = node
+        && pod.is_none()
+    {
         exists("nodes", "", node)?;
     }
 

@@ -48,7 +48,8 @@ fn new_service_queue(context: &Context) -> Queue<Key> {
 
     let services = caches.services.clone();
     queue.watches(&caches.pods, move |old, new| {
-        if let (Some(old_pod), Some(new_pod)) = (old, new)
+        if let Some(old_pod) = old
+            && let Some(new_pod) = new
             && !change_affects_endpoints(old_pod, new_pod)
         {
             return Vec::new();

@@ -57,9 +57,8 @@ pub(crate) async fn watch_and_publish_duties(
             continue;
         }
         // Wait until the first lists of both the Services and the Node have arrived.
-        let (Some(services), Some(nodes)) = (services.objects(), nodes.objects()) else {
-            continue;
-        };
+        let Some(services) = services.objects() else { continue };
+        let Some(nodes) = nodes.objects() else { continue };
         if services
             .values()
             .any(|service| is_local(service) && uses_address_source(service, FROM_POOL))

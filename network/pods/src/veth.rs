@@ -200,9 +200,9 @@ pub(super) async fn ensure_veth_pair(
         node_end = find_link(node_handle, &pair.name).await?;
         pod_end = find_link(&pod_handle, POD_INTERFACE).await?;
     }
-    let (Some(node_end), Some(pod_end)) = (node_end, pod_end) else {
-        return Err(NetworkError::Vanished { name: pair.name.clone() });
-    };
+    let vanished = || NetworkError::Vanished { name: pair.name.clone() };
+    let Some(node_end) = node_end else { return Err(vanished()) };
+    let Some(pod_end) = pod_end else { return Err(vanished()) };
 
     // Bring both ends up, and add the addresses and routes.
     configure_node_end(node_handle, pair, pod_uid, &node_end, pod_ips).await?;

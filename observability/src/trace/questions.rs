@@ -76,7 +76,9 @@ impl Answers {
     /// the same load of its rules again, the time that was first computed for it is kept.
     pub fn update(&mut self, mut new: Self) {
         for (node, report) in &mut new.reports {
-            if let (Ok(report), Some(Ok(earlier))) = (report, self.reports.get(node)) {
+            if let Ok(report) = report
+                && let Some(Ok(earlier)) = self.reports.get(node)
+            {
                 report.keep_pass_times_from(earlier);
             }
         }

@@ -32,10 +32,14 @@ impl IdSet {
         }
 
         // If there are too many ranges, merge the two lowest ranges.
-        if self.0.len() > MAX_RANGES
-            && let (Some((first, _)), Some((_, last))) = (self.0.pop_first(), self.0.pop_first())
-        {
-            self.0.insert(first, last);
+        if self.0.len() > MAX_RANGES {
+            let lowest = self.0.pop_first();
+            let second_lowest = self.0.pop_first();
+            if let Some((first, _)) = lowest
+                && let Some((_, last)) = second_lowest
+            {
+                self.0.insert(first, last);
+            }
         }
     }
 }

@@ -205,7 +205,9 @@ fn run_until_stopped<L: LogStore>(
     let DriverExit { result, close_reply } = driver.run(&mut requests_rx, runtime);
 
     // Record why the driver has stopped.
-    if let (Some(peer), Some(marker)) = (driver.outdated_by(), marker) {
+    if let Some(marker) = marker
+        && let Some(peer) = driver.outdated_by()
+    {
         marker.write_peer_address(peer);
     }
     stop_reporter.report_result(&result);

@@ -90,7 +90,9 @@ pub(crate) fn encode_event(
         put_u32(out, count);
         for version in [&event.entry, &event.previous] {
             out.push(u8::from(version.is_some()));
-            if let (Some(entry), Ok(())) = (version, &result) {
+            if let Some(entry) = version
+                && result.is_ok()
+            {
                 result = put_entry(out, entry, cipher);
             }
         }

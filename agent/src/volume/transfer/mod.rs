@@ -323,7 +323,8 @@ impl VolumeTransfers {
         self.space.check_retry_allowed(&volume, budget.available_bytes)?;
         // If the source of a clone is on this node, its size is known, so check the free space
         // before copying.
-        if let (Transfer::Clone { source }, None) = (&transfer, size_limit(&volume))
+        if let Transfer::Clone { source } = &transfer
+            && size_limit(&volume).is_none()
             && budget.room.check(self.estimate_volume_size(source).await.unwrap_or(0)).is_err()
         {
             bail!(not_enough_space_error(budget.available_bytes));

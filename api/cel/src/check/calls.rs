@@ -51,7 +51,10 @@ impl TypeChecker<'_> {
                 return self.resolve_overloads(expr.offset, &name, false, args.iter());
             }
         }
-        if let (Some(target), [other], "or" | "orValue") = (target, args, function) {
+        if let Some(target) = target
+            && let [other] = args
+            && matches!(function, "or" | "orValue")
+        {
             return self.check_optional_or(expr.offset, target, other, function == "orValue");
         }
         self.resolve_overloads(

@@ -206,7 +206,9 @@ impl SchemaRulesValidator {
             }
             self.errors.extend(errors);
         }
-        if let (Some(schema), Some(rules)) = (schema.child_schema("items"), &rules.items) {
+        if let Some(schema) = schema.child_schema("items")
+            && let Some(rules) = &rules.items
+        {
             self.with_field_path(".items", |validator| {
                 validator.validate_defaults(schema, rules, budget)
             });

@@ -170,7 +170,8 @@ fn check_map_and_list_types(schema: &Map<String, Value>, path: &Path<'_>, errors
     }
     let items_path = path.child("items");
     let items = object_keyword(schema, "items");
-    if let (Some("set" | "map"), Some(items)) = (list_type, items)
+    if matches!(list_type, Some("set" | "map"))
+        && let Some(items) = items
         && bool_keyword(items, "nullable")
     {
         let why = format!(

@@ -64,7 +64,8 @@ impl Behaviour for CrdBehaviour {
         if !stored.is_array() {
             *stored = json!([]);
         }
-        if let (Value::Array(stored), Some(storage)) = (stored, storage.first())
+        if let Value::Array(stored) = stored
+            && let Some(storage) = storage.first()
             && !stored.iter().any(|known| known == storage)
         {
             stored.push(json!(storage));

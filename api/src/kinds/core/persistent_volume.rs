@@ -106,7 +106,8 @@ impl Validate for PersistentVolume {
             old.to_mut().node_affinity = None;
         }
         let mut new_source = spec_with_only_source(&new);
-        if let (Some(new_csi), Some(old_csi)) = (&mut new_source.csi, &old.csi)
+        if let Some(new_csi) = &mut new_source.csi
+            && let Some(old_csi) = &old.csi
             && old_csi.controller_expand_secret_ref.is_none()
         {
             // An update may add this Secret reference, because a CSI driver can gain support

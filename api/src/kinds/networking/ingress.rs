@@ -33,7 +33,8 @@ impl Validate for Ingress {
             .annotations
             .as_ref()
             .and_then(|annotations| annotations.get(annotation));
-        if let (Some(value), Some(class)) = (annotated_class, &spec.ingress_class_name)
+        if let Some(value) = annotated_class
+            && let Some(class) = &spec.ingress_class_name
             && value != class
         {
             let path = Path::root("annotations");

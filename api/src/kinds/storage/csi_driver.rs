@@ -88,7 +88,9 @@ fn validate_token_requests(errors: &mut Errors, spec: &CSIDriverSpec) {
     validate_each(errors, requests, &path, |errors, request, path| {
         validate_token_expiration(errors, request.expiration_seconds, path);
     });
-    if let (Some(value), []) = (spec.service_account_token_in_secrets, requests) {
+    if let Some(value) = spec.service_account_token_in_secrets
+        && requests.is_empty()
+    {
         let detail = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
         errors.invalid(&SPEC.child("serviceAccountTokenInSecrets"), value, detail);
     }

@@ -34,9 +34,9 @@ pub fn apply_strategic(
     patch: &Value,
     shape: &'static Struct,
 ) -> Result<(), PatchError> {
-    let (Value::Object(object), Value::Object(patch)) = (object, patch) else {
-        return Err(malformed_patch_error("a strategic merge patch must be an object"));
-    };
+    let not_an_object = || malformed_patch_error("a strategic merge patch must be an object");
+    let Value::Object(object) = object else { return Err(not_an_object()) };
+    let Value::Object(patch) = patch else { return Err(not_an_object()) };
     merge_map(object, patch.clone(), FieldTypeInfo::Struct(shape))
 }
 

@@ -20,7 +20,9 @@ pub(crate) fn to_v1(definition: &mut Value) {
     let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let is_set = |value: Option<&Value>| value.is_some_and(|value| !value.is_null());
     let single_version = spec.remove("version").filter(|name| name.is_string());
-    if let (Some(name), None) = (single_version, spec.get("versions").and_then(Value::as_array)) {
+    if let Some(name) = single_version
+        && spec.get("versions").and_then(Value::as_array).is_none()
+    {
         let versions = json!([{"name": name, "served": true, "storage": true}]);
         spec.insert("versions".into(), versions);
     }

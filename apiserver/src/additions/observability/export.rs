@@ -115,7 +115,9 @@ impl OtlpClient {
             return;
         }
         let result = self.post_to_collector(otlp::request(&spans)).await;
-        if let (Err(error), false) = (&result, self.is_failing) {
+        if let Err(error) = &result
+            && !self.is_failing
+        {
             let error = chain(&**error);
             tracing::warn!(
                 error,

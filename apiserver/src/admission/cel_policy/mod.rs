@@ -39,7 +39,9 @@ pub(crate) fn add_type_check_status(kinds: &KindRegistry, resource: &Resource, p
     }
     let checked =
         type_check::status(policy, |group, version, plural| kinds.find(group, version, plural));
-    if let (Value::Object(policy), Value::Object(checked)) = (policy, checked) {
+    if let Value::Object(policy) = policy
+        && let Value::Object(checked) = checked
+    {
         let status = policy.entry("status").or_insert_with(|| json!({}));
         if let Value::Object(status) = status {
             status.extend(checked);

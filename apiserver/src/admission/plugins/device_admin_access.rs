@@ -26,7 +26,9 @@ impl Plugin for DeviceAdminAccess {
             ("spec.devices.requests", new.request, old.request),
             ("status.allocation.devices.results", new.result, old.result),
         ] {
-            if let (Some(index), None) = (new, old) {
+            if let Some(index) = new
+                && old.is_none()
+            {
                 let detail = format!(
                     "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on the containing namespace"
                 );

@@ -176,7 +176,8 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
             reserved_api_server_names(&self.pki, (self.masters)(), is_from_this_machine(request));
         let joining = joining_node_name(request, &requested);
         let mut step = plan_request(request, requested, &allowed_node_names, &reserved);
-        if let (Some(node), SigningStep::Approve(_)) = (joining, &step)
+        if let Some(node) = joining
+            && matches!(step, SigningStep::Approve(_))
             && let Some(node) = self.nodes.get_opt(&node).await?
             && let Some(why) = node_name_conflict(&node, request)
         {

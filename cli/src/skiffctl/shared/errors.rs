@@ -63,7 +63,9 @@ pub(crate) fn message_without_prefix(error: &anyhow::Error) -> String {
         text = format!("{text}; {advice}");
     }
     let known_fix = CERTIFICATE_FIXES.iter().find(|(words, _)| text.contains(*words));
-    if let (None, Some((_, fix))) = (api_status_of(error), known_fix) {
+    if api_status_of(error).is_none()
+        && let Some((_, fix)) = known_fix
+    {
         text = format!("{text}; {fix}");
     }
     super::output::escape_controls(&text.replace('\n', " ")).into_owned()

@@ -100,7 +100,8 @@ pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result
         }
     }
     if let Some(url) = config.proxy_url.as_mut().filter(|url| url.port().is_none())
-        && let (Some("socks5" | "socks5h"), Some(proxy)) = (url.scheme_str(), url.authority())
+        && matches!(url.scheme_str(), Some("socks5" | "socks5h"))
+        && let Some(proxy) = url.authority()
     {
         *url = format!("socks5://{proxy}:1080").parse()?;
     }

@@ -174,7 +174,9 @@ pub(crate) fn explain_kubeconfig_error(global: &GlobalArgs, error: anyhow::Error
     for path in kubeconfig_paths(global).iter().filter(|path| path.is_file()) {
         let Ok(text) = super::manifest::read(path) else { continue };
         let in_text = mistakes::in_text(&text);
-        if let (Some(mistake), Err(_)) = (&in_text, skiff_yaml::read_all(&text)) {
+        if let Some(mistake) = &in_text
+            && skiff_yaml::read_all(&text).is_err()
+        {
             return anyhow!("cannot read the kubeconfig {}: {mistake}", path.display());
         }
         let found = in_text.or_else(|| {

@@ -103,7 +103,9 @@ pub(crate) async fn replace_all(
     }
     let deadline = skiff_clock::after(Instant::now(), DELETION_TIMEOUT);
     for (replacement, deletion) in replacements.iter().zip(&deletions) {
-        if let (Some(old), Ok(())) = (&replacement.old, deletion) {
+        if let Some(old) = &replacement.old
+            && deletion.is_ok()
+        {
             let uid = old.object["metadata"]["uid"].as_str();
             let gone = wait::until_gone(session, &old.kind, &old.namespace, old.name(), uid);
             // A failed wait is only a warning. If the old object still exists, the creation below

@@ -97,7 +97,10 @@ impl StatefulSets {
         // queue the StatefulSet whenever a pod with such a name is removed.
         let sets = caches.stateful_sets.clone();
         queue.watches(&caches.pods, move |old, new| {
-            let (Some(removed_pod), None) = (old, new) else { return None };
+            if new.is_some() {
+                return None;
+            }
+            let removed_pod = old?;
             let (set_name, _) = split_off_ordinal(meta::name(&removed_pod.metadata))?;
             let key = Key::new(meta::namespace(&removed_pod.metadata), set_name);
             sets.get(&key).is_some().then_some(key)

@@ -100,7 +100,9 @@ impl Authentication {
         }
         let mut access = self.access.clone();
         let mut keeps_authorization_header = self.shared_policy.basic_auth.is_none();
-        if let (Some(external), Some(server)) = (&mut access.external, &self.server) {
+        if let Some(external) = &mut access.external
+            && let Some(server) = &self.server
+        {
             // If the authentication service sets `Authorization`, its value replaces the client's
             // password, so the header must not be removed.
             keeps_authorization_header |=

@@ -303,7 +303,8 @@ impl IngressPlanBuilder<'_> {
         if is_unchanged {
             route.filters.retain(|filter| !matches!(filter, Filter::RewritePath(_)));
         }
-        if let (Some(cookie), PathRole::Prefix | PathRole::Specific) = (&self.options.cookie, role)
+        if let Some(cookie) = &self.options.cookie
+            && matches!(role, PathRole::Prefix | PathRole::Specific)
         {
             route.affinity =
                 Some(Box::new(cookie.affinity_for_path(text.trim_end_matches(['*', '/']))));

@@ -209,7 +209,9 @@ fn refusal_from_auth_response(
 ) -> Refusal {
     let status = response.status();
     let reason = format!("external authentication answered {}", response.status());
-    if let (StatusCode::UNAUTHORIZED, Some(signin)) = (status, &auth.signin) {
+    if status == StatusCode::UNAUTHORIZED
+        && let Some(signin) = &auth.signin
+    {
         let mut url = request.render_url(signin);
         let name = options.redirect_parameter.as_deref().unwrap_or("rd");
         if !url.contains(&format!("?{name}=")) && !url.contains(&format!("&{name}=")) {

@@ -239,7 +239,9 @@ impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> HttpBody for Lim
             return Poll::Ready(Some(Err(err)));
         }
         let polled = self.poll_within_limits(cx);
-        if let (Poll::Ready(Some(Err(err))), true) = (&polled, self.limits.defers_error) {
+        if let Poll::Ready(Some(Err(err))) = &polled
+            && self.limits.defers_error
+        {
             self.deferred_error = Some(*err);
             cx.waker().wake_by_ref();
             return Poll::Pending;

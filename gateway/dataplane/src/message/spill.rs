@@ -145,7 +145,9 @@ impl Drop for FileBackedBody {
         TOTAL_BYTES.fetch_sub(self.length, Relaxed);
         // Close the file on a blocking thread, because closing frees the file's blocks, which takes
         // a long time on a slow disk.
-        if let (Some(file), Ok(runtime)) = (self.file.take(), Handle::try_current()) {
+        if let Some(file) = self.file.take()
+            && let Ok(runtime) = Handle::try_current()
+        {
             runtime.spawn_blocking(move || drop(file));
         }
     }

@@ -96,7 +96,8 @@ pub(super) async fn forward_request(
         forwarder.prepare_call(&exchange.request).send(body, &mut exchange.endpoint).await?
     };
     snippet::edit_backend_response_headers(&mut exchange.request, response.headers_mut());
-    if let (Some(affinity), Some(endpoint)) = (&route.affinity, &exchange.endpoint)
+    if let Some(affinity) = &route.affinity
+        && let Some(endpoint) = &exchange.endpoint
         && balance::session_token(route, &exchange.request.head.headers) != Some(endpoint.token())
     {
         balance::start_session(affinity, endpoint, exchange.request.tls, response.headers_mut());

@@ -414,7 +414,9 @@ impl<'a> UpstreamCall<'a> {
         result: &Result<Response<Body>, AttemptFailure>,
         reused: bool,
     ) -> Result<AttemptOutcome, Refusal> {
-        if let (Err(_), Some(err)) = (result, self.upload.and_then(|upload| upload.error.get())) {
+        if result.is_err()
+            && let Some(err) = self.upload.and_then(|upload| upload.error.get())
+        {
             return Err((*err).into());
         }
         let outcome = match result {

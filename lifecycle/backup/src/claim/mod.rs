@@ -135,7 +135,9 @@ pub async fn restore(
         anyhow::Ok(true)
     };
     let is_filled = is_filled.await;
-    if let (Err(_), Ok(former)) = (&is_filled, place.former_node()) {
+    if is_filled.is_err()
+        && let Ok(former) = place.former_node()
+    {
         let switch_back = |current: &mut PersistentVolume| {
             current.annotations_mut().remove(COPIES);
             unmark(&mut current.clone(), &transfer).and_then(|()| relocate(current, former))

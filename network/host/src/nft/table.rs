@@ -96,7 +96,9 @@ impl<'a> Table<'a> {
     /// verb `insert` puts it first.
     pub fn rule(self, verb: &str, chain: &str, rule: &Rule) -> Json {
         let mut fields = json!({"chain": chain, "expr": rule.statements});
-        if let (Some(fields), Some(comment)) = (fields.as_object_mut(), &rule.comment) {
+        if let Some(fields) = fields.as_object_mut()
+            && let Some(comment) = &rule.comment
+        {
             fields.insert("comment".into(), comment.as_str().into());
         }
         self.command(verb, "rule", fields)

@@ -105,7 +105,9 @@ impl Packet {
         // `fib … exists` and `fib … missing` test whether the packet has a route. Assume that it
         // has one, because a simulated packet follows the routing table.
         let expects_route = right.as_bool().or((right == "0").then_some(false));
-        if let (Some(_), Some(expects_route)) = (left.get("fib"), expects_route) {
+        if left.get("fib").is_some()
+            && let Some(expects_route) = expects_route
+        {
             let is_negated = op == "!=";
             return Some(expects_route != is_negated);
         }

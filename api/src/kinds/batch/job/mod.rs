@@ -155,7 +155,9 @@ impl Validate for Job {
 fn only_scheduling_fields_differ(new: &JobSpec, old: &JobSpec) -> bool {
     // Undo the allowed changes. Any difference that remains is not allowed.
     let mut reverted = new.template.clone();
-    if let (Some(pod), Some(old_pod)) = (&mut reverted.spec, &old.template.spec) {
+    if let Some(pod) = &mut reverted.spec
+        && let Some(old_pod) = &old.template.spec
+    {
         pod.node_selector.clone_from(&old_pod.node_selector);
         let without_node_affinity = |spec: &PodSpec| Affinity {
             node_affinity: None,
@@ -167,7 +169,9 @@ fn only_scheduling_fields_differ(new: &JobSpec, old: &JobSpec) -> bool {
         pod.tolerations.clone_from(&old_pod.tolerations);
         pod.scheduling_gates.clone_from(&old_pod.scheduling_gates);
     }
-    if let (Some(metadata), Some(old_metadata)) = (&mut reverted.metadata, &old.template.metadata) {
+    if let Some(metadata) = &mut reverted.metadata
+        && let Some(old_metadata) = &old.template.metadata
+    {
         metadata.labels.clone_from(&old_metadata.labels);
         metadata.annotations.clone_from(&old_metadata.annotations);
     }

@@ -41,7 +41,9 @@ pub(super) fn validate_spec_update(
         let capacity = status.capacity.as_ref().and_then(|capacity| capacity.get("storage"));
         let new_size = take_requested_size(&mut new);
         let old_size = take_requested_size(&mut old);
-        if let (Some(new_size), Some(old_size), Some(capacity)) = (new_size, old_size, capacity)
+        if let Some(new_size) = new_size
+            && let Some(old_size) = old_size
+            && let Some(capacity) = capacity
             && compare_quantities(&new_size, &old_size) == Some(Ordering::Less)
             && compare_quantities(&new_size, capacity) != Some(Ordering::Greater)
         {

@@ -26,7 +26,9 @@ pub(super) fn set_defaults(status: &mut PodStatus) {
 /// `observedGeneration`, the stored value is kept. Fields of disabled features are dropped.
 pub(crate) fn prepare_status_update(new: &mut Value, old: &Value) {
     let keep_if_missing = |new: &mut Value, old: &Value, field: &str| {
-        if let (None, Some(value)) = (new.get(field), old.get(field)) {
+        if new.get(field).is_none()
+            && let Some(value) = old.get(field)
+        {
             new.put(&[field], value.clone());
         }
     };
@@ -44,7 +46,9 @@ pub(crate) fn prepare_status_update(new: &mut Value, old: &Value) {
     // Drop the fields of features that Kubernetes disables by default. No component of Skiff reads
     // these fields.
     for field in ["extendedResourceClaimStatus", "allocatedResources", "resources"] {
-        if let (Some(new), None) = (new.as_object_mut(), old.get(field)) {
+        if let Some(new) = new.as_object_mut()
+            && old.get(field).is_none()
+        {
             new.remove(field);
         }
     }

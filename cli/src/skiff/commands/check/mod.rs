@@ -113,7 +113,9 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     findings.extend(
         probe_masters(&masters, flags.get("server").filter(|_| args.server.is_none())).await,
     );
-    if let (Some(urls), Some(token)) = (&args.server, &args.token) {
+    if let Some(urls) = &args.server
+        && let Some(token) = &args.token
+    {
         for url in urls.split(',') {
             findings
                 .extend(check_token_and_clock(&agent::with_default_port(url.trim()), token).await);
@@ -351,7 +353,9 @@ async fn check_token_and_clock(url: &str, token: &str) -> Vec<Finding> {
 async fn read_raft_group(args: &CheckArgs) -> anyhow::Result<Group> {
     let mut group = member::fetch_raft_group(&args.master.data_dir).await?;
     for other in group.members.iter_mut().filter(|member| member.id != group.member) {
-        if let (None, Ok(address)) = (other.active, other.address.parse()) {
+        if other.active.is_none()
+            && let Ok(address) = other.address.parse()
+        {
             other.active =
                 Some(reachability::probe_port(address).await == reachability::PortState::Open);
         }

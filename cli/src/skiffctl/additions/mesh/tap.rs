@@ -108,7 +108,9 @@ fn print_event(
         return Ok(());
     }
     let mut lines = vec![format_event(event, selected_namespace)];
-    if let (Some(http), Some(_)) = (&event.http, output) {
+    if let Some(http) = &event.http
+        && output.is_some()
+    {
         lines.extend(http.request_headers.iter().map(|header| format!("  > {header}")));
         lines.extend(http.response_headers.iter().map(|header| format!("  < {header}")));
     }

@@ -260,7 +260,10 @@ async fn accept_connections(
     let mut dispatch = |(stream, client): (TcpStream, SocketAddr)| {
         let address = client.ip().to_canonical();
         let is_proxy = shared.edge.read().is_trusted_proxy(address);
-        if let (Some(permit), Some(worker)) = (limiter.try_admit(address, is_proxy), workers.next())
+        let permit = limiter.try_admit(address, is_proxy);
+        let worker = workers.next();
+        if let Some(permit) = permit
+            && let Some(worker) = worker
         {
             let connection =
                 Connection::new(shared.clone(), role.clone(), permit, stop.child_token());

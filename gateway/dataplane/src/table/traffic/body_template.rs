@@ -227,7 +227,9 @@ impl XmlTemplateElement {
             let value = Template::parse(attribute.value())?;
             if attribute.name() != EACH_ATTRIBUTE {
                 attributes.push((name_at(attribute.range().start), value));
-            } else if let (Some(Variable::Body(path)), Some(_)) = (value.only_variable(), parent) {
+            } else if let Some(Variable::Body(path)) = value.only_variable()
+                && parent.is_some()
+            {
                 each = Some(path.clone());
             } else {
                 return Err(invalid!(

@@ -260,7 +260,8 @@ impl Connection {
     /// Ends a failed exchange, and returns `failure`. If the response cannot be parsed, gives the
     /// connection to the mesh hop, which may forward the bytes to its client without parsing them.
     fn end_with_failure(self: Box<Self>, failure: AttemptFailure) -> AttemptFailure {
-        if let (AttemptFailure::Malformed(_), Some(origin)) = (&failure, self.origin.clone())
+        if matches!(failure, AttemptFailure::Malformed(_))
+            && let Some(origin) = self.origin.clone()
             && self.upload.is_complete()
         {
             *origin.dedicated_connection.lock() = Some(self.into_stream());

@@ -132,7 +132,8 @@ impl BlockedFlow<'_> {
             // reload at the end of the fix repairs them.
             (AcceptRule::Loopback | AcceptRule::Replies, _) => return Vec::new(),
         };
-        if let (AcceptRule::Port(..) | AcceptRule::PortFrom(..), Some(zone)) = (self.opening, zone)
+        if matches!(self.opening, AcceptRule::Port(..) | AcceptRule::PortFrom(..))
+            && let Some(zone) = zone
             && is_dropped_by_default
             && !zone.starts_with("policy_")
         {

@@ -316,7 +316,9 @@ async fn fetch_ready_endpoints(
     if let Ok(address) = to.host.parse::<IpAddr>() {
         endpoints.retain(|endpoint| endpoint.is_ipv4() == address.is_ipv4());
     }
-    if let (Some(pod), []) = (pod, &endpoints[..]) {
+    if let Some(pod) = pod
+        && endpoints.is_empty()
+    {
         bail!(
             "{} does not resolve: service {namespace}/{name} has no ready pod with the host name \
              {pod}; a StatefulSet's serviceName, or a pod's subdomain, must be {name}",
