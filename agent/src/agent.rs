@@ -468,7 +468,10 @@ impl Tasks {
         tokio::select! {
             () = self.cancel.cancelled() => {}
             ended = self.running.join_next() => match ended {
-                Some(Ok(name)) if !self.cancel.is_cancelled() => error!(name, "a part of the agent ended unexpectedly"),
+                Some(Ok(name)) if !self.cancel.is_cancelled() => error!(
+                    name,
+                    "a part of the agent ended unexpectedly"
+                ),
                 Some(Err(panicked)) => error!(%panicked, "a part of the agent panicked"),
                 _ => {}
             },

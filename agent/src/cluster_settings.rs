@@ -103,7 +103,11 @@ pub async fn follow(
 fn save_local_copy(info: &ClusterSettings, copy: &Path) {
     let text = serde_json::to_vec(info).map_err(std::io::Error::from);
     if let Err(error) = text.and_then(|text| skiff_files::ensure(copy, &text, Access::Public)) {
-        warn!(%error, file = %copy.display(), "cannot save a copy of the cluster's settings for the next start");
+        warn!(
+            %error,
+            file = %copy.display(),
+            "cannot save a copy of the cluster's settings for the next start"
+        );
     }
 }
 

@@ -113,7 +113,14 @@ impl Recorder {
         message: impl Into<String>,
     ) {
         let message = message.into();
-        info!(kind = %about.kind, namespace = %about.namespace, name = %about.name, reason, message, "event");
+        info!(
+            kind = %about.kind,
+            namespace = %about.namespace,
+            name = %about.name,
+            reason,
+            message,
+            "event"
+        );
         let regarding = ObjectReference {
             api_version: Some("v1".into()),
             kind: Some(about.kind),

@@ -37,7 +37,11 @@ impl TreeSize {
         // The walk fails if the pod moves a directory in the meantime. In that case, return what
         // has been counted so far.
         if let Err(error) = tree::walk(root, count, |_, _| Ok(())) {
-            tracing::debug!(%error, root = %root.display(), "only a part of the directory's disk use could be measured");
+            tracing::debug!(
+                %error,
+                root = %root.display(),
+                "only a part of the directory's disk use could be measured"
+            );
         }
         Ok(size)
     }

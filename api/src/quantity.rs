@@ -34,7 +34,8 @@ pub enum Format {
 pub enum ParseError {
     /// The text is not a number with an optional suffix.
     #[error(
-        "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
+        "quantities must match the regular expression \
+         '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
     )]
     Format,
     /// The number has an unknown suffix.

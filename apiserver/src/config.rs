@@ -149,7 +149,8 @@ impl Config {
         let cluster = self.cluster_cidr;
         if !service.families().eq(cluster.families()) {
             return Err(ConfigError::Cidr(format!(
-                "service CIDR {service} and cluster CIDR {cluster} must have the same IP families in the same order"
+                "service CIDR {service} and cluster CIDR {cluster} must have the same IP families \
+                 in the same order"
             )));
         }
         service.iter().zip(cluster.iter()).try_for_each(validate_cidr_pair)?;

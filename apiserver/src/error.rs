@@ -471,7 +471,10 @@ impl From<StoreError> for ApiError {
                 Self::internal("the store failed")
             }
             StoreError::Conflict { key, .. } => {
-                tracing::warn!(%key, "a write conflict in the store was not handled by the request's handler");
+                tracing::warn!(
+                    %key,
+                    "a write conflict in the store was not handled by the request's handler"
+                );
                 Self::new(
                     StatusCode::CONFLICT,
                     "Conflict",

@@ -89,7 +89,8 @@ async fn failed_writes_use_no_quota() {
     let over_quota = server.post(PODS, pod_requesting_cpu("q", "600m")).await.expect(403);
     assert_eq!(
         over_quota["message"],
-        "pods \"q\" is forbidden: exceeded quota: q, requested: cpu=600m, used: cpu=600m, limited: cpu=1"
+        "pods \"q\" is forbidden: exceeded quota: q, requested: cpu=600m, used: cpu=600m, \
+         limited: cpu=1"
     );
     assert_eq!(quota_usage(&server, "q").await, json!({ "pods": "1", "cpu": "600m" }));
     // The quota that a deleted pod used is available at once, before the quota controller has
@@ -111,7 +112,8 @@ async fn updates_use_quota_for_additional_usage() {
     let refused = server.patch(&service_uri, "merge-patch", to_node_port.clone()).await.expect(403);
     assert_eq!(
         refused["message"],
-        "services \"b\" is forbidden: exceeded quota: q, requested: services.nodeports=2, used: services.nodeports=2, limited: services.nodeports=3"
+        "services \"b\" is forbidden: exceeded quota: q, requested: services.nodeports=2, used: \
+         services.nodeports=2, limited: services.nodeports=3"
     );
     let larger_quota = json!({ "spec": { "hard": { "services.nodeports": "4" } } });
     server.patch(&format!("{QUOTAS}/q"), "merge-patch", larger_quota).await.expect(200);
@@ -143,7 +145,9 @@ async fn quotas_with_scopes_and_object_counts() {
     let refused = server.post(deployments, crate::common::deployment("b")).await.expect(403);
     assert_eq!(
         refused["message"],
-        "deployments.apps \"b\" is forbidden: exceeded quota: counts, requested: count/deployments.apps=1, used: count/deployments.apps=1, limited: count/deployments.apps=1"
+        "deployments.apps \"b\" is forbidden: exceeded quota: counts, requested: \
+         count/deployments.apps=1, used: count/deployments.apps=1, limited: \
+         count/deployments.apps=1"
     );
     let maps = "/api/v1/namespaces/default/configmaps";
     server.post(maps, crate::common::configmap("a")).await.expect(201);
@@ -193,7 +197,8 @@ async fn pod_security_refuses_and_warns_with_reasons() {
     let body = refused.expect(403);
     assert_eq!(
         body["message"],
-        "pods \"bad\" is forbidden: violates PodSecurity \"baseline:v1.30\": host namespaces (hostNetwork=true)"
+        "pods \"bad\" is forbidden: violates PodSecurity \"baseline:v1.30\": host namespaces \
+         (hostNetwork=true)"
     );
     let mut workload = crate::common::deployment("e");
     workload["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
@@ -204,8 +209,10 @@ async fn pod_security_refuses_and_warns_with_reasons() {
     assert_eq!(
         answer.warnings(),
         [
-            "299 - \"existing pods in namespace \\\"default\\\" violate the new PodSecurity enforce level \\\"restricted:v1.30\\\"\"",
-            "299 - \"p: allowPrivilegeEscalation != false, unrestricted capabilities, runAsNonRoot != true, seccompProfile\"",
+            "299 - \"existing pods in namespace \\\"default\\\" violate the new PodSecurity \
+             enforce level \\\"restricted:v1.30\\\"\"",
+            "299 - \"p: allowPrivilegeEscalation != false, unrestricted capabilities, \
+             runAsNonRoot != true, seccompProfile\"",
         ]
     );
     answer.expect(200);
@@ -220,7 +227,8 @@ async fn pod_security_refuses_and_warns_with_reasons() {
     let refused = patch_namespace(invalid_level).await.expect(422);
     assert_eq!(
         refused["message"],
-        "Namespace \"default\" is invalid: metadata.labels[pod-security.kubernetes.io/audit]: Invalid value: \"sometimes\": must be one of privileged, baseline, restricted"
+        "Namespace \"default\" is invalid: metadata.labels[pod-security.kubernetes.io/audit]: \
+         Invalid value: \"sometimes\": must be one of privileged, baseline, restricted"
     );
 }
 
@@ -262,7 +270,8 @@ async fn runtime_classes_add_overhead_and_scheduling() {
         ),
         (
             pod_with_class("q", json!({ "nodeSelector": { "runtime": "other" } })),
-            "conflict: runtimeClass.scheduling.nodeSelector[runtime] = heavy; pod.spec.nodeSelector[runtime] = other",
+            "conflict: runtimeClass.scheduling.nodeSelector[runtime] = heavy; \
+             pod.spec.nodeSelector[runtime] = other",
         ),
         (
             pod_with_class(

@@ -286,7 +286,8 @@ async fn configurations_that_make_no_sense_are_refused() {
     let status = force.expect(422);
     assert_eq!(
         status["message"],
-        "PatchOptions.meta.k8s.io \"\" is invalid: force: Forbidden: may not be specified for non-apply patch"
+        "PatchOptions.meta.k8s.io \"\" is invalid: force: Forbidden: may not be specified for \
+         non-apply patch"
     );
     let status = server.post(&format!("{MAPS}?fieldManager=%01"), configmap("n")).await.expect(422);
     assert!(status["message"].as_str().unwrap().starts_with("CreateOptions.meta.k8s.io \"\""));
@@ -398,7 +399,8 @@ async fn subresources_have_managers_of_their_own() {
     let refused = apply(&server, &scale_uri, "hpa", config.clone()).await.expect(409);
     assert_eq!(
         refused["message"],
-        "Apply failed with 1 conflict: conflict with \"scaler\" with subresource \"scale\" using apps/v1: .spec.replicas"
+        "Apply failed with 1 conflict: conflict with \"scaler\" with subresource \"scale\" using \
+         apps/v1: .spec.replicas"
     );
     let forced =
         apply(&server, &format!("{scale_uri}?force=true"), "hpa", config).await.expect(200);

@@ -156,7 +156,9 @@ async fn authorization_passes_revisions_without_events() {
         assert!(cache.is_current());
     };
     tokio::select! {
-        () = cache.follow(Default::default()) => panic!("the authorization cache stopped following the store"),
+        () = cache.follow(Default::default()) => panic!(
+            "the authorization cache stopped following the store"
+        ),
         () = check => {}
     }
 }

@@ -221,7 +221,8 @@ async fn failures_end_as_the_failure_policy_says() {
         let message = refused["message"].as_str().unwrap();
         assert!(!message.contains("//delay"), "repeated slashes are sent as one: {message}");
         let expected_prefix = format!(
-            "Internal error occurred: failed calling webhook \"{name}.example.com\": failed to call webhook: Post "
+            "Internal error occurred: failed calling webhook \"{name}.example.com\": failed to \
+             call webhook: Post "
         );
         assert!(message.starts_with(&expected_prefix) && message.contains(expected), "{message}");
         assert_eq!(refused["reason"], "InternalError");

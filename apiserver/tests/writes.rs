@@ -347,7 +347,8 @@ async fn pods_on_a_node_have_a_grace_period() {
     let second_binding = server.post(&format!("{PODS}/p/binding"), binding).await.expect(409);
     assert_eq!(
         second_binding["message"],
-        "Operation cannot be fulfilled on pods/binding \"p\": pod p is already assigned to node \"node-1\""
+        "Operation cannot be fulfilled on pods/binding \"p\": pod p is already assigned to node \
+         \"node-1\""
     );
 
     let terminating =

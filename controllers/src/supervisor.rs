@@ -149,7 +149,10 @@ async fn start_and_supervise(
         // instead of waiting forever.
         Some(Err(err)) = tasks.join_next() => std::panic::resume_unwind(err.try_into_panic()?),
         () = context.caches.synced() => {
-            info!(controllers = controllers.len(), "the caches are filled, starting the controllers");
+            info!(
+                controllers = controllers.len(),
+                "the caches are filled, starting the controllers"
+            );
             for ControllerTask { name, work } in controllers {
                 tasks.spawn(subtask(Work::Controller, move || name.into(), work).boxed());
             }

@@ -165,7 +165,11 @@ impl Controller for TokenSecrets {
             TokenSecretPlan::Delete => {
                 let deleted = self.context.delete(&*secret, meta::unchanged_preconditions).await;
                 deleted.doing(|| format!("delete secret {key}"))?;
-                tracing::info!(secret = %key, ?account, "deleted a token Secret because its ServiceAccount does not exist");
+                tracing::info!(
+                    secret = %key,
+                    ?account,
+                    "deleted a token Secret because its ServiceAccount does not exist"
+                );
             }
             TokenSecretPlan::Warn(why) => {
                 let message = format!("No token for ServiceAccount {:?}: {why}", account.name);

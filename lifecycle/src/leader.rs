@@ -97,7 +97,10 @@ impl Leader {
         tokio::pin!(work);
         tokio::select! {
             result = &mut work => return result.map(drop),
-            () = wait_for_lost_leadership(leadership, term) => info!(term, "this master is no longer the leader"),
+            () = wait_for_lost_leadership(leadership, term) => info!(
+                term,
+                "this master is no longer the leader"
+            ),
         }
         // Stop explaining scheduling decisions, because that is now the task of the next leader.
         self.api.set_scheduler(None);

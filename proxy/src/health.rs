@@ -144,7 +144,12 @@ async fn serve_health_check_port(
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
             Err(error) => {
-                warn!(%error, %service, %address, "cannot open the health check node port, will retry")
+                warn!(
+                    %error,
+                    %service,
+                    %address,
+                    "cannot open the health check node port, will retry"
+                )
             }
         }
         sleep(delay).await;

@@ -37,7 +37,11 @@ pub async fn run(
             Err(error) = serving => error,
             _ = kubelets.wait_for(BTreeSet::is_empty) => continue,
         };
-        warn!(%address, %error, "cannot serve cluster DNS for the pods on kubelet nodes, will try again");
+        warn!(
+            %address,
+            %error,
+            "cannot serve cluster DNS for the pods on kubelet nodes, will try again"
+        );
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

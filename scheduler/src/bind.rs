@@ -231,7 +231,12 @@ impl Binder {
             // The pod was deleted or replaced, so its status no longer matters.
             Err(error) if is_not_found_or_conflict(&error) => true,
             Err(error) => {
-                warn!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "cannot update the pod's status with the reason why the pod has no node");
+                warn!(
+                    pod = %pod.name,
+                    namespace = %pod.namespace,
+                    error = chain(&error),
+                    "cannot update the pod's status with the reason why the pod has no node"
+                );
                 false
             }
             Ok(_) => true,

@@ -140,7 +140,8 @@ pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
     let report =
         report.map(|text| format!(" The last report about the pod: {text}")).unwrap_or_default();
     let message = format!(
-        "The pod waits for the scheduler {holder}, which holds the Lease kube-system/kube-scheduler.{report}"
+        "The pod waits for the scheduler {holder}, which holds the Lease \
+         kube-system/kube-scheduler.{report}"
     );
     Explanation { message, ..Explanation::default() }
 }

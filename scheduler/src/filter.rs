@@ -115,7 +115,8 @@ impl fmt::Display for Refusal {
                 "node(s) didn't satisfy existing pods anti-affinity rules"
             }
             Self::VolumeTaken => {
-                "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod"
+                "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access \
+                 mode already in-use by another pod"
             }
             Self::VolumeElsewhere => "node(s) didn't match PersistentVolume's node affinity",
             Self::NoVolume => "node(s) didn't find available persistent volumes to bind",

@@ -466,7 +466,8 @@ mod tests {
         );
         assert_eq!(
             place(&pod("p", wants), &cluster).unwrap_err().to_string(),
-            "0/3 nodes are available: 1 node(s) were unschedulable, 2 Insufficient cpu, 2 Insufficient memory."
+            "0/3 nodes are available: 1 node(s) were unschedulable, 2 Insufficient cpu, 2 \
+             Insufficient memory."
         );
         assert_eq!(
             place(&pod("p", json!({})), &Cluster::default()).unwrap_err().to_string(),

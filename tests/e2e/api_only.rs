@@ -33,7 +33,8 @@ fn the_api_server_runs_alone_and_only_on_its_own_store() {
     assert!(!kubectl("get clusterroles,roles,configmaps -A -o name").contains("skiff"));
     for name in ["a", "b"] {
         let node = format!(
-            "{{apiVersion: v1, kind: Node, metadata: {{name: {name}}}, spec: {{podCIDR: 10.1.0.0/24}}}}"
+            "{{apiVersion: v1, kind: Node, metadata: {{name: {name}}}, spec: {{podCIDR: \
+             10.1.0.0/24}}}}"
         );
         run(kubectl_in(&kubeconfig, &words("create -f -")), Some(&format!("---\n{node}"))).ok();
     }

@@ -300,7 +300,8 @@ fn check_another_gateway_pod_takes_over(lab: &Lab, address: &str) {
         wait_for_kubectl_output(lab, GET_INGRESS_ADDRESSES, other);
         wait_for_kubectl_output(
             lab,
-            "get endpointslices -l kubernetes.io/service-name=blog-skiff -o jsonpath={..addresses[0]}",
+            "get endpointslices -l kubernetes.io/service-name=blog-skiff -o \
+             jsonpath={..addresses[0]}",
             other,
         );
         wait_for_curl_output(lab, &format!("-H Host:blog.test {address}"), "blog v1");

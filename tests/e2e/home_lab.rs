@@ -112,7 +112,8 @@ fn check_node_becomes_master(lab: &Lab) {
     let master_address = machine_address(lab, "master-1");
     let node_address = machine_address(lab, "node-1");
     let line = format!(
-        "{} up --data-dir {} --join https://{master_address}:6443 --token {token} --bind-address {node_address}",
+        "{} up --data-dir {} --join https://{master_address}:6443 --token {token} --bind-address \
+         {node_address}",
         skiff(&[]).get_program().display(),
         lab.path().join("node-1").display(),
     );

@@ -251,7 +251,8 @@ fn a_node_keeps_no_join_token() {
     machine.run_built_skiff(&format!("install server --data-dir {dir}")).ok();
     let token = machine.run_built_skiff(&format!("token create --data-dir {dir}")).ok();
     let install = format!(
-        "install agent --server https://172.30.11.1 --token {token} --node-name n --data-dir {dir}-n"
+        "install agent --server https://172.30.11.1 --token {token} --node-name n --data-dir \
+         {dir}-n"
     );
     let output = machine.run_built_skiff(&install).ok();
     assert!(output.contains("restarted skiff-agent.service: node n joined"), "{output}");

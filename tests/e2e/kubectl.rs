@@ -523,7 +523,8 @@ fn skiffctl_get_prints_the_same_as_kubectl() {
     for line in [
         "get deployments web -o name",
         "get deploy web -o jsonpath={.spec.replicas}",
-        "get deploy web -o custom-columns=NAME:.metadata.name,IMAGE:.spec.template.spec.containers[0].image",
+        "get deploy web -o \
+         custom-columns=NAME:.metadata.name,IMAGE:.spec.template.spec.containers[0].image",
         "get svc kubernetes -n default -o wide --no-headers",
         "get pods -l app=web -o name",
         // Sort only fixed names here. Generated names contain digits, which different versions of

@@ -121,7 +121,8 @@ fn check_create_run_and_expose(master: &Master) {
         ("create configmap made --from-literal=a=b", "configmap/made created"),
         ("create secret generic made --from-literal=a=b", "secret/made created"),
         (
-            "create secret docker-registry pull --docker-server=s --docker-username=u --docker-password=p",
+            "create secret docker-registry pull --docker-server=s --docker-username=u \
+             --docker-password=p",
             "secret/pull created",
         ),
         ("create serviceaccount made", "serviceaccount/made created"),

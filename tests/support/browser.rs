@@ -165,7 +165,10 @@ impl Browser {
     /// Waits until an element that matches the CSS selector contains `text`.
     #[track_caller]
     pub fn see(&mut self, selector: &str, text: &str) {
-        self.until(&format!("[...document.querySelectorAll({selector:?})].some(one => (one.textContent || one.value || '').includes({text:?}))"));
+        self.until(&format!(
+            "[...document.querySelectorAll({selector:?})].some(one => (one.textContent || \
+             one.value || '').includes({text:?}))"
+        ));
     }
 
     /// Waits for an element and clicks it.
@@ -177,7 +180,10 @@ impl Browser {
     /// Waits for an input field, and replaces its content with `text`.
     #[track_caller]
     pub fn fill(&mut self, selector: &str, text: &str) {
-        self.until(&format!("{{ const field = document.querySelector({selector:?}); field.focus(); field.select(); true }}"));
+        self.until(&format!(
+            "{{ const field = document.querySelector({selector:?}); field.focus(); \
+             field.select(); true }}"
+        ));
         self.call("Input.insertText", json!({"text": text}));
     }
 

@@ -138,16 +138,25 @@ impl OomGroups {
             if let Some(parent) = group.expected_since.and(group.dir.parent()) {
                 watches.extend(inotify::add_watch(&self.inotify, parent, WatchFlags::CREATE));
             }
-            let watch =
-                inotify::add_watch(&self.inotify, group.dir.join(OOM_GROUP_FILE), WatchFlags::MODIFY);
+            let watch = inotify::add_watch(
+                &self.inotify,
+                group.dir.join(OOM_GROUP_FILE),
+                WatchFlags::MODIFY,
+            );
             watches.extend(watch);
             match group.ensure_oom_group().and(watch.map_err(io::Error::from)) {
                 Ok(_) => group.expected_since = None,
                 Err(error) if error.kind() == io::ErrorKind::NotFound || !group.dir.exists() => {
-                    return group.expected_since.is_some_and(|since| since.elapsed() < CONTAINER_START_TIMEOUT);
+                    return group
+                        .expected_since
+                        .is_some_and(|since| since.elapsed() < CONTAINER_START_TIMEOUT);
                 }
                 Err(error) => {
-warn!(%error, id, "cannot keep {OOM_GROUP_FILE} set; an OOM kill may stop only one process");
+                    warn!(
+                        %error,
+                        id,
+                        "cannot keep {OOM_GROUP_FILE} set; an OOM kill may stop only one process"
+                    );
                     return false;
                 }
             }

@@ -49,7 +49,8 @@ impl Allocation {
 /// The error for a container that requests more devices than are free.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "Allocate failed due to requested number of devices unavailable for {resource}. Requested: {asked}, Available: {free}, which is unexpected"
+    "Allocate failed due to requested number of devices unavailable for {resource}. Requested: \
+     {asked}, Available: {free}, which is unexpected"
 )]
 pub struct Short {
     /// The resource's name.

@@ -127,7 +127,12 @@ impl Devices {
                 self.assignments.lock().entry(uid.to_owned()).or_insert(assigned);
             }
             Err(error) => {
-                warn!(uid, told = label, %error, "cannot parse the sandbox's label that lists the pod's devices")
+                warn!(
+                    uid,
+                    told = label,
+                    %error,
+                    "cannot parse the sandbox's label that lists the pod's devices"
+                )
             }
         }
     }

@@ -66,7 +66,8 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
             }
             Ok(false) => warn!(
                 gpus = facts.nvidia.len(),
-                "Docker has no driver for the machine's GPUs: install the NVIDIA container toolkit and restart Docker and Skiff"
+                "Docker has no driver for the machine's GPUs: install the NVIDIA container \
+                 toolkit and restart Docker and Skiff"
             ),
             Err(error) => {
                 warn!(%error, "the machine's GPUs are not offered, because the check whether Docker \

@@ -99,7 +99,8 @@ mod tests {
                 two(),
                 usage_in_mib(&[("a", 9), ("b", 9)], &[("v", 13)]),
                 Some(
-                    "Pod ephemeral local storage usage exceeds the total limit of containers 30Mi. ",
+                    "Pod ephemeral local storage usage exceeds the total limit of containers \
+                     30Mi. ",
                 ),
             ),
             (
@@ -107,7 +108,8 @@ mod tests {
                 some(),
                 usage_in_mib(&[("a", 5), ("b", 9)], &[]),
                 Some(
-                    "Pod ephemeral local storage usage exceeds the total limit of containers 10Mi. ",
+                    "Pod ephemeral local storage usage exceeds the total limit of containers \
+                     10Mi. ",
                 ),
             ),
             ("none at all", free(), usage_in_mib(&[("a", 900)], &[]), None),

@@ -105,7 +105,8 @@ pub fn message(shortage: &Shortage, pod: &Pod, used: &PodUse) -> String {
             let asked = request.map_or_else(|| "0".to_owned(), |asked| asked.to_string());
             let _ = write!(
                 text,
-                "Container {} was using {}, request is {asked}, has larger consumption of {resource}. ",
+                "Container {} was using {}, request is {asked}, has larger consumption of \
+                 {resource}. ",
                 container.name,
                 format_bytes(used)
             );

@@ -58,7 +58,8 @@ const PEER_READ_TIMEOUT: Duration = Duration::from_secs(300);
 pub enum ImageError {
     /// The image name is not valid.
     #[error(
-        "Failed to apply default image tag \"{0}\": couldn't parse image name \"{0}\": invalid reference format"
+        "Failed to apply default image tag \"{0}\": couldn't parse image name \"{0}\": invalid \
+         reference format"
     )]
     InvalidName(String),
     /// The image is not on this node, and the pull policy `Never` forbids pulling it.

@@ -396,9 +396,14 @@ impl PullRecords {
         if edit(&mut images)
             && let Some(file) = &self.file
         {
-            let written = write_records_file(file, &self.to_saved_records(&images)).inspect_err(|error| {
-                tracing::warn!(%error, file = %file.display(), "cannot write the image pull records");
-            });
+            let written =
+                write_records_file(file, &self.to_saved_records(&images)).inspect_err(|error| {
+                    tracing::warn!(
+                        %error,
+                        file = %file.display(),
+                        "cannot write the image pull records"
+                    );
+                });
             self.last_write_failed.store(written.is_err(), Ordering::Relaxed);
         }
     }

@@ -58,7 +58,10 @@ impl Renewal {
                     return JoinError::NoToken(self.dir);
                 }
                 Err(error) if self.identity.is_valid(now) => {
-                    tracing::warn!(%error, "cannot renew the node's certificate; the node will try again");
+                    tracing::warn!(
+                        %error,
+                        "cannot renew the node's certificate; the node will try again"
+                    );
                 }
                 Err(error) => tracing::warn!(%error, "{}", super::certificate_not_valid_warning()),
             }

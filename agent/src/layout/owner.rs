@@ -40,7 +40,11 @@ impl Layout {
             && !private_dir.exists()
             && let Err(why) = Self::standard().take_ownership(data_dir)
         {
-            tracing::warn!(%why, "this node cannot use /var/lib/kubelet; its pods get {} instead", private_dir.display());
+            tracing::warn!(
+                %why,
+                "this node cannot use /var/lib/kubelet; its pods get {} instead",
+                private_dir.display()
+            );
         }
         let layout = Self::of(data_dir);
         layout.make_directories()?;

@@ -75,7 +75,11 @@ pub(crate) async fn watch_registry(
                 register_sockets_as_they_appear(&registry, &handlers)
             })
             .await;
-            warn!(%error, dir = %registry.display(), "plug-ins cannot register; check the directory and the sysctls fs.inotify.*");
+            warn!(
+                %error,
+                dir = %registry.display(),
+                "plug-ins cannot register; check the directory and the sysctls fs.inotify.*"
+            );
             tokio::time::sleep(RETRY_MAX).await;
         }
     };
@@ -144,7 +148,11 @@ async fn keep_registered(socket: PathBuf, handlers: &Handlers) {
         match register(&socket, handlers).await.map_err(String::from) {
             Ok(_registration) => return std::future::pending().await,
             Err(error) if error != logged => {
-                warn!(error, socket = %socket.display(), "cannot register the plug-in; the agent will try again");
+                warn!(
+                    error,
+                    socket = %socket.display(),
+                    "cannot register the plug-in; the agent will try again"
+                );
                 logged = error;
             }
             Err(_) => {}

@@ -54,7 +54,8 @@ pub async fn run(
                     .await
                     .map_err(|_| error.to_string())?;
                 Ok(Some(format!(
-                    "request to HTTPS lifecycle hook {authority} got HTTP response, retry with HTTP succeeded"
+                    "request to HTTPS lifecycle hook {authority} got HTTP response, retry with \
+                     HTTP succeeded"
                 )))
             }
             Err(error) => Err(error.to_string()),

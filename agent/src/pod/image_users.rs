@@ -162,7 +162,11 @@ async fn read_image_users(
     let files =
         tokio::try_join!(runtime.file(&id, "/etc/passwd"), runtime.file(&id, "/etc/group"),);
     if let Err(error) = runtime.remove(&id).await {
-        warn!(%error, id, "cannot remove the temporary container from which an image's users were read");
+        warn!(
+            %error,
+            id,
+            "cannot remove the temporary container from which an image's users were read"
+        );
     }
     let (passwd, group) = files?;
     // A missing file counts as an empty file.

@@ -362,7 +362,8 @@ mod tests {
                 json!({"cpu": "600m"}),
                 Some((
                     "Deferred",
-                    "Node didn't have enough resource: cpu, requested: 600, used: 1500, capacity: 2000",
+                    "Node didn't have enough resource: cpu, requested: 600, used: 1500, capacity: \
+                     2000",
                 )),
             ),
             (
@@ -370,7 +371,8 @@ mod tests {
                 json!({"memory": "2Gi"}),
                 Some((
                     "Infeasible",
-                    "Node didn't have enough capacity: memory, requested: 2147483648, capacity: 1073741824",
+                    "Node didn't have enough capacity: memory, requested: 2147483648, capacity: \
+                     1073741824",
                 )),
             ),
         ];

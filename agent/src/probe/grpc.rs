@@ -161,9 +161,8 @@ mod tests {
                 "no such method",
                 None,
                 "12",
-                Err(
-                    "error: this server does not implement the grpc health protocol (grpc.health.v1.Health)",
-                ),
+                Err("error: this server does not implement the grpc health protocol \
+                     (grpc.health.v1.Health)"),
             ),
         ];
         for (name, message, status, expected) in cases {

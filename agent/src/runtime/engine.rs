@@ -110,7 +110,8 @@ fn check_engine_suitability(
     } else if starts_with(&info["OperatingSystem"], "Docker Desktop") {
         Err(unfit(
             "Docker Desktop, which runs containers outside this system",
-            "run Skiff in its own container with `docker compose up` in a checkout; or install Docker Engine here, and under WSL turn Docker Desktop's integration off",
+            "run Skiff in its own container with `docker compose up` in a checkout; or install \
+             Docker Engine here, and under WSL turn Docker Desktop's integration off",
         ))
     } else if has_option("name=rootless") {
         Err(unfit(
@@ -144,7 +145,8 @@ fn explain_request_error(socket: &Path, error: &io::Error) -> Unfit {
     let mut cause = error.to_string();
     let cure = match error.kind() {
         ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
-            "start Docker (`systemctl start docker`), or install it with `apt-get install docker.io` or `dnf install moby-engine`"
+            "start Docker (`systemctl start docker`), or install it with \
+             `apt-get install docker.io` or `dnf install moby-engine`"
         }
         ErrorKind::PermissionDenied => "run this command with sudo",
         ErrorKind::WouldBlock | ErrorKind::TimedOut => {

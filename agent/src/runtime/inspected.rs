@@ -125,7 +125,11 @@ impl ContainerCache {
         let work = move || change(&layout);
         let done = blocking::spawn_catching_panics(skiff_panics::Work::Pod, "links to logs", work);
         if let Ok(Err(error)) = done.await {
-            warn!(%error, dir = %self.layout.log_dir().display(), "cannot update the links to the containers' log files");
+            warn!(
+                %error,
+                dir = %self.layout.log_dir().display(),
+                "cannot update the links to the containers' log files"
+            );
         }
     }
 }

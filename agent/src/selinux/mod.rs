@@ -118,7 +118,12 @@ pub(crate) fn relabel(root: &Path, level: &str) {
     };
     if let Err(error) = for_each_file(root, set_label) {
         let path = root.display();
-        tracing::warn!(%error, %path, label, "cannot set the SELinux label; the pod may be denied access");
+        tracing::warn!(
+            %error,
+            %path,
+            label,
+            "cannot set the SELinux label; the pod may be denied access"
+        );
     }
 }
 

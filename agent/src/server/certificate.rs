@@ -109,7 +109,10 @@ pub(super) async fn keep_certificate_renewed(
                 );
                 address_retry = None;
             } else {
-                tracing::warn!(%error, "cannot add the node's addresses to the serving certificate, will try again");
+                tracing::warn!(
+                    %error,
+                    "cannot add the node's addresses to the serving certificate, will try again"
+                );
             }
             if early_renewal.is_some() {
                 continue;

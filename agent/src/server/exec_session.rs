@@ -101,7 +101,10 @@ async fn forward_client_input(
             }
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "cannot forward input, because the process has exited or closed its input");
+            tracing::debug!(
+                %error,
+                "cannot forward input, because the process has exited or closed its input"
+            );
         }
     }
     // This fails if the input is already closed, which is harmless.

@@ -197,7 +197,12 @@ pub(super) async fn send_byte_stream<E: std::fmt::Display>(
     pieces: impl Stream<Item = Result<Bytes, E>> + Send,
 ) {
     let messages = pieces.scan((), move |(), piece| {
-        let piece = piece.inspect_err(|error| tracing::debug!(%error, "cannot read the rest of a stream for a WebSocket client"));
+        let piece = piece.inspect_err(|error| {
+            tracing::debug!(
+                %error,
+                "cannot read the rest of a stream for a WebSocket client"
+            )
+        });
         ready(piece.ok().map(|piece| match framing {
             ChannelEncoding::Binary => Message::Binary(piece),
             ChannelEncoding::Base64 => Message::text(BASE64_STANDARD.encode(piece)),

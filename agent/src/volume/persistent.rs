@@ -65,7 +65,10 @@ pub fn refused_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
     let bound = reference.and_then(|reference| reference.uid.as_deref()).unwrap_or_default();
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     (claim.metadata.uid.as_deref() != Some(bound)).then(|| {
-        format!("found PV object {name} with its pv.Spec.ClaimRef.UID \"{bound}\" not point to the expected PVC UID")
+        format!(
+            "found PV object {name} with its pv.Spec.ClaimRef.UID \"{bound}\" not point to the \
+             expected PVC UID"
+        )
     })
 }
 

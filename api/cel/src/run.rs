@@ -64,7 +64,8 @@ pub enum Fault {
     CostLimit,
     /// The expressions of one object or policy have used up their shared budget.
     #[error(
-        "validation failed due to running out of cost budget, no further validation rules will be run"
+        "validation failed due to running out of cost budget, no further validation rules will be \
+         run"
     )]
     OutOfBudget,
     /// A function or operator was called with arguments of types that it does not accept.

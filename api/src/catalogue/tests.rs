@@ -170,15 +170,18 @@ fn type_errors_have_upstreams_messages() {
     let cases = [
         (
             json!({"spec": {"replicas": "three"}}),
-            "json: cannot unmarshal string into Go struct field Deployment.spec.replicas of type int32",
+            "json: cannot unmarshal string into Go struct field Deployment.spec.replicas of type \
+             int32",
         ),
         (
             json!({"spec": {"template": {"spec": {"containers": [{"image": 1}]}}}}),
-            "json: cannot unmarshal number into Go struct field Deployment.spec.template.spec.containers[0].image of type string",
+            "json: cannot unmarshal number into Go struct field \
+             Deployment.spec.template.spec.containers[0].image of type string",
         ),
         (
             json!({"spec": {"template": {"spec": {"hostNetwork": "yes"}}}}),
-            "json: cannot unmarshal string into Go struct field Deployment.spec.template.spec.hostNetwork of type bool",
+            "json: cannot unmarshal string into Go struct field \
+             Deployment.spec.template.spec.hostNetwork of type bool",
         ),
     ];
     for (mut object, expected) in cases {

@@ -182,7 +182,8 @@ fn approval_condition(definition: &Value) -> Option<(&'static str, &'static str,
     let annotation = crate::meta::annotation(definition, APPROVED).unwrap_or_default();
     Some(if annotation.is_empty() {
         let message = format!(
-            "protected groups must have approval annotation {APPROVED:?}, see https://github.com/kubernetes/enhancements/pull/1111"
+            "protected groups must have approval annotation {APPROVED:?}, see \
+             https://github.com/kubernetes/enhancements/pull/1111"
         );
         ("False", "MissingAnnotation", message)
     } else if annotation.starts_with("unapproved") {

@@ -201,7 +201,8 @@ mod tests {
                 None,
             ),
             (
-                "object.metadata.creationTimestamp == '' || object.spec.strategy.rollingUpdate.maxSurge == 1",
+                "object.metadata.creationTimestamp == '' || \
+                 object.spec.strategy.rollingUpdate.maxSurge == 1",
                 None,
             ),
             (

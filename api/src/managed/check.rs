@@ -240,7 +240,8 @@ mod tests {
             (pod(json!({"containers": {}})), ".spec.template.spec.containers: expected list, got &value.valueUnstructured{Value:{}}"),
             (pod(json!({"hostNetwork": "no"})), ".spec.template.spec.hostNetwork: expected boolean, got &value.valueUnstructured{Value:\"no\"}"),
             (pod(json!({"containers": [{"name": "c", "env": [{"name": "X", "value": 1}]}]})),
-                ".spec.template.spec.containers[name=\"c\"].env[name=\"X\"].value: expected string, got &value.valueUnstructured{Value:1}"),
+                ".spec.template.spec.containers[name=\"c\"].env[name=\"X\"].value: expected \
+                 string, got &value.valueUnstructured{Value:1}"),
             (pod(json!({"containers": [{"name": "c"}, {"name": "c"}]})), ".spec.template.spec.containers: duplicate entries for key [name=\"c\"]"),
             (pod(json!({"containers": [{"image": "c"}]})), ".spec.template.spec.containers: element 0: associative list with keys has an element that omits all key fields [\"name\"] (and doesn't have default values for any key fields)"),
             (pod(json!({"containers": [null]})), ".spec.template.spec.containers: element 0: associative list with keys may not have a null element"),

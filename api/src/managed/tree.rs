@@ -163,7 +163,8 @@ pub(super) enum UnidentifiableItem {
     #[error("associative list with keys may not have non-map elements")]
     KeyedNonMap,
     #[error(
-        "associative list with keys has an element that omits all key fields {0:?} (and doesn't have default values for any key fields)"
+        "associative list with keys has an element that omits all key fields {0:?} (and doesn't \
+         have default values for any key fields)"
     )]
     NoKeys(Vec<String>),
 }

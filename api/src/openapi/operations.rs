@@ -369,7 +369,8 @@ const FIELD_MANAGER: QueryParameter =
 const FIELD_VALIDATION: QueryParameter = (
     "fieldValidation",
     "string",
-    "What happens to unknown and duplicate fields: Ignore drops them, Warn drops them with a warning, Strict refuses the request.",
+    "What happens to unknown and duplicate fields: Ignore drops them, Warn drops them with a \
+     warning, Strict refuses the request.",
 );
 const FORCE: QueryParameter =
     ("force", "boolean", "Takes over fields that others own. Only for apply patches.");

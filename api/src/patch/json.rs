@@ -58,7 +58,9 @@ pub fn operations(patch: &Value) -> Result<&[Value], PatchError> {
         ))),
         Value::Array(items) if items.iter().all(is_operation) => Ok(items),
         _ => Err(PatchError::Malformed(
-            "error decoding JSON patch: expected a list of objects whose op, path and from are strings".to_owned(),
+            "error decoding JSON patch: expected a list of objects whose op, path and from are \
+             strings"
+                .to_owned(),
         )),
     }
 }

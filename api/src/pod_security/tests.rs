@@ -47,7 +47,8 @@ fn a_hardened_pod_passes_and_a_plain_one_gets_all_violations() {
     );
     assert_eq!(
         describe(&violations(RESTRICTED_LATEST, &plain), false),
-        "allowPrivilegeEscalation != false, unrestricted capabilities, runAsNonRoot != true, seccompProfile"
+        "allowPrivilegeEscalation != false, unrestricted capabilities, runAsNonRoot != true, \
+         seccompProfile"
     );
 }
 

@@ -214,7 +214,8 @@ fn the_message_names_the_exceeded_limits() {
     assert_eq!(used, parse(&json!({ "pods": "1", "requests.cpu": "600m" })));
     assert_eq!(
         exceeded("q", &hard, &used, &requested).unwrap(),
-        "exceeded quota: q, requested: requests.cpu=600m, used: requests.cpu=600m, limited: requests.cpu=1"
+        "exceeded quota: q, requested: requests.cpu=600m, used: requests.cpu=600m, limited: \
+         requests.cpu=1"
     );
 }
 

@@ -111,7 +111,10 @@ impl<'a> Parser<'a> {
     fn parse_integer_bound(&mut self) -> Result<i64, SelectorError> {
         let word = self.expect_word("identifier")?;
         word.parse().map_err(|_| {
-            SelectorError::new(format!("values[0]: Invalid value: {word:?}: for 'Gt', 'Lt' operators, the value must be an integer"))
+            SelectorError::new(format!(
+                "values[0]: Invalid value: {word:?}: for 'Gt', 'Lt' operators, the value must be \
+                 an integer"
+            ))
         })
     }
 

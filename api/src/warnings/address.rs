@@ -12,7 +12,13 @@ pub(super) fn check_ip_address(warnings: &mut Warnings, path: &str, value: &str)
         Ok(IpAddr::V6(address)) => match address.to_ipv4_mapped() {
             Some(ipv4_address) => ipv4_address.to_string(),
             None => {
-                return check_canonical_ipv6(warnings, path, "address", value, &address.to_string());
+                return check_canonical_ipv6(
+                    warnings,
+                    path,
+                    "address",
+                    value,
+                    &address.to_string(),
+                );
             }
         },
         Err(_) => match parse_ipv4_with_leading_zeros(value) {
@@ -21,7 +27,8 @@ pub(super) fn check_ip_address(warnings: &mut Warnings, path: &str, value: &str)
         },
     };
     let warning = format!(
-        "non-standard IP address {value:?} will be considered invalid in a future Kubernetes release: use {canonical_form:?}"
+        "non-standard IP address {value:?} will be considered invalid in a future Kubernetes \
+         release: use {canonical_form:?}"
     );
     warnings.add_for_field(path, &warning);
 }
@@ -50,12 +57,14 @@ pub(super) fn check_cidr(warnings: &mut Warnings, path: &str, value: &str) {
     if network_address != address {
         let single_address = format!("{address}/{bits}");
         let warning = format!(
-            "CIDR value {value:?} is ambiguous in this context (should be {canonical_form:?} or {single_address:?}?)"
+            "CIDR value {value:?} is ambiguous in this context (should be {canonical_form:?} or \
+             {single_address:?}?)"
         );
         warnings.add_for_field(path, &warning);
     } else if parsed.is_none() {
         let warning = format!(
-            "non-standard CIDR value {value:?} will be considered invalid in a future Kubernetes release: use {canonical_form:?}"
+            "non-standard CIDR value {value:?} will be considered invalid in a future Kubernetes \
+             release: use {canonical_form:?}"
         );
         warnings.add_for_field(path, &warning);
     } else if address.is_ipv6() {

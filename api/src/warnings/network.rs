@@ -12,7 +12,8 @@ pub fn service(service: &Value, warnings: &mut Warnings) {
     let spec = &service["spec"];
     if has_annotation(service, "service.kubernetes.io/topology-aware-hints") {
         warnings.add(
-            "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use service.kubernetes.io/topology-mode instead"
+            "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use \
+             service.kubernetes.io/topology-mode instead"
                 .to_owned(),
         );
     }
@@ -153,7 +154,8 @@ pub fn api_service(service: &Value, warnings: &mut Warnings) {
     let is_served = served.any(|(name, versions)| *name == group && versions.contains(&version));
     if let Some(backend) = spec.get("service").filter(|service| service.is_object() && is_served) {
         warnings.add(format!(
-            "the cluster serves {group}/{version} itself; requests are not forwarded to the service {}/{}",
+            "the cluster serves {group}/{version} itself; requests are not forwarded to the \
+             service {}/{}",
             text(&backend["namespace"]),
             text(&backend["name"]),
         ));

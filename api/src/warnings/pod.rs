@@ -39,7 +39,8 @@ pub fn pod(pod: &Value, warnings: &mut Warnings) {
     let problems = names::dns1123_label(text(&pod["metadata"]["name"]));
     if !problems.is_empty() {
         let warning = format!(
-            "this is used in the Pod's hostname, which can result in surprising behavior; a DNS label is recommended: [{}]",
+            "this is used in the Pod's hostname, which can result in surprising behavior; a DNS \
+             label is recommended: [{}]",
             problems.join(" ")
         );
         warnings.add_for_field("metadata.name", &warning);

@@ -48,7 +48,8 @@ impl<'a> SeenPorts<'a> {
             warnings.add_for_field(
                 &port_path,
                 &format!(
-                    "hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{} Protocol:{protocol} HostIP:{host_ip}}}",
+                    "hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{} \
+                     Protocol:{protocol} HostIP:{host_ip}}}",
                     container_port.0
                 ),
             );
@@ -76,7 +77,10 @@ impl<'a> SeenPorts<'a> {
         {
             warnings.add_for_field(
                 &port_path,
-                &format!("duplicate port name {name:?} with {other}, services and probes that select ports by name will use {other}"),
+                &format!(
+                    "duplicate port name {name:?} with {other}, services and probes that select \
+                     ports by name will use {other}"
+                ),
             );
         }
         self.by_full_definition.entry(full_definition).or_insert_with(|| port_path.clone());

@@ -49,7 +49,8 @@ pub fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
     if text(&spec["persistentVolumeReclaimPolicy"]) == "Recycle" {
         warnings.add_for_field(
             "spec.persistentVolumeReclaimPolicy",
-            "The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.",
+            "The Recycle reclaim policy is deprecated. Instead, the recommended approach is to \
+             use dynamic provisioning.",
         );
     }
     let path = "spec.nodeAffinity.required.nodeSelectorTerms";

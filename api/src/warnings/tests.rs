@@ -22,15 +22,18 @@ fn pods_with_probable_mistakes_get_warnings() {
         ),
         (
             json!({"containers": [{"name": "a", "ports": [{"containerPort": 80, "protocol": "TCP"}]}, {"name": "b", "ports": [{"containerPort": 80, "protocol": "TCP"}]}]}),
-            "spec.containers[1].ports[0]: duplicate port definition with spec.containers[0].ports[0]",
+            "spec.containers[1].ports[0]: duplicate port definition with \
+             spec.containers[0].ports[0]",
         ),
         (
             json!({"containers": [{"name": "a", "ports": [{"containerPort": 80}, {"containerPort": 80, "hostPort": 81}]}]}),
-            "spec.containers[0].ports[1]: overlapping port definition with spec.containers[0].ports[0]",
+            "spec.containers[0].ports[1]: overlapping port definition with \
+             spec.containers[0].ports[0]",
         ),
         (
             json!({"containers": [{"name": "a", "ports": [{"containerPort": 80, "hostPort": 81, "hostIP": "10.0.0.1"}, {"containerPort": 80, "hostPort": 81}]}]}),
-            "spec.containers[0].ports[1]: dangerously ambiguous port definition with spec.containers[0].ports[0]",
+            "spec.containers[0].ports[1]: dangerously ambiguous port definition with \
+             spec.containers[0].ports[0]",
         ),
         (
             json!({"containers": [{"name": "a", "ports": [{"name": "x", "containerPort": 80}, {"name": "x", "containerPort": 81}]}]}),
@@ -59,11 +62,13 @@ fn pods_with_probable_mistakes_get_warnings() {
         ),
         (
             json!({"topologySpreadConstraints": [{"topologyKey": "kubernetes.io/hostname"}]}),
-            "spec.topologySpreadConstraints[0].labelSelector: a null labelSelector results in matching no pod",
+            "spec.topologySpreadConstraints[0].labelSelector: a null labelSelector results in \
+             matching no pod",
         ),
         (
             json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "a"}]}}}),
-            "spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].labelSelector: a null labelSelector results in matching no pod",
+            "spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].labelSelector: \
+             a null labelSelector results in matching no pod",
         ),
         (
             json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
@@ -147,7 +152,8 @@ fn other_kinds_have_warnings_of_their_own() {
         (
             persistent_volume,
             json!({"spec": {"persistentVolumeReclaimPolicy": "Recycle"}}),
-            "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.",
+            "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. \
+             Instead, the recommended approach is to use dynamic provisioning.",
         ),
         (
             persistent_volume_claim,

@@ -67,7 +67,9 @@ fn check_job_spec(warnings: &mut Warnings, path: &str, spec: &Value) {
     {
         warnings.add_for_field(
             path,
-            "In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, Kubernetes might not be able to track completedIndexes when a big number of indexes fail",
+            "In Indexed Jobs with a number of completions higher than 10^5 and a parallelism \
+             higher than 10^4, Kubernetes might not be able to track completedIndexes when a big \
+             number of indexes fail",
         );
     }
     check_pod_or_template(warnings, &format!("{path}.template."), &spec["template"]);
@@ -77,7 +79,8 @@ fn check_name_is_dns_label(warnings: &mut Warnings, object: &Value) {
     let problems = names::dns1123_label(text(&object["metadata"]["name"]));
     if !problems.is_empty() {
         let warning = format!(
-            "this is used in Pod names and hostnames, which can result in surprising behavior; a DNS label is recommended: [{}]",
+            "this is used in Pod names and hostnames, which can result in surprising behavior; a \
+             DNS label is recommended: [{}]",
             problems.join(" ")
         );
         warnings.add_for_field("metadata.name", &warning);

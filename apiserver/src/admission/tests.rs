@@ -170,11 +170,13 @@ async fn refusals_name_the_missing_object() {
         ("missing", "namespaces \"missing\" not found"),
         (
             "dying",
-            "pods \"p\" is forbidden: unable to create new content in namespace dying because it is being terminated",
+            "pods \"p\" is forbidden: unable to create new content in namespace dying because it \
+             is being terminated",
         ),
         (
             "a",
-            "pods \"p\" is forbidden: error looking up service account a/default: serviceaccount \"default\" not found",
+            "pods \"p\" is forbidden: error looking up service account a/default: serviceaccount \
+             \"default\" not found",
         ),
     ];
     for (namespace, message) in cases {

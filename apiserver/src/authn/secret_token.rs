@@ -117,7 +117,11 @@ impl Authenticator {
                 )
                 .await;
                 if let Err(error) = sent {
-                    tracing::debug!(%error, path, "cannot label a Secret with the date on which its token was last used");
+                    tracing::debug!(
+                        %error,
+                        path,
+                        "cannot label a Secret with the date on which its token was last used"
+                    );
                 }
             }
         }

@@ -61,7 +61,11 @@ pub(crate) async fn run(policy_cache: Arc<PolicyCache>, client: Client) {
                 // change triggers another pass.
                 Err(kube::Error::Api(status)) if status.is_not_found() || status.is_conflict() => {}
                 Err(error) => {
-                    tracing::warn!(role = name, %error, "cannot update the rules of an aggregated ClusterRole");
+                    tracing::warn!(
+                        role = name,
+                        %error,
+                        "cannot update the rules of an aggregated ClusterRole"
+                    );
                     failed = true;
                 }
             }

@@ -182,15 +182,18 @@ mod tests {
         let cases = [
             (
                 "/api/v1/namespaces/a/pods",
-                "pods is forbidden: User \"jane\" cannot list resource \"pods\" in API group \"\" in the namespace \"a\"",
+                "pods is forbidden: User \"jane\" cannot list resource \"pods\" in API group \"\" \
+                 in the namespace \"a\"",
             ),
             (
                 "/api/v1/nodes/n",
-                "nodes \"n\" is forbidden: User \"jane\" cannot get resource \"nodes\" in API group \"\" at the cluster scope",
+                "nodes \"n\" is forbidden: User \"jane\" cannot get resource \"nodes\" in API \
+                 group \"\" at the cluster scope",
             ),
             (
                 "/apis/apps/v1/namespaces/a/deployments/d/scale",
-                "deployments.apps \"d\" is forbidden: User \"jane\" cannot get resource \"deployments/scale\" in API group \"apps\" in the namespace \"a\"",
+                "deployments.apps \"d\" is forbidden: User \"jane\" cannot get resource \
+                 \"deployments/scale\" in API group \"apps\" in the namespace \"a\"",
             ),
             ("/metrics", "forbidden: User \"jane\" cannot get path \"/metrics\""),
         ];

@@ -113,7 +113,10 @@ impl PolicyCache {
                 () = cancel.cancelled() => return,
                 ended = self.watch_until_error() => match ended {
                     error @ (StoreError::Compacted { .. } | StoreError::Future { .. }) => {
-                        tracing::info!(%error, "the authorization cache lost its watch and is reloaded");
+                        tracing::info!(
+                            %error,
+                            "the authorization cache lost its watch and is reloaded"
+                        );
                         let snapshot = self.store.snapshot();
                         let state = AuthorizationState::from_snapshot(&snapshot);
                         *self.state.write() = state;

@@ -114,7 +114,8 @@ pub(crate) fn parse_converted_objects(
         let got = review.api_version.unwrap_or_default();
         if (kind.as_str(), got.as_str()) != ("ConversionReview", "apiextensions.k8s.io/v1") {
             return Err(Rule(format!(
-                "expected webhook response of {GROUP}/v1, Kind=ConversionReview, got {got}, Kind={kind}"
+                "expected webhook response of {GROUP}/v1, Kind=ConversionReview, got {got}, \
+                 Kind={kind}"
             )));
         }
         let got = response.uid.unwrap_or_default();

@@ -135,7 +135,8 @@ impl BodyType {
     pub(super) fn check_and_set_type(self, object: &mut Value) -> Result<(), ApiError> {
         if !object.is_object() && !object.is_null() {
             return Err(ApiError::bad_request(
-                "couldn't get version/kind; json parse error: json: cannot unmarshal into Go value of type struct",
+                "couldn't get version/kind; json parse error: json: cannot unmarshal into Go \
+                 value of type struct",
             ));
         }
         let type_field = |field: &str| match &object[field] {
@@ -148,7 +149,8 @@ impl BodyType {
             && !matches!(self, Self::Subresource { older, .. } if older.contains(&version))
         {
             return Err(ApiError::bad_request(format!(
-                "the API version in the data ({version}) does not match the expected API version ({expected})"
+                "the API version in the data ({version}) does not match the expected API version \
+                 ({expected})"
             )));
         }
         if let Some(given) = type_field("kind")?.filter(|given| *given != kind) {

@@ -242,7 +242,8 @@ fn hand_over_custom_resources(
             let kind = text(&names["kind"]);
             let object_name = object_name.trim_start_matches('/');
             let why = format!(
-                "{kind} {object_name} would lose {field}; remove that field, or install a release that has it"
+                "{kind} {object_name} would lose {field}; remove that field, or install a release \
+                 that has it"
             );
             return Err(ApiError::forbidden(call.stored.group, call.stored.plural, name, &why));
         }

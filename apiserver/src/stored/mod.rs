@@ -117,6 +117,12 @@ impl Objects {
 /// panicking.
 pub(crate) fn decode(entry: &Entry) -> Option<Value> {
     serde_json::from_slice(&entry.value)
-        .inspect_err(|error| tracing::error!(key = %entry.key, %error, "a stored object is damaged and cannot be parsed"))
+        .inspect_err(|error| {
+            tracing::error!(
+                key = %entry.key,
+                %error,
+                "a stored object is damaged and cannot be parsed"
+            )
+        })
         .ok()
 }

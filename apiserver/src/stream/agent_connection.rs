@@ -84,7 +84,12 @@ impl Agent {
         request: Request<Body>,
     ) -> Result<Response<Incoming>, ApiError> {
         let unreachable = |what: &str, error: &dyn std::fmt::Display| {
-            tracing::info!(node = self.node, address = %self.address, %error, "cannot reach an agent");
+            tracing::info!(
+                node = self.node,
+                address = %self.address,
+                %error,
+                "cannot reach an agent"
+            );
             ApiError::internal(format!(
                 "cannot reach the agent of node {}: {what}: {error}",
                 self.node

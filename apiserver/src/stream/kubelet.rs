@@ -82,7 +82,10 @@ async fn relay_port_forward(
             match &bytes[..] {
                 [DATA_CHANNEL, data @ ..] => to_caller.write_all(data).await?,
                 [ERROR_CHANNEL, text @ ..] => {
-                    tracing::info!(error = %text.escape_ascii(), "a kubelet cannot forward a connection to a pod");
+                    tracing::info!(
+                        error = %text.escape_ascii(),
+                        "a kubelet cannot forward a connection to a pod"
+                    );
                     break;
                 }
                 _ => {}

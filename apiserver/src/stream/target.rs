@@ -260,7 +260,8 @@ mod tests {
         );
         assert_eq!(
             select_container(&two_containers, None).unwrap_err().message,
-            "a container name must be specified for pod x, choose one of: [a b] or one of the init containers: [i]"
+            "a container name must be specified for pod x, choose one of: [a b] or one of the \
+             init containers: [i]"
         );
         let mut chosen = pod_with_containers(&["a", "b"], &[]);
         chosen["metadata"]["annotations"][DEFAULT_CONTAINER_ANNOTATION] = json!("b");
@@ -282,19 +283,24 @@ mod tests {
         let cases = [
             (
                 "tailLines=-1",
-                "PodLogOptions \"x\" is invalid: tailLines: Invalid value: -1: must be greater than or equal to 0",
+                "PodLogOptions \"x\" is invalid: tailLines: Invalid value: -1: must be greater \
+                 than or equal to 0",
             ),
             (
                 "limitBytes=0",
-                "PodLogOptions \"x\" is invalid: limitBytes: Invalid value: 0: must be greater than or equal to 1",
+                "PodLogOptions \"x\" is invalid: limitBytes: Invalid value: 0: must be greater \
+                 than or equal to 1",
             ),
             (
                 "sinceSeconds=0&limitBytes=0",
-                "PodLogOptions \"x\" is invalid: [sinceSeconds: Invalid value: 0: must be greater than or equal to 1, limitBytes: Invalid value: 0: must be greater than or equal to 1]",
+                "PodLogOptions \"x\" is invalid: [sinceSeconds: Invalid value: 0: must be greater \
+                 than or equal to 1, limitBytes: Invalid value: 0: must be greater than or equal \
+                 to 1]",
             ),
             (
                 "stream=Stdout&tailLines=3",
-                "PodLogOptions \"x\" is invalid: : Forbidden: `tailLines` and specific `stream` are mutually exclusive for now",
+                "PodLogOptions \"x\" is invalid: : Forbidden: `tailLines` and specific `stream` \
+                 are mutually exclusive for now",
             ),
             ("tailLines=x", "tailLines: \"x\" is not a number"),
             ("sinceTime=yesterday", "sinceTime: \"yesterday\" is not a time"),

@@ -243,7 +243,8 @@ pub fn need_whole(lab: &Lab) -> Result<(), LabError> {
         name => {
             let name = name.unwrap_or_default();
             let why = format!(
-                "a reset was interrupted; run `skiff lab reset {name}`, which erases newer data in volumes"
+                "a reset was interrupted; run `skiff lab reset {name}`, which erases newer data \
+                 in volumes"
             );
             refuse_with_reason("use the lab", why)
         }

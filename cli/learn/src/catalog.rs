@@ -81,7 +81,8 @@ pub(crate) fn read_lesson(folder: &Path) -> anyhow::Result<Lesson> {
     let shown = folder.display();
     ensure!(
         folder.join(PAGE_FILE).exists(),
-        "{shown} has no {PAGE_FILE}; if it contains several lessons, `skiff learn list {}` lists them",
+        "{shown} has no {PAGE_FILE}; if it contains several lessons, `skiff learn list {}` lists \
+         them",
         skiff_advice::quote(folder)
     );
     let id = folder.canonicalize()?.to_string_lossy().into_owned();

@@ -231,7 +231,8 @@ impl<I: Images> LearnSession<I> {
         self.claim_and_lock_dir()?;
         ensure!(
             self.require_running_lab().is_err(),
-            "a lesson is running; end it with `skiff learn stop`, which erases its volumes, or use another --dir"
+            "a lesson is running; end it with `skiff learn stop`, which erases its volumes, or \
+             use another --dir"
         );
         let mut failed = Vec::new();
         for lesson in &lessons {
@@ -322,7 +323,8 @@ impl<I: Images> LearnSession<I> {
             *boot == progress::current_boot_id() && self.runner.lab_dir().join("lab.json").exists();
         ensure!(
             is_up,
-            "the lesson's lab is gone; `skiff learn reset` makes a new one, and erases the old volumes"
+            "the lesson's lab is gone; `skiff learn reset` makes a new one, and erases the old \
+             volumes"
         );
         Ok(())
     }

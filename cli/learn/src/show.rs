@@ -70,7 +70,8 @@ pub(crate) fn print_task_and_next_steps(lesson: &Lesson, runner: &LessonRunner) 
         say!(
             "\n{}\n",
             bold_on_terminal(
-                "Open a shell for the lesson first; your current shell does not use the lesson's lab"
+                "Open a shell for the lesson first; your current shell does not use the lesson's \
+                 lab"
             )
         );
         let dir = LEARN_DIR.with(&runner.dir);

@@ -252,7 +252,10 @@ fn run_daemon(
              CAP_SYS_RESOURCE");
     }
     if let Err(error) = open_files::raise_limit() {
-        tracing::warn!(%error, "cannot raise the limit of open files; a busy node may run out of file descriptors");
+        tracing::warn!(
+            %error,
+            "cannot raise the limit of open files; a busy node may run out of file descriptors"
+        );
     }
     match block_on(command) {
         Ok(AfterStop::Exit) => Ok(()),

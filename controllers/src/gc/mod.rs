@@ -452,7 +452,11 @@ impl GarbageCollector {
             if let Ok(action) = self.decide_action(uid, &object).await
                 && let Err(error) = self.apply_action(uid, &object, action).await
             {
-                debug!(%error, name = object.name, "cannot delete the dependent now, it will be deleted after its owner");
+                debug!(
+                    %error,
+                    name = object.name,
+                    "cannot delete the dependent now, it will be deleted after its owner"
+                );
             }
         }
     }

@@ -407,7 +407,8 @@ mod tests {
             (
                 "NamespaceFinalizersRemaining",
                 "SomeFinalizersRemain",
-                "Some content in the namespace has finalizers remaining: example.com/hold in 1 resource instances",
+                "Some content in the namespace has finalizers remaining: example.com/hold in 1 \
+                 resource instances",
             ),
         ];
         assert_eq!(seen, expected);

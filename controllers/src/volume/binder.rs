@@ -283,7 +283,11 @@ impl VolumeBinder {
                 status.put(&["capacity", "storage"], size);
             }
             self.patch_claim_status(&claim, status).await?;
-            info!(claim = %Key::of(&claim.metadata), volume = name, "bound the claim to the volume");
+            info!(
+                claim = %Key::of(&claim.metadata),
+                volume = name,
+                "bound the claim to the volume"
+            );
         } else if claim.status.as_ref().and_then(|status| status.access_modes.as_ref()) != modes {
             self.patch_claim_status(&claim, json!({"accessModes": modes})).await?;
         }

@@ -302,7 +302,11 @@ impl GatewayState {
                 self.host_ports = ports;
             }
             self.apply_table();
-            debug!(objects = translated.len(), took = ?started_at.elapsed(), "applied a new routing table");
+            debug!(
+                objects = translated.len(),
+                took = ?started_at.elapsed(),
+                "applied a new routing table"
+            );
             self.queue_writes_of_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
         }
         // The proxy now has a routing table, so let the startup probe succeed. The old pod on this
@@ -331,7 +335,11 @@ impl GatewayState {
             let Err(error) = result else { continue };
             self.rebind_at = Some(skiff_clock::after(Instant::now(), REBIND_PAUSE));
             if !had_failed {
-                warn!(address = %socket.bind, %error, "cannot listen on this address, will try again");
+                warn!(
+                    address = %socket.bind,
+                    %error,
+                    "cannot listen on this address, will try again"
+                );
             }
         }
         // After a LoadBalancer Service has changed, its port is freed only a moment later. So keep

@@ -139,7 +139,11 @@ async fn send_object_writes(client: Client, key: Key, writes: Vec<PlannedWrite>)
                 if matches!(status.code, 404 | 409)
                     && !matches!(write, PlannedWrite::Apply(..)) => {}
             Err(error) => {
-                warn!(object = %key, error = chain(&error), "a write to the API server failed, will try again");
+                warn!(
+                    object = %key,
+                    error = chain(&error),
+                    "a write to the API server failed, will try again"
+                );
                 succeeded = false;
             }
         }

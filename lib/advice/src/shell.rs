@@ -225,7 +225,8 @@ mod tests {
         let arguments = ["lab", "exec", "node-1", "--", "echo", "a b"].map(OsString::from);
         assert_eq!(
             sudo_command_line(variables, "skiff", arguments),
-            "sudo --preserve-env=SKIFF_TOKEN SKIFF_LAB_DIR='/my lab' skiff lab exec node-1 -- echo 'a b'"
+            "sudo --preserve-env=SKIFF_TOKEN SKIFF_LAB_DIR='/my lab' skiff lab exec node-1 -- \
+             echo 'a b'"
         );
         let line =
             sudo_command_line([("SKIFF_GATEWAY_TOKEN".into(), "secret".into())], "skiff", []);

@@ -182,15 +182,18 @@ fn errors_in_files_have_place_and_cause() {
     let cases = [
         (
             "a:\n\tb: 1",
-            "line 2, column 1: found character that cannot start any token (indent with spaces, not tabs)",
+            "line 2, column 1: found character that cannot start any token (indent with spaces, \
+             not tabs)",
         ),
         (
             "a: 'b\nc: d",
-            "line 3, column 1: found unexpected end of stream (while scanning a quoted scalar from line 1)",
+            "line 3, column 1: found unexpected end of stream (while scanning a quoted scalar \
+             from line 1)",
         ),
         (
             "a: 1\n---\nb: [\n",
-            "line 4, column 1: did not find expected node content (in the list that begins at line 3)",
+            "line 4, column 1: did not find expected node content (in the list that begins at \
+             line 3)",
         ),
         ("a: &a 1\n---\nb: *a", "line 3: unknown anchor 'a' referenced"),
     ];

@@ -105,7 +105,11 @@ impl ArchiveSender {
     async fn restore_all_volumes(self, names: Vec<String>) {
         join_all(Vec::from_iter(names.iter().map(|name| self.restore_with_retries(name)))).await;
         if let Err(error) = skiff_files::remove_tree(&self.dir) {
-            warn!(%error, dir = %self.dir.display(), "cannot remove the staging directory of a restore");
+            warn!(
+                %error,
+                dir = %self.dir.display(),
+                "cannot remove the staging directory of a restore"
+            );
         }
     }
 

@@ -67,7 +67,11 @@ impl PruningRound<'_> {
             let last_copies = match self.find_last_copies(&path, catalog.as_ref(), &mut unsaved) {
                 Ok(last_copies) => last_copies,
                 Err(error) => {
-                    warn!(%error, file = %path.display(), "cannot read an old backup, so it is not deleted");
+                    warn!(
+                        %error,
+                        file = %path.display(),
+                        "cannot read an old backup, so it is not deleted"
+                    );
                     files.push(path);
                     continue;
                 }

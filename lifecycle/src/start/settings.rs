@@ -161,7 +161,11 @@ impl Settings {
         }
         let stored_settings = skiff_apiserver::cluster_settings::stored(&store);
         let api = self.api_config_with_ranges(stored_settings.as_ref().map(Ranges::of))?;
-        tracing::info!(pods = %api.cluster_cidr, services = %api.service_cidr, "the cluster uses these address ranges");
+        tracing::info!(
+            pods = %api.cluster_cidr,
+            services = %api.service_cidr,
+            "the cluster uses these address ranges"
+        );
         if api.service_cidr.family() == Family::V6 {
             // This master needs an IPv6 address, because the masters' addresses are the endpoints
             // of the Service `kubernetes`.

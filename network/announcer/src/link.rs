@@ -96,7 +96,13 @@ impl Link {
         };
         // An error means that the link is down or that its queue is full. A debug message is
         // enough, because every packet is sent again later.
-        handled.unwrap_or_else(|error| debug!(%error, interface = self.interface_index, "cannot send or receive a packet for a load balancer address"));
+        handled.unwrap_or_else(|error| {
+            debug!(
+                %error,
+                interface = self.interface_index,
+                "cannot send or receive a packet for a load balancer address"
+            )
+        });
     }
 
     fn tick(&mut self) -> io::Result<()> {

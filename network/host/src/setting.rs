@@ -101,7 +101,11 @@ pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
             ) =>
         {
-            tracing::warn!(%error, file = %file.display(), "cannot save the earlier kernel settings, because the disk is full");
+            tracing::warn!(
+                %error,
+                file = %file.display(),
+                "cannot save the earlier kernel settings, because the disk is full"
+            );
             Ok(())
         }
         written => written,

@@ -474,7 +474,11 @@ impl PodNetwork {
             let ProbePlan { peers_to_probe, probe_routes } =
                 plan_probes(unprobed_next_hops, observed);
             if let Err(error) = prober.set_peers(peers_to_probe).await {
-                warn!(%error, port = PROBE_PORT, "cannot probe whether this subnet needs the tunnel");
+                warn!(
+                    %error,
+                    port = PROBE_PORT,
+                    "cannot probe whether this subnet needs the tunnel"
+                );
             }
             desired = probe_routes;
         }

@@ -130,7 +130,10 @@ pub(super) async fn watch_dns_settings(
     let parse_settings = |data: &BTreeMap<String, String>| {
         let data = data.iter().map(|(key, text)| (key.as_str(), text.as_str()));
         let settings = Settings::read(data).unwrap_or_else(|mistake| {
-            warn!(%mistake, "ignoring the ConfigMap {NAMESPACE}/{NAME}, because its DNS settings are invalid");
+            warn!(
+                %mistake,
+                "ignoring the ConfigMap {NAMESPACE}/{NAME}, because its DNS settings are invalid"
+            );
             Settings::default()
         });
         CustomNamesState::Loaded(Arc::new(CustomNames::new(settings, &own_addresses)))

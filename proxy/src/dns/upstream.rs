@@ -111,12 +111,18 @@ impl UpstreamServer {
             return response;
         }
         let Some(_permit) = sockets.try_acquire() else {
-            debug!(address = %self.address, "cannot query an upstream name server, because too many sockets are open");
+            debug!(
+                address = %self.address,
+                "cannot query an upstream name server, because too many sockets are open"
+            );
             return ResponseCode::ServFail.into();
         };
         let result = timeout(QUERY_TIMEOUT, query_name_server(self.address, question)).await;
         let Ok(Ok(mut response)) = result else {
-            debug!(address = %self.address, "a query to an upstream name server failed or timed out");
+            debug!(
+                address = %self.address,
+                "a query to an upstream name server failed or timed out"
+            );
             self.mark_silent();
             return ResponseCode::ServFail.into();
         };

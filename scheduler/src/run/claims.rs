@@ -80,7 +80,12 @@ impl Scheduler {
         let updates_tx = self.updates_tx.clone();
         self.writes.start_write(WriteLane::Normal, pod, |binder, pod| async move {
             if let Err(error) = binder.bind_volumes(&choices).await {
-                debug!(pod = %pod.name, namespace = %pod.namespace, error = chain(&error), "cannot write the volumes or nodes that were chosen for a pod's claims");
+                debug!(
+                    pod = %pod.name,
+                    namespace = %pod.namespace,
+                    error = chain(&error),
+                    "cannot write the volumes or nodes that were chosen for a pod's claims"
+                );
                 let claims = choices.iter().map(Choice::claim).collect();
                 // Sending fails only if the scheduler is stopping, so the error can be ignored.
                 let _ = updates_tx.send(Update::VolumeChoiceFailed(pod, claims)).await;

@@ -508,9 +508,20 @@ impl Scheduler {
         let updates_tx = self.updates_tx.clone();
         self.writes.start_write(WriteLane::Normal, pod, |binder, pod| async move {
             match binder.bind(&pod, &node).await {
-                Ok(()) => info!(pod = %pod.name, namespace = %pod.namespace, %node, "bound a pod to its node"),
+                Ok(()) => info!(
+                    pod = %pod.name,
+                    namespace = %pod.namespace,
+                    %node,
+                    "bound a pod to its node"
+                ),
                 Err(error) => {
-                    debug!(pod = %pod.name, namespace = %pod.namespace, %node, error = chain(&error), "cannot bind a pod to its node");
+                    debug!(
+                        pod = %pod.name,
+                        namespace = %pod.namespace,
+                        %node,
+                        error = chain(&error),
+                        "cannot bind a pod to its node"
+                    );
                     // If the pod already has a node or was deleted, the watch will report that
                     // change, so the pod needs no further attempt.
                     if binder.is_bound_or_gone(&pod, &error).await {

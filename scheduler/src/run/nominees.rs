@@ -175,7 +175,13 @@ impl Scheduler {
 
         // Topology spread constraints ignore terminating pods, so other pods may fit now.
         self.changes.record(Changes::POD_GONE);
-        info!(pod = %pod.name, namespace = %pod.namespace, %node, victims = victims.len(), "preempting other pods to make room for a pod");
+        info!(
+            pod = %pod.name,
+            namespace = %pod.namespace,
+            %node,
+            victims = victims.len(),
+            "preempting other pods to make room for a pod"
+        );
 
         // Write the nomination before the evictions. If another master becomes the leader, its
         // scheduler must know for which pod the victims were evicted.
@@ -191,7 +197,12 @@ impl Scheduler {
         self.writes.start_write(WriteLane::Urgent, pod, |binder, pod| async move {
             for victim in victims {
                 if let Err(error) = binder.evict(&victim, &pod, &node).await {
-                    warn!(pod = %victim.name, namespace = %victim.namespace, error = chain(&error), "cannot preempt a pod, because its eviction failed");
+                    warn!(
+                        pod = %victim.name,
+                        namespace = %victim.namespace,
+                        error = chain(&error),
+                        "cannot preempt a pod, because its eviction failed"
+                    );
                     // Sending fails only if the scheduler is stopping, so the error can be ignored.
                     let _ = updates_tx.send(Update::EvictionFailed(pod.clone(), victim)).await;
                 }

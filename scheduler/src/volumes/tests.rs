@@ -72,9 +72,8 @@ fn a_pod_runs_where_its_claims_can_be_used() {
         (
             "volume is gone",
             vec![claim_json("data", "later", bound(), "v")],
-            Err(
-                "0/2 nodes are available: persistentvolumeclaim \"data\" bound to non-existent persistentvolume \"v\".",
-            ),
+            Err("0/2 nodes are available: persistentvolumeclaim \"data\" bound to non-existent \
+                 persistentvolume \"v\"."),
         ),
         (
             "not bound yet",
@@ -96,9 +95,8 @@ fn a_pod_runs_where_its_claims_can_be_used() {
                 claim_json("data", "later", Value::Null, ""),
                 waiting_storage_class(no_provisioner),
             ],
-            Err(
-                "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.",
-            ),
+            Err("0/2 nodes are available: 2 node(s) didn't find available persistent volumes to \
+                 bind."),
         ),
         (
             "provisioned anywhere",
@@ -241,7 +239,8 @@ fn read_write_once_pod_allows_one_pod() {
     cluster.upsert_pod(Arc::new(PodInfo { node: Some("b".into()), ..pod_using_claim("q") }));
     assert_eq!(
         place(&pod_using_claim("p"), &cluster).unwrap_err().to_string(),
-        "0/2 nodes are available: 2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod."
+        "0/2 nodes are available: 2 node(s) unavailable due to PersistentVolumeClaim with \
+         ReadWriteOncePod access mode already in-use by another pod."
     );
 }
 

@@ -119,7 +119,8 @@ impl Mirror {
                 }
                 WatchStopReason::Compacted => {
                     tracing::warn!(
-                        "etcd has compacted revisions that were not received yet, loading everything again"
+                        "etcd has compacted revisions that were not received yet, loading \
+                         everything again"
                     );
                     match self.reload().await {
                         Ok(()) => {}

@@ -44,7 +44,10 @@ pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
         };
         match written {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
-                tracing::warn!(%error, "no space to rewrite the newest log file, syncing it instead");
+                tracing::warn!(
+                    %error,
+                    "no space to rewrite the newest log file, syncing it instead"
+                );
                 let _ = std::fs::remove_file(newest.with_extension("tmp"));
                 std::fs::File::open(&newest)?.sync_all()?;
             }

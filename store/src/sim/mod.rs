@@ -122,7 +122,8 @@ fn all_seeds_pass_the_checks() {
     }
     let [writes, watched, events] = [writes, watched, events].map(AtomicU64::into_inner);
     println!(
-        "{count} seeds: {writes} writes acknowledged, {watched} events watched, {events} simulated events"
+        "{count} seeds: {writes} writes acknowledged, {watched} events watched, {events} \
+         simulated events"
     );
     // A group that does nothing would also pass all checks, so require some activity. A single seed
     // may have little activity, so this requirement applies only if there are enough seeds.

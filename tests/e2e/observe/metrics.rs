@@ -15,7 +15,8 @@ const QUERIES: [&str; 10] = [
     "apiserver_request_duration_seconds_bucket{verb='POST',resource='pods',scope='resource'} > 0",
     "apiserver_storage_objects{resource='nodes'} == 2",
     "scheduler_schedule_attempts_total{result='scheduled'} > 0",
-    "workqueue_queue_duration_seconds_count > 0 and workqueue_adds_total > 0 and workqueue_depth == 0",
+    "workqueue_queue_duration_seconds_count > 0 and workqueue_adds_total > 0 and workqueue_depth \
+     == 0",
     "kubelet_pod_start_duration_seconds_count > 0",
     "container_memory_working_set_bytes{container='prometheus'} * on(namespace, pod) kube_pod_info",
     "kube_pod_status_phase{namespace='monitoring',phase='Running'} == 1",

@@ -61,7 +61,8 @@ fn a_watch_follows_a_request_to_packets() {
     let stages: Vec<&str> = steps.iter().map(|step| step["stage"].as_str().unwrap()).collect();
     assert_eq!(
         stages.join(" "),
-        "Request Controller Controller Scheduler Image Container Probe Endpoint Rule Rule Endpoint Packets"
+        "Request Controller Controller Scheduler Image Container Probe Endpoint Rule Rule \
+         Endpoint Packets"
     );
     assert_eq!(steps[10]["socket"], true);
     // The `Image` step may lack a time, because its time comes from an Event that may not have

@@ -66,7 +66,11 @@ impl Plugins {
         let serve = async {
             let dir = Layout::of(&self.data_dir).device_plugins();
             if let Err(error) = self.clone().serve_registrations(dir.clone()).await {
-                warn!(%error, ?dir, "cannot open the socket through which device plug-ins register");
+                warn!(
+                    %error,
+                    ?dir,
+                    "cannot open the socket through which device plug-ins register"
+                );
             }
         };
         cancel

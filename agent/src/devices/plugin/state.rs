@@ -198,8 +198,10 @@ impl State {
         let free_count = free.len();
         if free_count < count {
             return Err(format!(
-"{free_count} devices are healthy and free, but the container needs {count}; see the device plug-in's log"
-            ).into());
+                "{free_count} devices are healthy and free, but the container needs {count}; see \
+                 the device plug-in's log"
+            )
+            .into());
         }
         let available = free.iter().cloned().collect();
         let must_include = reusable.iter().filter_map(|id| free.take(id)).take(count).collect();

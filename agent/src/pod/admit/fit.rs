@@ -300,7 +300,8 @@ mod tests {
         ));
         let ports = Some((
             "NodePorts",
-            "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports",
+            "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod \
+             ports",
         ));
         let taint = Some((
             "TaintToleration",

@@ -209,14 +209,16 @@ mod tests {
                 json!({"hostNetwork": true, "securityContext": sysctl("net.ipv4.tcp_syncookies")}),
                 Some((
                     "SysctlForbidden",
-                    "forbidden sysctl: \"net.ipv4.tcp_syncookies\" not allowed with host net enabled",
+                    "forbidden sysctl: \"net.ipv4.tcp_syncookies\" not allowed with host net \
+                     enabled",
                 )),
             ),
             (
                 json!({"hostIPC": true, "securityContext": sysctl("kernel.shm_rmid_forced")}),
                 Some((
                     "SysctlForbidden",
-                    "forbidden sysctl: \"kernel.shm_rmid_forced\" not allowed with host ipc enabled",
+                    "forbidden sysctl: \"kernel.shm_rmid_forced\" not allowed with host ipc \
+                     enabled",
                 )),
             ),
             (json!({"securityContext": armor("Unconfined")}), None),

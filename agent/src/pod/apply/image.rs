@@ -60,7 +60,8 @@ pub(in crate::pod) async fn find_image(
         match find_local_image(&request, &name).await? {
             LocalImage::Usable(image) => {
                 let message = format!(
-                    "Container image \"{requested}\" {ALREADY_PRESENT} on machine and can be accessed by the pod"
+                    "Container image \"{requested}\" {ALREADY_PRESENT} on machine and can be \
+                     accessed by the pod"
                 );
                 request.record_event(Severity::Normal, reasons::PULLED, message);
                 return Ok(image);
@@ -149,7 +150,8 @@ async fn pull_image(
     let requested = request.requested;
     if !secrets.missing_names.is_empty() {
         let message = format!(
-            "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+            "Unable to retrieve some image pull secrets ({}); attempting to pull the image may \
+             not succeed.",
             secrets.missing_names.join(", ")
         );
         request.record_event(Severity::Warning, "FailedToRetrieveImagePullSecret", message);
@@ -182,7 +184,8 @@ async fn pull_image(
     if let Some(RegistryFallback { error, node, is_kept }) = pulled.fallback {
         let source = if is_kept { "this node".to_owned() } else { format!("node {node}") };
         let message = format!(
-            "The registry did not provide \"{requested}\", so the image from {source} runs, which may be outdated: {error}"
+            "The registry did not provide \"{requested}\", so the image from {source} runs, which \
+             may be outdated: {error}"
         );
         request.record_event(Severity::Warning, reasons::REGISTRY_FAILED, message);
         fallback_source = Some(source);

@@ -37,7 +37,8 @@ async fn pods_that_do_not_fit_fail_with_a_reason() {
     assert_eq!(other["status"]["reason"], "OutOfcpu");
     assert_eq!(
         other["status"]["message"],
-        "Pod was rejected: Node didn't have enough resource: cpu, requested: 2000, used: 3000, capacity: 4000"
+        "Pod was rejected: Node didn't have enough resource: cpu, requested: 2000, used: 3000, \
+         capacity: 4000"
     );
     assert_eq!(other["status"]["containerStatuses"], Value::Null);
     node.wait_for_event("OutOfcpu").await;
@@ -137,7 +138,8 @@ async fn admission_uses_current_node_labels() {
     assert_eq!(other["status"]["reason"], "NodeAffinity");
     assert_eq!(
         other["status"]["message"],
-        "Pod was rejected: Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector"
+        "Pod was rejected: Predicate NodeAffinity failed: node(s) didn't match Pod's node \
+         affinity/selector"
     );
     node.stop_agent().await;
 }

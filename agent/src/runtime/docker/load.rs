@@ -40,7 +40,11 @@ impl Docker {
     /// Removes the incomplete image that a failed load has left behind.
     async fn remove_incomplete_image(&self, name: &str) {
         if let Err(error) = self.remove_image(name).await {
-            warn!(image = name, %error, "cannot remove an incomplete image; remove it with `docker rmi`");
+            warn!(
+                image = name,
+                %error,
+                "cannot remove an incomplete image; remove it with `docker rmi`"
+            );
         }
     }
 }

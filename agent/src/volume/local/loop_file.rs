@@ -259,7 +259,8 @@ impl LoopFile {
         tool.args(words).args(paths).env("PATH", search_path + ":/usr/sbin:/sbin").stdin(lock);
         tool.env("LC_ALL", "C").output().map_err(|error| {
             let message = format!(
-                "cannot run {program}: {error}; a size limit needs e2fsprogs and util-linux on the node"
+                "cannot run {program}: {error}; a size limit needs e2fsprogs and util-linux on \
+                 the node"
             );
             io::Error::new(error.kind(), message)
         })

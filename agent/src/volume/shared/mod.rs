@@ -180,7 +180,9 @@ mod tests {
         let used = [("v".into(), Used { home: "n1".into(), access: access.clone() })].into();
         tokio::select! {
             () = task => panic!("the keeper has ended"),
-            report = shared.apply_assignment(Assignment { used, ..Assignment::default() }) => assert!(report.unwrap().is_empty()),
+            report = shared.apply_assignment(Assignment { used, ..Assignment::default() }) => assert!(
+                report.unwrap().is_empty()
+            ),
         }
         let (shared, _task) = start().await.unwrap();
         assert_eq!(shared.wait_for_access("v", "n1").await, Some(access));

@@ -340,7 +340,8 @@ impl<'e> TypeChecker<'e> {
                 // The type name of a nested object must be the path of its field, such as
                 // `Object.spec`.
                 let message = format!(
-                    "unexpected type name \"{found}\", expected \"{name}.{}\", which matches field name path from root Object type",
+                    "unexpected type name \"{found}\", expected \"{name}.{}\", which matches \
+                     field name path from root Object type",
                     field.name
                 );
                 self.report_error(field.value.offset, message);

@@ -95,14 +95,16 @@ fn optionals() {
 #[test]
 fn conversions_and_times() {
     assert_all_true(&[
-        "int('42') == 42 && int(4.9) == 4 && int(5u) == 5 && uint('7') == 7u && double('1.5') == 1.5",
+        "int('42') == 42 && int(4.9) == 4 && int(5u) == 5 && uint('7') == 7u && double('1.5') == \
+         1.5",
         "string(42) == '42' && string(10.5) == '10.5' && string(true) == 'true'",
         "string(1e6) == '1e+06' && string(0.00001) == '1e-05' && string(b'abc') == 'abc'",
         "bool('true') && !bool('0')",
         "duration('1h2m3s4ms') == duration('1h2m') + duration('3s4ms')",
         "string(duration('1h2m3s4ms')) == '3723.004s' && duration('90m').getHours() == 1",
         "duration('90m').getMinutes() == 90 && duration('1500ms').getMilliseconds() == 1500",
-        "timestamp('2011-08-18T00:00:00.000+01:00') + duration('19h3m37s10ms') == timestamp('2011-08-18T19:03:37.010+01:00')",
+        "timestamp('2011-08-18T00:00:00.000+01:00') + duration('19h3m37s10ms') == \
+         timestamp('2011-08-18T19:03:37.010+01:00')",
         "timestamp('2011-08-18T19:03:37.01+01:00').getDate('01:00') == 18",
         "timestamp('2023-12-25T10:20:30.5Z').getFullYear() == 2023",
         "timestamp('2023-12-25T10:20:30.5Z').getMonth() == 11",
@@ -129,16 +131,21 @@ fn strings() {
         "'hello hello'.replace('he', 'we', 1) == 'wello hello' && 'ab'.replace('', '_') == '_a_b_'",
         "'hello hello'.replace('he', 'we', 0) == 'hello hello'",
         "'hello hello hello'.split(' ') == ['hello', 'hello', 'hello']",
-        "'hello hello hello'.split(' ', 2) == ['hello', 'hello hello'] && 'a b'.split(' ', 0) == []",
-        "'a b'.split(' ', -1) == ['a', 'b'] && 'héy'.split('') == ['h', 'é', 'y'] && ''.split('') == []",
+        "'hello hello hello'.split(' ', 2) == ['hello', 'hello hello'] && 'a b'.split(' ', 0) == \
+         []",
+        "'a b'.split(' ', -1) == ['a', 'b'] && 'héy'.split('') == ['h', 'é', 'y'] && ''.split('') \
+         == []",
         "'tacocat'.substring(4) == 'cat' && 'tacocat'.substring(0, 4) == 'taco'",
         "'  trim  '.trim() == 'trim' && ['a', 'b'].join() == 'ab' && ['a', 'b'].join('-') == 'a-b'",
         "'this is %s'.format(['a test']) == 'this is a test' && '100%%'.format([]) == '100%'",
-        "'%d %s %f %s %s'.format([1, 'abc', 1.0, duration('1m'), timestamp('2000-01-01T00:00:00.000Z')]) == '1 abc 1.000000 60s 2000-01-01T00:00:00Z'",
+        "'%d %s %f %s %s'.format([1, 'abc', 1.0, duration('1m'), \
+         timestamp('2000-01-01T00:00:00.000Z')]) == '1 abc 1.000000 60s 2000-01-01T00:00:00Z'",
         "'%e'.format([3.14]) == '3.140000 × 10⁰⁰' && '%.2f'.format([1234.5]) == '1,234.50'",
-        "'%o %o %o'.format([7, 8, 9]) == '7 10 11' && '%b %b %b'.format([7, 8, 9]) == '111 1000 1001'",
+        "'%o %o %o'.format([7, 8, 9]) == '7 10 11' && '%b %b %b'.format([7, 8, 9]) == '111 1000 \
+         1001'",
         "'%x %X %x'.format([255, 255, 'hi']) == 'ff FF 6869'",
-        "'%s'.format([['a', 1, true]]) == '[\"a\", 1, true]' && '%s'.format([{'b': 1, 'a': 2}]) == '{\"a\":2, \"b\":1}'",
+        "'%s'.format([['a', 1, true]]) == '[\"a\", 1, true]' && '%s'.format([{'b': 1, 'a': 2}]) \
+         == '{\"a\":2, \"b\":1}'",
         "strings.quote('a\"b') == '\"a\\\\\"b\"'",
     ]);
 }
@@ -147,7 +154,8 @@ fn strings() {
 fn lists_and_sets() {
     assert_all_true(&[
         "[1, 2, 2].isSorted() && !['b', 'a'].isSorted() && [].isSorted()",
-        "[1, 3].sum() == 4 && [1.5, 2.5].sum() == 4.0 && [duration('1s'), duration('2s')].sum() == duration('3s')",
+        "[1, 3].sum() == 4 && [1.5, 2.5].sum() == 4.0 && [duration('1s'), duration('2s')].sum() \
+         == duration('3s')",
         "[1, 3].max() == 3 && ['a', 'c'].min() == 'a' && [].sum() == 0",
         "[1, 2, 2, 3].indexOf(2) == 1 && [1, 2, 2, 3].lastIndexOf(2) == 2 && [1].indexOf(5) == -1",
         "[1, 2, 3, 4].slice(1, 3) == [2, 3] && [[1], [2, 3]].flatten() == [1, 2, 3]",
@@ -168,15 +176,19 @@ fn libraries() {
         "'abc 123'.find('[0-9]+') == '123' && 'abc'.find('x') == ''",
         "'123 abc 456'.findAll('[0-9]+') == ['123', '456'] && '1 2 3'.findAll('[0-9]', 1) == ['1']",
         "url('https://example.com:80/path?a=1&a=2&b=x%20y').getHost() == 'example.com:80'",
-        "url('https://example.com:80/').getHostname() == 'example.com' && url('https://example.com/').getPort() == ''",
-        "url('https://[::1]:80/').getHostname() == '::1' && url('https://[::1]:80/').getPort() == '80'",
+        "url('https://example.com:80/').getHostname() == 'example.com' && \
+         url('https://example.com/').getPort() == ''",
+        "url('https://[::1]:80/').getHostname() == '::1' && url('https://[::1]:80/').getPort() == \
+         '80'",
         "url('https://example.com/path with spaces/').getEscapedPath() == '/path%20with%20spaces/'",
         "url('https://example.com/?k1=a&k2=b&k2=c').getQuery() == {'k1': ['a'], 'k2': ['b', 'c']}",
         "url('/path').getScheme() == '' && url('HTTPS://x/').getScheme() == 'https'",
         "isURL('https://user:pass@example.com:80/path?query=val#fragment') && isURL('/absolute-path')",
         "!isURL('https://a:b:c/') && !isURL('../relative-path') && !isURL('')",
-        "isIP('127.0.0.1') && isIP('::1') && !isIP('127.0.0.256') && !isIP(':::1') && !isIP('01.2.3.4')",
-        "ip('192.168.0.1').family() == 4 && ip('::1').family() == 6 && ip('127.0.0.1').isLoopback()",
+        "isIP('127.0.0.1') && isIP('::1') && !isIP('127.0.0.256') && !isIP(':::1') && \
+         !isIP('01.2.3.4')",
+        "ip('192.168.0.1').family() == 4 && ip('::1').family() == 6 && \
+         ip('127.0.0.1').isLoopback()",
         "ip('0.0.0.0').isUnspecified() && ip('224.0.0.1').isLinkLocalMulticast()",
         "ip('169.254.169.254').isLinkLocalUnicast() && ip('192.168.0.1').isGlobalUnicast()",
         "!ip('255.255.255.255').isGlobalUnicast() && !isIP('::ffff:1.2.3.4')",
@@ -185,12 +197,17 @@ fn libraries() {
         "isCIDR('192.168.0.0/16') && !isCIDR('192.168.0.0/') && !isCIDR('10.0.0.0/33')",
         "cidr('192.168.0.0/24').containsIP('192.168.0.1') && !cidr('192.168.0.0/24').containsIP(ip('192.168.1.1'))",
         "cidr('192.168.0.0/24').containsCIDR('192.168.0.0/25') && !cidr('192.168.0.0/24').containsCIDR(cidr('192.168.0.0/23'))",
-        "cidr('192.168.0.1/24').ip() == ip('192.168.0.1') && cidr('192.168.0.1/24').masked() == cidr('192.168.0.0/24')",
+        "cidr('192.168.0.1/24').ip() == ip('192.168.0.1') && cidr('192.168.0.1/24').masked() == \
+         cidr('192.168.0.0/24')",
         "cidr('192.168.0.0/24').prefixLength() == 24 && string(cidr('::1/128')) == '::1/128'",
-        "isSemver('1.0.0') && isSemver('0.1.0-alpha.1') && !isSemver('v1.0') && isSemver('v1.0', true)",
-        "semver('1.2.3').major() == 1 && semver('1.2.3').minor() == 2 && semver('1.2.3').patch() == 3",
-        "semver('1.2.3').compareTo(semver('2.0.0')) == -1 && semver('1.0.0').isGreaterThan(semver('1.0.0-rc.1'))",
-        "semver('01.01.01', true) == semver('1.1.1') && semver('1', true).isLessThan(semver('1.0.1'))",
+        "isSemver('1.0.0') && isSemver('0.1.0-alpha.1') && !isSemver('v1.0') && isSemver('v1.0', \
+         true)",
+        "semver('1.2.3').major() == 1 && semver('1.2.3').minor() == 2 && semver('1.2.3').patch() \
+         == 3",
+        "semver('1.2.3').compareTo(semver('2.0.0')) == -1 && \
+         semver('1.0.0').isGreaterThan(semver('1.0.0-rc.1'))",
+        "semver('01.01.01', true) == semver('1.1.1') && semver('1', \
+         true).isLessThan(semver('1.0.1'))",
     ]);
 }
 

@@ -127,7 +127,8 @@ impl SchemaRulesValidator {
             if compiled.reads_old_self() {
                 if let Some(list) = &position.uncorrelatable_list {
                     let detail = format!(
-                        "oldSelf cannot be used on the uncorrelatable portion of the schema within {list}"
+                        "oldSelf cannot be used on the uncorrelatable portion of the schema \
+                         within {list}"
                     );
                     let field = format!("{rule_path}.rule");
                     self.add_error(&field, FieldReason::Invalid, json!(compiled.source), detail);

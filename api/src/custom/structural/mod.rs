@@ -148,7 +148,8 @@ fn check_root_with_status_subresource(
     if schema.iter().any(|(name, value)| is_set(value) && !is_allowed(name)) {
         let names: Vec<&str> = ROOT_KEYWORDS_WITH_STATUS.iter().map(|(_, name)| *name).collect();
         let why = format!(
-            "only [{}] fields are allowed at the root of the schema if the status subresource is enabled",
+            "only [{}] fields are allowed at the root of the schema if the status subresource is \
+             enabled",
             names.join(" ")
         );
         errors.invalid(path, Value::Null, why);

@@ -271,7 +271,8 @@ fn validate_deprecation_warning(version: &Value, path: &Path<'_>, errors: &mut E
     }
     if let Some((index, _)) = warning.char_indices().find(|(_, c)| c.is_control()) {
         let detail = format!(
-            "must only contain printable UTF-8 characters; non-printable character found at index {index}"
+            "must only contain printable UTF-8 characters; non-printable character found at index \
+             {index}"
         );
         errors.invalid(&path, warning, detail);
     }
@@ -390,7 +391,9 @@ fn validate_stored_versions(object: &Value, errors: &mut Errors) {
         if !versions.iter().any(|version| version["name"] == *stored) {
             let name = stored.as_str().unwrap_or_default();
             let detail = format!(
-                "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {name} and removes {name} from status.storedVersions"
+                "missing from spec.versions; {name} was previously a storage version, and must \
+                 remain in spec.versions until a storage migration ensures no data remains \
+                 persisted in {name} and removes {name} from status.storedVersions"
             );
             errors.invalid(&path.index(index), name, detail);
         }

@@ -224,8 +224,10 @@ mod tests {
                 "/spec/selector/matchExpressions",
                 json!([{"key": "a", "operator": "In"}, {"key": "b", "operator": "x", "values": ["c d"]}]),
                 &[
-                    "spec.selector.matchExpressions[0].values: Required: must be specified when `operator` is 'In' or 'NotIn'",
-                    "spec.selector.matchExpressions[1].operator: Invalid: not a valid selector operator",
+                    "spec.selector.matchExpressions[0].values: Required: must be specified when \
+                     `operator` is 'In' or 'NotIn'",
+                    "spec.selector.matchExpressions[1].operator: Invalid: not a valid selector \
+                     operator",
                     "spec.selector.matchExpressions[1].values[0]: Invalid",
                     "spec.selector: Invalid: invalid label selector",
                 ],
@@ -249,7 +251,8 @@ mod tests {
                 json!({"rollingUpdate": {"maxSurge": "x", "maxUnavailable": "101%"}}),
                 &[
                     "spec.strategy.rollingUpdate.maxSurge: Invalid: a valid percent string must be",
-                    "spec.strategy.rollingUpdate.maxUnavailable: Invalid: must not be greater than 100%",
+                    "spec.strategy.rollingUpdate.maxUnavailable: Invalid: must not be greater \
+                     than 100%",
                 ],
             ),
             ("/spec/progressDeadlineSeconds", json!(0), &["spec.progressDeadlineSeconds: Invalid: must be greater than minReadySeconds"]),

@@ -290,15 +290,28 @@ mod tests {
         let kind = Kind::<StatefulSet> { minimal: minimal_workload(), default: set_defaults };
         kind.assert_create_cases(&[
             ("/metadata/name", json!("a.b"), &["metadata.name: Invalid: must not contain dots"]),
-            ("/spec/podManagementPolicy", json!("x"), &["spec.podManagementPolicy: Invalid: must be 'OrderedReady' or 'Parallel'"]),
-            ("/spec/updateStrategy", json!({"type": "x"}), &["spec.updateStrategy: Invalid: must be 'RollingUpdate' or 'OnDelete'"]),
-            ("/spec/updateStrategy", json!({"rollingUpdate": {"partition": -1}}), &["spec.updateStrategy.rollingUpdate.partition: Invalid"]),
+            (
+                "/spec/podManagementPolicy",
+                json!("x"),
+                &["spec.podManagementPolicy: Invalid: must be 'OrderedReady' or 'Parallel'"],
+            ),
+            (
+                "/spec/updateStrategy",
+                json!({"type": "x"}),
+                &["spec.updateStrategy: Invalid: must be 'RollingUpdate' or 'OnDelete'"],
+            ),
+            (
+                "/spec/updateStrategy",
+                json!({"rollingUpdate": {"partition": -1}}),
+                &["spec.updateStrategy.rollingUpdate.partition: Invalid"],
+            ),
             ("/spec/ordinals", json!({"start": -1}), &["spec.ordinals.start: Invalid"]),
             (
                 "/spec/volumeClaimTemplates",
                 json!([{"metadata": {"name": "data"}, "spec": {}}]),
                 &[
-                    "spec.volumeClaimTemplates[0].spec.accessModes: Required: at least 1 access mode is required",
+                    "spec.volumeClaimTemplates[0].spec.accessModes: Required: at least 1 access \
+                     mode is required",
                     "spec.volumeClaimTemplates[0].spec.resources[storage]: Required",
                 ],
             ),

@@ -140,18 +140,27 @@ mod tests {
             default: set_defaults,
         };
         kind.assert_create_cases(&[
-            ("/subsets/0/addresses", json!([]), &["subsets[0]: Required: must specify `addresses` or `notReadyAddresses`"]),
+            (
+                "/subsets/0/addresses",
+                json!([]),
+                &["subsets[0]: Required: must specify `addresses` or `notReadyAddresses`"],
+            ),
             (
                 "/subsets/0/addresses",
                 json!([{"ip": "127.0.0.1"}, {"ip": "169.254.1.1"}, {"ip": "x"}, {"ip": "0.0.0.0"}]),
                 &[
-                    "subsets[0].addresses[0].ip: Invalid: may not be in the loopback range (127.0.0.0/8, ::1/128)",
+                    "subsets[0].addresses[0].ip: Invalid: may not be in the loopback range \
+                     (127.0.0.0/8, ::1/128)",
                     "subsets[0].addresses[1].ip: Invalid: may not be in the link-local range",
                     "subsets[0].addresses[2].ip: Invalid: must be a valid IP address",
                     "subsets[0].addresses[3].ip: Invalid: may not be unspecified",
                 ],
             ),
-            ("/subsets/0/ports", json!([{"port": 1}, {"port": 0, "name": "a"}]), &["subsets[0].ports[0].name: Required", "subsets[0].ports[1].port: Invalid"]),
+            (
+                "/subsets/0/ports",
+                json!([{"port": 1}, {"port": 0, "name": "a"}]),
+                &["subsets[0].ports[0].name: Required", "subsets[0].ports[1].port: Invalid"],
+            ),
         ]);
         kind.assert_update_cases(Part::Main, &[("/subsets", json!([]), &[])]);
     }

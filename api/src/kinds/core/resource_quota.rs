@@ -268,8 +268,10 @@ mod tests {
                 "/spec/scopeSelector",
                 json!({"matchExpressions": [{"scopeName": "VolumeAttributesClass", "operator": "Exists"}]}),
                 &[
-                    "spec.scopeSelector.matchExpressions: Invalid: unsupported scope applied to resource",
-                    "spec.scopeSelector.matchExpressions: Invalid: unsupported scope applied to resource",
+                    "spec.scopeSelector.matchExpressions: Invalid: unsupported scope applied to \
+                     resource",
+                    "spec.scopeSelector.matchExpressions: Invalid: unsupported scope applied to \
+                     resource",
                 ],
             ),
             (

@@ -160,7 +160,8 @@ fn validate_queuing(errors: &mut Errors, queuing: &QueuingConfiguration, path: &
         errors.invalid(&path.child("handSize"), hand_size, detail);
     } else if f64::from(queues).log2() * f64::from(hand_size) > 60.0 {
         let detail = format!(
-            "required entropy bits of deckSize {queues} and handSize {hand_size} should not be greater than 60"
+            "required entropy bits of deckSize {queues} and handSize {hand_size} should not be \
+             greater than 60"
         );
         errors.invalid(&path.child("handSize"), hand_size, detail);
     }

@@ -234,7 +234,8 @@ mod tests {
                 json!([{"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8", "except": ["11.0.0.0/16", "10.0.0.0/8"]}}]),
                 &[
                     "spec.ingress[0].from[0]: Forbidden: may not specify both ipBlock",
-                    "spec.ingress[0].from[0].ipBlock.except[0]: Invalid: must be a strict subset of `cidr` 10.0.0.0/8",
+                    "spec.ingress[0].from[0].ipBlock.except[0]: Invalid: must be a strict subset \
+                     of `cidr` 10.0.0.0/8",
                     "spec.ingress[0].from[0].ipBlock.except[1]: Invalid: must be a strict subset",
                 ],
             ),
@@ -242,9 +243,12 @@ mod tests {
                 "/spec/egress",
                 json!([{"ports": [{"port": 80, "endPort": 70}, {"endPort": 1}, {"port": "x", "endPort": 1}]}]),
                 &[
-                    "spec.egress[0].ports[0].endPort: Invalid: must be greater than or equal to `port`",
-                    "spec.egress[0].ports[1].endPort: Invalid: may not be specified when `port` is not",
-                    "spec.egress[0].ports[2].endPort: Invalid: may not be specified when `port` is non-numeric",
+                    "spec.egress[0].ports[0].endPort: Invalid: must be greater than or equal to \
+                     `port`",
+                    "spec.egress[0].ports[1].endPort: Invalid: may not be specified when `port` \
+                     is not",
+                    "spec.egress[0].ports[2].endPort: Invalid: may not be specified when `port` \
+                     is non-numeric",
                 ],
             ),
             ("/spec/ingress", json!(vec![json!({}); 5_001]), &["spec: Forbidden: has 5001 rules"]),

@@ -80,8 +80,10 @@ mod tests {
                 json!([{"verbs": []}]),
                 &[
                     "rules[0].verbs: Required: verbs must contain at least one value",
-                    "rules[0].apiGroups: Required: resource rules must supply at least one api group",
-                    "rules[0].resources: Required: resource rules must supply at least one resource",
+                    "rules[0].apiGroups: Required: resource rules must supply at least one api \
+                     group",
+                    "rules[0].resources: Required: resource rules must supply at least one \
+                     resource",
                 ],
             ),
             ("/rules", json!([{"verbs": ["get"], "nonResourceURLs": ["/x"]}]), &["rules[0].nonResourceURLs: Invalid: namespaced rules cannot apply to non-resource URLs"]),

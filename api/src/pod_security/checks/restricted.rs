@@ -157,7 +157,8 @@ pub(super) fn check_seccomp_profile(version: Version, pod: &Value) -> Option<Vio
     let names = violating_container_names(pod, |context| context["seccompProfile"].is_null());
     let offenders = describe_offenders(false, &names)?;
     let detail = format!(
-        "pod or {offenders} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\""
+        "pod or {offenders} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \
+         \"Localhost\""
     );
     report_violation("seccompProfile", detail)
 }

@@ -36,7 +36,8 @@ impl Plugin for ParamAccess {
                 }
                 let text = |field: &str| kind[field].as_str().unwrap_or_default();
                 let problem = format!(
-                    "user {user} must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
+                    "user {user} must have \"get\" permission on all objects of the referenced \
+                     paramKind (kind={}, apiVersion={})",
                     text("kind"),
                     text("apiVersion")
                 );
@@ -69,7 +70,8 @@ impl Plugin for ParamAccess {
                     return Ok(());
                 }
                 let problem = format!(
-                    "user {user} does not have {verb:?} permission on the object referenced by paramRef"
+                    "user {user} does not have {verb:?} permission on the object referenced by \
+                     paramRef"
                 );
                 ("spec.paramRef", problem)
             }

@@ -257,15 +257,18 @@ impl ValidationReport {
                 match action.as_str() {
                     "Deny" => self.deny(request, (policy, Some(binding)), &message, reason),
                     "Warn" => request.recorder.warn(format!(
-                        "Validation failed for ValidatingAdmissionPolicy '{policy_name}' with binding '{binding_name}': {message}"
+                        "Validation failed for ValidatingAdmissionPolicy '{policy_name}' with \
+                         binding '{binding_name}': {message}"
                     )),
-                    "Audit" if self.audited_failures.len() < MAX_ANNOTATION_ENTRIES => self.audited_failures.push(json!({
-                        "message": message,
-                        "policy": policy_name,
-                        "binding": binding_name,
-                        "expressionIndex": index,
-                        "validationActions": binding.actions,
-                    })),
+                    "Audit" if self.audited_failures.len() < MAX_ANNOTATION_ENTRIES => {
+                        self.audited_failures.push(json!({
+                            "message": message,
+                            "policy": policy_name,
+                            "binding": binding_name,
+                            "expressionIndex": index,
+                            "validationActions": binding.actions,
+                        }))
+                    }
                     _ => {}
                 }
             }

@@ -30,7 +30,8 @@ impl Plugin for DeviceAdminAccess {
                 && old.is_none()
             {
                 let detail = format!(
-                    "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on the containing namespace"
+                    "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on \
+                     the containing namespace"
                 );
                 errors.forbidden(&Path::root(field_path).index(index).child("adminAccess"), detail);
             }

@@ -224,7 +224,8 @@ mod tests {
             (
                 resources(("100m", "300m"), "1Gi"),
                 vec![
-                    "cpu max limit to request ratio per Container is 2, but provided ratio is 3.000000",
+                    "cpu max limit to request ratio per Container is 2, but provided ratio is \
+                     3.000000",
                 ],
             ),
         ];

@@ -167,7 +167,8 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
         .is_some_and(|annotations| annotations.contains_key(CONFIG_MIRROR));
     request.forbid_unless(is_mirror, || {
         format!(
-            "pod does not have {CONFIG_MIRROR:?} annotation, node {node:?} can only create mirror pods"
+            "pod does not have {CONFIG_MIRROR:?} annotation, node {node:?} can only create mirror \
+             pods"
         )
     })?;
     request.forbid_unless(spec.node_name.as_deref() == Some(node), || {

@@ -49,9 +49,10 @@ impl Plugin for RuntimeClass {
         }
         if pod["spec"]["overhead"].as_object().is_some_and(|pod_overhead| !pod_overhead.is_empty())
         {
-            return Err(request.forbidden(
-                format!("pod rejected: Pod Overhead set without corresponding {RUNTIME_CLASS} defined Overhead"),
-            ));
+            return Err(request.forbidden(format!(
+                "pod rejected: Pod Overhead set without corresponding {RUNTIME_CLASS} defined \
+                     Overhead"
+            )));
         }
         Ok(())
     }

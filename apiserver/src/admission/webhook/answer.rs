@@ -69,7 +69,8 @@ impl WebhookResponse {
             let got = got.filter(|version| !version.is_empty()).unwrap_or_else(|| "/".to_owned());
             if (kind.as_str(), got.as_str()) != ("AdmissionReview", version.api_version()) {
                 return Err(Rule(format!(
-                    "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got {got}, Kind={kind}"
+                    "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got \
+                     {got}, Kind={kind}"
                 )));
             }
             let patch_type = response.patch_type.as_deref();

@@ -142,7 +142,8 @@ impl Webhooks {
         let Some(patch) = verdict.patch else { return Ok((false, Value::Null)) };
         let Some((object, mut shown)) = object.zip(shown) else {
             let why = format!(
-                "admission webhook {:?} attempted to modify the object, which is not supported for this operation",
+                "admission webhook {:?} attempted to modify the object, which is not supported \
+                 for this operation",
                 hook.name
             );
             return Err(ApiError::internal(why).caused_by_webhook().into());

@@ -16,7 +16,8 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                 rule(
                     READ,
                     "core",
-                    "namespaces nodes persistentvolumeclaims persistentvolumes replicationcontrollers services",
+                    "namespaces nodes persistentvolumeclaims persistentvolumes \
+                     replicationcontrollers services",
                 ),
                 rule("delete get list watch", "core", "pods"),
                 rule("update", "core", "pods/finalizers"),

@@ -142,7 +142,8 @@ pub(super) fn skiff_edit_rules() -> Vec<Rule> {
         rule(
             WRITE,
             "gateway.networking.k8s.io",
-            "backendtlspolicies grpcroutes httproutes referencegrants tcproutes tlsroutes udproutes",
+            "backendtlspolicies grpcroutes httproutes referencegrants tcproutes tlsroutes \
+             udproutes",
         ),
         rule(WRITE, "gateway.skiff.dev", "*"),
     ]

@@ -103,7 +103,11 @@ pub(crate) async fn run_signer(
             failures.remove(&name);
             continue;
         };
-        tracing::warn!(name, %error, "cannot process a certificate signing request, will try again");
+        tracing::warn!(
+            name,
+            %error,
+            "cannot process a certificate signing request, will try again"
+        );
         let tries = failures.entry(name.clone()).or_default();
         if is_retry || *tries == 0 {
             let pause = retry_delay(*tries);

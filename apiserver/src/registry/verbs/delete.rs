@@ -163,7 +163,8 @@ impl Registry {
             && *wanted != entry.modified.to_string()
         {
             let why = format!(
-                "Precondition failed: ResourceVersion in precondition: {wanted}, ResourceVersion in object meta: {}",
+                "Precondition failed: ResourceVersion in precondition: {wanted}, ResourceVersion \
+                 in object meta: {}",
                 entry.modified
             );
             return Err(call.conflict(name, &why));
@@ -266,7 +267,9 @@ fn orphan_warning(call: &Call, options: &DeleteOptions) -> Option<&'static str> 
     let orphans_by_default =
         call.stored.orphans && options.policy.is_none() && call.stored.plural == "jobs";
     orphans_by_default.then_some(
-        "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning",
+        "child pods are preserved by default when jobs are deleted; set \
+         propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress \
+         this warning",
     )
 }
 

@@ -261,7 +261,11 @@ fn next_page_token(
 /// with which the client can read the remaining pages from the newest snapshot.
 fn expired_token_error(token: &ContinueToken) -> ApiError {
     let mut error = ApiError::expired(
-        "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.",
+        "The provided continue parameter is too old to display a consistent list result. You can \
+         start a new list without the continue parameter, or use the continue token in this \
+         response to retrieve the remainder of the results. Continuing with the provided token \
+         results in an inconsistent list - objects that were created, modified, or deleted \
+         between the time the first chunk was returned and now may show up in the list.",
     );
     let now = Timestamp::now().as_second();
     error.continue_token = ContinueToken::for_page(&token.start, -1, now).encode();

@@ -72,7 +72,8 @@ pub(crate) async fn measure_watch_delays(
     let server_cpu_micros = server.cpu_time()?.saturating_sub(before).as_secs_f64() * 1e6;
     micros.sort_unstable();
     println!(
-        "fan-out to {watches} watches, {changes} changes: p50 {:.1} ms, p99 {:.1} ms, all {:.1} ms; server {:.1} us per event",
+        "fan-out to {watches} watches, {changes} changes: p50 {:.1} ms, p99 {:.1} ms, all {:.1} \
+         ms; server {:.1} us per event",
         percentile(&micros, 0.5) / 1e3,
         percentile(&micros, 0.99) / 1e3,
         percentile(&micros, 1.0) / 1e3,

@@ -70,7 +70,8 @@ pub(crate) async fn measure_memory_and_lists(
     let rate = count as f64 / begun.elapsed().as_secs_f64();
     let after = server.resident_bytes()?;
     println!(
-        "{count} pods of {POD_BYTES} bytes: created {rate:.0}/s; resident {:.1} MiB, before {:.1} MiB",
+        "{count} pods of {POD_BYTES} bytes: created {rate:.0}/s; resident {:.1} MiB, before {:.1} \
+         MiB",
         mebibytes(after),
         mebibytes(before),
     );
@@ -83,7 +84,8 @@ pub(crate) async fn measure_memory_and_lists(
         let baseline_millis =
             median_get_millis(&mut baseline_connection, &format!("/bytes/{}", body.len())).await?;
         println!(
-            "list of {name:>5} pods: {millis:>7.2} ms, {:.1} MB; as many bytes from hello {baseline_millis:.2} ms; ratio {:.2}",
+            "list of {name:>5} pods: {millis:>7.2} ms, {:.1} MB; as many bytes from hello \
+             {baseline_millis:.2} ms; ratio {:.2}",
             body.len() as f64 / 1e6,
             millis / baseline_millis,
         );

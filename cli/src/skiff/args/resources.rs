@@ -120,7 +120,8 @@ impl ResourceArgs {
         if let Some(signal) = soft.keys().find(|signal| !soft_grace.contains_key(*signal)) {
             let name = signal.name();
             return Err(format!(
-                "--eviction-soft {name} has no grace period; add --eviction-soft-grace-period {name}=1m30s"
+                "--eviction-soft {name} has no grace period; add --eviction-soft-grace-period \
+                 {name}=1m30s"
             ));
         }
         if let Some(signal) = soft_grace.keys().find(|signal| !soft.contains_key(*signal)) {

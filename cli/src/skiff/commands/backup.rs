@@ -64,7 +64,8 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
             None => "received an incomplete backup".to_owned(),
         };
         bail!(
-            "the backup lacks {} volume(s): {file} {result}; use --{SKIP_VOLUME_FLAG} to leave a volume out",
+            "the backup lacks {} volume(s): {file} {result}; use --{SKIP_VOLUME_FLAG} to leave a \
+             volume out",
             failures.len()
         );
     }

@@ -193,7 +193,8 @@ fn teardown_summary(outcome: TeardownOutcome, dir: &Path) -> String {
         DataOutcome::Kept => {
             let idle = if done.is_empty() { "nothing was running; " } else { "" };
             format!(
-                "{idle}the data stays in {dir}, and `skiff down --purge` erases it, with its volumes"
+                "{idle}the data stays in {dir}, and `skiff down --purge` erases it, with its \
+                 volumes"
             )
         }
         DataOutcome::Erased => format!("erased {dir}, with the cluster's data and volumes"),

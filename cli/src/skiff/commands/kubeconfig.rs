@@ -125,7 +125,8 @@ pub(crate) async fn advertised_url(dir: &Path) -> anyhow::Result<http::Uri> {
     }
     if advertised::is_useless(master_address.ip()) {
         eprintln!(
-            "# Other machines cannot reach {master_address}; forward a port to it, and give --server URL."
+            "# Other machines cannot reach {master_address}; forward a port to it, and give \
+             --server URL."
         );
     }
     Ok(format!("https://{master_address}").parse()?)
@@ -159,10 +160,16 @@ fn merge_for_local_user(name: &str, entries: &Entries<'_>) -> anyhow::Result<()>
     let shown = dir.display();
     let context = merge_into_config_file(&dir, entries).with_context(|| {
         if !user.dir.exists() {
-            return format!("the home directory {} of {name} does not exist; create it, or leave out --user \
-                 and give the printed kubeconfig to the user", user.dir.display());
+            return format!(
+                "the home directory {} of {name} does not exist; create it, or leave out --user \
+                 and give the printed kubeconfig to the user",
+                user.dir.display()
+            );
         }
-        format!("cannot update {shown}/config, which must be a kubeconfig that {name} may change; correct its owner, or move it away")
+        format!(
+            "cannot update {shown}/config, which must be a kubeconfig that {name} may change; \
+             correct its owner, or move it away"
+        )
     })?;
     println!("skiff: wrote {shown}/config; its current context is {context}");
     Ok(())

@@ -54,7 +54,8 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
     let master = installed.filter(|service| service.is_master());
     ensure!(
         !flags.replace || flags.install || master.is_some() == installed.is_some(),
-        "{} belongs to a node; run this on a master, or add --install to make this machine the master",
+        "{} belongs to a node; run this on a master, or add --install to make this machine the \
+         master",
         dir.display()
     );
     let source = match (&args.pki, &flags.recovery_key) {
@@ -101,7 +102,8 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
         + &DATA_DIR.with(dir);
     if !saved.is_empty() {
         eprintln!(
-            "skiff: for a service with the old master's settings, run `skiff install {command}{shown}`"
+            "skiff: for a service with the old master's settings, run \
+             `skiff install {command}{shown}`"
         );
     }
     match master {

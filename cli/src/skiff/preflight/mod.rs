@@ -85,7 +85,8 @@ fn require_free_port(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Res
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             bail!(
-                "port {port} is used by another program; stop it, or choose another port with {flag}"
+                "port {port} is used by another program; stop it, or choose another port with \
+                 {flag}"
             )
         }
         Err(error) => Err(error)

@@ -57,7 +57,8 @@ impl PortState {
             Self::Unreachable => Some((
                 format!("this machine cannot reach {host}"),
                 format!(
-                    "connect both machines to one network, correct the address, or {OPEN_FIREWALL_ADVICE}"
+                    "connect both machines to one network, correct the address, or \
+                     {OPEN_FIREWALL_ADVICE}"
                 ),
             )),
         }

@@ -81,7 +81,8 @@ pub(crate) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
         );
     } else if service["spec"]["type"] == "ClusterIP" && matches!(access, ServiceAccess::Node(_)) {
         eprintln!(
-            "This address works on the nodes. From elsewhere use `skiffctl port-forward svc/{name} 8080:PORT`, or make the service a NodePort."
+            "This address works on the nodes. From elsewhere use `skiffctl port-forward \
+             svc/{name} 8080:PORT`, or make the service a NodePort."
         );
     }
     Ok(())

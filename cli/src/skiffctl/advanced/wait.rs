@@ -166,7 +166,8 @@ fn parse_wait_goal(text: &str) -> anyhow::Result<WaitGoal> {
         return Ok(WaitGoal::Path(Template::parse_path(path)?, value));
     }
     bail!(
-        "unrecognized condition: {text:?}; use create, delete, condition=NAME or jsonpath='{{PATH}}'=VALUE"
+        "unrecognized condition: {text:?}; use create, delete, condition=NAME or \
+         jsonpath='{{PATH}}'=VALUE"
     )
 }
 

@@ -103,7 +103,8 @@ pub(crate) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
     }
     if args.force {
         warn(
-            "Immediate deletion does not wait for confirmation that the running resource has been terminated. The resource may continue to run on the cluster indefinitely.",
+            "Immediate deletion does not wait for confirmation that the running resource has been \
+             terminated. The resource may continue to run on the cluster indefinitely.",
         );
     }
     let may_be_missing = args.ignore_not_found.unwrap_or(args.select.has_selector_or_all());

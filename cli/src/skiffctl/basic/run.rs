@@ -101,7 +101,8 @@ pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
     }
     if attaches && args.write.dry_run != DryRun::None {
         bail!(
-            "--dry-run={} can't be used with attached containers options (--attach, --stdin, or --tty)",
+            "--dry-run={} can't be used with attached containers options (--attach, --stdin, or \
+             --tty)",
             if args.write.dry_run == DryRun::Client { "client" } else { "server" }
         );
     }
@@ -176,7 +177,8 @@ async fn attach_and_wait_for_exit(
     if args.restart == "Always" || args.leave_stdin_open {
         if !args.rm && !args.quiet {
             eprintln!(
-                "Session ended, resume using 'skiffctl attach {name} -c {container} -i -t' command when the pod is running"
+                "Session ended, resume using 'skiffctl attach {name} -c {container} -i -t' \
+                 command when the pod is running"
             );
         }
         return Ok(ExitCode::SUCCESS);

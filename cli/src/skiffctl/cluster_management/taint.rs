@@ -133,7 +133,8 @@ fn plan_node_taints(
         if let Some(existing) = taints.iter().position(is_same_taint) {
             if !overwrite {
                 bail!(
-                    "node {name} already has {} taint(s) with same effect(s) and --overwrite is false",
+                    "node {name} already has {} taint(s) with same effect(s) and --overwrite is \
+                     false",
                     text(&desired["key"])
                 );
             }

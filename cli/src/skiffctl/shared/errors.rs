@@ -201,7 +201,8 @@ mod tests {
             (error(invalid.clone()), "The Pod \"a\" is invalid: spec.x: bad; spec.y: worse"),
             (
                 Err::<(), _>(error(missing.clone())).context(file()).unwrap_err(),
-                "Error from server (NotFound): error when creating \"a.yaml\": pods \"a\" not found",
+                "Error from server (NotFound): error when creating \"a.yaml\": pods \"a\" not \
+                 found",
             ),
             (error(missing), "Error from server (NotFound): pods \"a\" not found"),
             (anyhow::anyhow!("inner").context("outer"), "error: outer: inner"),

@@ -236,7 +236,8 @@ impl SelectArgs {
                 bail!("a resource cannot be retrieved by name across all namespaces")
             }
             None if !self.has_selector_or_all() && !self.type_means_all => bail!(
-                "resource(s) were provided, but no name was specified; name the {}, or select them with -l or --all",
+                "resource(s) were provided, but no name was specified; name the {}, or select \
+                 them with -l or --all",
                 target.kind.plural
             ),
             _ => Ok(()),

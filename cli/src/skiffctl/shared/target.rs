@@ -123,7 +123,8 @@ pub(crate) fn namespace_of(
     let in_file = object["metadata"]["namespace"].as_str().filter(|name| !name.is_empty());
     match (in_file, session.global.given_namespace()) {
         (Some(in_file), Some(given)) if kind.namespaced && in_file != given => bail!(
-            "the namespace from the provided object {in_file:?} does not match the namespace {given:?}. You must pass '--namespace={in_file}' to perform this operation."
+            "the namespace from the provided object {in_file:?} does not match the namespace \
+             {given:?}. You must pass '--namespace={in_file}' to perform this operation."
         ),
         (Some(in_file), _) => Ok(in_file.to_owned()),
         (None, _) => Ok(session.namespace.clone()),

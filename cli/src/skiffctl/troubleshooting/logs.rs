@@ -112,7 +112,8 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
     if args.follow && sources.len() > 1 {
         if sources.len() > args.max_log_requests {
             bail!(
-                "you are attempting to follow {} log streams, but maximum allowed concurrency is {}, use --max-log-requests to increase the limit",
+                "you are attempting to follow {} log streams, but maximum allowed concurrency is \
+                 {}, use --max-log-requests to increase the limit",
                 sources.len(),
                 args.max_log_requests
             );

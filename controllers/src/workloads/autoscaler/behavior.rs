@@ -67,7 +67,8 @@ const SCALE_UP_STABILIZED: (&str, &str) = (
 );
 const SCALE_DOWN_STABILIZED: (&str, &str) = (
     "ScaleDownStabilized",
-    "recent recommendations were higher than current one, applying the highest recent recommendation",
+    "recent recommendations were higher than current one, applying the highest recent \
+     recommendation",
 );
 const DESIRED_WITHIN_RANGE: (&str, &str) =
     ("DesiredWithinRange", "the desired count is within the acceptable range");

@@ -190,7 +190,8 @@ impl Autoscalers {
             return Err((
                 reasons::AMBIGUOUS_SELECTOR,
                 format!(
-                    "pods by selector {selector_text} are controlled by more than one HPA (e.g. [{key} {other}])"
+                    "pods by selector {selector_text} are controlled by more than one HPA (e.g. \
+                     [{key} {other}])"
                 ),
             ));
         }

@@ -169,7 +169,8 @@ mod tests {
         ]));
         let ends_job = |code, nth| {
             FailureAction::FailJob(format!(
-                "Container main for pod a/sum-x failed with exit code {code} matching FailJob rule at index {nth}"
+                "Container main for pod a/sum-x failed with exit code {code} matching FailJob \
+                 rule at index {nth}"
             ))
         };
         let cases = [

@@ -160,7 +160,8 @@ pub(super) fn report_known_differences(
             add(
                 Effect::Note,
                 &format!(
-                    "{service} has no selector; endpoints in another namespace need a ReferenceGrant"
+                    "{service} has no selector; endpoints in another namespace need a \
+                     ReferenceGrant"
                 ),
             );
         }

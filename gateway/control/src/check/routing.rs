@@ -63,7 +63,8 @@ pub(super) fn report_routing_differences(
         if reported.insert((source_ingress(route), route.rule.clone())) {
             let field = describe_source_field(&cluster, route);
             let message = format!(
-                "{field}: http://{host}{path} {in_skiff}, but under ingress-nginx it {in_nginx}; {advice}"
+                "{field}: http://{host}{path} {in_skiff}, but under ingress-nginx it {in_nginx}; \
+                 {advice}"
             );
             report.add_finding(source_ingress(route), Effect::Differs, reason, &message);
         }

@@ -148,7 +148,8 @@ impl BackendPermissions {
         let target =
             if to.name.is_empty() { "all Services".into() } else { format!("Service {}", to.name) };
         format!(
-            "belongs to namespace {}; create a ReferenceGrant there from kind {} (group {}) of namespace {} to {target}",
+            "belongs to namespace {}; create a ReferenceGrant there from kind {} (group {}) of \
+             namespace {} to {target}",
             to.namespace,
             from.kind.name(),
             from.kind.group(),

@@ -80,7 +80,8 @@ impl TestMesh {
         let labels = format!("kubernetes.io/service-name: {}", key(Kind::Service, service).name);
         let ports = "{name: http, port: 8080}, {name: other, port: 81}, {name: tcp-db, port: 82}";
         let slice = format!(
-            "{{metadata: {{labels: {{{labels}}}}}, addressType: {family}, ports: [{ports}], endpoints: [{endpoints}]}}"
+            "{{metadata: {{labels: {{{labels}}}}}, addressType: {family}, ports: [{ports}], \
+             endpoints: [{endpoints}]}}"
         );
         self.put(Kind::EndpointSlice, &format!("{service}-{family}"), &slice);
     }

@@ -251,7 +251,8 @@ fn invalidate_if_secret_needed(mut policy: Policy, spec: &Value) -> Policy {
             || authorities.any(|reference| reference["kind"] == "Secret")
         {
             policy.invalid = Some(format!(
-                "{name}: the mesh reads no Secrets; put public keys in a ConfigMap, or check passwords and API keys at the gateway"
+                "{name}: the mesh reads no Secrets; put public keys in a ConfigMap, or check \
+                 passwords and API keys at the gateway"
             ));
         }
     }

@@ -52,7 +52,8 @@ impl Settings {
                 ))
             }
             (None, Some(_), false) => Some(format!(
-                "{TRUSTED_PROXIES_KEY}: this setting needs use-forwarded-headers or use-proxy-protocol"
+                "{TRUSTED_PROXIES_KEY}: this setting needs use-forwarded-headers or \
+                 use-proxy-protocol"
             )),
             (None, None, false) => None,
         };

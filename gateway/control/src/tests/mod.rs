@@ -45,7 +45,8 @@ impl Cluster {
         cluster.put(
             Kind::Pod,
             "kube-system/p",
-            "status: {hostIPs: [{ip: 192.0.2.1}, {ip: '2001:db8::1'}], conditions: [{type: Ready, status: 'True'}]}",
+            "status: {hostIPs: [{ip: 192.0.2.1}, {ip: '2001:db8::1'}], conditions: [{type: Ready, \
+             status: 'True'}]}",
         );
         cluster.put(Kind::GatewayClass, "/skiff", "spec: {controllerName: skiff.dev/gateway}");
         cluster.put_gateway("a/gw", "{name: l, protocol: HTTP, port: 80, hostname: '*.test'}");

@@ -224,7 +224,8 @@ fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
     let docker = |user: &str, forward: &str| {
         let forward = chain("forward", &format!("jump DOCKER-USER; {forward}"));
         format!(
-            "chain piavpn.FORWARD {{ reject; }}; chain DOCKER-USER {{ {earlier} {user} }}; {forward}"
+            "chain piavpn.FORWARD {{ reject; }}; chain DOCKER-USER {{ {earlier} {user} }}; \
+             {forward}"
         )
     };
     let web = "set web { type inet_service; elements = { 443 }; };".to_owned();

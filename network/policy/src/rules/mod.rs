@@ -165,7 +165,8 @@ impl RulesetPlanner<'_> {
             }
         };
         format!(
-            "ct original {} daddr {peer_address} meta l4proto {} ct original proto-dst 53 {verdict}",
+            "ct original {} daddr {peer_address} meta l4proto {} ct original proto-dst 53 \
+             {verdict}",
             Family::of(peer_address).nft(),
             protocol.nft_keyword(),
         )

@@ -118,7 +118,8 @@ fn validate_condition_changes(
             && (changed(final_condition) || changed(prerequisite))
         {
             let detail = format!(
-                "cannot set {final_condition}=True condition without the {prerequisite}=true condition"
+                "cannot set {final_condition}=True condition without the {prerequisite}=true \
+                 condition"
             );
             errors.invalid(path, Value::Null, detail);
         }

@@ -69,7 +69,8 @@ fn validation() {
             "/spec/podFailurePolicy",
             json!({"rules": [{"action": "FailJob", "onExitCodes": {"operator": "In", "values": [0, 1, 1], "containerName": "x"}}]}),
             &[
-                "spec.podFailurePolicy.rules[0].onExitCodes.values[0]: Invalid: must not be 0 for the In operator",
+                "spec.podFailurePolicy.rules[0].onExitCodes.values[0]: Invalid: must not be 0 for \
+                 the In operator",
                 "spec.podFailurePolicy.rules[0].onExitCodes.values[2]: Duplicate",
                 "spec.podFailurePolicy.rules[0].onExitCodes.containerName: Invalid",
             ],
@@ -113,15 +114,13 @@ fn policies() {
     );
     assert_indexed_job_errors(
         &success(json!({"succeededIndexes": "0,2", "succeededCount": 3})),
-        &[
-            "spec.successPolicy.rules[0].succeededCount: Invalid: must be less than or equal to 2 (the number of indexes",
-        ],
+        &["spec.successPolicy.rules[0].succeededCount: Invalid: must be less than or equal to 2 \
+             (the number of indexes"],
     );
     assert_indexed_job_errors(
         &success(json!({"succeededIndexes": "3-9"})),
-        &[
-            "spec.successPolicy.rules[0].succeededIndexes: Invalid: error parsing succeededIndexes: too large index: \"9\"",
-        ],
+        &["spec.successPolicy.rules[0].succeededIndexes: Invalid: error parsing \
+             succeededIndexes: too large index: \"9\""],
     );
     assert_indexed_job_errors(
         &success(json!({"succeededCount": 6})),
@@ -132,7 +131,8 @@ fn policies() {
     assert_indexed_job_errors(
         &[("/spec/podFailurePolicy", rule("FailIndex", json!([2, 1])))],
         &[
-            "spec.podFailurePolicy.rules[0].action: Invalid: requires the backoffLimitPerIndex to be set",
+            "spec.podFailurePolicy.rules[0].action: Invalid: requires the backoffLimitPerIndex to \
+             be set",
             "spec.podFailurePolicy.rules[0].onExitCodes.values: Invalid: must be ordered",
         ],
     );
@@ -175,7 +175,8 @@ fn status_updates() {
                 &[
                     "status.active: Invalid: active>0 is invalid for finished job",
                     "status.completionTime: Required",
-                    "status.conditions: Invalid: cannot set Complete=True condition without the SuccessCriteriaMet",
+                    "status.conditions: Invalid: cannot set Complete=True condition without the \
+                     SuccessCriteriaMet",
                 ],
             ),
             (
@@ -195,7 +196,8 @@ fn status_updates() {
             json!({"startTime": start, "failed": 1, "succeeded": 1}),
             &[
                 "status.conditions: Invalid: cannot disable the terminal Complete=True condition",
-                "status.conditions: Invalid: cannot disable the terminal SuccessCriteriaMet=True condition",
+                "status.conditions: Invalid: cannot disable the terminal SuccessCriteriaMet=True \
+                 condition",
             ],
         )],
     );

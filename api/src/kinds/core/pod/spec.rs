@@ -172,7 +172,8 @@ fn validate_search_domains(errors: &mut Errors, config: &PodDNSConfig, path: &Pa
     }
     if searches.join(" ").len() > MAX_CHARACTERS {
         let detail = format!(
-            "must not have more than {MAX_CHARACTERS} characters (including spaces) in the search list"
+            "must not have more than {MAX_CHARACTERS} characters (including spaces) in the search \
+             list"
         );
         errors.invalid(path, json(searches), detail);
     }

@@ -133,7 +133,8 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
                 && findings.iter().any(|finding| finding.cure.is_some())
             {
                 eprintln!(
-                    "skiff: commands that change this machine need root; `sudo -i` opens a shell for them"
+                    "skiff: commands that change this machine need root; `sudo -i` opens a shell \
+                     for them"
                 );
             }
         }

@@ -148,7 +148,8 @@ fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::R
     if !systemd::is_running() {
         if let Some(name) = crate::published::container_name() {
             bail!(
-                "Skiff's container needs no service; on its host, `docker update --restart always {name}` starts it at every boot"
+                "Skiff's container needs no service; on its host, \
+                 `docker update --restart always {name}` starts it at every boot"
             );
         }
         bail!(

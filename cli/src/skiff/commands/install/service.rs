@@ -76,7 +76,8 @@ impl Service {
         match other {
             Self::Agent if has_cluster => None,
             Self::Agent => Some(format!(
-                "`skiff install up --join URL --token TOKEN` makes this node a master of its cluster. For a new cluster, note that {text}"
+                "`skiff install up --join URL --token TOKEN` makes this node a master of its \
+                 cluster. For a new cluster, note that {text}"
             )),
             _ => Some(text),
         }

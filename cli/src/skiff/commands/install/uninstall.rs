@@ -88,7 +88,8 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
         let skiff = crate::advice::skiff_as_root();
         let flag = skiff_advice::DATA_DIR.with(Path::new(DATA_DIR));
         println!(
-            "skiff: {DATA_DIR} remains; {first}`{skiff} down --purge{flag}` erases it, with its volumes"
+            "skiff: {DATA_DIR} remains; {first}`{skiff} down --purge{flag}` erases it, with its \
+             volumes"
         );
     }
     Ok(())

@@ -123,7 +123,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             super::down::keep_kubeconfig_of_other_clusters(&lab.plan.dir)?;
             lab.remove()?;
             eprintln!(
-                "skiff: removed the lab in {} with its volumes; run `unset KUBECONFIG` in shells that used it",
+                "skiff: removed the lab in {} with its volumes; run `unset KUBECONFIG` in shells \
+                 that used it",
                 lab.plan.dir.display()
             );
             for master in lab.plan.masters() {

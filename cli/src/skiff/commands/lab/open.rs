@@ -160,7 +160,8 @@ async fn wait_for_served_object(
         let named = format!("{}/{} -n {}", object.kind, object.name, object.namespace);
         ensure!(
             object.kind != "service",
-            "{name} has no cluster IP with a TCP port; `skiffctl port-forward {named} 8080:PORT` reaches its pods"
+            "{name} has no cluster IP with a TCP port; `skiffctl port-forward {named} 8080:PORT` \
+             reaches its pods"
         );
         ensure!(
             began.elapsed() < START_TIMEOUT,

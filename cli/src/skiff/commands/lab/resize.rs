@@ -195,7 +195,8 @@ async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<
         let is_unpaused = slow::fetch_slow_motion_mode(lab).await.paused.is_empty();
         ensure!(
             is_unpaused,
-            "a paused lab cannot drain {name}; run `skiff lab resume`, or use --force, which also erases any volumes on it"
+            "a paused lab cannot drain {name}; run `skiff lab resume`, or use --force, which also \
+             erases any volumes on it"
         );
         let drained = masters::admin_skiffctl_command(lab)?
             .args(["drain", name])

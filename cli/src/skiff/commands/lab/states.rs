@@ -53,7 +53,8 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
         states.commit(name)?;
         let seconds = began.elapsed().as_secs_f64();
         crate::console::print_advice(&format!(
-            "skiff: saved in {seconds:.2}s; `skiff lab reset {name}` returns to this state, and erases newer data in volumes"
+            "skiff: saved in {seconds:.2}s; `skiff lab reset {name}` returns to this state, and \
+             erases newer data in volumes"
         ));
         let advice = format!("to return to it, run `skiff lab reset {name}`");
         crate::console::report_if_piped(&format!(

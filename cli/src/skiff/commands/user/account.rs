@@ -90,11 +90,17 @@ pub(super) async fn add(client: &Client, user: &str, changes: &UserChanges) -> a
     // emptied it. Try a patch first, because a full quota rejects a create request even if the
     // binding already exists.
     let binding = objects::admin_role_binding(user);
-    match role_binding_api(client, user).patch(OBJECT_NAME, &params, &Patch::Merge(binding.clone())).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => create_if_missing(client, &binding).await,
+    match role_binding_api(client, user)
+        .patch(OBJECT_NAME, &params, &Patch::Merge(binding.clone()))
+        .await
+    {
+        Err(kube::Error::Api(status)) if status.code == 404 => {
+            create_if_missing(client, &binding).await
+        }
         patched => patched.map(drop).with_context(|| {
             format!(
-"cannot restore the user's RoleBinding; run `skiffctl -n {user} delete rolebinding {OBJECT_NAME}` first"
+                "cannot restore the user's RoleBinding; run `skiffctl -n {user} delete \
+                 rolebinding {OBJECT_NAME}` first"
             )
         }),
     }
@@ -189,7 +195,8 @@ async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
                     let account = format!("{subject_namespace}:{}", subject.name);
                     let binding = format!("{user}/{name}");
                     eprintln!(
-                        "warning: pods of {account:?} lose the rights of {binding:?}; adding {user} again does not restore them"
+                        "warning: pods of {account:?} lose the rights of {binding:?}; adding \
+                         {user} again does not restore them"
                     );
                 }
             }

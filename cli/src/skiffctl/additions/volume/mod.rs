@@ -73,7 +73,8 @@ async fn find_volume(session: &Session, reference: &str) -> anyhow::Result<Persi
     let volume: PersistentVolume = skiff_codec::decode(&object)?;
     ensure!(
         home(&volume).is_some(),
-        "Skiff does not keep the data of {reference} on a node; use its storage system, or `skiffctl cp`"
+        "Skiff does not keep the data of {reference} on a node; use its storage system, or \
+         `skiffctl cp`"
     );
     Ok(volume)
 }

@@ -126,7 +126,9 @@ impl ApplyArgs {
         }
         if self.prune && !self.selector.is_given() && !self.all {
             bail!(
-                "all resources selected for prune without explicitly passing --all. To prune all resources, pass the --all flag. If you did not mean to prune all resources, specify a label selector"
+                "all resources selected for prune without explicitly passing --all. To prune all \
+                 resources, pass the --all flag. If you did not mean to prune all resources, \
+                 specify a label selector"
             );
         }
         let tolerated = [
@@ -405,7 +407,10 @@ fn read_last_applied_manifest(
         let plural = &kind.plural;
         let name = skiff_api::meta::name(live);
         warn(&format!(
-            "resource {plural}/{name} is missing the {LAST_APPLIED} annotation which is required by skiffctl apply. skiffctl apply should only be used on resources created declaratively by either skiffctl create --save-config or skiffctl apply. The missing annotation will be patched automatically."
+            "resource {plural}/{name} is missing the {LAST_APPLIED} annotation which is required \
+             by skiffctl apply. skiffctl apply should only be used on resources created \
+             declaratively by either skiffctl create --save-config or skiffctl apply. The missing \
+             annotation will be patched automatically."
         ));
     }
     serde_json::from_str(text.filter(|text| !text.is_empty()).unwrap_or("{}"))

@@ -278,7 +278,8 @@ impl Generator for DockerRegistrySecret {
                 serde_json::to_vec(&json!({"auths": {&self.docker_server: entry}}))?
             }
             _ => bail!(
-                "either --from-file or the combination of --docker-username, --docker-password and --docker-server is required"
+                "either --from-file or the combination of --docker-username, --docker-password \
+                 and --docker-server is required"
             ),
         };
         let object = build_secret("kubernetes.io/dockerconfigjson", vec![(KEY.into(), text)]);

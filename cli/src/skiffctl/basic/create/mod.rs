@@ -304,7 +304,8 @@ mod tests {
             ("cm m --from-literal=a=b=c", |o| o["data"].clone(), json!({"a": "b=c"})),
             ("secret generic s --from-literal=a=hi", |o| o["data"].clone(), json!({"a": "aGk="})),
             (
-                "secret docker-registry r --docker-username=u --docker-password=p --docker-server=h",
+                "secret docker-registry r --docker-username=u --docker-password=p \
+                 --docker-server=h",
                 |o| o["type"].clone(),
                 json!("kubernetes.io/dockerconfigjson"),
             ),

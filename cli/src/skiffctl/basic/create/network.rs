@@ -64,7 +64,9 @@ fn build_service(name: &str, service_type: &str, tcp_ports: &[String]) -> anyhow
         .iter()
         .map(|text| {
             let (port, target) = text.split_once(':').unwrap_or((text, text));
-            let port: u16 = port.parse().with_context(|| format!("{text:?} is not in the form PORT[:TARGET]"))?;
+            let port: u16 = port.parse().with_context(|| format!(
+                "{text:?} is not in the form PORT[:TARGET]"
+            ))?;
             let target = match target.parse::<u16>() {
                 Ok(number) => json!(number),
                 Err(_) => json!(target),
@@ -178,7 +180,9 @@ impl Generator for Ingress {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         if self.rule.is_empty() && self.default_backend.is_none() {
             bail!(
-                "not enough information provided: every ingress has to either specify a default-backend (which catches all traffic) or a list of rules (which catch specific paths)"
+                "not enough information provided: every ingress has to either specify a \
+                 default-backend (which catches all traffic) or a list of rules (which catch \
+                 specific paths)"
             );
         }
         let mut rules: Vec<Value> = Vec::new();
@@ -186,7 +190,8 @@ impl Generator for Ingress {
         for text in &self.rule {
             let invalid_rule_message = || {
                 format!(
-                    "rule {text} is invalid and should be in format host/path=svcname:svcport[,tls[=secret]]"
+                    "rule {text} is invalid and should be in format \
+                     host/path=svcname:svcport[,tls[=secret]]"
                 )
             };
             let (rule, tls) = match text.split_once(',') {

@@ -137,7 +137,8 @@ pub(crate) async fn roll_back_workload(
     let object = &found.object;
     if object["spec"]["paused"] == true {
         bail!(
-            "you cannot rollback a paused deployment; resume it first with 'skiffctl rollout resume' and try again"
+            "you cannot rollback a paused deployment; resume it first with 'skiffctl rollout \
+             resume' and try again"
         );
     }
     let revisions = fetch_revisions(session, found).await?;

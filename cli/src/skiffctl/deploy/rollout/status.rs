@@ -46,7 +46,8 @@ async fn follow_rollout(
         let current_revision = annotated_revision(object).unwrap_or(0);
         if workload == WorkloadKind::Deployment && revision > 0 && current_revision != revision {
             return Some(Err(anyhow::anyhow!(
-                "desired revision ({revision}) is different from the running revision ({current_revision})"
+                "desired revision ({revision}) is different from the running revision \
+                 ({current_revision})"
             )));
         }
         match rollout_progress(workload, object) {
@@ -121,7 +122,8 @@ fn rollout_progress(workload: WorkloadKind, object: &Value) -> anyhow::Result<(S
                 let desired = desired - partition;
                 let message = if updated < desired {
                     format!(
-                        "Waiting for partitioned roll out to finish: {updated} out of {desired} new pods have been updated..."
+                        "Waiting for partitioned roll out to finish: {updated} out of {desired} \
+                         new pods have been updated..."
                     )
                 } else {
                     format!(
@@ -139,7 +141,8 @@ fn rollout_progress(workload: WorkloadKind, object: &Value) -> anyhow::Result<(S
                     )
                 } else {
                     format!(
-                        "waiting for statefulset rolling update to complete {updated} pods at revision {next}..."
+                        "waiting for statefulset rolling update to complete {updated} pods at \
+                         revision {next}..."
                     )
                 };
                 (message, current == next)
@@ -197,9 +200,15 @@ mod tests {
         let waiting = "Waiting for deployment \"web\" rollout to finish:";
         let cases = [
             (Deployment, deployment(1, 3, 3, 3), "Waiting for deployment spec update to be observed...".into(), false),
-            (Deployment, deployment(2, 1, 4, 3), format!("{waiting} 1 out of 3 new replicas have been updated..."), false),
-            (Deployment, deployment(2, 3, 4, 3), format!("{waiting} 1 old replicas are pending termination..."), false),
-            (Deployment, deployment(2, 3, 3, 2), format!("{waiting} 2 of 3 updated replicas are available..."), false),
+            (Deployment, deployment(2, 1, 4, 3), format!(
+                "{waiting} 1 out of 3 new replicas have been updated..."
+            ), false),
+            (Deployment, deployment(2, 3, 4, 3), format!(
+                "{waiting} 1 old replicas are pending termination..."
+            ), false),
+            (Deployment, deployment(2, 3, 3, 2), format!(
+                "{waiting} 2 of 3 updated replicas are available..."
+            ), false),
             (Deployment, deployment(2, 3, 3, 3), "deployment \"web\" successfully rolled out".into(), true),
             (DaemonSet, daemon(1, 1), "Waiting for daemon set \"d\" rollout to finish: 1 out of 2 new pods have been updated...".into(), false),
             (DaemonSet, daemon(2, 1), "Waiting for daemon set \"d\" rollout to finish: 1 of 2 updated pods are available...".into(), false),

@@ -314,7 +314,8 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
         Action::UseContext { name } => {
             if files.find_entry(CONTEXTS, &name).is_none() {
                 bail!(
-                    "no context exists with the name: {name:?}; `skiffctl config get-contexts` lists them"
+                    "no context exists with the name: {name:?}; `skiffctl config get-contexts` \
+                     lists them"
                 );
             }
             files.set_current_context(&name)?;
@@ -369,7 +370,8 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
         Action::DeleteContext { name } => {
             if files.current_context().as_deref() == Some(&name) {
                 eprintln!(
-                    "warning: this removed your active context, use \"skiffctl config use-context\" to select a different one"
+                    "warning: this removed your active context, use \"skiffctl config \
+                     use-context\" to select a different one"
                 );
             }
             let path = files.remove_entry(CONTEXTS, &name)?;

@@ -99,7 +99,8 @@ impl IngressRule<'_> {
         let id = self.backend.port();
         let headers = proxy_header_directives(AUTH_HEADERS);
         let auth = format!(
-            "location = /_auth{id} {{ internal; proxy_pass_request_body off; {headers} set $target %; proxy_pass $target; }}"
+            "location = /_auth{id} {{ internal; proxy_pass_request_body off; {headers} set \
+             $target %; proxy_pass $target; }}"
         );
         self.fill_templates(&[
             ("server-snippet", "%"),
@@ -118,7 +119,8 @@ impl IngressRule<'_> {
         let id = self.backend.port();
         let variable = self.annotations["auth-response-headers"].text().replace('-', "_");
         let auth = format!(
-            "auth_request /_auth{id}; auth_request_set $auth_cookie $upstream_http_set_cookie; add_header Set-Cookie $auth_cookie;"
+            "auth_request /_auth{id}; auth_request_set $auth_cookie $upstream_http_set_cookie; \
+             add_header Set-Cookie $auth_cookie;"
         );
         let lines = self.fill_templates(&[
             ("denylist-source-range", "deny %;"),

@@ -102,7 +102,9 @@ fn respond_to_request(number: usize, mut peer: RawConnection) {
     let body =
         if head.0.starts_with("HEAD") || ["204", "304"].contains(&status) { "" } else { &body };
     let length = body.len();
-    peer.send(&format!("HTTP/1.1 {status} OK\r\n{headers}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"));
+    peer.send(&format!(
+        "HTTP/1.1 {status} OK\r\n{headers}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+    ));
 }
 
 impl RawConnection {

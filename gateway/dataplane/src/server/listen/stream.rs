@@ -177,7 +177,11 @@ async fn forward_stream(connection: &Connection, client: TunnelEnd) -> Option<()
     .await
     {
         let client = connection.client();
-        tracing::info!(route = %route.source, %client, "closed a connection because the new routing table no longer allows it");
+        tracing::info!(
+            route = %route.source,
+            %client,
+            "closed a connection because the new routing table no longer allows it"
+        );
     }
     Some(())
 }
@@ -211,6 +215,12 @@ async fn connect_to_backend(
         upstream::stream::connect_to_upstream(upstream, &[], client, dialler, &mut None).await;
     opened
         .map(|opened| opened.io)
-        .inspect_err(|error| tracing::debug!(route = %route.source, %error, "cannot connect to the route's backend"))
+        .inspect_err(|error| {
+            tracing::debug!(
+                route = %route.source,
+                %error,
+                "cannot connect to the route's backend"
+            )
+        })
         .ok()
 }

@@ -137,7 +137,8 @@ fn pod_fields() {
             "/spec/tolerations/-",
             json!({"operator": "Equal", "tolerationSeconds": 5}),
             &[
-                "spec.tolerations[1].operator: Invalid: operator must be Exists when `key` is empty",
+                "spec.tolerations[1].operator: Invalid: operator must be Exists when `key` is \
+                 empty",
                 "spec.tolerations[1].effect: Invalid: effect must be 'NoExecute'",
             ],
         ),
@@ -165,7 +166,8 @@ fn pod_fields() {
             }),
             &[
                 "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms: Required",
-                "spec.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight: Invalid: must be in the range 1-100",
+                "spec.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight: \
+                 Invalid: must be in the range 1-100",
                 "spec.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].preference.matchExpressions[0].values: Required",
                 "spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].topologyKey: Invalid",
             ],
@@ -174,7 +176,8 @@ fn pod_fields() {
             "/spec/securityContext",
             json!({"runAsUser": -1, "sysctls": [{"name": "a..b", "value": "1"}], "seccompProfile": {"type": "Localhost"}}),
             &[
-                "spec.securityContext.runAsUser: Invalid: must be between 0 and 2147483647, inclusive",
+                "spec.securityContext.runAsUser: Invalid: must be between 0 and 2147483647, \
+                 inclusive",
                 "spec.securityContext.sysctls[0].name: Invalid: must have at most 253 characters",
                 "spec.securityContext.seccompProfile.localhostProfile: Required: must be set when",
             ],
@@ -185,7 +188,8 @@ fn pod_fields() {
             json!({"name": "web", "image": "i", "livenessProbe": {"exec": {"command": ["a"]}}}),
             &[
                 "spec.initContainers[0].name: Duplicate",
-                "spec.initContainers[0].livenessProbe: Forbidden: may not be set for init containers without restartPolicy=Always",
+                "spec.initContainers[0].livenessProbe: Forbidden: may not be set for init \
+                 containers without restartPolicy=Always",
             ],
         ),
         (
@@ -240,13 +244,16 @@ fn container_fields() {
                 "spec.containers[0].env[0].name: Required",
                 "spec.containers[0].env[1].name: Invalid: a valid environment variable name",
                 "spec.containers[0].env[2].valueFrom: Invalid: must specify one of",
-                "spec.containers[0].env[3].valueFrom: Invalid: may not be specified when `value` is not empty",
+                "spec.containers[0].env[3].valueFrom: Invalid: may not be specified when `value` \
+                 is not empty",
                 "spec.containers[0].env[4].valueFrom.fieldRef.fieldPath: NotSupported",
-                "spec.containers[0].env[5].valueFrom.fieldRef.fieldPath: Invalid: error converting fieldPath: field label not supported: spec.nonsense",
+                "spec.containers[0].env[5].valueFrom.fieldRef.fieldPath: Invalid: error \
+                 converting fieldPath: field label not supported: spec.nonsense",
                 "spec.containers[0].env[7].valueFrom.secretKeyRef.name: Required",
                 "spec.containers[0].env[7].valueFrom.secretKeyRef.key: Invalid",
                 "spec.containers[0].env[8].valueFrom.resourceFieldRef.resource: NotSupported",
-                "spec.containers[0].env[9].valueFrom.fileKeyRef.path: Invalid: must not contain '..'",
+                "spec.containers[0].env[9].valueFrom.fileKeyRef.path: Invalid: must not contain \
+                 '..'",
                 "spec.containers[0].env[9].valueFrom.fileKeyRef.volumeName: NotFound",
             ],
         ),
@@ -254,7 +261,8 @@ fn container_fields() {
             "/spec/containers/0/envFrom",
             json!([{}, {"configMapRef": {"name": "a"}, "secretRef": {"name": "b"}}, {"secretRef": {"name": ""}}]),
             &[
-                "spec.containers[0].envFrom: Invalid: must specify one of: `configMapRef` or `secretRef`",
+                "spec.containers[0].envFrom: Invalid: must specify one of: `configMapRef` or \
+                 `secretRef`",
                 "spec.containers[0].envFrom: Invalid: may not have more than one field",
                 "spec.containers[0].envFrom[2].secretRef.name: Required",
             ],
@@ -264,7 +272,8 @@ fn container_fields() {
             json!({"periodSeconds": -1, "successThreshold": 2}),
             &[
                 "spec.containers[0].livenessProbe: Required: must specify a handler type",
-                "spec.containers[0].livenessProbe.periodSeconds: Invalid: must be greater than or equal to 0",
+                "spec.containers[0].livenessProbe.periodSeconds: Invalid: must be greater than or \
+                 equal to 0",
                 "spec.containers[0].livenessProbe.successThreshold: Invalid: must be 1",
             ],
         ),
@@ -273,8 +282,10 @@ fn container_fields() {
             json!({"exec": {"command": []}, "tcpSocket": {"port": 1}, "terminationGracePeriodSeconds": 1}),
             &[
                 "spec.containers[0].readinessProbe.exec.command: Required",
-                "spec.containers[0].readinessProbe.tcpSocket: Forbidden: may not specify more than 1 handler type",
-                "spec.containers[0].readinessProbe.terminationGracePeriodSeconds: Invalid: must not be set for readinessProbes",
+                "spec.containers[0].readinessProbe.tcpSocket: Forbidden: may not specify more \
+                 than 1 handler type",
+                "spec.containers[0].readinessProbe.terminationGracePeriodSeconds: Invalid: must \
+                 not be set for readinessProbes",
             ],
         ),
         (
@@ -289,7 +300,8 @@ fn container_fields() {
             "/spec/containers/0/lifecycle",
             json!({"preStop": {"sleep": {"seconds": 31}}, "postStart": {}}),
             &[
-                "spec.containers[0].lifecycle.preStop.sleep: Invalid: must be non-negative and less than terminationGracePeriodSeconds (30)",
+                "spec.containers[0].lifecycle.preStop.sleep: Invalid: must be non-negative and \
+                 less than terminationGracePeriodSeconds (30)",
                 "spec.containers[0].lifecycle.postStart: Required: must specify a handler type",
             ],
         ),
@@ -297,12 +309,17 @@ fn container_fields() {
             "/spec/containers/0/resources",
             json!({"requests": {"cpu": "2", "memory": "-1", "gpu": "1", "a.b/c": "1.5"}, "limits": {"cpu": "1", "memory": "x"}}),
             &[
-                "spec.containers[0].resources.requests: Invalid: must be less than or equal to cpu limit of 1",
-                "spec.containers[0].resources.requests[memory]: Invalid: must be greater than or equal to 0",
-                "spec.containers[0].resources.requests[gpu]: Invalid: must be a standard resource for containers",
+                "spec.containers[0].resources.requests: Invalid: must be less than or equal to \
+                 cpu limit of 1",
+                "spec.containers[0].resources.requests[memory]: Invalid: must be greater than or \
+                 equal to 0",
+                "spec.containers[0].resources.requests[gpu]: Invalid: must be a standard resource \
+                 for containers",
                 "spec.containers[0].resources.requests[a.b/c]: Invalid: must be an integer",
-                "spec.containers[0].resources.limits: Required: Limit must be set for non overcommitable resources",
-                "spec.containers[0].resources.limits[memory]: Invalid: quantities must match the regular expression",
+                "spec.containers[0].resources.limits: Required: Limit must be set for non \
+                 overcommitable resources",
+                "spec.containers[0].resources.limits[memory]: Invalid: quantities must match the \
+                 regular expression",
             ],
         ),
         (
@@ -317,7 +334,8 @@ fn container_fields() {
                 "spec.containers[0].volumeMounts[1].subPath: Invalid: must not contain '..'",
                 "spec.containers[0].volumeMounts[2].name: Required",
                 "spec.containers[0].volumeMounts[2].mountPath: Required",
-                "spec.containers[0].volumeMounts[2].mountPropagation: Forbidden: Bidirectional mount propagation is available only",
+                "spec.containers[0].volumeMounts[2].mountPropagation: Forbidden: Bidirectional \
+                 mount propagation is available only",
             ],
         ),
         (
@@ -349,7 +367,8 @@ fn volumes() {
             volumes_with(json!({"name": "b", "secret": {"defaultMode": 512, "items": [{"key": "", "path": "/x"}]}})),
             &[
                 "spec.volumes[1].secret.secretName: Required",
-                "spec.volumes[1].secret.defaultMode: Invalid: must be a number between 0 and 0777 (octal), both inclusive",
+                "spec.volumes[1].secret.defaultMode: Invalid: must be a number between 0 and 0777 \
+                 (octal), both inclusive",
                 "spec.volumes[1].secret.items[0].key: Required",
                 "spec.volumes[1].secret.items[0].path: Invalid: must be a relative path",
             ],
@@ -369,8 +388,10 @@ fn volumes() {
                 {},
             ]}})),
             &[
-                "spec.volumes[1].projected.sources[0].serviceAccountToken.expirationSeconds: Invalid: may not specify a duration less than 10 minutes",
-                "spec.volumes[1].projected.sources[1].downwardAPI: Required: one of fieldRef and resourceFieldRef",
+                "spec.volumes[1].projected.sources[0].serviceAccountToken.expirationSeconds: \
+                 Invalid: may not specify a duration less than 10 minutes",
+                "spec.volumes[1].projected.sources[1].downwardAPI: Required: one of fieldRef and \
+                 resourceFieldRef",
                 "spec.volumes[1].projected.sources[0].serviceAccountToken: Forbidden",
                 "spec.volumes[1].projected: Invalid: conflicting duplicate paths",
             ],

@@ -212,7 +212,8 @@ impl ForwardedPorts {
         let listen = |open: &BTreeMap<Target, OpenPort>| -> anyhow::Result<OpenPort> {
             ensure!(
                 open.len() < MAX_PORTS,
-                "{MAX_PORTS} ports are open; delete Services, or close all ports with `skiff lab close`"
+                "{MAX_PORTS} ports are open; delete Services, or close all ports with \
+                 `skiff lab close`"
             );
             self.listen(&target, wanted.unwrap_or(0))
         };

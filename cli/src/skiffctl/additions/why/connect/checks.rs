@@ -255,7 +255,10 @@ impl ConnectionExplainer<'_> {
         let denied = checks.iter().filter(|check| !check.allowed && check.direction != "mesh");
         let mut remedies = Vec::from_iter(denied.map(|PolicyCheck { direction, .. }| {
             let peer = if direction == "egress" { "to the server" } else { "from the client" };
-            format!("To allow it, add an {direction} rule for port {port} {peer}.{remark}{namespace_remark}")
+            format!(
+                "To allow it, add an {direction} rule for port {port} \
+                 {peer}.{remark}{namespace_remark}"
+            )
         }));
         if socket.open == Some(false) && address.ip().is_loopback() {
             remedies.push(format!(

@@ -133,7 +133,11 @@ pub(super) async fn serve_redirected_connection(
     let io = Box::new(Socket::for_relay(stream, &reset, listener.side == Side::Outbound)?);
     listener.hop.ready(&connection.peer).await;
     let session = HopSession::new(listener, &connection, reset.clone()).inspect_err(|reason| {
-        tracing::debug!(client = %connection.peer.address, reason, "refused a redirected connection");
+        tracing::debug!(
+            client = %connection.peer.address,
+            reason,
+            "refused a redirected connection"
+        );
         reset.reset_on_drop();
     });
     let session = Arc::new(session.map_err(io::Error::other)?);

@@ -135,7 +135,12 @@ pub(super) fn check_opaque_stream_allowed(
 
 fn report_stream(session: &HopSession, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals> {
     if let Some(reason) = refusal {
-        tracing::debug!(client = %flow.peer.address, to = ?flow.peer.destination, reason, "refused a client's connection or request");
+        tracing::debug!(
+            client = %flow.peer.address,
+            to = ?flow.peer.destination,
+            reason,
+            "refused a client's connection or request"
+        );
     }
     session.hop.observer().map(|observer| observer.stream(flow, refusal)).unwrap_or_default()
 }
