@@ -92,7 +92,7 @@ impl Outline {
     /// Validates a decoded Ingress by the rules of the API version in which it was written, which
     /// is the version of this outline.
     pub fn validate_ingress(&self, object: &Value) -> Vec<FieldError> {
-        let mut errors = Typed::<Ingress>::validated().validate_create(object);
+        let mut errors = Typed::<Ingress>::with_validation().validate_create(object);
         errors.retain(|error| !self.allows.is_some_and(|allows| allows(error)));
         errors
     }

@@ -131,7 +131,7 @@ pub(crate) fn update(
 
 /// Removes the fields that `part` must not write from the configuration of a server-side apply. See
 /// [`super::Behaviour::restrict`].
-pub(crate) fn restrict(config: &mut Value, part: Part, rules: &Rules) {
+pub(crate) fn remove_unwritable_fields(config: &mut Value, part: Part, rules: &Rules) {
     let Value::Object(map) = config else { return };
     let identifies_object = |key: &str| matches!(key, "metadata" | "apiVersion" | "kind");
     match part {
@@ -142,7 +142,7 @@ pub(crate) fn restrict(config: &mut Value, part: Part, rules: &Rules) {
         }
         Part::Status => {
             map.retain(|key, _| identifies_object(key) || key == "status");
-            for field in metadata_read_only_for_status(rules) {
+            for field in metadata_fields_kept_by_status_update(rules) {
                 metadata(map).remove(*field);
             }
         }
@@ -160,7 +160,7 @@ pub(crate) fn restrict(config: &mut Value, part: Part, rules: &Rules) {
 }
 
 /// Metadata fields that the `status` subresource cannot write.
-fn metadata_read_only_for_status(rules: &Rules) -> &'static [&'static str] {
+fn metadata_fields_kept_by_status_update(rules: &Rules) -> &'static [&'static str] {
     if rules.status_keeps_labels { &["ownerReferences", "labels"] } else { &["ownerReferences"] }
 }
 
@@ -173,7 +173,7 @@ fn limit_update_to_status(map: &mut Map<String, Value>, old: &Map<String, Value>
     }
     let old_metadata = old.get("metadata").and_then(Value::as_object);
     let new_metadata = metadata(map);
-    for field in metadata_read_only_for_status(rules) {
+    for field in metadata_fields_kept_by_status_update(rules) {
         match old_metadata.and_then(|old| old.get(*field)) {
             Some(value) => new_metadata.insert((*field).into(), value.clone()),
             None => new_metadata.remove(*field),
@@ -196,7 +196,7 @@ fn field_written_by_subresource(part: &str) -> Option<[&'static str; 2]> {
 /// no rule here, such as `scale` and `binding`, keep all their changes.
 fn limit_update_to_subresource(map: &mut Map<String, Value>, old: &Map<String, Value>, part: &str) {
     if part == "resize" {
-        return limit_update_to_resize(map, old);
+        return keep_only_resize_changes(map, old);
     }
     let Some([parent, field]) = field_written_by_subresource(part) else { return };
     let wanted = map.get(parent).and_then(|outer| outer.get(field)).cloned();
@@ -222,7 +222,7 @@ fn limit_update_to_subresource(map: &mut Map<String, Value>, old: &Map<String, V
 ///
 /// If the request has different container names, its list of containers is kept, so that validation
 /// rejects the update.
-fn limit_update_to_resize(map: &mut Map<String, Value>, old: &Map<String, Value>) {
+fn keep_only_resize_changes(map: &mut Map<String, Value>, old: &Map<String, Value>) {
     let mut wanted = std::mem::replace(map, old.clone());
     if let Some(version) =
         wanted.get("metadata").and_then(|metadata| metadata.get("resourceVersion"))
@@ -384,7 +384,7 @@ mod tests {
         ];
         for (part, rules, expected) in cases {
             let mut restricted = config.clone();
-            restrict(&mut restricted, part, &rules);
+            remove_unwritable_fields(&mut restricted, part, &rules);
             assert_eq!(restricted, expected, "{part:?}");
         }
     }

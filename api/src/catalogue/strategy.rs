@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::typed::{apply_typed_hook, decode_for_validation};
+use super::typed::{decode_for_validation, modify_json_as_rust_type};
 use super::{FieldError, Part, Resource, Validate};
 use crate::field::Errors;
 use crate::kinds::core::{node, persistent_volume_claim, pod, service};
@@ -28,13 +28,15 @@ pub(super) fn prepare_create(kind: (&str, &str), new: &mut Value) {
 pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, part: Part) {
     match (kind, part) {
         (("", "Node"), _) => node::prepare_update(new, old),
-        (("", "PersistentVolumeClaim"), Part::Main) => apply_typed_hook(
+        (("", "PersistentVolumeClaim"), Part::Main) => modify_json_as_rust_type(
             new,
             Some(persistent_volume_claim::data_source::prepare_function_for_update(old)),
         ),
         (("", "Pod"), Part::Main) => pod::update::ignore_new_stop_signals(new, old),
         (("", "Pod"), Part::Status) => pod::status::prepare_status_update(new, old),
-        (("", "Service"), Part::Main) => apply_typed_hook(new, Some(service::prepare_update)),
+        (("", "Service"), Part::Main) => {
+            modify_json_as_rust_type(new, Some(service::prepare_update))
+        }
         // A Deployment's annotations are part of its desired state, because the controller copies
         // them to the ReplicaSets.
         (("apps", "Deployment"), Part::Main) => bump_generation_if_changed("annotations", new, old),

@@ -32,7 +32,7 @@ pub(crate) const fn new_subresource(
 }
 
 /// Builds the description of the `status` subresource for the given kind.
-pub(crate) const fn status(
+pub(crate) const fn status_subresource(
     kind: &'static str,
     group: &'static str,
     version: &'static str,

@@ -43,7 +43,7 @@ pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
     }
 
     /// Returns all validation errors of a new object.
-    fn create_errors(&self) -> Vec<FieldError> {
+    fn errors_of_create(&self) -> Vec<FieldError> {
         self.collect_errors(Errors::new())
     }
 
@@ -57,7 +57,7 @@ pub(crate) trait Validate: Metadata<Ty = ObjectMeta> {
     }
 
     /// Returns all validation errors of the update from `old` to this object.
-    fn update_errors(&self, old: &Self, part: Part) -> Vec<FieldError> {
+    fn errors_of_update(&self, old: &Self, part: Part) -> Vec<FieldError> {
         check_update(self.metadata(), old.metadata(), |errors| {
             validate_finalizer_domains(errors, self.metadata(), Self::GROUP, Self::KIND);
             Self::validate_update(errors, self, old, part);
@@ -107,13 +107,13 @@ impl<T> Typed<T> {
 
     /// Returns [`Self::PLAIN`] with validation hooks that call the kind's implementation of
     /// [`Validate`].
-    pub(crate) const fn validated() -> Self
+    pub(crate) const fn with_validation() -> Self
     where
         T: Validate,
     {
         Typed {
-            validate: Some(T::create_errors),
-            validate_update: Some(T::update_errors),
+            validate: Some(T::errors_of_create),
+            validate_update: Some(T::errors_of_update),
             ..Self::PLAIN
         }
     }
@@ -130,7 +130,7 @@ where
     }
 
     fn default(&self, object: &mut Value) {
-        apply_typed_hook(object, self.default);
+        modify_json_as_rust_type(object, self.default);
         // The hook may have set an empty value that Kubernetes' Go types omit, so convert the
         // object to canonical form again.
         if let Some(shape) = self.shape().filter(|_| self.default.is_some()) {
@@ -140,10 +140,10 @@ where
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        disabled::drop_fields(T::KIND, object, None);
+        disabled::drop_fields_of_disabled_features(T::KIND, object, None);
         prepare::create(object, &self.rules);
         strategy::prepare_create((T::GROUP, T::KIND), object);
-        apply_typed_hook(object, self.prepare);
+        modify_json_as_rust_type(object, self.prepare);
         if let Some(status) = self.status
             && let Ok(typed) = decode(object)
         {
@@ -155,13 +155,13 @@ where
     }
 
     fn prepare_update(&self, object: &mut Value, old: &Value, part: Part) {
-        disabled::drop_fields(T::KIND, object, Some(old));
+        disabled::drop_fields_of_disabled_features(T::KIND, object, Some(old));
         prepare::update(object, old, part, &self.rules, self.shape());
         strategy::prepare_update((T::GROUP, T::KIND), object, old, part);
     }
 
     fn restrict(&self, config: &mut Value, part: Part) {
-        prepare::restrict(config, part, &self.rules);
+        prepare::remove_unwritable_fields(config, part, &self.rules);
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
@@ -301,7 +301,7 @@ pub(crate) fn validate_metadata_update(object: &Value, old: &Value) -> Vec<Field
 
 /// Decodes the object into the type `T`, runs the hook on it, and writes the result back. An object
 /// that cannot be decoded is left unchanged, and validation reports it later.
-pub(super) fn apply_typed_hook<T: Serialize + DeserializeOwned>(
+pub(super) fn modify_json_as_rust_type<T: Serialize + DeserializeOwned>(
     object: &mut Value,
     hook: Option<fn(&mut T)>,
 ) {

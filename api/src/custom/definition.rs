@@ -252,7 +252,7 @@ impl Definition {
     /// Returns an outline of this CRD: a small copy without the stored bytes and the schemas. Its
     /// versions are `version` and then the storage version. An outline is enough to send the last
     /// events of a watch after the CRD or the version has been deleted.
-    pub(super) fn to_outline(&self, version: &Version) -> Self {
+    pub(super) fn to_copy_without_schemas(&self, version: &Version) -> Self {
         let without_description =
             |column: &PrinterColumn| PrinterColumn { description: String::new(), ..column.clone() };
         let versions = [version, self.storage()].map(|version| Version {
@@ -281,7 +281,7 @@ impl Definition {
     }
 
     /// Whether this is only the small copy that remains after the CRD or a version was deleted.
-    pub(super) fn is_outline(&self) -> bool {
+    pub(super) fn is_copy_without_schemas(&self) -> bool {
         self.size() == 0
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::definition::{Definition, Names, Scale};
 use super::kind::{CustomKindBehaviour, Kind};
-use crate::catalogue::subresources::{SCALE, status};
+use crate::catalogue::subresources::{SCALE, status_subresource};
 use crate::catalogue::{Resource, ScalePaths, version};
 
 /// The catalogue entries of all custom kinds. Each entry is created only once, and then reused.
@@ -41,7 +41,7 @@ impl Entries {
         let kinds = versions
             .into_iter()
             .map(|(version_index, _)| Kind { definition: definition.clone(), version_index });
-        kinds.map(|kind| self.ensure_entry(kind)).collect()
+        kinds.map(|kind| self.ensure_resource_for_kind(kind)).collect()
     }
 
     /// Drops the references to all CRDs except those in `current`, so that their memory is freed.
@@ -56,7 +56,9 @@ impl Entries {
             let old_crd = kind.definition();
             let version = kind.version();
             let current_crd = current.get(&(&old_crd.name, &old_crd.uid)).copied();
-            if old_crd.is_outline() || current_crd.is_some_and(|crd| Arc::ptr_eq(crd, old_crd)) {
+            if old_crd.is_copy_without_schemas()
+                || current_crd.is_some_and(|crd| Arc::ptr_eq(crd, old_crd))
+            {
                 continue;
             }
             let successor = current_crd.and_then(|crd| {
@@ -64,13 +66,15 @@ impl Entries {
                     crd.versions.iter().position(|other| other.name == version.name)?;
                 Some(Kind { definition: crd.clone(), version_index })
             });
-            let outline =
-                || Kind { definition: Arc::new(old_crd.to_outline(version)), version_index: 0 };
-            custom.set_kind(successor.unwrap_or_else(outline));
+            let outline = || Kind {
+                definition: Arc::new(old_crd.to_copy_without_schemas(version)),
+                version_index: 0,
+            };
+            custom.replace_crd_and_version(successor.unwrap_or_else(outline));
         }
     }
 
-    fn ensure_entry(&mut self, kind: Kind) -> &'static Resource {
+    fn ensure_resource_for_kind(&mut self, kind: Kind) -> &'static Resource {
         let definition = &kind.definition;
         let version = kind.version();
         let warning = version.deprecated.then(|| kind.deprecation_warning());
@@ -84,7 +88,7 @@ impl Entries {
             deprecation_warning: warning,
         };
         if let Some((resource, custom)) = self.by_key.get(&key) {
-            custom.set_kind(kind);
+            custom.replace_crd_and_version(kind);
             return resource;
         }
         let custom: &'static CustomKindBehaviour =
@@ -104,7 +108,7 @@ impl Entries {
         let kind = self.intern_string(&key.names.kind);
         let mut subresources = Vec::new();
         if key.has_status {
-            subresources.push(status(kind, group, version));
+            subresources.push(status_subresource(kind, group, version));
         }
         let scale = key.scale.as_ref().map(|scale| {
             subresources.push(SCALE);

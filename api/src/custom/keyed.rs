@@ -7,12 +7,12 @@ use std::collections::HashMap;
 use serde_json::Value;
 
 /// The items that a list had before an update, indexed by the values of their key fields.
-pub(super) struct OldItems<'v, 'k, K> {
+pub(super) struct ListItemsBeforeUpdate<'v, 'k, K> {
     by_key: HashMap<Vec<Option<&'v Value>>, &'v Value>,
     keys: &'k [K],
 }
 
-impl<'v, 'k, K: AsRef<str>> OldItems<'v, 'k, K> {
+impl<'v, 'k, K: AsRef<str>> ListItemsBeforeUpdate<'v, 'k, K> {
     /// Indexes the items of the list `old` by the fields in `keys`. If `keys` is empty, `find`
     /// never returns an item.
     pub(super) fn new(old: Option<&'v Value>, keys: &'k [K]) -> Self {
@@ -21,7 +21,9 @@ impl<'v, 'k, K: AsRef<str>> OldItems<'v, 'k, K> {
         // keys.
         let items = items.into_iter().flatten().rev();
         Self {
-            by_key: items.filter_map(|item| Some((key_values(item, keys)?, item))).collect(),
+            by_key: items
+                .filter_map(|item| Some((values_of_key_fields(item, keys)?, item)))
+                .collect(),
             keys,
         }
     }
@@ -31,14 +33,14 @@ impl<'v, 'k, K: AsRef<str>> OldItems<'v, 'k, K> {
         if self.by_key.is_empty() {
             return None;
         }
-        self.by_key.get(&key_values(item, self.keys)?).copied()
+        self.by_key.get(&values_of_key_fields(item, self.keys)?).copied()
     }
 }
 
 /// Returns the values of an item's key fields. Returns `None` if the number of keys exceeds the
 /// number of the item's fields by more than `MAX_MISSING`. This limit keeps the work proportional
 /// to the size of the object.
-pub(super) fn key_values<'v>(
+pub(super) fn values_of_key_fields<'v>(
     item: &'v Value,
     keys: &[impl AsRef<str>],
 ) -> Option<Vec<Option<&'v Value>>> {

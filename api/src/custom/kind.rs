@@ -153,7 +153,7 @@ impl CustomKindBehaviour {
         Self { kind: RwLock::new(kind) }
     }
 
-    pub(super) fn set_kind(&self, kind: Kind) {
+    pub(super) fn replace_crd_and_version(&self, kind: Kind) {
         *self.kind.write() = kind;
     }
 
@@ -161,7 +161,7 @@ impl CustomKindBehaviour {
         self.kind.read().clone()
     }
 
-    fn prepare_rules(kind: &Kind) -> Rules {
+    fn create_and_update_rules(kind: &Kind) -> Rules {
         let status = kind.version().subresources.status.is_some();
         let initial_status = if status { InitialStatus::Absent } else { InitialStatus::Given };
         Rules { status, initial_status, ..Rules::GENERATION }
@@ -197,12 +197,12 @@ impl Behaviour for CustomKindBehaviour {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        prepare::create(object, &Self::prepare_rules(&self.kind()));
+        prepare::create(object, &Self::create_and_update_rules(&self.kind()));
     }
 
     fn prepare_update(&self, object: &mut Value, old: &Value, part: Part) {
         let kind = self.kind();
-        let rules = Self::prepare_rules(&kind);
+        let rules = Self::create_and_update_rules(&kind);
         prepare::update(object, old, part, &rules, None);
         if let (Part::Status, Value::Object(map), Some(old_metadata)) =
             (part, &mut *object, old.get("metadata"))
@@ -224,7 +224,11 @@ impl Behaviour for CustomKindBehaviour {
     }
 
     fn restrict(&self, config: &mut Value, part: Part) {
-        prepare::restrict(config, part, &Self::prepare_rules(&self.kind()));
+        prepare::remove_unwritable_fields(
+            config,
+            part,
+            &Self::create_and_update_rules(&self.kind()),
+        );
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
@@ -337,7 +341,7 @@ impl Behaviour for CustomKindBehaviour {
 /// Returns an error if the CRD or this version was deleted while the write was in progress. The
 /// schema is no longer available then, so the object cannot be validated.
 fn check_version_still_served(kind: &Kind) -> Option<FieldError> {
-    kind.definition.is_outline().then(|| FieldError {
+    kind.definition.is_copy_without_schemas().then(|| FieldError {
         field: "apiVersion".to_owned(),
         reason: FieldReason::Invalid,
         value: json!(kind.api_version()),

@@ -23,7 +23,7 @@ pub(super) fn schema_of_kind(kind: &Kind) -> Value {
         _ => json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
     };
     add_common_fields(&mut schema);
-    add_common_fields_to_embedded(&mut schema);
+    add_common_fields_to_embedded_resources(&mut schema);
     let selectable = &kind.version().selectable_fields;
     if !selectable.is_empty() {
         let paths = selectable.iter().map(|field| field.json_path.trim_start_matches('.'));
@@ -56,9 +56,9 @@ fn add_common_fields(schema: &mut Value) {
 }
 
 /// Adds `apiVersion`, `kind` and `metadata` to the schema of each embedded resource.
-fn add_common_fields_to_embedded(schema: &mut Value) {
+fn add_common_fields_to_embedded_resources(schema: &mut Value) {
     let Value::Object(map) = schema else { return };
-    nested::for_each_child_schema(map, add_common_fields_to_embedded);
+    nested::for_each_child_schema(map, add_common_fields_to_embedded_resources);
     if map.get("x-kubernetes-embedded-resource") == Some(&Value::Bool(true)) {
         add_common_fields(schema);
     }
@@ -71,10 +71,10 @@ pub(crate) fn convert_to_v2(schema: &mut Value) {
     if schema["x-kubernetes-preserve-unknown-fields"] == true {
         *schema = json!({"type": "object"});
     }
-    convert_field_to_v2(schema);
+    convert_nested_schemas_to_v2(schema);
 }
 
-fn convert_field_to_v2(schema: &mut Value) {
+fn convert_nested_schemas_to_v2(schema: &mut Value) {
     let Value::Object(map) = schema else { return };
     let is_set = |map: &Map<String, Value>, name: &str| map.get(name) == Some(&Value::Bool(true));
     let is_inexpressible = is_set(map, "x-kubernetes-preserve-unknown-fields")
@@ -88,5 +88,5 @@ fn convert_field_to_v2(schema: &mut Value) {
     for name in ["nullable", "default", "allOf", "anyOf", "oneOf", "not"] {
         map.remove(name);
     }
-    nested::for_each_child_schema(map, convert_field_to_v2);
+    nested::for_each_child_schema(map, convert_nested_schemas_to_v2);
 }

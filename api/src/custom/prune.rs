@@ -13,24 +13,27 @@ pub(super) const COMMON_FIELD_NAMES: [&str; 3] = ["apiVersion", "kind", "metadat
 /// Removes the unknown fields of a custom resource. Returns the paths of the first 100 removed
 /// fields, in the form `spec.list[0].name`.
 pub fn prune(object: &mut Value, schema: &Schema) -> Vec<String> {
-    let mut pruner = Pruner { path: String::new(), removed_paths: Vec::new() };
+    let mut pruner = UnknownFieldRemover { path: String::new(), removed_paths: Vec::new() };
     pruner.prune_value(object, Some(schema), true, false);
     pruner.removed_paths
 }
 
 /// Like [`prune`], but for a value that is only a part of a custom resource.
-pub(super) fn prune_nested_value(value: &mut Value, schema: &Schema) -> Vec<String> {
-    let mut pruner = Pruner { path: String::new(), removed_paths: Vec::new() };
+pub(super) fn remove_unknown_fields_in_nested_value(
+    value: &mut Value,
+    schema: &Schema,
+) -> Vec<String> {
+    let mut pruner = UnknownFieldRemover { path: String::new(), removed_paths: Vec::new() };
     pruner.prune_value(value, Some(schema), schema.embedded, false);
     pruner.removed_paths
 }
 
-struct Pruner {
+struct UnknownFieldRemover {
     path: String,
     removed_paths: Vec<String>,
 }
 
-impl Pruner {
+impl UnknownFieldRemover {
     /// Removes the unknown fields in a value. `is_resource` is true if the value is a complete
     /// object with its own metadata. `keeps_unknown` is true if the value is an item of a list that
     /// preserves unknown fields.

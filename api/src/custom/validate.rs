@@ -12,7 +12,7 @@ use std::collections::HashSet;
 use serde_json::{Map, Value, json};
 
 use super::default::least_bytes;
-use super::keyed::{self, OldItems};
+use super::keyed::{self, ListItemsBeforeUpdate};
 use super::schema::{Bound, Limits, ListType, Schema, Type};
 use crate::field::{FieldError, FieldReason};
 
@@ -89,7 +89,7 @@ fn field_error(field: &str, reason: FieldReason, value: Value, detail: String) -
 impl SchemaValidator {
     fn add_error(&mut self, reason: FieldReason, value: Value, rule: String) {
         let copied_bytes = WORK_PER_ERROR + self.path.len() + rule.len() + least_bytes(&value);
-        if self.spend_work(copied_bytes) && self.errors.len() < MAX_REPORTED {
+        if self.consume_validation_budget(copied_bytes) && self.errors.len() < MAX_REPORTED {
             let detail = match reason {
                 FieldReason::Invalid | FieldReason::TypeInvalid => {
                     format!("{} in body {rule}", self.path)
@@ -101,13 +101,13 @@ impl SchemaValidator {
     }
 
     /// Subtracts `amount` from the work budget. Returns `false` if the budget is used up.
-    fn spend_work(&mut self, amount: usize) -> bool {
+    fn consume_validation_budget(&mut self, amount: usize) -> bool {
         self.work_left = self.work_left.saturating_sub(amount);
         self.work_left > 0
     }
 
     fn validate_value(&mut self, value: &Value, old: Option<&Value>, schema: &Schema) {
-        if !self.spend_work(WORK_PER_VALUE) || old == Some(value) {
+        if !self.consume_validation_budget(WORK_PER_VALUE) || old == Some(value) {
             return;
         }
         if value.is_null() && schema.nullable {
@@ -121,13 +121,15 @@ impl SchemaValidator {
         if let Some(limits) = &schema.limits {
             let earlier_error_count = self.errors.len();
             self.check_limits(value, limits);
-            if self.errors.len() > earlier_error_count && has_same_keyed_items(value, old, schema) {
+            if self.errors.len() > earlier_error_count
+                && is_list_unchanged_except_order(value, old, schema)
+            {
                 self.errors.truncate(earlier_error_count);
             }
         }
         match value {
             Value::Object(map) => {
-                self.spend_work(map.len());
+                self.consume_validation_budget(map.len());
                 let old_fields = old.and_then(Value::as_object);
                 for (name, value) in map {
                     let Some(field) = schema.field(name) else { continue };
@@ -139,7 +141,7 @@ impl SchemaValidator {
             }
             Value::Array(items) => {
                 let Some(item_schema) = schema.items.as_deref() else { return };
-                let old_items = OldItems::new(old, list_map_keys(schema));
+                let old_items = ListItemsBeforeUpdate::new(old, key_field_names_of_list(schema));
                 for (index, value) in items.iter().enumerate() {
                     let path_length = self.path.len();
                     self.path.push_str(&format!("[{index}]"));
@@ -153,7 +155,7 @@ impl SchemaValidator {
 
     /// Calls `visit` while the field `name` is appended to the current path.
     fn with_field_path(&mut self, name: &str, visit: impl FnOnce(&mut Self)) {
-        self.spend_work(name.len() / 8);
+        self.consume_validation_budget(name.len() / 8);
         let path_length = self.path.len();
         if path_length > 0 {
             self.path.push('.');
@@ -196,18 +198,18 @@ impl SchemaValidator {
             let detail = format!("supported values: {}", values.join(", "));
             self.add_error(FieldReason::NotSupported, value.clone(), detail);
         }
-        self.check_logical_keywords(value, limits);
+        self.check_schema_combinators(value, limits);
     }
 
     fn is_allowed_by_enum(&mut self, values: &[Value], value: &Value) -> bool {
         let bytes = least_bytes(value);
-        self.spend_work(bytes / 8 + values.len() * (1 + bytes / 64))
+        self.consume_validation_budget(bytes / 8 + values.len() * (1 + bytes / 64))
             && values.iter().any(|allowed| values_are_equal(allowed, value))
     }
 
     fn check_string_limits(&mut self, text: &str, limits: &Limits) {
         // Counting characters is much cheaper than matching a pattern, so less work is charged.
-        self.spend_work(text.len() / 8);
+        self.consume_validation_budget(text.len() / 8);
         let length = text.chars().count() as u64;
         if let Some(max) = limits.max_length.filter(|max| length > *max) {
             let detail = format!("may not be more than {max} bytes");
@@ -218,15 +220,16 @@ impl SchemaValidator {
             self.add_error(FieldReason::Invalid, json!(text), rule);
         }
         if let Some(pattern) = &limits.pattern
-            && self
-                .spend_work(text.len().max(pattern.visits(text) / 64) + pattern.setup_work() / 32)
+            && self.consume_validation_budget(
+                text.len().max(pattern.visits(text) / 64) + pattern.setup_work() / 32,
+            )
             && !pattern.is_match(text)
         {
             let rule = format!("should match '{}'", pattern.source());
             self.add_error(FieldReason::Invalid, json!(text), rule);
         }
         if let Some(format) = limits.format
-            && self.spend_work(text.len())
+            && self.consume_validation_budget(text.len())
             && !format.accepts(text)
         {
             let rule = format!("must be of type {}: {text:?}", format.name());
@@ -274,7 +277,7 @@ impl SchemaValidator {
             self.add_error(FieldReason::Invalid, json!(min), rule);
         }
         for name in &limits.required {
-            if self.spend_work(1 + name.len() / 64) && !map.contains_key(&**name) {
+            if self.consume_validation_budget(1 + name.len() / 64) && !map.contains_key(&**name) {
                 self.with_field_path(name, |validator| {
                     validator.add_error(FieldReason::Required, Value::Null, String::new());
                 });
@@ -283,9 +286,9 @@ impl SchemaValidator {
     }
 
     /// Checks a value against the schemas in the keywords `allOf`, `anyOf`, `oneOf` and `not`.
-    fn check_logical_keywords(&mut self, value: &Value, limits: &Limits) {
+    fn check_schema_combinators(&mut self, value: &Value, limits: &Limits) {
         let add_summary_error = |validator: &mut Self, rule: String| {
-            if validator.spend_work(WORK_PER_ERROR + validator.path.len())
+            if validator.consume_validation_budget(WORK_PER_ERROR + validator.path.len())
                 && validator.errors.len() < MAX_REPORTED
             {
                 let detail = format!("{:?} {rule}", validator.path);
@@ -297,7 +300,7 @@ impl SchemaValidator {
                 ));
             }
         };
-        let branch_errors = self.errors_per_branch(value, &limits.all_of);
+        let branch_errors = self.validate_against_each_schema(value, &limits.all_of);
         if branch_errors.iter().any(|errors| !errors.is_empty()) {
             let suffix = if branch_errors.iter().all(|errors| !errors.is_empty()) {
                 ". None validated"
@@ -308,25 +311,28 @@ impl SchemaValidator {
             self.errors.extend(branch_errors.into_iter().flatten());
         }
         if !limits.any_of.is_empty() {
-            let branch_errors = self.errors_per_branch(value, &limits.any_of);
-            if let Some(best) = errors_of_closest_branch(branch_errors) {
+            let branch_errors = self.validate_against_each_schema(value, &limits.any_of);
+            if let Some(best) = errors_of_best_matching_schema(branch_errors) {
                 add_summary_error(self, "must validate at least one schema (anyOf)".into());
                 self.errors.extend(best);
             }
         }
         if !limits.one_of.is_empty() {
-            let branch_errors = self.errors_per_branch(value, &limits.one_of);
+            let branch_errors = self.validate_against_each_schema(value, &limits.one_of);
             let valid = branch_errors.iter().filter(|errors| errors.is_empty()).count();
             let rule = "must validate one and only one schema (oneOf)";
             if valid > 1 {
                 add_summary_error(self, format!("{rule}. Found {valid} valid alternatives"));
-            } else if let Some(best) = errors_of_closest_branch(branch_errors) {
+            } else if let Some(best) = errors_of_best_matching_schema(branch_errors) {
                 add_summary_error(self, format!("{rule}. Found none valid"));
                 self.errors.extend(best);
             }
         }
         if let Some(not) = &limits.not
-            && self.errors_per_branch(value, std::slice::from_ref(not)).concat().is_empty()
+            && self
+                .validate_against_each_schema(value, std::slice::from_ref(not))
+                .concat()
+                .is_empty()
         {
             add_summary_error(self, "must not validate the schema (not)".into());
         }
@@ -336,7 +342,11 @@ impl SchemaValidator {
     /// Validates a value against each of the schemas, and returns one list of errors per schema.
     /// The old value is ignored here, because an unchanged field would otherwise match every
     /// schema.
-    fn errors_per_branch(&mut self, value: &Value, schemas: &[Schema]) -> Vec<Vec<FieldError>> {
+    fn validate_against_each_schema(
+        &mut self,
+        value: &Value,
+        schemas: &[Schema],
+    ) -> Vec<Vec<FieldError>> {
         let earlier_errors = std::mem::take(&mut self.errors);
         let mut branch_errors = Vec::with_capacity(schemas.len());
         for schema in schemas {
@@ -350,7 +360,7 @@ impl SchemaValidator {
 
 /// Returns the errors of the branch that has the fewest errors. Returns `None` if some branch has
 /// no errors, which means that the value matches it.
-fn errors_of_closest_branch(branch_errors: Vec<Vec<FieldError>>) -> Option<Vec<FieldError>> {
+fn errors_of_best_matching_schema(branch_errors: Vec<Vec<FieldError>>) -> Option<Vec<FieldError>> {
     let best = branch_errors.into_iter().min_by_key(Vec::len)?;
     (!best.is_empty()).then_some(best)
 }
@@ -405,15 +415,15 @@ fn is_multiple(number: f64, factor: f64) -> bool {
     (quotient - quotient.round()).abs() < 1e-9 * quotient.abs().max(1.0)
 }
 
-fn list_map_keys(schema: &Schema) -> &[Box<str>] {
+fn key_field_names_of_list(schema: &Schema) -> &[Box<str>] {
     if let ListType::Map(keys) = &schema.list { keys } else { &[] }
 }
 
 /// Whether a list with key fields has the same items as before the update, in any order.
-fn has_same_keyed_items(value: &Value, old: Option<&Value>, schema: &Schema) -> bool {
+fn is_list_unchanged_except_order(value: &Value, old: Option<&Value>, schema: &Schema) -> bool {
     let Value::Array(items) = value else { return false };
     let Some(Value::Array(old_items)) = old else { return false };
-    let by_key = OldItems::new(old, list_map_keys(schema));
+    let by_key = ListItemsBeforeUpdate::new(old, key_field_names_of_list(schema));
     items.len() == old_items.len() && items.iter().all(|item| by_key.find(item) == Some(item))
 }
 
@@ -458,7 +468,9 @@ fn collect_duplicates(
                         errors.push(field_error(&path, FieldReason::Invalid, item.clone(), why));
                         return;
                     }
-                    ListType::Map(keys) if keyed::key_values(item, keys).is_none() => continue,
+                    ListType::Map(keys) if keyed::values_of_key_fields(item, keys).is_none() => {
+                        continue;
+                    }
                     ListType::Map(keys) => key_fields(item, keys),
                 };
                 if !seen.insert(key.to_string()) {

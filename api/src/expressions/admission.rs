@@ -90,7 +90,7 @@ fn env_with_variables(options: &Options, variables: Type) -> Env {
     if options.messages { env.with_messages() } else { env }
 }
 
-fn record_type(fields: &[(&str, Type)]) -> Type {
+fn cel_record_type(fields: &[(&str, Type)]) -> Type {
     Type::Record(Arc::new(fields.iter().map(|(name, ty)| ((*name).into(), ty.clone())).collect()))
 }
 
@@ -98,20 +98,23 @@ fn record_type(fields: &[(&str, Type)]) -> Type {
 static REQUEST_TYPE: LazyLock<Type> = LazyLock::new(|| {
     let text = Type::Text;
     let texts = Type::list(Type::Text);
-    let kind =
-        record_type(&[("group", text.clone()), ("version", text.clone()), ("kind", text.clone())]);
-    let resource = record_type(&[
+    let kind = cel_record_type(&[
+        ("group", text.clone()),
+        ("version", text.clone()),
+        ("kind", text.clone()),
+    ]);
+    let resource = cel_record_type(&[
         ("group", text.clone()),
         ("version", text.clone()),
         ("resource", text.clone()),
     ]);
-    let user = record_type(&[
+    let user = cel_record_type(&[
         ("username", text.clone()),
         ("uid", text.clone()),
         ("groups", texts.clone()),
         ("extra", Type::map(Type::Text, texts)),
     ]);
-    record_type(&[
+    cel_record_type(&[
         ("kind", kind.clone()),
         ("resource", resource.clone()),
         ("subResource", text.clone()),
@@ -133,7 +136,7 @@ static NAMESPACE_TYPE: LazyLock<Type> = LazyLock::new(|| {
     let text = Type::Text;
     let texts = || Type::list(Type::Text);
     let map = || Type::map(Type::Text, Type::Text);
-    let metadata = record_type(&[
+    let metadata = cel_record_type(&[
         ("name", text.clone()),
         ("generateName", text.clone()),
         ("namespace", text.clone()),
@@ -147,17 +150,17 @@ static NAMESPACE_TYPE: LazyLock<Type> = LazyLock::new(|| {
         ("resourceVersion", text.clone()),
         ("finalizers", texts()),
     ]);
-    let condition = record_type(&[
+    let condition = cel_record_type(&[
         ("status", text.clone()),
         ("type", text.clone()),
         ("lastTransitionTime", Type::Dyn),
         ("message", text.clone()),
         ("reason", text.clone()),
     ]);
-    let status = record_type(&[("conditions", Type::list(condition)), ("phase", text)]);
-    record_type(&[
+    let status = cel_record_type(&[("conditions", Type::list(condition)), ("phase", text)]);
+    cel_record_type(&[
         ("metadata", metadata),
-        ("spec", record_type(&[("finalizers", texts())])),
+        ("spec", cel_record_type(&[("finalizers", texts())])),
         ("status", status),
     ])
 });

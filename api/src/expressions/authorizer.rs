@@ -137,27 +137,31 @@ pub const FUNCTIONS: &[Function] = &[
     Function {
         name: "subresource",
         overloads: RESOURCE_FIELD_OVERLOADS,
-        body: |run, args| set_resource_check_field(run, args, |access| &mut access.subresource),
+        body: |run, args| set_authorization_attribute(run, args, |access| &mut access.subresource),
     },
     Function {
         name: "namespace",
         overloads: RESOURCE_FIELD_OVERLOADS,
-        body: |run, args| set_resource_check_field(run, args, |access| &mut access.namespace),
+        body: |run, args| set_authorization_attribute(run, args, |access| &mut access.namespace),
     },
     Function {
         name: "name",
         overloads: RESOURCE_FIELD_OVERLOADS,
-        body: |run, args| set_resource_check_field(run, args, |access| &mut access.name),
+        body: |run, args| set_authorization_attribute(run, args, |access| &mut access.name),
     },
     Function {
         name: "fieldSelector",
         overloads: SELECTOR_OVERLOADS,
-        body: |run, args| set_resource_check_field(run, args, |access| &mut access.field_selector),
+        body: |run, args| {
+            set_authorization_attribute(run, args, |access| &mut access.field_selector)
+        },
     },
     Function {
         name: "labelSelector",
         overloads: SELECTOR_OVERLOADS,
-        body: |run, args| set_resource_check_field(run, args, |access| &mut access.label_selector),
+        body: |run, args| {
+            set_authorization_attribute(run, args, |access| &mut access.label_selector)
+        },
     },
     Function {
         name: "check",
@@ -173,7 +177,7 @@ pub const FUNCTIONS: &[Function] = &[
         name: "allowed",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Bool)],
         body: |run, args| {
-            let decision = decision_receiver(run, args)?;
+            let decision = decision_from_first_argument(run, args)?;
             Ok(Value::Bool(matches!(decision.0, Ok((true, _)))))
         },
     },
@@ -181,20 +185,20 @@ pub const FUNCTIONS: &[Function] = &[
         name: "reason",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Text)],
         body: |run, args| {
-            let decision = decision_receiver(run, args)?;
+            let decision = decision_from_first_argument(run, args)?;
             Value::new_text(run, decision.0.as_ref().map_or("", |(_, reason)| reason))
         },
     },
     Function {
         name: "errored",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Bool)],
-        body: |run, args| Ok(Value::Bool(decision_receiver(run, args)?.0.is_err())),
+        body: |run, args| Ok(Value::Bool(decision_from_first_argument(run, args)?.0.is_err())),
     },
     Function {
         name: "error",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Text)],
         body: |run, args| {
-            let decision = decision_receiver(run, args)?;
+            let decision = decision_from_first_argument(run, args)?;
             Value::new_text(run, decision.0.as_ref().err().map_or("", |err| err))
         },
     },
@@ -274,7 +278,7 @@ fn extend_access_check<'a>(
     }))
 }
 
-fn set_resource_check_field<'a>(
+fn set_authorization_attribute<'a>(
     run: &mut Run,
     args: &[Value<'a>],
     field: fn(&mut Access) -> &mut String,
@@ -324,7 +328,7 @@ fn run_authorization_check<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Valu
     Ok(Value::opaque(AuthorizationDecision(check.authorizer.decide(&access))))
 }
 
-fn decision_receiver<'v>(
+fn decision_from_first_argument<'v>(
     run: &mut Run,
     args: &'v [Value<'_>],
 ) -> Result<&'v AuthorizationDecision, Fault> {

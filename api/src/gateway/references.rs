@@ -54,13 +54,13 @@ pub struct Object {
 #[derive(Debug, Default, PartialEq)]
 pub struct Summary {
     source: Object,
-    role: ObjectRole,
+    role: GatewayConfigKind,
     targets: Vec<Object>,
 }
 
 /// Says how an object affects which Secrets and ConfigMaps the gateway may read.
 #[derive(Debug, Default, PartialEq)]
-enum ObjectRole {
+enum GatewayConfigKind {
     #[default]
     None,
     IngressClass {
@@ -93,26 +93,26 @@ pub fn named<'a>(summaries: &[&'a Summary]) -> BTreeSet<&'a Object> {
     let mut grants = vec![];
     for Summary { source, role, .. } in summaries {
         match role {
-            &ObjectRole::IngressClass { ref controller, is_default } => {
+            &GatewayConfigKind::IngressClass { ref controller, is_default } => {
                 ingress_classes.push(IngressClass { name: &source.name, controller, is_default });
             }
-            ObjectRole::SkiffGatewayClass => gateway_classes.push(&source.name),
-            ObjectRole::Grant { spec } => grants.push((&source.namespace, spec)),
+            GatewayConfigKind::SkiffGatewayClass => gateway_classes.push(&source.name),
+            GatewayConfigKind::Grant { spec } => grants.push((&source.namespace, spec)),
             _ => {}
         }
     }
     let gateways =
         BTreeSet::from_iter(summaries.iter().filter_map(|summary| match &summary.role {
-            ObjectRole::Gateway { class } if gateway_classes.contains(&class) => {
+            GatewayConfigKind::Gateway { class } if gateway_classes.contains(&class) => {
                 Some(&summary.source)
             }
             _ => None,
         }));
     let served = summaries.iter().filter(|summary| match &summary.role {
-        ObjectRole::Ingress { class } => serves_ingress(class.as_deref(), &ingress_classes),
-        ObjectRole::Gateway { .. } => gateways.contains(&summary.source),
-        ObjectRole::ListenerSet { parent } => gateways.contains(parent),
-        ObjectRole::Policy | ObjectRole::Settings => true,
+        GatewayConfigKind::Ingress { class } => serves_ingress(class.as_deref(), &ingress_classes),
+        GatewayConfigKind::Gateway { .. } => gateways.contains(&summary.source),
+        GatewayConfigKind::ListenerSet { parent } => gateways.contains(parent),
+        GatewayConfigKind::Policy | GatewayConfigKind::Settings => true,
         _ => false,
     });
     let may_use = |from: &Object, to: &Object| {
@@ -123,7 +123,7 @@ pub fn named<'a>(summaries: &[&'a Summary]) -> BTreeSet<&'a Object> {
     };
     let mut named = BTreeSet::new();
     for &summary in served {
-        let is_from_settings = summary.role == ObjectRole::Settings;
+        let is_from_settings = summary.role == GatewayConfigKind::Settings;
         named.extend(
             summary.targets.iter().filter(|to| is_from_settings || may_use(&summary.source, to)),
         );
@@ -136,10 +136,10 @@ pub fn named<'a>(summaries: &[&'a Summary]) -> BTreeSet<&'a Object> {
 /// exist. The summary always refers to that ConfigMap itself, and to the Secrets with the
 /// certificates that the ingress CA has signed.
 pub fn settings(object: &Value) -> Summary {
-    let mut summary = Summary::new("", CONFIG_MAP, object, ObjectRole::Settings);
-    summary.add_target(CONFIG_MAP, Some(NAMESPACE), NAME);
+    let mut summary = Summary::new("", CONFIG_MAP, object, GatewayConfigKind::Settings);
+    summary.add_referenced_object(CONFIG_MAP, Some(NAMESPACE), NAME);
     for shard in 0..authority::SHARDS {
-        summary.add_target(SECRET, Some(NAMESPACE), &authority::shard_name(shard));
+        summary.add_referenced_object(SECRET, Some(NAMESPACE), &authority::shard_name(shard));
     }
     for (kind, key) in [
         (SECRET, "default-ssl-certificate"),
@@ -147,7 +147,7 @@ pub fn settings(object: &Value) -> Summary {
         (CONFIG_MAP, "add-headers"),
         (CONFIG_MAP, "proxy-set-headers"),
     ] {
-        summary.add_target_by_path(kind, text(&object["data"][key]));
+        summary.add_referenced_object_by_path(kind, text(&object["data"][key]));
     }
     summary
 }
@@ -169,13 +169,18 @@ pub fn permits(grant: &Value, from: &Object, to: &Object) -> bool {
 }
 
 impl Summary {
-    fn new(group: &'static str, kind: &'static str, object: &Value, role: ObjectRole) -> Self {
+    fn new(
+        group: &'static str,
+        kind: &'static str,
+        object: &Value,
+        role: GatewayConfigKind,
+    ) -> Self {
         let namespace = meta::namespace(object).into();
         let name = meta::name(object).into();
         Self { source: Object { group, kind, namespace, name }, role, targets: Vec::new() }
     }
 
-    fn add_target(&mut self, kind: &'static str, namespace: Option<&str>, name: &str) {
+    fn add_referenced_object(&mut self, kind: &'static str, namespace: Option<&str>, name: &str) {
         if !name.is_empty() && !name.contains('/') {
             let namespace = namespace.unwrap_or(&self.source.namespace).to_owned();
             self.targets.push(Object { group: "", kind, namespace, name: name.to_owned() });
@@ -183,23 +188,23 @@ impl Summary {
     }
 
     /// Adds the Secret or ConfigMap that `path` specifies as `NAME` or `NAMESPACE/NAME`.
-    fn add_target_by_path(&mut self, kind: &'static str, path: &str) {
+    fn add_referenced_object_by_path(&mut self, kind: &'static str, path: &str) {
         match path.trim().split_once('/') {
-            Some((namespace, name)) => self.add_target(kind, Some(namespace), name),
-            None => self.add_target(kind, None, path.trim()),
+            Some((namespace, name)) => self.add_referenced_object(kind, Some(namespace), name),
+            None => self.add_referenced_object(kind, None, path.trim()),
         }
     }
 
     /// Adds the object to which the Gateway API reference `to` points, if the object's kind is in
     /// `kinds`. A reference without a kind means the first kind in `kinds`.
-    fn add_reference(&mut self, to: &Value, kinds: &[&'static str]) {
+    fn add_object_from_gateway_api_ref(&mut self, to: &Value, kinds: &[&'static str]) {
         let kind = kinds
             .iter()
             .find(|kind| to["kind"].as_str().is_none_or(|written_kind| written_kind == **kind));
         if let Some(kind) = kind
             && text(&to["group"]).is_empty()
         {
-            self.add_target(kind, to["namespace"].as_str(), text(&to["name"]));
+            self.add_referenced_object(kind, to["namespace"].as_str(), text(&to["name"]));
         }
     }
 
@@ -207,19 +212,19 @@ impl Summary {
         for reference in
             items(listeners).iter().flat_map(|listener| items(&listener["tls"]["certificateRefs"]))
         {
-            self.add_reference(reference, &[SECRET]);
+            self.add_object_from_gateway_api_ref(reference, &[SECRET]);
         }
     }
 
     fn add_ca_certificates(&mut self, validation: &Value) {
         for reference in items(&validation["caCertificateRefs"]) {
-            self.add_reference(reference, &[CONFIG_MAP, SECRET]);
+            self.add_object_from_gateway_api_ref(reference, &[CONFIG_MAP, SECRET]);
         }
     }
 }
 
 fn summarize_ingress_class(object: &Value) -> Summary {
-    let role = ObjectRole::IngressClass {
+    let role = GatewayConfigKind::IngressClass {
         controller: text(&object["spec"]["controller"]).to_owned(),
         is_default: meta::annotation(object, DEFAULT_CLASS_ANNOTATION) == Some("true"),
     };
@@ -229,10 +234,10 @@ fn summarize_ingress_class(object: &Value) -> Summary {
 fn summarize_ingress(object: &Value) -> Summary {
     let spec = &object["spec"];
     let class = meta::annotation(object, CLASS_ANNOTATION).or(spec["ingressClassName"].as_str());
-    let role = ObjectRole::Ingress { class: class.map(str::to_owned) };
+    let role = GatewayConfigKind::Ingress { class: class.map(str::to_owned) };
     let mut summary = Summary::new("networking.k8s.io", "Ingress", object, role);
     for tls in items(&spec["tls"]) {
-        summary.add_target(SECRET, None, text(&tls["secretName"]));
+        summary.add_referenced_object(SECRET, None, text(&tls["secretName"]));
     }
     for (kind, name) in [
         (SECRET, "auth-secret"),
@@ -243,10 +248,10 @@ fn summarize_ingress(object: &Value) -> Summary {
     ] {
         let read = |prefix| meta::annotation(object, &format!("{prefix}.kubernetes.io/{name}"));
         let path = read("nginx.ingress").or_else(|| read("ingress"));
-        summary.add_target_by_path(kind, path.unwrap_or_default());
+        summary.add_referenced_object_by_path(kind, path.unwrap_or_default());
     }
     let path = meta::annotation(object, "skiff.dev/auth-ca-secret");
-    summary.add_target_by_path(SECRET, path.unwrap_or_default());
+    summary.add_referenced_object_by_path(SECRET, path.unwrap_or_default());
     if summary.targets.is_empty() { Summary::default() } else { summary }
 }
 
@@ -254,15 +259,18 @@ fn summarize_gateway_class(object: &Value) -> Summary {
     if object["spec"]["controllerName"] != CONTROLLER {
         return Summary::default();
     }
-    Summary::new(GROUP, "GatewayClass", object, ObjectRole::SkiffGatewayClass)
+    Summary::new(GROUP, "GatewayClass", object, GatewayConfigKind::SkiffGatewayClass)
 }
 
 fn summarize_gateway(object: &Value) -> Summary {
     let spec = &object["spec"];
-    let role = ObjectRole::Gateway { class: text(&spec["gatewayClassName"]).to_owned() };
+    let role = GatewayConfigKind::Gateway { class: text(&spec["gatewayClassName"]).to_owned() };
     let mut summary = Summary::new(GROUP, "Gateway", object, role);
     summary.add_listener_certificates(&spec["listeners"]);
-    summary.add_reference(&spec["tls"]["backend"]["clientCertificateRef"], &[SECRET]);
+    summary.add_object_from_gateway_api_ref(
+        &spec["tls"]["backend"]["clientCertificateRef"],
+        &[SECRET],
+    );
     let frontend = &spec["tls"]["frontend"];
     for tls in
         items(&frontend["perPort"]).iter().map(|port| &port["tls"]).chain([&frontend["default"]])
@@ -278,7 +286,7 @@ fn summarize_listener_set(object: &Value) -> Summary {
     let parent =
         Object { group: GROUP, kind: "Gateway", namespace, name: text(&to["name"]).into() };
     let mut summary =
-        Summary::new(GROUP, "ListenerSet", object, ObjectRole::ListenerSet { parent });
+        Summary::new(GROUP, "ListenerSet", object, GatewayConfigKind::ListenerSet { parent });
     summary.add_listener_certificates(&object["spec"]["listeners"]);
     summary
 }
@@ -288,22 +296,23 @@ fn summarize_reference_grant(object: &Value) -> Summary {
         GROUP,
         "ReferenceGrant",
         object,
-        ObjectRole::Grant { spec: object["spec"].clone() },
+        GatewayConfigKind::Grant { spec: object["spec"].clone() },
     )
 }
 
 fn summarize_backend_tls_policy(object: &Value) -> Summary {
-    let mut summary = Summary::new(GROUP, "BackendTLSPolicy", object, ObjectRole::Policy);
+    let mut summary = Summary::new(GROUP, "BackendTLSPolicy", object, GatewayConfigKind::Policy);
     summary.add_ca_certificates(&object["spec"]["validation"]);
     summary
 }
 
 fn summarize_traffic_policy(object: &Value) -> Summary {
     let spec = &object["spec"];
-    let mut summary = Summary::new(POLICY_GROUP, "TrafficPolicy", object, ObjectRole::Policy);
+    let mut summary =
+        Summary::new(POLICY_GROUP, "TrafficPolicy", object, GatewayConfigKind::Policy);
     for (_, part) in spec.as_object().into_iter().flatten() {
-        summary.add_target(SECRET, None, text(&part["secretRef"]["name"]));
-        summary.add_target(CONFIG_MAP, None, text(&part["configMapRef"]["name"]));
+        summary.add_referenced_object(SECRET, None, text(&part["secretRef"]["name"]));
+        summary.add_referenced_object(CONFIG_MAP, None, text(&part["configMapRef"]["name"]));
         summary.add_ca_certificates(part);
     }
     summary

@@ -19,17 +19,17 @@ const WORK_PER_BYTE: usize = 32;
 const VISIT_COST: usize = 8;
 
 /// The state of one JSONPath evaluation: the document and the remaining work budget.
-pub(super) struct Evaluation<'a> {
+pub(super) struct JsonPathEvaluation<'a> {
     root: &'a Value,
     remaining_work: usize,
 }
 
-impl<'a> Evaluation<'a> {
+impl<'a> JsonPathEvaluation<'a> {
     pub(super) fn new(root: &'a Value, work: usize) -> Self {
         Self { root, remaining_work: work + WORK_PER_BYTE * size(root) }
     }
 
-    pub(super) fn spend_work(&mut self, work: usize) -> Result<()> {
+    pub(super) fn consume_evaluation_budget(&mut self, work: usize) -> Result<()> {
         self.remaining_work = self.remaining_work.saturating_sub(work);
         match self.remaining_work {
             0 => {
@@ -48,7 +48,7 @@ impl<'a> Evaluation<'a> {
         for piece in pieces {
             match piece {
                 TemplatePiece::Text(plain) => {
-                    self.spend_work(VISIT_COST + plain.len())?;
+                    self.consume_evaluation_budget(VISIT_COST + plain.len())?;
                     text.push_str(plain);
                 }
                 TemplatePiece::Path(steps) => {
@@ -94,14 +94,16 @@ impl<'a> Evaluation<'a> {
         current: &'a Value,
     ) -> Result<Vec<&'a Value>> {
         let found = self.evaluate_path(steps, current)?;
-        found.iter().try_for_each(|value| self.spend_work(size(value)))?;
+        found.iter().try_for_each(|value| self.consume_evaluation_budget(size(value)))?;
         Ok(found)
     }
 
     fn evaluate_path(&mut self, steps: &[PathStep], current: &'a Value) -> Result<Vec<&'a Value>> {
-        self.spend_work(VISIT_COST)?;
+        self.consume_evaluation_budget(VISIT_COST)?;
         let mut evaluate_from = |start| {
-            steps.iter().try_fold(vec![start], |found, step| self.apply_step_to_all(step, &found))
+            steps
+                .iter()
+                .try_fold(vec![start], |found, step| self.apply_path_step_to_values(step, &found))
         };
         match (evaluate_from(current)?, steps) {
             (found, [PathStep::Root, rest @ ..]) if found.is_empty() => {
@@ -111,30 +113,30 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    fn apply_step_to_all(
+    fn apply_path_step_to_values(
         &mut self,
         step: &PathStep,
         values: &[&'a Value],
     ) -> Result<Vec<&'a Value>> {
-        self.spend_work(VISIT_COST)?;
+        self.consume_evaluation_budget(VISIT_COST)?;
         let mut found = Vec::new();
         if let PathStep::Union(members) = step {
             // List all results of the union's first member, then all results of the second member,
             // and so on.
             for member in members {
-                found.extend(self.apply_step_to_all(member, values)?);
+                found.extend(self.apply_path_step_to_values(member, values)?);
             }
             return Ok(found);
         }
         for value in values {
             let before = found.len();
-            self.apply_step_to_value(step, value, &mut found)?;
-            self.spend_work(VISIT_COST * (found.len() - before).max(1))?;
+            self.apply_path_step_to_one_value(step, value, &mut found)?;
+            self.consume_evaluation_budget(VISIT_COST * (found.len() - before).max(1))?;
         }
         Ok(found)
     }
 
-    fn apply_step_to_value(
+    fn apply_path_step_to_one_value(
         &mut self,
         step: &PathStep,
         value: &'a Value,
@@ -161,15 +163,15 @@ impl<'a> Evaluation<'a> {
             }
             PathStep::All => found.extend(child_values(value)),
             PathStep::Descend => {
-                self.spend_work(VISIT_COST)?;
+                self.consume_evaluation_budget(VISIT_COST)?;
                 let has_children = child_values(value).next().is_some();
                 if has_children || value.as_str().is_some_and(|text| !text.is_empty()) {
                     found.push(value);
                 }
                 child_values(value)
-                    .try_for_each(|child| self.apply_step_to_value(step, child, found))?;
+                    .try_for_each(|child| self.apply_path_step_to_one_value(step, child, found))?;
             }
-            PathStep::Union(_) => found.extend(self.apply_step_to_all(step, &[value])?),
+            PathStep::Union(_) => found.extend(self.apply_path_step_to_values(step, &[value])?),
             PathStep::Filter(left, comparison) => {
                 for item in list {
                     let Some(left) = self.evaluate_operand(left, item)? else { continue };
@@ -189,7 +191,7 @@ impl<'a> Evaluation<'a> {
     }
 
     fn look_up_field(&mut self, value: &'a Value, name: &str) -> Result<Option<&'a Value>> {
-        self.spend_work(name.len() / VISIT_COST).map(|()| value.get(name))
+        self.consume_evaluation_budget(name.len() / VISIT_COST).map(|()| value.get(name))
     }
 
     fn evaluate_operand<'o>(
@@ -201,7 +203,9 @@ impl<'a> Evaluation<'a> {
         'a: 'o,
     {
         match operand {
-            Operand::Value(value) => self.spend_work(size(value)).map(|()| Some(value)),
+            Operand::Value(value) => {
+                self.consume_evaluation_budget(size(value)).map(|()| Some(value))
+            }
             Operand::Path(steps) => {
                 Ok(self.evaluate_path_for_output(steps, item)?.first().copied())
             }

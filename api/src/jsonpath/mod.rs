@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-use evaluate::{Evaluation, value_as_text};
+use evaluate::{JsonPathEvaluation, value_as_text};
 
 /// The base work budget for evaluating a template from the command line, in bytes of output. Larger
 /// documents get an additional budget.
@@ -121,7 +121,7 @@ impl Template {
     /// empty result in that case.
     pub fn try_render(&self, root: &Value) -> Result<String> {
         let mut text = String::new();
-        Evaluation::new(root, TEMPLATE_WORK_BUDGET).render(&self.0, root, &mut text)?;
+        JsonPathEvaluation::new(root, TEMPLATE_WORK_BUDGET).render(&self.0, root, &mut text)?;
         Ok(text)
     }
 
@@ -146,23 +146,25 @@ impl Template {
 
     /// Returns all values that the template's paths find in `root`.
     pub fn all<'a>(&self, root: &'a Value) -> Vec<&'a Value> {
-        Evaluation::new(root, TEMPLATE_WORK_BUDGET).values_of_all_paths(&self.0).unwrap_or_default()
+        JsonPathEvaluation::new(root, TEMPLATE_WORK_BUDGET)
+            .values_of_all_paths(&self.0)
+            .unwrap_or_default()
     }
 }
 
 /// Evaluates the printer columns of one object. All columns share one work budget. So the work for
 /// a table grows only with the size of its objects, no matter which columns their CRD defines.
-pub(crate) struct RowEvaluator<'a>(Evaluation<'a>);
+pub(crate) struct RowEvaluator<'a>(JsonPathEvaluation<'a>);
 
 impl<'a> RowEvaluator<'a> {
     pub(crate) fn for_object(object: &'a Value) -> Self {
-        Self(Evaluation::new(object, ROW_WORK_BUDGET))
+        Self(JsonPathEvaluation::new(object, ROW_WORK_BUDGET))
     }
 
     /// Returns the first value that a column's JSONPath finds in the object. Returns `None` if the
     /// path finds nothing, is malformed, or exceeds the work budget.
     pub(crate) fn first_value(&mut self, path: &str) -> Option<&'a Value> {
-        self.0.spend_work(path.len()).ok()?;
+        self.0.consume_evaluation_budget(path.len()).ok()?;
         let pieces = parse::parse_template(&format!("{{{path}}}")).ok()?;
         self.0.values_of_all_paths(&pieces).ok()?.first().copied()
     }

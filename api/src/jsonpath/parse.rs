@@ -25,7 +25,7 @@ const OPERATORS: [(&str, &[Ordering]); 6] = [
 ];
 
 pub(super) fn parse_template(text: &str) -> Result<Vec<TemplatePiece>> {
-    match (Parser { rest: text, depth: 0 }).parse_pieces()? {
+    match (Parser { rest: text, depth: 0 }).parse_template_pieces()? {
         (_, true) => Err("the template has an {end} without a matching {range}".into()),
         (pieces, false) => Ok(pieces),
     }
@@ -40,7 +40,7 @@ struct Parser<'a> {
 impl<'a> Parser<'a> {
     /// Parses up to the next `{end}` or the end of the text. Returns the parsed pieces, and `true`
     /// if parsing stopped at an `{end}`.
-    fn parse_pieces(&mut self) -> Result<(Vec<TemplatePiece>, bool)> {
+    fn parse_template_pieces(&mut self) -> Result<(Vec<TemplatePiece>, bool)> {
         let mut pieces = Vec::new();
         loop {
             let text = self.consume_until(|next| next == '{');
@@ -56,7 +56,7 @@ impl<'a> Parser<'a> {
             if self.consume_keyword("range") {
                 let over = self.parse_path_steps("")?;
                 self.expect_token("}")?;
-                let (body, ended) = self.parse_with_depth_limit(Self::parse_pieces)?;
+                let (body, ended) = self.parse_with_depth_limit(Self::parse_template_pieces)?;
                 pieces.push(TemplatePiece::Range { over, body, ended });
             } else if self.consume_token("}") {
                 pieces.push(TemplatePiece::Path(Vec::new()));

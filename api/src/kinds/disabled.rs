@@ -35,7 +35,7 @@ const DEVICE_BINDING_FIELDS: &str = "bindingConditions bindingFailureConditions"
 
 /// Removes the disabled fields from `new`, an object of a built-in kind. Does nothing if the stored
 /// object `old` already uses a disabled field.
-pub(crate) fn drop_fields(kind: &str, new: &mut Value, old: Option<&Value>) {
+pub(crate) fn drop_fields_of_disabled_features(kind: &str, new: &mut Value, old: Option<&Value>) {
     let rows = || DISABLED_FIELDS.iter().filter(|row| row.0 == kind);
     if rows().next().is_none() {
         return;
@@ -75,7 +75,7 @@ mod tests {
         let without = json!({"spec": {"devices": [{"name": "a"}]}});
         for old in [None, Some(&without), Some(&with)] {
             let mut new = with.clone();
-            drop_fields("ResourceSlice", &mut new, old);
+            drop_fields_of_disabled_features("ResourceSlice", &mut new, old);
             assert_eq!(&new, old.unwrap_or(&without));
         }
     }

@@ -42,12 +42,16 @@ impl<T: DeserializeOwned + Validate> Kind<T> {
     pub(crate) fn assert_create_cases(&self, cases: &[Case<'_>]) {
         assert_errors_match(
             "the minimal object",
-            &self.object_with_changes(&[]).create_errors(),
+            &self.object_with_changes(&[]).errors_of_create(),
             &[],
         );
         for (pointer, value, expected) in cases {
             let object = self.object_with_changes(&[(pointer, value.clone())]);
-            assert_errors_match(&format!("{pointer} = {value}"), &object.create_errors(), expected);
+            assert_errors_match(
+                &format!("{pointer} = {value}"),
+                &object.errors_of_create(),
+                expected,
+            );
         }
     }
 
@@ -55,7 +59,7 @@ impl<T: DeserializeOwned + Validate> Kind<T> {
     /// causes exactly the `expected` errors.
     pub(crate) fn assert_create_errors(&self, changes: &[(&str, Value)], expected: &[&str]) {
         let object = self.object_with_changes(changes);
-        assert_errors_match(&format!("{changes:?}"), &object.create_errors(), expected);
+        assert_errors_match(&format!("{changes:?}"), &object.errors_of_create(), expected);
     }
 
     /// Asserts that updating the minimal object with each case's change causes exactly the expected
@@ -76,7 +80,7 @@ impl<T: DeserializeOwned + Validate> Kind<T> {
         for (pointer, value, expected) in cases {
             let mut changes = old.to_vec();
             changes.push((*pointer, value.clone()));
-            let errors = self.object_with_changes(&changes).update_errors(&old_object, part);
+            let errors = self.object_with_changes(&changes).errors_of_update(&old_object, part);
             assert_errors_match(&format!("{pointer} = {value}"), &errors, expected);
         }
     }

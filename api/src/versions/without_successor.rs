@@ -72,7 +72,7 @@ impl Behaviour for StoreOnlyBehaviour {
     }
 
     fn restrict(&self, config: &mut Value, part: Part) {
-        prepare::restrict(config, part, &Rules::PLAIN);
+        prepare::remove_unwritable_fields(config, part, &Rules::PLAIN);
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use skiff_cel::{Budget, Fault, OBJECT_LIMIT, Program, Value as CelValue};
 
 use super::{CompiledRule, Rules};
-use crate::custom::keyed::OldItems;
+use crate::custom::keyed::ListItemsBeforeUpdate;
 use crate::custom::prune::MAX_REPORTED;
 use crate::field::{FieldError, FieldReason};
 
@@ -29,12 +29,12 @@ pub struct Outcome {
 impl Rules {
     /// Evaluates all rules on the object `new`. In an update, `old` is the stored object.
     pub fn check(&self, new: &Value, old: Option<&Value>) -> Outcome {
-        self.check_with_budget("", new, old, &mut Budget::new(OBJECT_LIMIT))
+        self.evaluate_rules_with_cost_limit("", new, old, &mut Budget::new(OBJECT_LIMIT))
     }
 
     /// Evaluates the rules on a value that is located at `path`. The cost is subtracted from
     /// `budget`, so that several calls can share one budget.
-    pub(super) fn check_with_budget(
+    pub(super) fn evaluate_rules_with_cost_limit(
         &self,
         path: &str,
         new: &Value,
@@ -43,7 +43,7 @@ impl Rules {
     ) -> Outcome {
         let mut evaluator =
             RuleEvaluator { outcome: Outcome::default(), budget: *budget, path: path.to_owned() };
-        let above_root = PreviousState { old: None, is_unchanged: &|| false };
+        let above_root = ValueBeforeUpdate { old: None, is_unchanged: &|| false };
         // `Err` only means that the evaluation stopped early. The reason is already in
         // `outcome.errors`.
         let _ = evaluator.check_child_value(self, new, old, above_root);
@@ -54,7 +54,7 @@ impl Rules {
 
 /// Information about the previous state of the value that is being checked.
 #[derive(Clone, Copy)]
-struct PreviousState<'v> {
+struct ValueBeforeUpdate<'v> {
     /// The value at the same path in the stored object, if there is one.
     old: Option<&'v Value>,
     /// Returns whether the update leaves the value unchanged. A value that cannot be matched with
@@ -80,19 +80,23 @@ impl RuleEvaluator {
         rules: &Rules,
         new: &Value,
         old: Option<&Value>,
-        parent: PreviousState<'_>,
+        parent: ValueBeforeUpdate<'_>,
     ) -> Result<(), StopEvaluation> {
         // Compare the old and the new value at most once, even if many rules fail in or below the
         // value.
         let is_unchanged = LazyCell::new(|| old.map_or_else(parent.is_unchanged, |old| old == new));
-        self.check_value(rules, new, PreviousState { old, is_unchanged: &|| *is_unchanged })
+        self.evaluate_rules_recursively(
+            rules,
+            new,
+            ValueBeforeUpdate { old, is_unchanged: &|| *is_unchanged },
+        )
     }
 
-    fn check_value(
+    fn evaluate_rules_recursively(
         &mut self,
         rules: &Rules,
         new: &Value,
-        previous: PreviousState<'_>,
+        previous: ValueBeforeUpdate<'_>,
     ) -> Result<(), StopEvaluation> {
         // Rules do not run on a `null`. Only a rule of the enclosing object can check for `null`.
         if new.is_null() {
@@ -101,8 +105,8 @@ impl RuleEvaluator {
         // Each branch of `allOf` visits the value again, so a visit is charged even if no rule
         // runs.
         let steps = rules.local_rules.len()
-            + iteration_steps(new)
-            + previous.old.map_or(0, iteration_steps);
+            + estimate_iteration_cost(new)
+            + previous.old.map_or(0, estimate_iteration_cost);
         if let Err(err) = self.budget.work(WORK_PER_STEP * (1 + steps)) {
             self.add_error(rules, err.to_string());
             return Err(StopEvaluation);
@@ -114,7 +118,7 @@ impl RuleEvaluator {
             }
         }
         for (_, branch) in &rules.all_of {
-            self.check_value(branch, new, previous)?;
+            self.evaluate_rules_recursively(branch, new, previous)?;
         }
         match new {
             Value::Object(map) => {
@@ -134,7 +138,7 @@ impl RuleEvaluator {
             }
             Value::Array(items) => {
                 let Some(item_rules) = &rules.items else { return Ok(()) };
-                let old_items = OldItems::new(previous.old, rules.list_map_keys());
+                let old_items = ListItemsBeforeUpdate::new(previous.old, rules.list_map_keys());
                 for (index, value) in items.iter().enumerate() {
                     self.with_field_path(&format!("[{index}]"), |evaluator| {
                         evaluator.check_child_value(
@@ -176,7 +180,7 @@ impl RuleEvaluator {
         rules: &Rules,
         rule: &CompiledRule,
         new: &Value,
-        previous: PreviousState<'_>,
+        previous: ValueBeforeUpdate<'_>,
     ) -> Result<(), StopEvaluation> {
         let program = match &rule.program {
             Ok(program) => program,
@@ -189,7 +193,7 @@ impl RuleEvaluator {
         // A rule that reads `oldSelf` is skipped if there is no old value, unless it sets
         // `optionalOldSelf`.
         let old = previous.old.filter(|old| !old.is_null());
-        if rule.reads_old_self() && old.is_none() && !optional {
+        if rule.uses_value_before_update() && old.is_none() && !optional {
             return Ok(());
         }
         let inputs = self_and_old_self(rules, new, old, optional);
@@ -217,7 +221,7 @@ impl RuleEvaluator {
                 return Ok(());
             }
         }
-        let is_ratcheted = !rule.reads_old_self() && (previous.is_unchanged)();
+        let is_ratcheted = !rule.uses_value_before_update() && (previous.is_unchanged)();
         if is_ratcheted && self.outcome.warnings.len() >= MAX_REPORTED {
             return Ok(());
         }
@@ -285,7 +289,7 @@ fn self_and_old_self<'a>(
 }
 
 /// Returns how many steps of work are charged for iterating over the items or fields of a value.
-fn iteration_steps(value: &Value) -> usize {
+fn estimate_iteration_cost(value: &Value) -> usize {
     match value {
         Value::Array(items) => items.len(),
         Value::Object(map) => map.keys().map(|name| 1 + name.len() / 256).sum(),

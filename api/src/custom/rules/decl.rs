@@ -20,7 +20,7 @@ const DATE_BYTES: u64 = 12;
 
 /// Returns the CEL type of the values that a schema describes. Returns `None` if the schema
 /// specifies no type, in which case expressions cannot access the value.
-pub(super) fn declare_type(schema: RawSchema<'_>, is_root: bool) -> Option<Arc<Decl>> {
+pub(super) fn cel_type_from_schema(schema: RawSchema<'_>, is_root: bool) -> Option<Arc<Decl>> {
     let (kind, max_size, min_bytes) = match schema.string_keyword("type") {
         _ if schema.bool_keyword("x-kubernetes-int-or-string") => {
             (DeclKind::Any, MAX_VALUE_BYTES, 1)
@@ -28,10 +28,10 @@ pub(super) fn declare_type(schema: RawSchema<'_>, is_root: bool) -> Option<Arc<D
         "boolean" => (DeclKind::Bool, 0, 4),
         "integer" => (DeclKind::Int, 0, 1),
         "number" => (DeclKind::Double, 0, 1),
-        "string" => declare_string(schema),
+        "string" => cel_type_of_string(schema),
         "array" => {
             let items = schema.child_schema("items")?;
-            let items = declare_type(items, items.is_embedded())?;
+            let items = cel_type_from_schema(items, items.is_embedded_resource())?;
             let max_items = schema
                 .number_keyword("maxItems")
                 .unwrap_or(MAX_VALUE_BYTES / (items.min_bytes + 1));
@@ -39,15 +39,15 @@ pub(super) fn declare_type(schema: RawSchema<'_>, is_root: bool) -> Option<Arc<D
         }
         "object" => match schema.child_schema("additionalProperties") {
             Some(values) => {
-                let values = declare_type(values, values.is_embedded())?;
+                let values = cel_type_from_schema(values, values.is_embedded_resource())?;
                 let max_properties = schema.number_keyword("maxProperties");
                 let max_properties =
                     max_properties.unwrap_or(MAX_VALUE_BYTES / (values.min_bytes + 6));
                 (DeclKind::Map(values), max_properties, 2)
             }
-            None => declare_object(schema, is_root),
+            None => cel_type_of_object(schema, is_root),
         },
-        _ if is_root => declare_object(schema, is_root),
+        _ if is_root => cel_type_of_object(schema, is_root),
         _ => return None,
     };
     Some(Arc::new(Decl { kind, max_size, min_bytes }))
@@ -55,7 +55,7 @@ pub(super) fn declare_type(schema: RawSchema<'_>, is_root: bool) -> Option<Arc<D
 
 /// The fields that identify the items of a list.
 fn list_keys(schema: RawSchema<'_>) -> Vec<String> {
-    let keys = schema.list_keyword("x-kubernetes-list-map-keys").iter();
+    let keys = schema.array_value_of_keyword("x-kubernetes-list-map-keys").iter();
     keys.filter_map(|key| key.as_str().map(str::to_owned)).collect()
 }
 
@@ -68,7 +68,7 @@ fn list_order(schema: RawSchema<'_>) -> ListOrder {
 }
 
 /// Returns the CEL type of a string, its maximum size, and its minimum length as JSON.
-fn declare_string(schema: RawSchema<'_>) -> (DeclKind, u64, u64) {
+fn cel_type_of_string(schema: RawSchema<'_>) -> (DeclKind, u64, u64) {
     let max_length = schema.number_keyword("maxLength");
     match schema.string_keyword("format") {
         "byte" => (DeclKind::Bytes, max_length.unwrap_or(MAX_VALUE_BYTES), 2),
@@ -76,7 +76,7 @@ fn declare_string(schema: RawSchema<'_>) -> (DeclKind, u64, u64) {
         "date" => (DeclKind::Timestamp, DATE_BYTES, DATE_BYTES),
         "date-time" => (DeclKind::Timestamp, MAX_TIME_BYTES, 21),
         _ => {
-            let values = schema.list_keyword("enum").iter();
+            let values = schema.array_value_of_keyword("enum").iter();
             let longest = values.filter_map(|value| Some(value.as_str()?.len() as u64)).max();
             // `maxLength` counts characters, and one character takes up to four bytes in UTF-8.
             let max_bytes = max_length.map(|characters| characters.saturating_mul(4)).or(longest);
@@ -86,13 +86,15 @@ fn declare_string(schema: RawSchema<'_>) -> (DeclKind, u64, u64) {
 }
 
 /// Returns the CEL type of an object, a maximum size of 0, and the object's minimum length as JSON.
-fn declare_object(schema: RawSchema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
+fn cel_type_of_object(schema: RawSchema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
     let mut object = ObjectDecl::default();
     let mut min_bytes = 2;
     let required: HashSet<_> =
-        schema.list_keyword("required").iter().map(|name| name.as_str()).collect();
+        schema.array_value_of_keyword("required").iter().map(|name| name.as_str()).collect();
     for (name, property) in schema.properties() {
-        let Some(decl) = declare_type(property, property.is_embedded()) else { continue };
+        let Some(decl) = cel_type_from_schema(property, property.is_embedded_resource()) else {
+            continue;
+        };
         let has_default = property.0.get("default").is_some_and(|default| !default.is_null());
         if !has_default && required.contains(&Some(name.as_str())) {
             min_bytes += name.len() as u64 + decl.min_bytes + 4;

@@ -25,7 +25,7 @@ const MAX_REPORTED_RULES: usize = 10;
 /// is the schema's location in the CRD, such as `spec.versions[0].schema.openAPIV3Schema`.
 pub fn check_schema(schema: &Value, path: &str) -> Vec<FieldError> {
     let Some(rules) = Rules::new(schema) else { return Vec::new() };
-    let mut validator = SchemaRulesValidator {
+    let mut validator = ValidatorOfCelRules {
         errors: Vec::new(),
         path: path.to_owned(),
         highest_costs: Vec::new(),
@@ -45,7 +45,7 @@ pub fn check_schema(schema: &Value, path: &str) -> Vec<FieldError> {
     validator.errors
 }
 
-struct SchemaRulesValidator {
+struct ValidatorOfCelRules {
     errors: Vec<FieldError>,
     path: String,
     /// The sum of the estimated costs of all rules that have been checked so far.
@@ -65,7 +65,7 @@ struct SchemaPosition {
     uncorrelatable_list: Option<String>,
 }
 
-impl SchemaRulesValidator {
+impl ValidatorOfCelRules {
     fn add_error(
         &mut self,
         relative_path: &str,
@@ -87,7 +87,7 @@ impl SchemaRulesValidator {
         rules: &Rules,
         position: &SchemaPosition,
     ) {
-        let written = schema.list_keyword("x-kubernetes-validations").iter();
+        let written = schema.array_value_of_keyword("x-kubernetes-validations").iter();
         for (index, (written, compiled)) in written.zip(&rules.local_rules).enumerate() {
             let rule_path = format!(".x-kubernetes-validations[{index}]");
             if compiled.field_path.is_none() {
@@ -124,7 +124,7 @@ impl SchemaRulesValidator {
                     None => {}
                 }
             }
-            if compiled.reads_old_self() {
+            if compiled.uses_value_before_update() {
                 if let Some(list) = &position.uncorrelatable_list {
                     let detail = format!(
                         "oldSelf cannot be used on the uncorrelatable portion of the schema \
@@ -184,7 +184,8 @@ impl SchemaRulesValidator {
             }
         }
         for (index, rules) in &rules.all_of {
-            let Some(branch) = schema.list_keyword("allOf").get(*index).map(RawSchema) else {
+            let Some(branch) = schema.array_value_of_keyword("allOf").get(*index).map(RawSchema)
+            else {
                 continue;
             };
             self.with_field_path(&format!(".allOf[{index}]"), |validator| {
@@ -201,9 +202,12 @@ impl SchemaRulesValidator {
         }
         if let Some(default) = schema.0.get("default") {
             let path = format!("{}.default", self.path);
-            let mut errors = rules.check_with_budget(&path, default, None, budget).errors;
+            let mut errors =
+                rules.evaluate_rules_with_cost_limit(&path, default, None, budget).errors;
             if errors.is_empty() {
-                errors = rules.check_with_budget(&path, default, Some(default), budget).errors;
+                errors = rules
+                    .evaluate_rules_with_cost_limit(&path, default, Some(default), budget)
+                    .errors;
             }
             self.errors.extend(errors);
         }

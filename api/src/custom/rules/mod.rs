@@ -62,7 +62,10 @@ struct CompiledRule {
 /// policies. Fields without a type are left out.
 pub fn field_types(schema: &Value) -> Vec<(String, Type)> {
     let name_and_type = |(name, schema): (&String, RawSchema<'_>)| {
-        Some((escape(name)?, decl::declare_type(schema, schema.is_embedded())?.ty()))
+        Some((
+            escape(name)?,
+            decl::cel_type_from_schema(schema, schema.is_embedded_resource())?.ty(),
+        ))
     };
     RawSchema(schema).properties().filter_map(name_and_type).collect()
 }
@@ -84,7 +87,7 @@ impl Rules {
         Rules::compile_schema(
             schema,
             schema,
-            &decl::declare_type(schema, true)?,
+            &decl::cel_type_from_schema(schema, true)?,
             &mut UnnameableFieldTypes::new(),
         )
     }
@@ -108,7 +111,7 @@ impl Rules {
         decl: &Arc<Decl>,
         type_cache: &mut UnnameableFieldTypes,
     ) -> Option<Rules> {
-        let rules = schema.list_keyword("x-kubernetes-validations").iter();
+        let rules = schema.array_value_of_keyword("x-kubernetes-validations").iter();
         let local_rules: Vec<CompiledRule> =
             rules.map(|rule| CompiledRule::new(RawSchema(rule), typed_schema, decl)).collect();
         let properties: BTreeMap<Box<str>, Rules> = schema
@@ -120,7 +123,9 @@ impl Rules {
                 // Its own rules still need a type, so that type is declared separately.
                 let declared = skiff_cel::escape(name)
                     .and_then(|name| decl.field(&name).map(|field| Arc::clone(&field.decl)));
-                let declare = || decl::declare_type(typed_schema, typed_schema.is_embedded());
+                let declare = || {
+                    decl::cel_type_from_schema(typed_schema, typed_schema.is_embedded_resource())
+                };
                 let address = std::ptr::from_ref(typed_schema.0);
                 let declared = declared
                     .or_else(|| type_cache.entry(address).or_insert_with(declare).clone())?;
@@ -136,7 +141,7 @@ impl Rules {
         };
         let additional = compile_child("additionalProperties");
         let items = compile_child("items");
-        let branches = schema.list_keyword("allOf").iter().map(RawSchema).enumerate();
+        let branches = schema.array_value_of_keyword("allOf").iter().map(RawSchema).enumerate();
         let all_of: Vec<(usize, Rules)> = branches
             .filter_map(|(index, branch)| {
                 Some((index, Rules::compile_schema(branch, typed_schema, decl, type_cache)?))
@@ -194,7 +199,7 @@ impl CompiledRule {
         if self.message.is_empty() { &self.source } else { &self.message }
     }
 
-    fn reads_old_self(&self) -> bool {
+    fn uses_value_before_update(&self) -> bool {
         self.program.as_ref().is_ok_and(|program| program.reads(OLD_SELF_INDEX))
     }
 }

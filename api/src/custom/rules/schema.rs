@@ -19,7 +19,7 @@ impl<'s> RawSchema<'s> {
         self.0.get(name).and_then(Value::as_u64)
     }
 
-    pub(super) fn list_keyword(self, name: &str) -> &'s [Value] {
+    pub(super) fn array_value_of_keyword(self, name: &str) -> &'s [Value] {
         self.0.get(name).and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
 
@@ -39,16 +39,19 @@ impl<'s> RawSchema<'s> {
 
     /// Whether this schema describes an embedded resource: a complete object with its own `kind`
     /// and `metadata`.
-    pub(super) fn is_embedded(self) -> bool {
+    pub(super) fn is_embedded_resource(self) -> bool {
         self.bool_keyword("x-kubernetes-embedded-resource")
     }
 
     /// Whether this schema, or any schema nested in it, has CEL validation rules.
     pub(super) fn has_rules(self) -> bool {
-        !self.list_keyword("x-kubernetes-validations").is_empty()
+        !self.array_value_of_keyword("x-kubernetes-validations").is_empty()
             || self.properties().any(|(_, schema)| schema.has_rules())
             || self.child_schema("additionalProperties").is_some_and(RawSchema::has_rules)
             || self.child_schema("items").is_some_and(RawSchema::has_rules)
-            || self.list_keyword("allOf").iter().any(|branch| RawSchema(branch).has_rules())
+            || self
+                .array_value_of_keyword("allOf")
+                .iter()
+                .any(|branch| RawSchema(branch).has_rules())
     }
 }

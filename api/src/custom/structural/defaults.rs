@@ -3,14 +3,14 @@
 use serde_json::Value;
 
 use crate::custom::default::Defaulter;
-use crate::custom::prune::prune_nested_value;
+use crate::custom::prune::remove_unknown_fields_in_nested_value;
 use crate::custom::schema::Schema;
 use crate::custom::validate;
 use crate::field::FieldError;
 
 /// Checks that each default is a valid value without unknown fields. All defaults together must
 /// stay within the size limit and the work budget of a single object.
-pub(super) fn check_defaults(
+pub(super) fn check_schema_default_values(
     schema: &Schema,
     defaulter: &mut Defaulter,
     work_left: &mut usize,
@@ -25,7 +25,7 @@ pub(super) fn check_defaults(
     if let Some(default) = &schema.default {
         path.push_str(".default");
         let mut pruned = (**default).clone();
-        if !prune_nested_value(&mut pruned, schema).is_empty() {
+        if !remove_unknown_fields_in_nested_value(&mut pruned, schema).is_empty() {
             errors.push(FieldError {
                 field: path.clone(),
                 reason: crate::field::FieldReason::Invalid,
@@ -49,12 +49,12 @@ pub(super) fn check_defaults(
     }
     if let Some(items) = &schema.items {
         path.push_str(".items");
-        check_defaults(items, defaulter, work_left, path, errors);
+        check_schema_default_values(items, defaulter, work_left, path, errors);
         path.truncate(path_length);
     }
     for (name, schema) in &schema.properties {
         path.push_str(&format!(".properties[{name}]"));
-        check_defaults(schema, defaulter, work_left, path, errors);
+        check_schema_default_values(schema, defaulter, work_left, path, errors);
         path.truncate(path_length);
     }
 }

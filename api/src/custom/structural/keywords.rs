@@ -31,7 +31,7 @@ impl SchemaPosition {
 }
 
 /// Checks that a schema and all of its nested schemas use only supported keywords and values.
-pub(super) fn check_keywords(
+pub(super) fn check_schema_keywords(
     schema: &Map<String, Value>,
     path: &Path<'_>,
     position: SchemaPosition,
@@ -93,7 +93,7 @@ pub(super) fn check_keywords(
                 } else {
                     position.no_defaults_reason
                 };
-                check_keywords(
+                check_schema_keywords(
                     schema,
                     &additional_path,
                     SchemaPosition { no_defaults_reason, ..inner },
@@ -116,17 +116,17 @@ pub(super) fn check_keywords(
                 });
             }
         }
-        check_keywords(schema, &field_path.key(name), inner, errors);
+        check_schema_keywords(schema, &field_path.key(name), inner, errors);
     }
     for name in BRANCH_KEYWORDS {
         let branches = path.child(name);
         for (index, branch) in objects_in_list(schema, name) {
-            check_keywords(branch, &branches.index(index), inner, errors);
+            check_schema_keywords(branch, &branches.index(index), inner, errors);
         }
     }
     for name in ["not", "items"] {
         if let Some(schema) = object_keyword(schema, name) {
-            check_keywords(schema, &path.child(name), inner, errors);
+            check_schema_keywords(schema, &path.child(name), inner, errors);
         }
     }
     if schema.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(false)) {

@@ -12,8 +12,8 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 
-use self::defaults::check_defaults;
-use self::keywords::{SchemaPosition, check_keywords};
+use self::defaults::check_schema_default_values;
+use self::keywords::{SchemaPosition, check_schema_keywords};
 use self::patterns::PatternValidator;
 use super::default::Defaulter;
 use super::prune::COMMON_FIELD_NAMES;
@@ -69,17 +69,17 @@ pub(crate) fn validate_crd_schema(
         errors.forbidden(&path.child("nullable"), "nullable cannot be true at the root");
     }
     let earlier_error_count = errors.len();
-    check_structural(map, SchemaLevel::Root, path, &mut errors);
-    check_declared_outside_branches(map, Some(map), path, path, &mut errors);
+    check_schema_is_structural(map, SchemaLevel::Root, path, &mut errors);
+    check_subschema_fields_are_declared(map, Some(map), path, path, &mut errors);
     let is_structural = errors.len() == earlier_error_count;
-    check_keywords(map, path, SchemaPosition::ROOT, &mut errors);
-    PatternValidator::default().check_patterns(map, path, &mut errors);
+    check_schema_keywords(map, path, SchemaPosition::ROOT, &mut errors);
+    PatternValidator::default().check_regexes_in_schema(map, path, &mut errors);
     let mut all_errors = errors.into_vec();
     if is_structural && all_errors.is_empty() {
         let compiled = Schema::read(schema);
         let mut defaulter = Defaulter::default();
         let mut work_left = super::validate::WORK_BUDGET;
-        check_defaults(
+        check_schema_default_values(
             &compiled,
             &mut defaulter,
             &mut work_left,
@@ -166,7 +166,7 @@ enum SchemaLevel {
 
 /// Checks that a schema is structural: each value has one type, and the `x-kubernetes-*` keywords
 /// do not contradict each other.
-fn check_structural(
+fn check_schema_is_structural(
     schema: &Map<String, Value>,
     level: SchemaLevel,
     path: &Path<'_>,
@@ -178,13 +178,15 @@ fn check_structural(
     let int_or_string = bool_keyword(schema, "x-kubernetes-int-or-string");
     let type_path = path.child("type");
     match object_keyword(schema, "items") {
-        Some(items) => check_structural(items, SchemaLevel::Item, &path.child("items"), errors),
+        Some(items) => {
+            check_schema_is_structural(items, SchemaLevel::Item, &path.child("items"), errors)
+        }
         None if kind == "array" => errors.required(&path.child("items"), "must be specified"),
         None => {}
     }
     let fields = path.child("properties");
     for (name, schema) in property_schemas(schema) {
-        check_structural(schema, SchemaLevel::Field, &fields.key(name), errors);
+        check_schema_is_structural(schema, SchemaLevel::Field, &fields.key(name), errors);
     }
     if let Some(additional) = schema.get("additionalProperties").filter(|value| !value.is_null()) {
         let path = path.child("additionalProperties");
@@ -196,7 +198,7 @@ fn check_structural(
             errors.forbidden(&path, why);
         }
         if let Some(additional) = additional.as_object() {
-            check_structural(additional, SchemaLevel::Field, &path, errors);
+            check_schema_is_structural(additional, SchemaLevel::Field, &path, errors);
         }
     }
     for (is_set, name) in [
@@ -212,7 +214,7 @@ fn check_structural(
     let skip_first_all_of = objects_in_list(schema, "allOf")
         .next()
         .is_some_and(|(_, first)| has_int_or_string_any_of(first));
-    check_branches(schema, skip_any_of, skip_first_all_of, path, errors);
+    check_all_combinator_subschemas(schema, skip_any_of, skip_first_all_of, path, errors);
 
     if embedded && kind != "object" {
         let why = "must be object if x-kubernetes-embedded-resource is true";
@@ -278,7 +280,7 @@ fn has_int_or_string_any_of(schema: &Map<String, Value>) -> bool {
 /// A branch must not declare a type, except in `anyOf: [{type: integer}, {type: string}]`.
 /// `skip_any_of` is true if `schema` has this special `anyOf`. `skip_first_all_of` is true if the
 /// first branch of its `allOf` has it.
-fn check_branches(
+fn check_all_combinator_subschemas(
     schema: &Map<String, Value>,
     skip_any_of: bool,
     skip_first_all_of: bool,
@@ -292,29 +294,29 @@ fn check_branches(
         let branches = path.child(name);
         for (index, branch) in objects_in_list(schema, name) {
             let skip = skip_first_all_of && name == "allOf" && index == 0;
-            check_branch(branch, skip, &branches.index(index), errors);
+            check_combinator_subschema(branch, skip, &branches.index(index), errors);
         }
     }
     if let Some(not) = object_keyword(schema, "not") {
-        check_branch(not, false, &path.child("not"), errors);
+        check_combinator_subschema(not, false, &path.child("not"), errors);
     }
 }
 
 /// Checks one branch of a keyword such as `anyOf`. A branch may only restrict values, so it must
 /// not declare types, defaults or descriptions.
-fn check_branch(
+fn check_combinator_subschema(
     schema: &Map<String, Value>,
     skip_any_of: bool,
     path: &Path<'_>,
     errors: &mut Errors,
 ) {
-    check_branches(schema, skip_any_of, false, path, errors);
+    check_all_combinator_subschemas(schema, skip_any_of, false, path, errors);
     if let Some(items) = object_keyword(schema, "items") {
-        check_branch(items, false, &path.child("items"), errors);
+        check_combinator_subschema(items, false, &path.child("items"), errors);
     }
     let fields = path.child("properties");
     for (name, schema) in property_schemas(schema) {
-        check_branch(schema, false, &fields.key(name), errors);
+        check_combinator_subschema(schema, false, &fields.key(name), errors);
     }
     for (name, expected) in [
         ("type", "empty"),
@@ -349,7 +351,7 @@ fn check_branch(
 /// Checks that each field or item that a branch mentions is also declared outside the branches.
 /// `outer` is the schema for the same value outside the branches. As in Kubernetes, only the
 /// branches of the root schema are checked.
-fn check_declared_outside_branches(
+fn check_subschema_fields_are_declared(
     schema: &Map<String, Value>,
     outer: Option<&Map<String, Value>>,
     path: &Path<'_>,
@@ -362,7 +364,7 @@ fn check_declared_outside_branches(
     for name in BRANCH_KEYWORDS {
         let branches = path.child(name);
         for (index, branch) in objects_in_list(schema, name) {
-            check_declared_outside_branches(
+            check_subschema_fields_are_declared(
                 branch,
                 Some(outer),
                 &branches.index(index),
@@ -372,14 +374,20 @@ fn check_declared_outside_branches(
         }
     }
     if let Some(not) = object_keyword(schema, "not") {
-        check_declared_outside_branches(not, Some(outer), &path.child("not"), outer_path, errors);
+        check_subschema_fields_are_declared(
+            not,
+            Some(outer),
+            &path.child("not"),
+            outer_path,
+            errors,
+        );
     }
     if std::ptr::eq(schema, outer) {
         return;
     }
     if let Some(items) = object_keyword(schema, "items") {
         let outer = object_keyword(outer, "items");
-        check_declared_outside_branches(
+        check_subschema_fields_are_declared(
             items,
             outer,
             &path.child("items"),
@@ -392,7 +400,7 @@ fn check_declared_outside_branches(
     for (name, schema) in property_schemas(schema) {
         let outer = object_keyword(outer, "properties")
             .and_then(|properties| object_keyword(properties, name));
-        check_declared_outside_branches(
+        check_subschema_fields_are_declared(
             schema,
             outer,
             &fields.key(name),

@@ -28,7 +28,7 @@ pub(super) struct PatternValidator<'a> {
 
 impl<'a> PatternValidator<'a> {
     /// Checks the `pattern` of a schema and of all schemas that are nested in it.
-    pub(super) fn check_patterns(
+    pub(super) fn check_regexes_in_schema(
         &mut self,
         schema: &'a Map<String, Value>,
         path: &Path<'_>,
@@ -38,7 +38,7 @@ impl<'a> PatternValidator<'a> {
         if !pattern.is_empty()
             && !self.valid.contains(pattern)
             && errors.len() <= MAX_REPORTED
-            && let Err(why) = self.validate_and_count(pattern)
+            && let Err(why) = self.validate_regex_and_add_its_size(pattern)
         {
             let why = format!("must be a valid regular expression, but isn't: {why}");
             errors.invalid(&path.child("pattern"), pattern, why);
@@ -46,21 +46,21 @@ impl<'a> PatternValidator<'a> {
         for name in BRANCH_KEYWORDS {
             let branches = path.child(name);
             for (index, branch) in objects_in_list(schema, name) {
-                self.check_patterns(branch, &branches.index(index), errors);
+                self.check_regexes_in_schema(branch, &branches.index(index), errors);
             }
         }
         for name in ["not", "items", "additionalProperties"] {
             if let Some(inner) = object_keyword(schema, name) {
-                self.check_patterns(inner, &path.child(name), errors);
+                self.check_regexes_in_schema(inner, &path.child(name), errors);
             }
         }
         let fields = path.child("properties");
         for (name, schema) in property_schemas(schema) {
-            self.check_patterns(schema, &fields.key(name), errors);
+            self.check_regexes_in_schema(schema, &fields.key(name), errors);
         }
     }
 
-    fn validate_and_count(&mut self, pattern: &'a str) -> Result<(), String> {
+    fn validate_regex_and_add_its_size(&mut self, pattern: &'a str) -> Result<(), String> {
         let sized = Pattern::sized(pattern)?;
         self.total_states += sized.states();
         self.total_compile_work = self.total_compile_work.saturating_add(sized.setup_work());

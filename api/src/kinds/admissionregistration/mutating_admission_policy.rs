@@ -26,7 +26,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<MutatingAdmissionPolicy> {
         default: Some(set_defaults),
         rules: Rules::GENERATION,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..ADMISSION
 };

@@ -23,7 +23,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<MutatingAdmissionPolicyBinding> {
         default: Some(set_defaults),
         rules: Rules::GENERATION,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..ADMISSION
 };

@@ -22,7 +22,7 @@ pub(crate) const ENTRY: Resource = Resource {
         default: Some(set_mutating_webhook_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..ADMISSION
 };

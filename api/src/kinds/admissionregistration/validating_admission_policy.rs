@@ -7,7 +7,7 @@ use serde_json::Value;
 use skiff_cel::{Env, Type};
 
 use super::ADMISSION;
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::expressions::admission::Options;
 use crate::expressions::{self, admission};
@@ -28,12 +28,16 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "validatingadmissionpolicy",
     categories: &["api-extensions"],
     namespaced: false,
-    subresources: &[status("ValidatingAdmissionPolicy", "admissionregistration.k8s.io", "v1")],
+    subresources: &[status_subresource(
+        "ValidatingAdmissionPolicy",
+        "admissionregistration.k8s.io",
+        "v1",
+    )],
     behaviour: &Typed::<ValidatingAdmissionPolicy> {
         default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..ADMISSION
 };

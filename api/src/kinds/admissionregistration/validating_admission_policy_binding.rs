@@ -26,7 +26,7 @@ pub(crate) const ENTRY: Resource = Resource {
         default: Some(set_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..ADMISSION
 };

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::validate;
 use crate::catalogue::prepare::{self, Rules};
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Behaviour, Column, FieldError, Part, Resource, schema_of, shaped};
 use crate::custom::{CLEANUP, conditions, nested};
 use crate::meta::metadata_mut;
@@ -30,7 +30,7 @@ pub(super) const ENTRY: Resource = Resource {
     namespaced: false,
     needs_version: true,
     warn: Some(warnings::custom_resource_definition),
-    subresources: &[status("CustomResourceDefinition", GROUP, "v1")],
+    subresources: &[status_subresource("CustomResourceDefinition", GROUP, "v1")],
     behaviour: &CrdBehaviour,
     ..Resource::BASE
 };
@@ -73,7 +73,7 @@ impl Behaviour for CrdBehaviour {
     }
 
     fn restrict(&self, config: &mut Value, part: Part) {
-        prepare::restrict(config, part, &Rules::FULL);
+        prepare::remove_unwritable_fields(config, part, &Rules::FULL);
     }
 
     /// Marks the CRD as terminating and adds a finalizer, so that its custom resources are deleted
@@ -145,7 +145,10 @@ fn set_defaults(object: &mut Value) {
         if let Some(Value::Object(status)) = version.pointer_mut("/subresources/status") {
             status.clear();
         }
-        version.pointer_mut("/schema/openAPIV3Schema").into_iter().for_each(drop_scalar_items);
+        version
+            .pointer_mut("/schema/openAPIV3Schema")
+            .into_iter()
+            .for_each(remove_invalid_items_keywords);
     }
     let conversion = spec.entry("conversion").or_insert_with(|| json!({"strategy": "None"}));
     if let Some(Value::Object(service)) = conversion.pointer_mut("/webhook/clientConfig/service") {
@@ -165,8 +168,8 @@ fn set_default_service_port(service: &mut Map<String, Value>) {
 
 /// Removes each `items` field that is neither an object nor a list from the schema and its nested
 /// schemas. The Go decoder of Kubernetes does the same.
-fn drop_scalar_items(schema: &mut Value) {
+fn remove_invalid_items_keywords(schema: &mut Value) {
     let Value::Object(schema) = schema else { return };
     schema.retain(|key, value| key != "items" || value.is_object() || value.is_array());
-    nested::for_each_child_schema(schema, drop_scalar_items);
+    nested::for_each_child_schema(schema, remove_invalid_items_keywords);
 }

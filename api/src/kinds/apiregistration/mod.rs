@@ -9,7 +9,7 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
 };
 use serde_json::Value;
 
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -29,13 +29,13 @@ const ENTRY: Resource = Resource {
     warn: Some(warnings::api_service),
     categories: &["api-extensions"],
     namespaced: false,
-    subresources: &[status("APIService", GROUP, "v1")],
+    subresources: &[status_subresource("APIService", GROUP, "v1")],
     behaviour: &Typed::<APIService> {
         default: Some(set_defaults),
         prepare: Some(mark_available_if_local),
         rules: Rules::STATUS,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
@@ -221,7 +221,7 @@ mod tests {
             ),
         ];
         for (change, expected) in cases {
-            let errors = api_service_with_spec(change.clone()).create_errors();
+            let errors = api_service_with_spec(change.clone()).errors_of_create();
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(fields, expected, "{change}");
         }
@@ -234,7 +234,7 @@ mod tests {
         let local = api_service_with_spec(json!({"service": null}));
         let elsewhere = api_service_with_spec(json!({}));
         for (new, old) in [(&elsewhere, &local), (&local, &elsewhere)] {
-            assert_eq!(new.update_errors(old, Part::Main), []);
+            assert_eq!(new.errors_of_update(old, Part::Main), []);
         }
     }
 

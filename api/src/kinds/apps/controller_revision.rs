@@ -14,7 +14,7 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "ControllerRevision",
     plural: "controllerrevisions",
     singular: "controllerrevision",
-    behaviour: &Typed::<ControllerRevision> { printer: &PRINTER, ..Typed::validated() },
+    behaviour: &Typed::<ControllerRevision> { printer: &PRINTER, ..Typed::with_validation() },
     ..APPS
 };
 

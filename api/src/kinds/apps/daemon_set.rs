@@ -4,8 +4,8 @@ use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, RollingUpdateDaemonSe
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
-use super::{APPS, validate_generation_and_collisions, validate_selector_and_template};
-use crate::catalogue::subresources::status;
+use super::{APPS, validate_generation_and_hash_collision_count, validate_selector_and_template};
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
 use crate::kinds::core::pod::defaults;
@@ -26,12 +26,12 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::daemon_set),
     short_names: &["ds"],
     categories: &["all"],
-    subresources: &[status("DaemonSet", "apps", "v1")],
+    subresources: &[status_subresource("DaemonSet", "apps", "v1")],
     behaviour: &Typed::<DaemonSet> {
         default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..APPS
 };
@@ -89,7 +89,7 @@ impl Validate for DaemonSet {
                 ],
             );
             let old_collisions = or_default(&old.status).collision_count;
-            return validate_generation_and_collisions(
+            return validate_generation_and_hash_collision_count(
                 errors,
                 status.observed_generation,
                 status.collision_count,

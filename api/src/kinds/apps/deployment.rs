@@ -5,10 +5,10 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, RollingUpdateDeploy
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    APPS, format_ready_replicas, validate_generation_and_collisions, validate_replica_counts,
-    validate_selector_and_template,
+    APPS, format_ready_replicas, validate_generation_and_hash_collision_count,
+    validate_replica_counts, validate_selector_and_template,
 };
-use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
+use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
 use crate::kinds::core::pod::defaults;
@@ -26,12 +26,12 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::workload),
     short_names: &["deploy"],
     categories: &["all"],
-    subresources: &[SCALE, status("Deployment", "apps", "v1")],
+    subresources: &[SCALE, status_subresource("Deployment", "apps", "v1")],
     behaviour: &Typed::<Deployment> {
         default: Some(set_defaults),
         rules: Rules { status_keeps_labels: true, ..Rules::FULL },
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     scale: Some(&SCALE_PATHS),
     ..APPS
@@ -74,7 +74,7 @@ impl Validate for Deployment {
                 ],
             );
             let old_collisions = or_default(&old.status).collision_count;
-            return validate_generation_and_collisions(
+            return validate_generation_and_hash_collision_count(
                 errors,
                 status.observed_generation,
                 status.collision_count,

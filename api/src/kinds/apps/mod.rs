@@ -120,7 +120,7 @@ fn validate_replica_counts(errors: &mut Errors, replicas: i32, parts: &[(&str, O
 
 /// Validates `observedGeneration` and `collisionCount` in a workload's status. Neither may be
 /// negative, and the count of hash collisions may not decrease.
-fn validate_generation_and_collisions(
+fn validate_generation_and_hash_collision_count(
     errors: &mut Errors,
     generation: Option<i64>,
     collisions: Option<i32>,

@@ -7,10 +7,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::Value;
 
 use super::{
-    APPS, desired_replicas, validate_generation_and_collisions, validate_replica_counts,
+    APPS, desired_replicas, validate_generation_and_hash_collision_count, validate_replica_counts,
     validate_replica_template, validate_selector_and_template,
 };
-use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
+use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, STATUS, fill, or_default};
 use crate::kinds::core::pod::defaults;
@@ -25,13 +25,13 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::workload),
     short_names: &["rs"],
     categories: &["all"],
-    subresources: &[SCALE, status("ReplicaSet", "apps", "v1")],
+    subresources: &[SCALE, status_subresource("ReplicaSet", "apps", "v1")],
     behaviour: &Typed::<ReplicaSet> {
         default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.replicas"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     scale: Some(&SCALE_PATHS),
     ..APPS
@@ -104,7 +104,7 @@ pub(crate) fn validate_status_counts(
         ("availableReplicas", available),
     ];
     validate_replica_counts(errors, replicas, &parts);
-    validate_generation_and_collisions(errors, generation, None, None);
+    validate_generation_and_hash_collision_count(errors, generation, None, None);
 }
 
 pub(crate) static PRINTER: Printer = Printer {

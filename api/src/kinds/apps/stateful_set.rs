@@ -7,10 +7,10 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Volume};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{
-    APPS, format_ready_replicas, validate_generation_and_collisions, validate_replica_counts,
-    validate_selector_and_template,
+    APPS, format_ready_replicas, validate_generation_and_hash_collision_count,
+    validate_replica_counts, validate_selector_and_template,
 };
-use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
+use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::kinds::core::persistent_volume_claim;
@@ -30,12 +30,12 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::stateful_set),
     short_names: &["sts"],
     categories: &["all"],
-    subresources: &[SCALE, status("StatefulSet", "apps", "v1")],
+    subresources: &[SCALE, status_subresource("StatefulSet", "apps", "v1")],
     behaviour: &Typed::<StatefulSet> {
         default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     scale: Some(&SCALE_PATHS),
     ..APPS
@@ -100,7 +100,7 @@ impl Validate for StatefulSet {
                 ],
             );
             let old_collisions = or_default(&old.status).collision_count;
-            return validate_generation_and_collisions(
+            return validate_generation_and_hash_collision_count(
                 errors,
                 status.observed_generation,
                 status.collision_count,

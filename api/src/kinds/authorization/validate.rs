@@ -19,13 +19,13 @@ pub(super) fn errors_in_self_subject_review(
 }
 
 pub(super) fn errors_in_subject_review(review: &k::SubjectAccessReview) -> Vec<FieldError> {
-    errors_in_review_with_subject(&review.metadata, &review.spec).into_vec()
+    errors_in_access_review_for_user_or_group(&review.metadata, &review.spec).into_vec()
 }
 
 pub(super) fn errors_in_local_subject_review(
     review: &k::LocalSubjectAccessReview,
 ) -> Vec<FieldError> {
-    let mut errors = errors_in_review_with_subject(&review.metadata, &review.spec);
+    let mut errors = errors_in_access_review_for_user_or_group(&review.metadata, &review.spec);
     if let Some(resource) = &review.spec.resource_attributes
         && resource.namespace != review.metadata.namespace
     {
@@ -42,7 +42,7 @@ pub(super) fn errors_in_local_subject_review(
     errors.into_vec()
 }
 
-fn errors_in_review_with_subject(
+fn errors_in_access_review_for_user_or_group(
     metadata: &ObjectMeta,
     spec: &k::SubjectAccessReviewSpec,
 ) -> Errors {

@@ -4,7 +4,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, JobTemplateSpec};
 use serde_json::Value;
 
 use super::BATCH;
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_text, json, or_default, text};
 use crate::kinds::batch::job::spec;
@@ -21,12 +21,12 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::cron_job),
     short_names: &["cj"],
     categories: &["all"],
-    subresources: &[status("CronJob", "batch", "v1")],
+    subresources: &[status_subresource("CronJob", "batch", "v1")],
     behaviour: &Typed::<CronJob> {
         default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..BATCH
 };
@@ -39,7 +39,7 @@ fn set_defaults(cron_job: &mut CronJob) {
     fill(&mut spec.suspend, false);
     fill(&mut spec.successful_jobs_history_limit, 3);
     fill(&mut spec.failed_jobs_history_limit, 1);
-    spec::set_shared_defaults(spec.job_template.spec.get_or_insert_default());
+    spec::set_job_and_cron_job_defaults(spec.job_template.spec.get_or_insert_default());
 }
 
 /// The maximum length of a CronJob's name. It leaves room for the suffix of eleven characters that

@@ -12,7 +12,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 use serde_json::Value;
 
-use crate::catalogue::subresources::{STATUS_VERBS, new_subresource, status};
+use crate::catalogue::subresources::{STATUS_VERBS, new_subresource, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::conditions;
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, json, list, or_default};
@@ -43,13 +43,13 @@ const ENTRY: Resource = Resource {
             "v1",
             STATUS_VERBS,
         ),
-        status("CertificateSigningRequest", "certificates.k8s.io", "v1"),
+        status_subresource("CertificateSigningRequest", "certificates.k8s.io", "v1"),
     ],
     behaviour: &Typed::<CertificateSigningRequest> {
         rules: Rules { fixed_spec: true, ..Rules::STATUS },
         printer: &PRINTER,
         selectable: &["spec.signerName"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

@@ -15,7 +15,7 @@ const ENTRY: Resource = Resource {
     singular: "lease",
     created_by_update: true,
     needs_version: true,
-    behaviour: &Typed::<Lease> { printer: &PRINTER, ..Typed::validated() },
+    behaviour: &Typed::<Lease> { printer: &PRINTER, ..Typed::with_validation() },
     ..Resource::BASE
 };
 

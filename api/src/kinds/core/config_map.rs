@@ -14,7 +14,7 @@ pub(crate) const ENTRY: Resource = Resource {
     plural: "configmaps",
     singular: "configmap",
     short_names: &["cm"],
-    behaviour: &Typed::<ConfigMap> { printer: &PRINTER, ..Typed::validated() },
+    behaviour: &Typed::<ConfigMap> { printer: &PRINTER, ..Typed::with_validation() },
     ..Resource::BASE
 };
 
@@ -74,13 +74,15 @@ pub(super) static PRINTER: Printer = Printer {
     row: |object, now| {
         vec![
             table::name(object),
-            (count_keys(&object["data"]) + count_keys(&object["binaryData"])).into(),
+            (count_json_object_keys(&object["data"])
+                + count_json_object_keys(&object["binaryData"]))
+            .into(),
             table::age(object, now),
         ]
     },
 };
 
-pub(super) fn count_keys(map: &Value) -> usize {
+pub(super) fn count_json_object_keys(map: &Value) -> usize {
     map.as_object().map_or(0, serde_json::Map::len)
 }
 

@@ -23,7 +23,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<Endpoints> {
         default: Some(set_defaults),
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
@@ -38,11 +38,11 @@ fn set_defaults(endpoints: &mut Endpoints) {
 
 impl Validate for Endpoints {
     fn validate(errors: &mut Errors, endpoints: &Self) {
-        validate_subsets(errors, list(&endpoints.subsets));
+        validate_endpoint_subsets(errors, list(&endpoints.subsets));
     }
 }
 
-fn validate_subsets(errors: &mut Errors, subsets: &[EndpointSubset]) {
+fn validate_endpoint_subsets(errors: &mut Errors, subsets: &[EndpointSubset]) {
     let path = Path::root("subsets");
     for (index, subset) in subsets.iter().enumerate() {
         let path = path.index(index);

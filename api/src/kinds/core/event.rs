@@ -18,7 +18,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<Event> {
         printer: &PRINTER,
         selectable: SELECTABLE_FIELDS,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

@@ -23,9 +23,9 @@ pub(crate) const ENTRY: Resource = Resource {
     short_names: &["limits"],
     behaviour: &Typed::<LimitRange> {
         default: Some(set_defaults),
-        prepare: Some(prepare),
+        prepare: Some(use_uid_if_name_missing),
         printer: &NAME_AND_CREATION,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
@@ -35,7 +35,7 @@ fn set_defaults(range: &mut LimitRange) {
 }
 
 /// If a LimitRange has no name, uses its UID as the name. All other kinds require a name.
-fn prepare(range: &mut LimitRange) {
+fn use_uid_if_name_missing(range: &mut LimitRange) {
     fill_text(&mut range.metadata.name, text(&range.metadata.uid));
 }
 

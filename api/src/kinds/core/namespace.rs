@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::core::v1::Namespace;
 
-use crate::catalogue::subresources::{new_subresource, status};
+use crate::catalogue::subresources::{new_subresource, status_subresource};
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, fill_text, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -19,11 +19,11 @@ pub(crate) const ENTRY: Resource = Resource {
     verbs: &["create", "delete", "get", "list", "patch", "update", "watch"],
     subresources: &[
         new_subresource("finalize", "Namespace", "", "v1", &["update"]),
-        status("Namespace", "", "v1"),
+        status_subresource("Namespace", "", "v1"),
     ],
     behaviour: &Typed::<Namespace> {
         default: Some(set_defaults),
-        prepare: Some(prepare),
+        prepare: Some(add_kubernetes_finalizer),
         rules: Rules {
             initial_status: InitialStatus::Phase("Active"),
             fixed_spec: true,
@@ -31,7 +31,7 @@ pub(crate) const ENTRY: Resource = Resource {
         },
         printer: &PRINTER,
         selectable: &["status.phase"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
@@ -52,7 +52,7 @@ fn set_defaults(namespace: &mut Namespace) {
 
 /// Adds the `kubernetes` finalizer, which delays the removal of a terminating Namespace until all
 /// objects in the Namespace are deleted.
-fn prepare(namespace: &mut Namespace) {
+fn add_kubernetes_finalizer(namespace: &mut Namespace) {
     let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
     if !finalizers.iter().any(|name| name == "kubernetes") {
         finalizers.push("kubernetes".to_owned());
@@ -114,7 +114,7 @@ mod tests {
         let object = json!({"metadata": {"name": "dev"}});
         let mut fresh: Namespace = serde_json::from_value(object).unwrap();
         set_defaults(&mut fresh);
-        prepare(&mut fresh);
+        add_kubernetes_finalizer(&mut fresh);
         assert_eq!(fresh.metadata.labels.unwrap()[NAMESPACE_NAME_LABEL], "dev");
         assert_eq!(fresh.spec.unwrap().finalizers.unwrap(), ["kubernetes"]);
         assert_eq!(fresh.status.unwrap().phase.unwrap(), "Active");

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use serde_json::Value;
 
-use crate::catalogue::subresources::{PROXY_VERBS, new_subresource, status};
+use crate::catalogue::subresources::{PROXY_VERBS, new_subresource, status_subresource};
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, json, list, or_default, text};
 use crate::kinds::core::pod::resources;
@@ -26,7 +26,7 @@ pub(crate) const ENTRY: Resource = Resource {
     namespaced: false,
     subresources: &[
         new_subresource("proxy", "NodeProxyOptions", "", "v1", PROXY_VERBS),
-        status("Node", "", "v1"),
+        status_subresource("Node", "", "v1"),
     ],
     behaviour: &Typed::<Node> {
         default: Some(set_defaults),
@@ -34,7 +34,7 @@ pub(crate) const ENTRY: Resource = Resource {
         rules: Rules { initial_status: InitialStatus::Given, ..Rules::STATUS },
         printer: &PRINTER,
         selectable: &["spec.unschedulable"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
@@ -285,7 +285,7 @@ mod tests {
                 let node = json!({"metadata": {"name": "n1"}, "spec": {"podCIDR": cidr}});
                 Kind { minimal: node, default: set_defaults }.object_with_changes(&[])
             };
-            node(new).update_errors(&node("10.0.0.0/24"), Part::Main).len()
+            node(new).errors_of_update(&node("10.0.0.0/24"), Part::Main).len()
         };
         assert_eq!(update("10.0.0.0/24"), 0);
         assert_eq!(update("10.0.1.0/24"), 1);

@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, VolumeNodeAffinity};
 use serde_json::Value;
 
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::kinds::core::persistent_volume_claim::{
@@ -29,13 +29,13 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::persistent_volume),
     short_names: &["pv"],
     namespaced: false,
-    subresources: &[status("PersistentVolume", "", "v1")],
+    subresources: &[status_subresource("PersistentVolume", "", "v1")],
     behaviour: &Typed::<PersistentVolume> {
         default: Some(set_defaults),
-        prepare: Some(prepare),
+        prepare: Some(set_initial_phase_transition_time),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::STATUS },
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
@@ -55,7 +55,7 @@ pub(crate) fn default_spec(spec: &mut PersistentVolumeSpec) {
     shared_source_defaults!(spec);
 }
 
-fn prepare(volume: &mut PersistentVolume) {
+fn set_initial_phase_transition_time(volume: &mut PersistentVolume) {
     let status = volume.status.get_or_insert_default();
     status.last_phase_transition_time.clone_from(&volume.metadata.creation_timestamp);
 }
@@ -105,7 +105,7 @@ impl Validate for PersistentVolume {
             old.to_mut().local.clone_from(&new.local);
             old.to_mut().node_affinity = None;
         }
-        let mut new_source = spec_with_only_source(&new);
+        let mut new_source = extract_volume_source(&new);
         if let Some(new_csi) = &mut new_source.csi
             && let Some(old_csi) = &old.csi
             && old_csi.controller_expand_secret_ref.is_none()
@@ -114,7 +114,7 @@ impl Validate for PersistentVolume {
             // for volume expansion after the volume was created.
             new_csi.controller_expand_secret_ref = None;
         }
-        if new_source != spec_with_only_source(&old) {
+        if new_source != extract_volume_source(&old) {
             let detail = "spec.persistentvolumesource is immutable after creation";
             errors.forbidden(&SPEC.child("persistentvolumesource"), detail);
         }
@@ -168,7 +168,7 @@ fn is_same_node_affinity(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> 
 
 /// Checks the `inlineVolumeSpec` of a VolumeAttachment, which describes a volume without referring
 /// to a PersistentVolume.
-pub(crate) fn validate_inline_spec(
+pub(crate) fn validate_volume_attachment_inline_spec(
     errors: &mut Errors,
     spec: &PersistentVolumeSpec,
     path: &Path<'_>,
@@ -197,7 +197,7 @@ pub(crate) fn validate_inline_spec(
 }
 
 /// Returns a copy of `spec` that contains only the volume source, such as `hostPath` or `csi`.
-fn spec_with_only_source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
+fn extract_volume_source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     PersistentVolumeSpec {
         access_modes: None,
         capacity: None,
@@ -274,7 +274,7 @@ fn validate_volume_source(
         }
     }
     // After the general settings are removed, each remaining field is a volume source.
-    let sources = json(&spec_with_only_source(spec));
+    let sources = json(&extract_volume_source(spec));
     let fields = sources.as_object().into_iter().flatten().map(|(field, _)| field.as_str());
     let Some(kind) = volume::require_single_source(errors, fields, path) else { return };
     remote_volume::validate_source(errors, kind, &sources[kind], name, path);

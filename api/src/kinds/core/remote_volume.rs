@@ -12,7 +12,7 @@ use crate::untyped::{items, text};
 use crate::validation::names::{dns1123_label, dns1123_subdomain};
 
 /// One validation rule for the fields of a volume source.
-enum SourceRule {
+enum VolumeSourceRule {
     /// The listed fields are required. Each must be a string or a list that is not empty.
     Required(&'static [&'static str]),
     /// The field must be a number from 0 to 255.
@@ -28,7 +28,7 @@ enum SourceRule {
 }
 
 /// The rules of each volume source. The key is the name of the source's field, such as `iscsi`.
-const RULES_BY_SOURCE: &[(&str, &[SourceRule])] = &[
+const RULES_BY_SOURCE: &[(&str, &[VolumeSourceRule])] = &[
     ("awsElasticBlockStore", &[Required(&["volumeID"]), Byte("partition")]),
     (
         "azureDisk",
@@ -43,7 +43,7 @@ const RULES_BY_SOURCE: &[(&str, &[SourceRule])] = &[
         "azureFile",
         &[
             Required(&["secretName", "shareName"]),
-            Formatted("secretNamespace", non_empty_format_errors),
+            Formatted("secretNamespace", errors_if_string_is_empty),
         ],
     ),
     ("cephfs", &[Required(&["monitors"])]),
@@ -94,7 +94,7 @@ const RULES_BY_SOURCE: &[(&str, &[SourceRule])] = &[
 ];
 
 /// Whether this file has rules for the volume source `kind`, such as `iscsi`.
-pub(super) fn is_remote_source(kind: &str) -> bool {
+pub(super) fn is_remote_volume_source(kind: &str) -> bool {
     !rules_for_source(kind).is_empty()
 }
 
@@ -165,7 +165,7 @@ pub(super) fn validate_secret_namespaces(
     }
 }
 
-fn rules_for_source(kind: &str) -> &'static [SourceRule] {
+fn rules_for_source(kind: &str) -> &'static [VolumeSourceRule] {
     RULES_BY_SOURCE.iter().find(|(name, _)| *name == kind).map_or(&[], |(_, rules)| rules)
 }
 
@@ -193,7 +193,7 @@ fn validate_secret_reference_field(
     }
 }
 
-fn non_empty_format_errors(value: &str) -> Vec<String> {
+fn errors_if_string_is_empty(value: &str) -> Vec<String> {
     Vec::from_iter(value.is_empty().then(|| "must not be empty".to_owned()))
 }
 

@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::{ReplicationController, ReplicationControllerSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status};
+use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, ScalePaths, Typed, Validate};
 use crate::field::{Errors, SPEC, fill, or_default};
 use crate::kinds::apps::replica_set::{
@@ -23,13 +23,13 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(warnings::workload),
     short_names: &["rc"],
     categories: &["all"],
-    subresources: &[SCALE, status("ReplicationController", "", "v1")],
+    subresources: &[SCALE, status_subresource("ReplicationController", "", "v1")],
     behaviour: &Typed::<ReplicationController> {
         default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.replicas"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     scale: Some(&ScalePaths { selector: "/spec/selector", ..SCALE_PATHS }),
     ..Resource::BASE

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequirement};
 
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, json, list, or_default};
 use crate::kinds::core::pod::resources::{self, ResourceList};
@@ -19,12 +19,12 @@ pub(crate) const ENTRY: Resource = Resource {
     warn: Some(crate::warnings::resource_quota),
     returns_deleted: true,
     short_names: &["quota"],
-    subresources: &[status("ResourceQuota", "", "v1")],
+    subresources: &[status_subresource("ResourceQuota", "", "v1")],
     behaviour: &Typed::<ResourceQuota> {
         default: Some(set_defaults),
         rules: Rules::STATUS,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

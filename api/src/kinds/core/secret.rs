@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, Path, fill_text, text};
 use crate::kinds::core::config_map::{
-    IMMUTABLE_OBJECT_MESSAGE, MAX_BYTES, count_keys, reject_unsetting_immutable,
+    IMMUTABLE_OBJECT_MESSAGE, MAX_BYTES, count_json_object_keys, reject_unsetting_immutable,
 };
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::names;
@@ -24,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
         default: Some(set_defaults),
         printer: &PRINTER,
         selectable: &["type"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
@@ -129,7 +129,7 @@ static PRINTER: Printer = Printer {
         vec![
             table::name(object),
             object["type"].clone(),
-            count_keys(&object["data"]).into(),
+            count_json_object_keys(&object["data"]).into(),
             table::age(object, now),
         ]
     },

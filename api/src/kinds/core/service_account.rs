@@ -26,7 +26,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<ServiceAccount> {
         default: Some(set_defaults),
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

@@ -36,7 +36,7 @@ const ENTRY: Resource = Resource {
         default: Some(set_defaults),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

@@ -46,7 +46,7 @@ const ENTRY: Resource = Resource {
     singular: "event",
     created_by_update: true,
     short_names: &["ev"],
-    behaviour: &Typed::<Event> { selectable: SELECTABLE_FIELDS, ..Typed::validated() },
+    behaviour: &Typed::<Event> { selectable: SELECTABLE_FIELDS, ..Typed::with_validation() },
     legacy: Some(&VIEW_OF_CORE_EVENTS),
     ..Resource::BASE
 };

@@ -5,7 +5,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 };
 
 use super::{EXEMPT, FLOWCONTROL, validate_condition_types};
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill_nonzero, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
@@ -18,12 +18,12 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "flowschema",
     inert: true,
     namespaced: false,
-    subresources: &[status("FlowSchema", "flowcontrol.apiserver.k8s.io", "v1")],
+    subresources: &[status_subresource("FlowSchema", "flowcontrol.apiserver.k8s.io", "v1")],
     behaviour: &Typed::<FlowSchema> {
         default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..FLOWCONTROL
 };

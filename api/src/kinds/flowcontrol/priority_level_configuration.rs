@@ -7,7 +7,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 use serde_json::Value;
 
 use super::{EXEMPT, FLOWCONTROL, validate_condition_types};
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
@@ -19,12 +19,16 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "prioritylevelconfiguration",
     inert: true,
     namespaced: false,
-    subresources: &[status("PriorityLevelConfiguration", "flowcontrol.apiserver.k8s.io", "v1")],
+    subresources: &[status_subresource(
+        "PriorityLevelConfiguration",
+        "flowcontrol.apiserver.k8s.io",
+        "v1",
+    )],
     behaviour: &Typed::<PriorityLevelConfiguration> {
         default: Some(set_defaults),
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..FLOWCONTROL
 };

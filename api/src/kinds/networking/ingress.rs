@@ -3,7 +3,7 @@
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 
 use super::{NETWORKING, validate_typed_reference};
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
@@ -18,8 +18,12 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "ingress",
     warn: Some(warnings::ingress),
     short_names: &["ing"],
-    subresources: &[status("Ingress", "networking.k8s.io", "v1")],
-    behaviour: &Typed::<Ingress> { rules: Rules::FULL, printer: &PRINTER, ..Typed::validated() },
+    subresources: &[status_subresource("Ingress", "networking.k8s.io", "v1")],
+    behaviour: &Typed::<Ingress> {
+        rules: Rules::FULL,
+        printer: &PRINTER,
+        ..Typed::with_validation()
+    },
     ..NETWORKING
 };
 

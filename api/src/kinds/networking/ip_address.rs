@@ -18,7 +18,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<IPAddress> {
         printer: &PRINTER,
         selectable: &["spec.parentRef.group", "spec.parentRef.resource"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..NETWORKING
 };

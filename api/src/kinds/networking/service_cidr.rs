@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use serde_json::Value;
 
 use super::NETWORKING;
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -22,12 +22,12 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "servicecidr",
     inert: true,
     namespaced: false,
-    subresources: &[status("ServiceCIDR", "networking.k8s.io", "v1")],
+    subresources: &[status_subresource("ServiceCIDR", "networking.k8s.io", "v1")],
     behaviour: &Typed::<ServiceCIDR> {
         prepare: Some(mark_default_range_ready),
         rules: Rules { status_keeps_labels: true, ..Rules::STATUS },
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..NETWORKING
 };

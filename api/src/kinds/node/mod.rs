@@ -21,7 +21,7 @@ const ENTRY: Resource = Resource {
     created_by_update: true,
     warn: Some(warnings::runtime_class),
     namespaced: false,
-    behaviour: &Typed::<RuntimeClass> { printer: &PRINTER, ..Typed::validated() },
+    behaviour: &Typed::<RuntimeClass> { printer: &PRINTER, ..Typed::with_validation() },
     ..Resource::BASE
 };
 

@@ -4,7 +4,7 @@
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use serde_json::Value;
 
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, STATUS, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -18,11 +18,11 @@ pub(crate) const ENTRY: Resource = Resource {
     plural: "poddisruptionbudgets",
     singular: "poddisruptionbudget",
     short_names: &["pdb"],
-    subresources: &[status("PodDisruptionBudget", "policy", "v1")],
+    subresources: &[status_subresource("PodDisruptionBudget", "policy", "v1")],
     behaviour: &Typed::<PodDisruptionBudget> {
         rules: Rules::FULL,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

@@ -17,7 +17,10 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "clusterrole",
     created_by_update: true,
     namespaced: false,
-    behaviour: &Typed::<ClusterRole> { printer: &table::NAME_AND_CREATION, ..Typed::validated() },
+    behaviour: &Typed::<ClusterRole> {
+        printer: &table::NAME_AND_CREATION,
+        ..Typed::with_validation()
+    },
     ..RBAC
 };
 

@@ -20,7 +20,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<ClusterRoleBinding> {
         default: Some(set_defaults),
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..RBAC
 };

@@ -13,7 +13,7 @@ pub(crate) const ENTRY: Resource = Resource {
     plural: "roles",
     singular: "role",
     created_by_update: true,
-    behaviour: &Typed::<Role> { printer: &table::NAME_AND_CREATION, ..Typed::validated() },
+    behaviour: &Typed::<Role> { printer: &table::NAME_AND_CREATION, ..Typed::with_validation() },
     ..RBAC
 };
 

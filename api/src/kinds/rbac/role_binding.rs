@@ -18,7 +18,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<RoleBinding> {
         default: Some(set_defaults),
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..RBAC
 };

@@ -15,7 +15,7 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "deviceclass",
     inert: true,
     namespaced: false,
-    behaviour: &Typed::<DeviceClass> { rules: Rules::GENERATION, ..Typed::validated() },
+    behaviour: &Typed::<DeviceClass> { rules: Rules::GENERATION, ..Typed::with_validation() },
     ..RESOURCE
 };
 

@@ -6,7 +6,7 @@ use super::{
     MAX_ITEMS, RESOURCE, claim_status, validate_attribute_name, validate_device_selectors,
     validate_dns_label, validate_opaque_config,
 };
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill_text, json, list, or_default};
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -22,12 +22,12 @@ pub(crate) const ENTRY: Resource = Resource {
     plural: "resourceclaims",
     singular: "resourceclaim",
     inert: true,
-    subresources: &[status("ResourceClaim", "resource.k8s.io", "v1")],
+    subresources: &[status_subresource("ResourceClaim", "resource.k8s.io", "v1")],
     behaviour: &Typed::<ResourceClaim> {
         default: Some(set_defaults),
         rules: Rules::STATUS,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..RESOURCE
 };

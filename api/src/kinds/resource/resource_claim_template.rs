@@ -16,7 +16,7 @@ pub(crate) const ENTRY: Resource = Resource {
     inert: true,
     behaviour: &Typed::<ResourceClaimTemplate> {
         default: Some(set_defaults),
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..RESOURCE
 };

@@ -24,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
         rules: Rules::GENERATION,
         printer: &PRINTER,
         selectable: &["spec.driver", "spec.nodeName"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..RESOURCE
 };

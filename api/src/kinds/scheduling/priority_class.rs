@@ -19,7 +19,7 @@ pub(crate) const ENTRY: Resource = Resource {
         // As in Kubernetes, a PriorityClass's `metadata.generation` is always 1.
         prepare: Some(|class| class.metadata.generation = Some(1)),
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

@@ -26,7 +26,7 @@ pub(crate) const ENTRY: Resource = Resource {
         prepare: Some(|driver| driver.metadata.generation = None),
         rules: Rules::GENERATION,
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..STORAGE
 };

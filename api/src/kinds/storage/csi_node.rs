@@ -20,7 +20,7 @@ pub(crate) const ENTRY: Resource = Resource {
     plural: "csinodes",
     singular: "csinode",
     namespaced: false,
-    behaviour: &Typed::<CSINode> { printer: &PRINTER, ..Typed::validated() },
+    behaviour: &Typed::<CSINode> { printer: &PRINTER, ..Typed::with_validation() },
     ..STORAGE
 };
 

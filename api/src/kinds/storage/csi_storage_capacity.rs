@@ -18,7 +18,7 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "csistoragecapacity",
     returns_deleted: false,
     warn: Some(warnings::csi_storage_capacity),
-    behaviour: &Typed::<CSIStorageCapacity> { printer: &PRINTER, ..Typed::validated() },
+    behaviour: &Typed::<CSIStorageCapacity> { printer: &PRINTER, ..Typed::with_validation() },
     ..STORAGE
 };
 

@@ -24,7 +24,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<StorageClass> {
         default: Some(set_defaults),
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..STORAGE
 };

@@ -3,7 +3,7 @@
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 
 use super::{STORAGE, validate_map_size};
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, SPEC, STATUS, or_default, text};
 use crate::kinds::core::persistent_volume;
@@ -16,13 +16,13 @@ pub(crate) const ENTRY: Resource = Resource {
     plural: "volumeattachments",
     singular: "volumeattachment",
     namespaced: false,
-    subresources: &[status("VolumeAttachment", "storage.k8s.io", "v1")],
+    subresources: &[status_subresource("VolumeAttachment", "storage.k8s.io", "v1")],
     behaviour: &Typed::<VolumeAttachment> {
         default: Some(set_defaults),
         prepare: Some(set_initial_status),
         rules: Rules { status_keeps_labels: true, ..Rules::STATUS },
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..STORAGE
 };
@@ -55,7 +55,7 @@ impl Validate for VolumeAttachment {
                 name,
                 names::dns1123_subdomain,
             ),
-            (None, Some(volume)) => persistent_volume::validate_inline_spec(
+            (None, Some(volume)) => persistent_volume::validate_volume_attachment_inline_spec(
                 errors,
                 volume,
                 &path.child("inlineVolumeSpec"),

@@ -15,7 +15,7 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "volumeattributesclass",
     short_names: &["vac"],
     namespaced: false,
-    behaviour: &Typed::<VolumeAttributesClass> { printer: &PRINTER, ..Typed::validated() },
+    behaviour: &Typed::<VolumeAttributesClass> { printer: &PRINTER, ..Typed::with_validation() },
     ..STORAGE
 };
 

@@ -11,7 +11,7 @@ use k8s_openapi::api::autoscaling::v2::{
     HorizontalPodAutoscalerSpec, MetricIdentifier, MetricSpec, MetricTarget, ResourceMetricSource,
 };
 
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Legacy, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, list, or_default, text};
 use crate::kinds::core::pod::resources;
@@ -28,12 +28,12 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "horizontalpodautoscaler",
     short_names: &["hpa"],
     categories: &["all"],
-    subresources: &[status("HorizontalPodAutoscaler", "autoscaling", "v2")],
+    subresources: &[status_subresource("HorizontalPodAutoscaler", "autoscaling", "v2")],
     behaviour: &Typed::<v2::HorizontalPodAutoscaler> {
         default: Some(set_defaults),
         rules: Rules::STATUS,
         printer: &columns::PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
@@ -51,7 +51,7 @@ const V1_VIEW: Legacy = Legacy {
 /// The catalogue entry that serves the stored HorizontalPodAutoscalers as `autoscaling/v1`.
 pub(super) const V1: Resource = Resource {
     version: "v1",
-    subresources: &[status("HorizontalPodAutoscaler", "autoscaling", "v1")],
+    subresources: &[status_subresource("HorizontalPodAutoscaler", "autoscaling", "v1")],
     behaviour: &Typed::<v1::HorizontalPodAutoscaler> { rules: Rules::STATUS, ..Typed::PLAIN },
     legacy: Some(&V1_VIEW),
     ..ENTRY

@@ -28,14 +28,14 @@ pub(crate) const ENTRY: Resource = Resource {
     singular: "job",
     warn: Some(warnings::job),
     categories: &["all"],
-    subresources: &[subresources::status("Job", "batch", "v1")],
+    subresources: &[subresources::status_subresource("Job", "batch", "v1")],
     behaviour: &Typed::<Job> {
         default: Some(set_defaults),
         prepare: Some(generate_selector_and_labels),
         rules: Rules::FULL,
         printer: &PRINTER,
         selectable: &["status.successful"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..BATCH
 };
@@ -56,7 +56,7 @@ fn set_defaults(job: &mut Job) {
     let replacement_policy =
         if spec.pod_failure_policy.is_some() { "Failed" } else { "TerminatingOrFailed" };
     fill(&mut spec.pod_replacement_policy, replacement_policy.to_owned());
-    spec::set_shared_defaults(spec);
+    spec::set_job_and_cron_job_defaults(spec);
     let labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone());
     if job.metadata.labels.as_ref().is_none_or(|labels| labels.is_empty()) && labels.is_some() {
         job.metadata.labels = labels;

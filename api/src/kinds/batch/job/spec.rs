@@ -20,7 +20,7 @@ const MANY_COMPLETIONS: i32 = 100_000;
 const LIMIT_WITH_MANY_COMPLETIONS: i32 = 10_000;
 
 /// Sets the defaults that apply both to a Job and to the Job template of a CronJob.
-pub(crate) fn set_shared_defaults(spec: &mut JobSpec) {
+pub(crate) fn set_job_and_cron_job_defaults(spec: &mut JobSpec) {
     for rule in spec.pod_failure_policy.iter_mut().flat_map(|policy| &mut policy.rules) {
         for pattern in rule.on_pod_conditions.iter_mut().flatten() {
             fill_text(&mut pattern.status, "True");

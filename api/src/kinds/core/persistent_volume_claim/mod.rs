@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpe
 
 use serde_json::Value;
 
-use crate::catalogue::subresources::status;
+use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_text, list, or_default, text};
 use crate::kinds::core::pod::resources::{self, ResourceList};
@@ -26,13 +26,13 @@ pub(crate) const ENTRY: Resource = Resource {
     returns_deleted: true,
     warn: Some(warnings::persistent_volume_claim),
     short_names: &["pvc"],
-    subresources: &[status("PersistentVolumeClaim", "", "v1")],
+    subresources: &[status_subresource("PersistentVolumeClaim", "", "v1")],
     behaviour: &Typed::<PersistentVolumeClaim> {
         default: Some(set_defaults),
         prepare: Some(data_source::prepare_data_source),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::STATUS },
         printer: &PRINTER,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

@@ -29,7 +29,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodSpec, Resource
 use serde_json::Value;
 
 use crate::catalogue::subresources::{
-    PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, new_subresource, status,
+    PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, new_subresource, status_subresource,
 };
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, json, list, or_default, text};
@@ -53,7 +53,7 @@ pub(crate) const ENTRY: Resource = Resource {
         new_subresource("portforward", "PodPortForwardOptions", "", "v1", STREAM_VERBS),
         new_subresource("proxy", "PodProxyOptions", "", "v1", PROXY_VERBS),
         new_subresource("resize", "Pod", "", "v1", STATUS_VERBS),
-        status("Pod", "", "v1"),
+        status_subresource("Pod", "", "v1"),
     ],
     behaviour: &Typed::<Pod> {
         default: Some(set_defaults),
@@ -61,7 +61,7 @@ pub(crate) const ENTRY: Resource = Resource {
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::FULL },
         printer: &columns::PRINTER,
         selectable: SELECTABLE_FIELDS,
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };

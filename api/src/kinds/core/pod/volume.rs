@@ -25,7 +25,7 @@ pub(super) fn validate_volumes(errors: &mut Errors, volumes: &[Volume], path: &P
         }
         let Some(kind) = validate_volume_has_one_source(errors, volume, &path) else { continue };
         validate_mountable_sources(errors, volume, &path);
-        if remote_volume::is_remote_source(kind) {
+        if remote_volume::is_remote_volume_source(kind) {
             errors.portability(|errors| {
                 remote_volume::validate_source(
                     errors,

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
-use crate::catalogue::subresources::{PROXY_VERBS, new_subresource, status};
+use crate::catalogue::subresources::{PROXY_VERBS, new_subresource, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, list, or_default, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
@@ -30,7 +30,7 @@ pub(crate) const ENTRY: Resource = Resource {
     categories: &["all"],
     subresources: &[
         new_subresource("proxy", "ServiceProxyOptions", "", "v1", PROXY_VERBS),
-        status("Service", "", "v1"),
+        status_subresource("Service", "", "v1"),
     ],
     behaviour: &Typed::<Service> {
         default: Some(set_defaults),
@@ -38,7 +38,7 @@ pub(crate) const ENTRY: Resource = Resource {
         rules: Rules::STATUS,
         printer: &PRINTER,
         selectable: &["spec.clusterIP", "spec.type"],
-        ..Typed::validated()
+        ..Typed::with_validation()
     },
     ..Resource::BASE
 };
