@@ -63,7 +63,8 @@ pub enum Place<'a> {
     /// The scheduler has yet to choose a node, so only a volume that is already reserved for the
     /// claim can match.
     Undecided,
-    /// A volume can match only if this function reports that the volume is reachable.
+    /// The claim can use a volume only if the pod's node can reach that volume. The function
+    /// receives a volume, and returns whether the node can reach it.
     Reached(&'a dyn Fn(&PersistentVolume) -> bool),
 }
 
@@ -143,7 +144,8 @@ pub fn home(volume: &PersistentVolume) -> Option<&str> {
     }
 }
 
-/// Whether the node stores the data of this local or shared volume.
+/// Whether `node` is the home node of a local or shared volume. The home node is the node that
+/// stores the volume's data.
 pub fn is_home(volume: &PersistentVolume, node: &Node) -> bool {
     let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME_LABEL));
     let name = label.filter(|_| !is_shared(volume)).or(node.metadata.name.as_ref());

@@ -15,8 +15,8 @@ use crate::volume::volume_annotation;
 /// Annotation of a volume with an unfinished move, import, clone or restore. It keeps pods from
 /// starting on the volume.
 pub const TRANSFER: &str = "skiff.dev/transfer";
-/// Annotation of a volume that lists the nodes on which a move may have left a copy of the data,
-/// separated by commas.
+/// Annotation of a volume that lists, separated by commas, the nodes that may still have a copy of
+/// the volume's data after the volume was moved.
 pub const COPIES: &str = "skiff.dev/copies";
 /// Annotation of a volume that is waiting to be restored. It contains the node on which the user
 /// wants the data to be restored.
@@ -29,7 +29,7 @@ pub const TRAILER_BYTES: usize = 4096;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Transfer {
-    /// The volume's data is moved to another node.
+    /// An operation that moves the volume's data from its current node to another node.
     Move {
         /// The name of the destination node.
         to: String,
@@ -51,8 +51,9 @@ pub enum Transfer {
 }
 
 impl Transfer {
-    /// Parses the volume's unfinished transfer from the annotation [`TRANSFER`]. Returns `None` if
-    /// the annotation is missing or invalid.
+    /// Returns the move, import, clone or restore that is in progress for the volume. This
+    /// operation is read from the annotation [`TRANSFER`]. Returns `None` if the annotation is
+    /// missing or invalid.
     pub fn of(volume: &PersistentVolume) -> Option<Self> {
         Some(match volume_annotation(volume, TRANSFER)?.split(':').collect::<Vec<_>>()[..] {
             ["move", to, attempt] => Self::Move { to: to.into(), attempt: attempt.into() },
@@ -75,8 +76,9 @@ impl fmt::Display for Transfer {
     }
 }
 
-/// If the volume has an unfinished transfer, returns a message that explains why no pod may start
-/// on the volume, and what the user can do. Returns `None` otherwise.
+/// No pod may start on a volume while the volume is being moved, imported, cloned or restored. In
+/// that case, returns a message that gives this reason and says what the user can do. Returns
+/// `None` otherwise.
 pub fn blocked(volume: &PersistentVolume) -> Option<String> {
     volume_annotation(volume, TRANSFER)?;
     let name = volume.metadata.name.as_deref().unwrap_or_default();

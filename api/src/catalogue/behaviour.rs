@@ -30,19 +30,25 @@ pub trait Behaviour: Send + Sync {
     /// result is an error that contains the field's path.
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String>;
 
-    /// Sets the defaults of missing fields.
+    /// Fills in the default value for each field that `object` does not set.
     fn default(&self, object: &mut Value);
 
     /// Prepares a new object: removes the client's `status` and sets
     /// `metadata.generation`.
     fn prepare_create(&self, object: &mut Value);
 
-    /// Prepares an update. Copies the fields that `part` must not change from `old` to `object`,
-    /// and increments `metadata.generation` if the desired state has changed.
+    /// Prepares `object` to replace the stored object `old`. `part` says whether the request writes
+    /// the main resource or a subresource, such as `status`.
+    ///
+    /// Fields that such a request must not change are copied from `old`. If the desired state has
+    /// changed, `metadata.generation` is incremented.
     fn prepare_update(&self, object: &mut Value, old: &Value, part: Part);
 
-    /// Prepares the configuration of a server-side apply. Removes the fields that `part` must not
-    /// write, so that the field manager does not become their owner.
+    /// Prepares `config`, the object that a client sends for a server-side apply. `part` says
+    /// whether the request writes the main resource or a subresource, such as `status`.
+    ///
+    /// Fields that such a request must not write are removed, so that the field manager does not
+    /// become their owner.
     fn restrict(&self, config: &mut Value, part: Part);
 
     /// Updates an object when its deletion begins. `now` is the current time in RFC 3339 format.

@@ -85,8 +85,10 @@ impl Catalogue {
         Self { by_plural, by_kind, entries, groups, members: OnceLock::new() }
     }
 
-    /// Returns the catalogue of the built-in kinds, without custom kinds. A kind's current API
-    /// group is listed before the groups from which Kubernetes has removed the kind.
+    /// Returns the catalogue of the built-in kinds, without custom kinds.
+    ///
+    /// Kubernetes has moved some kinds to another API group. The catalogue lists such a kind in its
+    /// current group first, and then in its former groups.
     pub fn built_in() -> &'static Self {
         &BUILT_IN
     }
@@ -106,7 +108,8 @@ impl Catalogue {
         self.by_plural.get(&(group, version, plural)).copied()
     }
 
-    /// The entry of a kind by group, version and kind.
+    /// Finds the description of a resource by its API group, its version and its kind, such as
+    /// `Pod`.
     pub fn find_kind(&self, group: &str, version: &str, kind: &str) -> Option<&'static Resource> {
         self.by_kind.get(&(group, version, kind)).copied()
     }
@@ -148,12 +151,14 @@ static BUILT_IN: LazyLock<Catalogue> = LazyLock::new(|| {
     Catalogue::new(ALL.iter())
 });
 
-/// Returns all built-in entries, in the order of preference that API discovery reports.
+/// Returns the descriptions of all built-in API resources, in the order of preference that API
+/// discovery reports.
 pub fn all() -> impl DoubleEndedIterator<Item = &'static Resource> {
     BUILT_IN.all()
 }
 
-/// The built-in entry of a resource by group, version and plural name.
+/// Finds the description of a built-in API resource by its group, its version and its plural name,
+/// such as `pods`.
 pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Resource> {
     BUILT_IN.find(group, version, plural)
 }

@@ -1,4 +1,5 @@
-//! A lightweight catalogue for clients, with only the names and shapes of the built-in kinds.
+//! A lightweight list of the built-in kinds for clients. It contains only each kind's names and the
+//! description of its fields.
 //!
 //! A [`Resource`] points to all code of its kind. So a single lookup in the full catalogue would
 //! link the validation, tables and schemas of every kind into the client's binary. An [`Outline`]
@@ -29,14 +30,15 @@ pub struct Outline {
     pub namespaced: bool,
     pub verbs: &'static [&'static str],
     pub(crate) subresources: &'static [Subresource],
-    /// The group, version and kind of the type that describes the objects. An API version that
-    /// Kubernetes has removed uses the type of the version that replaced it.
+    /// The group, version and kind under which the definitions of this kind's fields are looked up.
+    /// An API version that Kubernetes has removed uses the definitions of the version that replaced
+    /// it.
     pub(crate) type_name: EntryKey,
     /// For an API version that Kubernetes has removed, the function that converts an object to the
     /// current version.
     pub(crate) to_current: Option<fn(&mut Value)>,
-    /// For an API version that Kubernetes has removed, the function that says whether the old
-    /// version accepted objects with a given validation error.
+    /// A function that returns `true` if a validation error must be ignored, because this API
+    /// version did not have the rule. It is set only for API versions that Kubernetes has removed.
     pub(crate) allows: Option<fn(&FieldError) -> bool>,
 }
 
@@ -89,8 +91,8 @@ impl Outline {
         }
     }
 
-    /// Validates a decoded Ingress by the rules of the API version in which it was written, which
-    /// is the version of this outline.
+    /// Validates a decoded Ingress. `self` describes the API version in which the Ingress was
+    /// written, and the rules of that version apply.
     pub fn validate_ingress(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Typed::<Ingress>::with_validation().validate_create(object);
         errors.retain(|error| !self.allows.is_some_and(|allows| allows(error)));
@@ -129,8 +131,8 @@ static ALL_OUTLINES: LazyLock<Vec<Outline>> = LazyLock::new(|| {
     all
 });
 
-/// Builds the outlines of the given catalogue entries at compile time. Compilation fails if there
-/// are more than `N` entries.
+/// Copies the names and verbs of each [`Resource`] into a lightweight [`Outline`] at compile time.
+/// Compilation fails if there are more than `N` resources.
 const fn build_outlines<const N: usize>(mut groups: &[&[Resource]]) -> [Option<Outline>; N] {
     let mut outlines = [None; N];
     let mut count = 0;

@@ -51,12 +51,14 @@ impl Rules {
         generation: false,
         status_keeps_labels: false,
     };
-    /// The rules for a kind that has `metadata.generation`, but no `status` subresource.
+    /// The rules for creating and updating objects of a kind that has `metadata.generation`, but no
+    /// `status` subresource.
     pub const GENERATION: Rules = Rules { generation: true, ..Rules::PLAIN };
     /// The rules for a kind that has a `status` subresource, but no `metadata.generation`.
     pub const STATUS: Rules =
         Rules { status: true, initial_status: InitialStatus::Absent, ..Rules::PLAIN };
-    /// The rules for a kind that has both a `status` subresource and `metadata.generation`.
+    /// The rules for creating and updating objects of a kind that has both a `status` subresource
+    /// and `metadata.generation`.
     pub const FULL: Rules = Rules { generation: true, ..Rules::STATUS };
 }
 
@@ -85,8 +87,10 @@ pub(crate) fn create(object: &mut Value, rules: &Rules) {
     }
 }
 
-/// Restores the fields that `part` must not change, and increments the generation if the desired
-/// state has changed. See [`super::Behaviour::prepare_update`].
+/// Prepares `object` to replace the stored object `old`. `part` says whether the request writes the
+/// main resource or a subresource. Fields that such a request must not change get their old values
+/// back. If the desired state has changed, the generation is incremented. See
+/// [`super::Behaviour::prepare_update`].
 pub(crate) fn update(
     object: &mut Value,
     old: &Value,
@@ -113,8 +117,9 @@ pub(crate) fn update(
     remove_duplicate_owners(new_metadata);
     for field in SYSTEM_METADATA {
         match old_metadata.and_then(|old| old.get(*field)) {
-            // Only a delete request may set the deletion fields. Keep the client's value here, so
-            // that validation can reject it with an error.
+            // Only a delete request may set `deletionTimestamp` and `deletionGracePeriodSeconds`.
+            // If an update sets one of them, do not remove the value silently. Validation must see
+            // the value in order to report an error to the client.
             None if part == Part::Main && field.starts_with("deletion") => None,
             Some(value) => new_metadata.insert((*field).into(), value.clone()),
             None => new_metadata.remove(*field),
@@ -129,7 +134,8 @@ pub(crate) fn update(
     }
 }
 
-/// Removes the fields that `part` must not write from the configuration of a server-side apply. See
+/// Removes the fields that a server-side apply must not write from `config`, the object that the
+/// client sent. `part` says whether the request writes the main resource or a subresource. See
 /// [`super::Behaviour::restrict`].
 pub(crate) fn remove_unwritable_fields(config: &mut Value, part: Part, rules: &Rules) {
     let Value::Object(map) = config else { return };
@@ -203,8 +209,8 @@ fn limit_update_to_subresource(map: &mut Map<String, Value>, old: &Map<String, V
     let sent_metadata = map.remove("metadata").unwrap_or_default();
     map.clone_from(old);
     if matches!(part, "approval" | "finalize") {
-        // As in Kubernetes, these two subresources may also change metadata, such as labels and
-        // annotations.
+        // As in Kubernetes, the subresources `approval` and `finalize` may also change metadata,
+        // such as labels and annotations. So use the metadata that the client sent.
         map.insert("metadata".into(), sent_metadata);
     } else if let Some(version) = sent_metadata.get("resourceVersion") {
         metadata(map).insert("resourceVersion".into(), version.clone());
@@ -267,7 +273,8 @@ fn desired_state_differs(
             let shape = shape.and_then(|shape| shape.field(key)).map_or(Shape::Any, Field::shape);
             shape::same(old, new, shape)
         }
-        // Adding or removing a whole field also changes the desired state.
+        // The old or the new object lacks this top-level field, such as `spec`. Adding or removing
+        // the field counts as a change.
         (new, old) => new == old,
     };
     !keys.map(String::as_str).all(is_unchanged)

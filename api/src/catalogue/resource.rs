@@ -9,7 +9,7 @@ use super::{Behaviour, Typed, find};
 use crate::field::FieldError;
 use crate::warnings::Warn;
 
-/// The verbs of a stored kind that supports all standard operations.
+/// The verbs of a resource that supports all standard API operations.
 pub const ALL_VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
@@ -33,7 +33,7 @@ pub struct Resource {
     pub short_names: &'static [&'static str],
     /// Categories, such as `all`.
     pub categories: &'static [&'static str],
-    /// Whether objects live in a namespace.
+    /// Whether each object of this kind belongs to a namespace. If not, the kind is cluster-scoped.
     pub namespaced: bool,
     /// The supported verbs, as API discovery spells them: `create`, `get`, `list`, `watch`,
     /// `update`, `patch`, `delete` and `deletecollection`.
@@ -42,9 +42,9 @@ pub struct Resource {
     pub subresources: &'static [Subresource],
     /// The functions that decode, default, validate and print objects of this kind.
     pub behaviour: &'static dyn Behaviour,
-    /// The conversions to and from the stored version, if the objects are stored under another
-    /// group or version. Such an entry is called a *view*. Examples are API versions that
-    /// Kubernetes has removed, and `events`, which two groups serve.
+    /// Some API versions are served, but their objects are stored under another group or version.
+    /// For such a version, this field contains the conversions to and from the stored version.
+    /// Examples are API versions that Kubernetes has removed, and `events`, which two groups serve.
     pub legacy: Option<&'static Legacy>,
     /// The fields that the `scale` subresource reads and writes, if the kind has this subresource.
     pub scale: Option<&'static ScalePaths>,
@@ -113,13 +113,14 @@ impl Resource {
         self.list_kind.map_or_else(|| format!("{}List", self.kind).into(), Cow::Borrowed)
     }
 
-    /// Returns the entry of the version in which the objects are stored. This is `self`, unless
-    /// `self` is a view of another version. Defaulting, validation, storage and printing use the
-    /// returned entry.
+    /// Returns the `Resource` of the API version in which this kind's objects are stored. This is
+    /// `self`, unless the objects are converted to another version for storage. Defaulting,
+    /// validation, storage and printing use the returned `Resource`.
     pub fn stored(&'static self) -> &'static Resource {
         match self.legacy {
-            // The lookup can fail only through a bug in the catalogue. The test
-            // `views_point_to_entries` checks that every stored version exists.
+            // Look up the stored version among the built-in resources. The test
+            // `views_point_to_entries` checks that every stored version exists, so only a bug can
+            // make `find` fail.
             Some(legacy) => {
                 let (group, version, plural) = legacy.current;
                 find(group, version, plural).unwrap_or(self)
@@ -128,9 +129,11 @@ impl Resource {
         }
     }
 
-    /// Returns the API version that `managedFields` records for writes through this entry. This is
-    /// normally the entry's own version. For a removed API version whose field names differ from
-    /// the stored version, it is the stored version.
+    /// Returns the API version that `managedFields` records when a client writes to this resource.
+    /// Normally, this is the resource's own version.
+    ///
+    /// In some API versions that Kubernetes has removed, the fields have other names than in the
+    /// stored version. For these versions, the stored version is recorded instead.
     pub fn recorded_version(&'static self) -> String {
         match self.legacy {
             Some(legacy) if legacy.reshaped && !legacy.own_type => self.stored().api_version(),
@@ -138,8 +141,8 @@ impl Resource {
         }
     }
 
-    /// Converts a request body from this entry's version to the stored version, including its
-    /// `apiVersion`. Returns the paths of unknown fields.
+    /// Converts a request body from the API version of this resource to the version in which
+    /// objects are stored, and updates its `apiVersion`. Returns the paths of unknown fields.
     pub fn decode(&'static self, object: &mut Value) -> Result<Vec<String>, String> {
         let Some(legacy) = self.legacy else { return self.behaviour.normalize(object) };
         let mut unknown =
@@ -151,7 +154,8 @@ impl Resource {
         Ok(unknown)
     }
 
-    /// Converts a stored object to this entry's version.
+    /// Converts an object from the API version in which it is stored to the API version of this
+    /// resource.
     pub fn encode(&'static self, object: &mut Value) {
         if let Some(legacy) = self.legacy {
             (legacy.from_current)(object);
@@ -199,7 +203,7 @@ fn set_api_version_and_kind(object: &mut Value, resource: &Resource) {
     }
 }
 
-/// A subresource such as `pods/log`.
+/// Describes a subresource, which is a part of an object that has its own URL, such as `pods/log`.
 #[derive(Debug, Clone, Copy)]
 pub struct Subresource {
     /// The subresource's name, such as `log`.
@@ -216,15 +220,15 @@ pub struct Subresource {
     pub verbs: &'static [&'static str],
 }
 
-/// The conversions between a view and the stored version of a kind. A view is an API version that
-/// is served, but whose objects are stored in another version.
+/// Some API versions are served to clients, but their objects are stored in another version. This
+/// type describes how to convert objects between the served version and the stored version.
 #[derive(Debug)]
 pub struct Legacy {
     /// Group, version and plural of the stored kind.
     pub current: (&'static str, &'static str, &'static str),
-    /// Whether the view has its own Rust type, which checks a request body before it is converted.
-    /// API versions that Kubernetes has removed have no generated type, so their bodies are
-    /// converted first.
+    /// Whether the served API version has its own Rust type. If so, a request body is checked
+    /// against that type before it is converted to the stored version. API versions that Kubernetes
+    /// has removed have no generated type, so their bodies are converted first.
     pub own_type: bool,
     /// Whether some fields have other names or locations than in the stored version.
     pub reshaped: bool,
@@ -234,7 +238,8 @@ pub struct Legacy {
     pub to_current: fn(&mut Value),
     /// Converts a stored object to the old version.
     pub from_current: fn(&mut Value),
-    /// Whether the old version accepted objects with this error.
+    /// A function that returns `true` if a validation error must be ignored. This is the case if
+    /// the stored API version has a rule that the client's API version did not have.
     pub allows: fn(&FieldError) -> bool,
 }
 

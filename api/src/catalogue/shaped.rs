@@ -10,8 +10,8 @@ use skiff_codec::{decode, encode};
 
 use crate::shape::{self, Shape, Struct};
 
-/// Checks an object against `shape`, removes unknown fields, and returns their paths. See
-/// [`super::Behaviour::normalize`].
+/// Checks an object against `shape`, which lists the names and types of the kind's fields. Removes
+/// unknown fields, and returns their paths. See [`super::Behaviour::normalize`].
 pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Vec<String>, String> {
     shape::repair(object, Shape::Struct(shape));
     if let Some(wrong) = shape::wrong_type(object, shape) {

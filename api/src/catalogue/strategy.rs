@@ -1,4 +1,5 @@
-//! Additional steps of a create or update that only a few kinds need.
+//! Special cases of creating and updating objects, which only a few kinds need. For example, a
+//! change to a Deployment's annotations increments its generation.
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::batch::v1::Job;

@@ -62,7 +62,8 @@ pub fn unknown_field(path: &str) -> String {
     format!("unknown field {path:?}")
 }
 
-/// Builds the message that reports a duplicate field in a request body.
+/// Returns the error text for a field that occurs twice in a request body. `path` is the path of
+/// that field.
 pub fn duplicate_field(path: &str) -> String {
     format!("duplicate field {path:?}")
 }

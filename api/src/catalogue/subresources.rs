@@ -2,7 +2,8 @@
 
 use super::{ScalePaths, Subresource};
 
-/// Verbs of a subresource that shows and edits a part of the object.
+/// The verbs of a subresource through which clients read and update a part of an object, such as
+/// `status` or `scale`.
 pub(crate) const STATUS_VERBS: &[&str] = &["get", "patch", "update"];
 /// The verbs of a proxy subresource, which forwards requests with any HTTP method.
 pub(crate) const PROXY_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];

@@ -71,14 +71,15 @@ pub struct Typed<T> {
     pub default: Option<fn(&mut T)>,
     /// The hook that validates a new object.
     pub validate: Option<fn(&T) -> Vec<FieldError>>,
-    /// The hook that validates an update. It gets the new object, the old object, and the part that
-    /// the request writes.
+    /// The function that validates an update. Its arguments are the new object, the old object, and
+    /// a [`Part`], which says whether the request writes the main resource or a subresource.
     pub validate_update: Option<ValidateUpdate<T>>,
     /// The hook that sets those fields of a new object that depend on other fields, such as the
     /// name and the UID.
     pub prepare: Option<fn(&mut T)>,
-    /// The hook that computes the initial status of a new object. Unlike `prepare`, it avoids
-    /// converting the rest of the object back to JSON.
+    /// The function that computes the initial status of a new object, and returns it as JSON. The
+    /// function `prepare` could also set the status, but then the whole object would have to be
+    /// converted from `T` back to JSON.
     pub status: Option<fn(T) -> Value>,
     /// The rules that say which fields a create or an update can write.
     pub rules: Rules,
@@ -105,8 +106,8 @@ impl<T> Typed<T> {
         of: PhantomData,
     };
 
-    /// Returns [`Self::PLAIN`] with validation hooks that call the kind's implementation of
-    /// [`Validate`].
+    /// Returns the behaviour of a kind whose creates and updates are checked by its implementation
+    /// of [`Validate`]. All other settings have the default values from [`Self::PLAIN`].
     pub(crate) const fn with_validation() -> Self
     where
         T: Validate,
@@ -131,8 +132,8 @@ where
 
     fn default(&self, object: &mut Value) {
         modify_json_as_rust_type(object, self.default);
-        // The hook may have set an empty value that Kubernetes' Go types omit, so convert the
-        // object to canonical form again.
+        // The kind's defaulting function may have set a field to an empty value. Kubernetes omits
+        // many empty values from its JSON, so convert the object to that canonical form again.
         if let Some(shape) = self.shape().filter(|_| self.default.is_some()) {
             // Ignore the error for a malformed quantity, because validation reports it.
             let _ = shape::canonicalize(object, shape);
@@ -228,8 +229,8 @@ fn normalize_by_round_trip(
     Ok(unknown)
 }
 
-/// Returns the JSON schema of a built-in type for [`Behaviour::schema`], or `null` if the type has
-/// no shape.
+/// Returns the JSON schema of a built-in type for [`Behaviour::schema`]. `shape` describes the
+/// type's fields. If `shape` is `None`, the result is `null`.
 pub(crate) fn schema_of(shape: Option<&Struct>) -> Value {
     shape.map_or(Value::Null, |shape| schemas::root(&shape.full_name()))
 }
@@ -272,7 +273,9 @@ fn validate_update_with_rules(
 pub(crate) fn validate_metadata_only(object: &Value) -> Vec<FieldError> {
     match decode_for_validation::<ObjectMeta>(&object["metadata"]) {
         Ok(meta) => {
-            // The server has set or removed the namespace already.
+            // The API server has already set the namespace of a namespaced object, or removed it
+            // from a cluster-scoped object. So the object's metadata shows whether its kind is
+            // namespaced.
             let rules =
                 MetaRules { namespaced: meta.namespace.is_some(), name: names::subdomain_name };
             validation::generic_create(&meta, rules)
@@ -299,8 +302,9 @@ pub(crate) fn validate_metadata_update(object: &Value, old: &Value) -> Vec<Field
     }
 }
 
-/// Decodes the object into the type `T`, runs the hook on it, and writes the result back. An object
-/// that cannot be decoded is left unchanged, and validation reports it later.
+/// Lets the function `hook` change a JSON object as the Rust type `T`. The object is decoded into
+/// `T`, passed to `hook`, and encoded again. An object that cannot be decoded is left unchanged,
+/// and validation reports it later.
 pub(super) fn modify_json_as_rust_type<T: Serialize + DeserializeOwned>(
     object: &mut Value,
     hook: Option<fn(&mut T)>,
@@ -327,8 +331,9 @@ pub(super) fn decode_for_validation<T: DeserializeOwned>(object: &Value) -> Resu
 /// path such as `spec.nodeName`.
 fn selectable_field_value(object: &Value, field: &str) -> String {
     let path = match field {
-        // These selector names differ from the path of the field. The source of an Event can be in
-        // either of two fields.
+        // A few names in field selectors are not the real path of the field, so translate them. For
+        // an Event, the name `source` means `source.component`, or `reportingComponent` if
+        // `source.component` is empty.
         "source" if object["source"]["component"].as_str().is_none_or(str::is_empty) => {
             "reportingComponent"
         }

@@ -19,17 +19,20 @@ const APPROVAL_CONDITION: &str = "KubernetesAPIApprovalPolicyConformant";
 /// project's own API groups.
 pub const APPROVED: &str = "api-approved.kubernetes.io";
 
-/// The names that are already used by other kinds of the same API group.
+/// The resource names and kind names that a CRD cannot get, because other kinds in the same API
+/// group already use them.
 #[derive(Debug, Default)]
 pub struct Taken {
-    /// Plural, singular and short names.
+    /// Names of resources: plural names such as `widgets`, singular names such as `widget`, and
+    /// short names.
     pub resources: HashSet<String>,
     /// Names of kinds, such as `Widget`, and of their lists, such as `WidgetList`.
     pub kinds: HashSet<String>,
 }
 
 impl Taken {
-    /// Records all names of one kind as taken.
+    /// Records the plural, singular, short, kind and list kind names in `names` as being in use, so
+    /// that no other CRD of the API group can get them.
     pub fn add(&mut self, names: &Names) {
         let resources = [&names.plural, &names.singular].into_iter().chain(&names.short_names);
         self.resources.extend(resources.filter(|name| !name.is_empty()).cloned());
@@ -38,8 +41,9 @@ impl Taken {
     }
 }
 
-/// Computes the accepted names and the conditions of a CRD. A condition whose state changes gets
-/// `now` as its `lastTransitionTime`.
+/// Computes the status of a CRD. The status lists the CRD's conditions and its accepted names. A
+/// requested name is accepted if no other kind in the API group uses it. A condition whose state
+/// changes gets `now` as its `lastTransitionTime`.
 ///
 /// Returns the new status, or `None` if the status is already up to date.
 pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value> {
@@ -102,7 +106,9 @@ pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value
     match &conflict {
         Some((reason, message)) => {
             set(&mut status, NAMES_ACCEPTED, "False", reason, message, now);
-            // A kind that is already served continues to be served under its old names.
+            // A name that the CRD requests is in use. If the kind is already being served, it stays
+            // available under the names that were accepted earlier. Otherwise, report that it is
+            // not established.
             if !holds(&status, ESTABLISHED) {
                 let message = "not all names are accepted";
                 set(&mut status, ESTABLISHED, "False", "NotAccepted", message, now);
@@ -128,7 +134,8 @@ pub fn holds(status: &Value, r#type: &str) -> bool {
     conditions::is_true(conditions::of(status), r#type)
 }
 
-/// Sets a condition in a CRD's status. Its `lastTransitionTime` changes only if its state changes.
+/// Sets the condition of the given `type` in a CRD's `status`. The condition's `lastTransitionTime`
+/// becomes `now` only if its state changes.
 pub fn set(status: &mut Value, r#type: &str, state: &str, reason: &str, message: &str, now: &str) {
     let condition = json!({
         "type": r#type, "status": state, "reason": reason, "message": message, "lastTransitionTime": now,

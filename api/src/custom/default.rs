@@ -30,8 +30,9 @@ pub(super) fn default_after_apply(value: &mut Value, schema: &Schema) {
 pub(super) struct Defaulter {
     added_bytes: usize,
     keeps_nulls: bool,
-    /// For the address of each schema, the indexes of its properties that have a default. Without
-    /// this cache, all properties of the schema would be scanned again for each item of a list.
+    /// A cache that lists, for each schema, the indexes of the properties that have a default. The
+    /// key is a pointer to the schema. Without this cache, all properties of the schema would be
+    /// scanned again for each item of a list.
     properties_with_defaults: HashMap<*const Schema, Vec<usize>>,
 }
 
@@ -56,8 +57,9 @@ impl Defaulter {
     }
 
     fn set_object_defaults(&mut self, map: &mut Map<String, Value>, schema: &Schema) {
-        // Remove each `null` that is not allowed, unless a default replaces it below or the caller
-        // wants to keep it.
+        // Remove each field that is `null` although its schema does not allow `null`. Keep such a
+        // field if it has a default, because the last loop of this function replaces the `null`
+        // with that default. With `keeps_nulls`, also keep it if its schema declares a type.
         map.retain(|name, value| {
             !value.is_null()
                 || schema.field(name).is_none_or(|field| {
@@ -105,7 +107,7 @@ impl Defaulter {
 /// The number of bytes that JSON adds to each key of an object: two quotes and a colon.
 const KEY_PUNCTUATION_BYTES: usize = 3;
 
-/// Estimates the length of a value as JSON, in bytes. The real length is never smaller.
+/// Returns a lower bound for the number of bytes that `value` needs when it is written as JSON.
 pub fn least_bytes(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 2,

@@ -162,6 +162,7 @@ struct Metadata {
     finalizers: Vec<String>,
 }
 
+/// The fields of a CRD's `spec` that are parsed immediately. They do not include the schemas.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
@@ -173,12 +174,14 @@ struct Spec {
     conversion: Option<Conversion>,
 }
 
+/// A CRD's `spec.conversion`, which says how objects are converted between the CRD's versions.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Conversion {
     strategy: String,
 }
 
+/// The `status` of a CRD.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Status {
@@ -249,9 +252,9 @@ impl Definition {
         })
     }
 
-    /// Returns an outline of this CRD: a small copy without the stored bytes and the schemas. Its
-    /// versions are `version` and then the storage version. An outline is enough to send the last
-    /// events of a watch after the CRD or the version has been deleted.
+    /// Returns a small copy of this CRD, without the stored bytes and the schemas. The copy lists
+    /// only two versions: first `version`, and then the storage version. It is enough for sending
+    /// the last events of a watch after the CRD or the version has been deleted.
     pub(super) fn to_copy_without_schemas(&self, version: &Version) -> Self {
         let without_description =
             |column: &PrinterColumn| PrinterColumn { description: String::new(), ..column.clone() };
@@ -280,14 +283,16 @@ impl Definition {
         }
     }
 
-    /// Whether this is only the small copy that remains after the CRD or a version was deleted.
+    /// Whether this is a copy of a CRD without its schemas. Only such a copy is kept after the CRD
+    /// or one of its versions was deleted.
     pub(super) fn is_copy_without_schemas(&self) -> bool {
         self.size() == 0
     }
 
     /// The version in which objects are stored.
     pub fn storage(&self) -> &Version {
-        // Validation ensures that exactly one version is the storage version.
+        // This empty version is a fallback for a CRD without a storage version. It is normally
+        // unused, because validation ensures that each CRD has exactly one storage version.
         static EMPTY_VERSION: std::sync::LazyLock<Version> =
             std::sync::LazyLock::new(Version::default);
         self.versions.iter().find(|version| version.storage).unwrap_or(&EMPTY_VERSION)

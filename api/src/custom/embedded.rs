@@ -87,8 +87,11 @@ pub(super) fn normalize_resources(
     Ok(())
 }
 
-/// Validates `apiVersion`, `kind` and `metadata` of each embedded resource. A resource is skipped
-/// if the stored object `old` already contains a resource with the same values in these fields.
+/// Validates `apiVersion`, `kind` and `metadata` of each embedded resource, which is a complete
+/// Kubernetes object inside a field of `object`.
+///
+/// For an update, `old` is the stored object. If an embedded resource in `old` already has the same
+/// values in these three fields, the values are not validated again.
 pub(super) fn validate_resources(
     object: &Value,
     old: Option<&Value>,
@@ -179,7 +182,8 @@ fn validate_type_and_metadata(object: &Value) -> Vec<FieldError> {
     }
     let mut errors = errors.into_vec();
     if let Some(Ok(mut meta)) = object.get("metadata").map(skiff_codec::decode::<ObjectMeta>) {
-        // An embedded resource can be a template, so its name is optional.
+        // An object that is embedded in a custom resource can be a template, so its name is
+        // optional. Validate it with a placeholder name if it has none.
         fill_text(&mut meta.name, "unnamed");
         let namespaced = !text(&meta.namespace).is_empty();
         errors.extend(generic_create(

@@ -1,9 +1,10 @@
-//! Creates the catalogue entries for custom kinds.
+//! Creates the catalogue entries for custom kinds. A catalogue entry is a [`Resource`], which tells
+//! the API server how to serve one version of a kind.
 //!
 //! A catalogue entry is never freed, and its names never change. So only one entry is created for
 //! each distinct set of names, and it is reused. The entry's schema and columns are behind a lock,
-//! and are replaced when the CRD changes. When the CRD is deleted, the entry keeps only an outline
-//! of the CRD, which is a small copy without the schemas.
+//! and are replaced when the CRD changes. When the CRD is deleted, the entry keeps only a small
+//! copy of the CRD without the schemas.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,14 +14,16 @@ use super::kind::{CustomKindBehaviour, Kind};
 use crate::catalogue::subresources::{SCALE, status_subresource};
 use crate::catalogue::{Resource, ScalePaths, version};
 
-/// The catalogue entries of all custom kinds. Each entry is created only once, and then reused.
+/// Contains a [`Resource`] for each version of each custom kind. A `Resource` tells the API server
+/// how to serve that version. Each `Resource` is created only once, and then reused.
 #[derive(Default)]
 pub struct Entries {
     by_key: HashMap<EntryKey, (&'static Resource, &'static CustomKindBehaviour)>,
     interned_strings: HashMap<String, &'static str>,
 }
 
-/// The properties of a catalogue entry that never change, which are all except its behaviour.
+/// The key under which the [`Resource`] of a custom kind is found for reuse. It consists of the
+/// properties that cannot change in an existing `Resource`, such as its names and subresources.
 #[derive(PartialEq, Eq, Hash)]
 struct EntryKey {
     group: String,
@@ -46,9 +49,10 @@ impl Entries {
 
     /// Drops the references to all CRDs except those in `current`, so that their memory is freed.
     ///
-    /// A running request may still use any entry. An entry therefore switches to the current state
-    /// of its CRD if that CRD still has the entry's version. Otherwise the entry keeps only an
-    /// outline.
+    /// Each [`Resource`] of a custom kind refers to its CRD, and a running request may still use
+    /// any `Resource`. If the CRD in `current` still has the version of a `Resource`, the
+    /// `Resource` switches to that CRD. Otherwise it keeps only a small copy of the old CRD,
+    /// without the schemas.
     pub fn retain<'a>(&mut self, current: impl Iterator<Item = &'a Arc<Definition>>) {
         let current: HashMap<_, _> = current.map(|crd| ((&crd.name, &crd.uid), crd)).collect();
         for (_, custom) in self.by_key.values() {

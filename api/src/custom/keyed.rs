@@ -28,7 +28,8 @@ impl<'v, 'k, K: AsRef<str>> ListItemsBeforeUpdate<'v, 'k, K> {
         }
     }
 
-    /// Returns the old item whose key fields have the same values as those of `item`.
+    /// Finds the version of a list item from before the update. This is the item of the old list
+    /// whose key fields have the same values as those of `item`.
     pub(super) fn find(&self, item: &'v Value) -> Option<&'v Value> {
         if self.by_key.is_empty() {
             return None;
@@ -37,9 +38,12 @@ impl<'v, 'k, K: AsRef<str>> ListItemsBeforeUpdate<'v, 'k, K> {
     }
 }
 
-/// Returns the values of an item's key fields. Returns `None` if the number of keys exceeds the
-/// number of the item's fields by more than `MAX_MISSING`. This limit keeps the work proportional
-/// to the size of the object.
+/// Returns the values that a list item has in the fields named by `keys`. These values identify the
+/// item in its list.
+///
+/// A schema can name many more keys than the item has fields. If the difference is greater than
+/// `MAX_MISSING`, the result is `None`. This limit keeps the work proportional to the size of the
+/// object.
 pub(super) fn values_of_key_fields<'v>(
     item: &'v Value,
     keys: &[impl AsRef<str>],

@@ -211,8 +211,8 @@ impl Behaviour for CustomKindBehaviour {
             // metadata.
             map.insert("metadata".into(), old_metadata.clone());
         }
-        // Without the `status` subresource, the status is an ordinary field, so a change of the
-        // status increases the generation.
+        // If the CRD does not enable the `status` subresource, `status` is an ordinary field. So
+        // increment `metadata.generation` when an update changes the status.
         if !rules.status && part == Part::Main && object.get("status") != old.get("status") {
             let old_generation =
                 old.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);

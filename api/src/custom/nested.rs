@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 
-/// Iterates over `root` and the schemas of all fields and items below it. These are the schemas
-/// that declare a type, unlike the branches of keywords such as `allOf`.
+/// Iterates over `root` and the schemas of all fields and list items below it. Only these schemas
+/// declare a type. Schemas inside keywords such as `allOf` are not visited.
 pub(crate) fn all_schemas(root: &Value) -> impl Iterator<Item = &Value> {
     let mut pending = vec![root];
     std::iter::from_fn(move || {

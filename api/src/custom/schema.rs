@@ -118,7 +118,7 @@ pub struct Limits {
 /// An upper or lower limit for a number.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Bound {
-    /// The value of the limit.
+    /// The number that a schema specifies as its `minimum` or `maximum`.
     pub at: f64,
     /// Whether a number that equals the limit is invalid.
     pub exclusive: bool,

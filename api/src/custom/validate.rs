@@ -22,13 +22,17 @@ const MAX_REPORTED: usize = 100;
 /// Maximum number of `enum` values that an error message lists.
 const MAX_LISTED_VALUES: usize = 100;
 
-/// The work budget for validating one object, measured in bytes that are compared or matched.
+/// Limits how long the validation of one object can take. Validation counts its work, roughly as
+/// the number of bytes that it compares or matches. It stops with an error when the count reaches
+/// this limit.
 pub(super) const WORK_BUDGET: usize = 32 << 20;
 
-/// The fixed amount of work that is charged for each visited value, in addition to its bytes.
+/// Validation counts its work in bytes, and stops at [`WORK_BUDGET`]. Each visited value counts as
+/// this many bytes, in addition to its own size.
 const WORK_PER_VALUE: usize = 16;
 
-/// The fixed amount of work that is charged for each error, in addition to its bytes.
+/// Validation counts its work in bytes, and stops at [`WORK_BUDGET`]. Each error counts as this
+/// many bytes, in addition to its own size.
 const WORK_PER_ERROR: usize = 64;
 
 /// Validates a value against its schema. In an update, `old` is the previous value. `path` is the
@@ -100,7 +104,8 @@ impl SchemaValidator {
         }
     }
 
-    /// Subtracts `amount` from the work budget. Returns `false` if the budget is used up.
+    /// Validation may process only a limited number of bytes for one object. Subtracts `amount`
+    /// from the number that is left, and returns `false` if nothing is left.
     fn consume_validation_budget(&mut self, amount: usize) -> bool {
         self.work_left = self.work_left.saturating_sub(amount);
         self.work_left > 0
@@ -208,7 +213,8 @@ impl SchemaValidator {
     }
 
     fn check_string_limits(&mut self, text: &str, limits: &Limits) {
-        // Counting characters is much cheaper than matching a pattern, so less work is charged.
+        // Count this check towards the limit on validation work. Counting characters is much
+        // cheaper than matching a pattern, so only an eighth of the text's length is counted.
         self.consume_validation_budget(text.len() / 8);
         let length = text.chars().count() as u64;
         if let Some(max) = limits.max_length.filter(|max| length > *max) {
@@ -340,8 +346,9 @@ impl SchemaValidator {
     }
 
     /// Validates a value against each of the schemas, and returns one list of errors per schema.
-    /// The old value is ignored here, because an unchanged field would otherwise match every
-    /// schema.
+    ///
+    /// The value from before the update is not passed to the validation. Validation accepts
+    /// unchanged fields without checking them, so such a field would seem to satisfy every schema.
     fn validate_against_each_schema(
         &mut self,
         value: &Value,

@@ -8,7 +8,9 @@ use skiff_cel::{ANY, Budget, Env, Fault, Program, Type, Value};
 
 use super::authorizer::{self, Access, Authorizer};
 
-/// Selects what an admission expression may use in addition to the objects and the request.
+/// Settings for compiling a CEL expression that runs during admission. Every such expression can
+/// read the objects and the request. These settings enable more variables, such as `params` and
+/// `authorizer`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// The type of the variables `object` and `oldObject`, or `None` if the type is unknown.
@@ -36,8 +38,10 @@ impl Options {
         };
         let mut compiled = compile(expression);
         if Arc::strong_count(&earlier_variables) > 1 {
-            // The result's type refers to `variables` itself. Each such variable would nest the
-            // type more deeply, so `dyn` erases the type.
+            // The expression's type contains the type of the whole `variables` record, as for the
+            // expression `[variables]`. A series of such variables would create ever more deeply
+            // nested types. To prevent this, compile the expression again inside `dyn(...)`, which
+            // hides its type.
             compiled = compile(&format!("dyn({expression}\n)"));
         }
         self.variables = Arc::unwrap_or_clone(earlier_variables);
@@ -178,8 +182,9 @@ pub struct Data<'a> {
     pub namespace: Option<&'a Json>,
     /// The parameters of the policy.
     pub params: Option<&'a Json>,
-    /// The authorizer that expressions may consult, and the access that
-    /// `authorizer.requestResource` describes.
+    /// The values behind the CEL variable `authorizer`. The first value checks permissions. The
+    /// second value describes the resource of the current request, for
+    /// `authorizer.requestResource`.
     pub authorizer: Option<(Rc<dyn Authorizer>, Access)>,
     /// The name and the compiled expression of each of the policy's `variables`.
     pub variables: &'a [(String, Result<Program, String>)],
@@ -190,7 +195,9 @@ pub struct Data<'a> {
 pub struct Scope<'a>(Rc<skiff_cel::Scope<'a>>);
 
 impl<'a> Scope<'a> {
-    /// Creates a scope in which all expressions together may cost at most `limit`.
+    /// Prepares the evaluation of a policy's CEL expressions on the values in `data`. CEL assigns a
+    /// cost to each operation. Evaluation fails when the total cost of all expressions reaches
+    /// `limit`.
     pub fn new(data: Data<'a>, limit: u64) -> Scope<'a> {
         let json =
             |json: Option<&'a Json>| json.map_or(Value::Null, |json| Value::json(json, &ANY));
@@ -215,8 +222,9 @@ impl<'a> Scope<'a> {
 
     /// Evaluates an expression that was compiled in the environment of [`env()`].
     pub fn evaluate(&self, program: &'a Program) -> Result<Value<'a>, Fault> {
-        // The policy variables that the expression reads use the same budget, and may have used it
-        // up.
+        // Evaluating this expression also evaluates the policy variables that it reads. Their cost
+        // counts towards the same CEL cost limit. So if that limit was reached, fail even if the
+        // expression has a result.
         match self.0.evaluate(program) {
             Ok(_) if self.0.budget().left() == 0 => Err(Fault::OutOfBudget),
             result => result,

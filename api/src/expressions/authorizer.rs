@@ -33,7 +33,7 @@ pub struct Access {
     pub resource: String,
     /// The subresource, such as `status`, or an empty string for the object itself.
     pub subresource: String,
-    /// The namespace of the access. An empty string means the whole cluster.
+    /// The namespace in which the permission is checked. An empty string means the whole cluster.
     pub namespace: String,
     /// Name of the object.
     pub name: String,
@@ -65,7 +65,8 @@ pub const TYPE: Type = Type::Opaque(AUTHORIZER);
 /// Type of the variable `authorizer.requestResource`.
 pub const RESOURCE_TYPE: Type = Type::Opaque(RESOURCE_CHECK);
 
-/// Returns the value of the CEL variable `authorizer`.
+/// Wraps `authorizer` in a CEL value, which admission expressions read as the variable
+/// `authorizer`.
 pub fn value<'a>(authorizer: &Rc<dyn Authorizer>) -> Value<'a> {
     let access = Access::default();
     Value::opaque(AccessCheckBuilder { ty: AUTHORIZER, authorizer: Rc::clone(authorizer), access })
@@ -202,8 +203,8 @@ pub const FUNCTIONS: &[Function] = &[
             Value::new_text(run, decision.0.as_ref().err().map_or("", |err| err))
         },
     },
-    // This function is unrelated to authorization. It is in this list because it is also available
-    // only to admission expressions.
+    // `jsonpatch.escapeKey` is unrelated to authorization. It is defined together with the
+    // authorization functions because, like them, it is available only to admission expressions.
     Function {
         name: "jsonpatch.escapeKey",
         overloads: &[global(&[Sig::Text], Sig::Text)],
@@ -255,9 +256,10 @@ fn receiver_of_type<'v>(args: &'v [Value<'_>], ty: &str) -> Result<&'v AccessChe
     check.filter(|check| check.ty == ty).ok_or(Fault::NoSuchOverload)
 }
 
-/// Implements a CEL method that adds one detail to an authorization check. The receiver must have
-/// the CEL type `from`, and the result has the type `to`. `change` stores the method's argument in
-/// a copy of the access.
+/// Implements a CEL method that sets one attribute of an authorization check, such as
+/// `group('apps')`. The method must be called on a value of the CEL type `from`, and returns a
+/// value of the type `to`. `change` stores the method's argument in a copy of the check's
+/// [`Access`].
 fn extend_access_check<'a>(
     run: &mut Run,
     args: &[Value<'a>],

@@ -44,7 +44,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
             let [format, text] = args else { return Err(Fault::NoSuchOverload) };
             let format = format.downcast::<NamedFormat>().ok_or(Fault::NoSuchOverload)?;
             let text = text.as_str().ok_or(Fault::NoSuchOverload)?;
-            // Charge the same cost as for matching a regular expression of 40 characters.
+            // Add the cost of this validation to the CEL expression's total cost. It costs as much
+            // as matching `text` against a regular expression of 40 characters.
             run.read(text, 10.0)?;
             run.allocate(text.len().min(4096))?;
             let errors = (format.validate)(text);

@@ -25,8 +25,9 @@ const MAX_LOOKUPS: usize = 10_000;
 /// warning quotes its expression many times.
 const MAX_WARNING_BYTES: usize = 256 << 10;
 
-/// Type-checks a policy, and returns the `status` for its current generation. `find` looks up a
-/// resource by its group, version and plural name.
+/// Type-checks the expressions of a ValidatingAdmissionPolicy, and returns the policy's new
+/// `status` field. That status reports the type errors as warnings, for the policy's current
+/// generation. `find` looks up a resource by its group, version and plural name.
 pub fn status(
     policy: &Value,
     find: impl Fn(&str, &str, &str) -> Option<&'static Resource>,
@@ -171,8 +172,9 @@ fn cel_type_of_shape(shape: Shape, enclosing_types: &mut Vec<&'static str>) -> T
         Shape::Map(value) => {
             Type::map(Type::Text, cel_type_of_shape(value.shape(), enclosing_types))
         }
-        // The remaining shapes get the type `dyn`, because policies see values such as times and
-        // bytes as strings.
+        // All other field types, such as times and bytes, become `dyn`, which CEL does not
+        // type-check. Policies receive such values as JSON strings, so CEL's own types for times
+        // and bytes would be wrong.
         _ => Type::Dyn,
     }
 }

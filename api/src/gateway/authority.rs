@@ -18,11 +18,11 @@ pub const NAME: &str = "skiff-ingress-ca";
 pub const PUBLIC_NAMESPACE: &str = "kube-public";
 /// The number of Secrets (shards) in kube-system over which the hosts' certificates are spread.
 pub const SHARDS: u8 = 16;
-/// The entry of a shard Secret that contains the private key for all of the shard's hosts, in PEM
-/// format.
+/// The ingress CA spreads the certificates of hosts over several Secrets. In each Secret, this
+/// entry contains the private key for all of that Secret's hosts, in PEM format.
 pub const KEY_ENTRY: &str = "KEY";
-/// The entry of a shard Secret that contains the intermediate certificates in PEM format. The entry
-/// may be empty.
+/// The ingress CA spreads the certificates of hosts over several Secrets. In each Secret, this
+/// entry contains the intermediate certificates in PEM format. The entry may be empty.
 pub const CHAIN_ENTRY: &str = "CHAIN";
 /// A key in a listener's `tls.options`. If its value is `true`, a listener without
 /// `certificateRefs` gets its certificates from the ingress CA.
@@ -32,23 +32,26 @@ pub const OPTION: &str = "skiff.dev/ingress-ca";
 /// `hostname`.
 pub const HOSTS_OPTION: &str = "skiff.dev/ingress-ca-hosts";
 
-/// Returns the number of the shard Secret that stores the host's certificate.
+/// The certificates of hosts are spread over several numbered Secrets, called shards. Returns the
+/// number of the Secret that stores the certificate of `host`.
 pub fn shard_of(host: &str) -> u8 {
     Sha256::digest(host)[0] % SHARDS
 }
 
-/// Returns the name of the Secret that stores the shard with this number.
+/// The certificates of hosts are spread over several numbered Secrets, called shards. Returns the
+/// name of the Secret with the number `shard`.
 pub fn shard_name(shard: u8) -> String {
     format!("skiff-ingress-hosts-{shard}")
 }
 
-/// Returns the key under which a shard Secret stores the host's certificate. A Secret's keys cannot
-/// contain `*`, so `*` is replaced by `_`.
+/// Returns the key under which the host's certificate is stored in a Secret's `data`. Such keys
+/// cannot contain `*`, so `*` is replaced by `_`.
 pub fn entry_of(host: &str) -> String {
     host.replace('*', "_")
 }
 
-/// Converts a key of a shard Secret back into the host name. This is the inverse of [`entry_of`].
+/// Returns the name of the host whose certificate is stored under the key `entry` in a Secret's
+/// `data`. This is the inverse of [`entry_of`].
 pub fn host_of(entry: &str) -> String {
     entry.replace('_', "*")
 }

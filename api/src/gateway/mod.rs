@@ -29,8 +29,8 @@ pub const POD_LABEL: &str = "app.kubernetes.io/name";
 /// Annotation of each gateway pod that lists the host ports that other pods use on the same node,
 /// such as `{"TCP/80": "shop/web"}`.
 pub const HOST_PORTS: &str = "skiff.dev/host-ports";
-/// Annotation of each gateway pod that lists, by namespace, the addresses of pods that Services
-/// refer to without selecting them: `{"shop": ["10.244.0.7"]}`.
+/// Annotation of each gateway pod. A Service can point to a pod by address instead of by selector.
+/// The annotation lists such pod addresses by namespace: `{"shop": ["10.244.0.7"]}`.
 pub const POD_ADDRESSES: &str = "skiff.dev/pod-addresses";
 /// The name of the gateway's container image, which each agent builds from its own binary.
 pub const IMAGE: &str = "skiff/gateway:built-in";

@@ -49,8 +49,11 @@ pub struct Object {
     pub name: String,
 }
 
-/// The part of an object that [`named`] needs: the object's identity, its role, and the Secrets and
-/// ConfigMaps to which it refers. A default `Summary` has no effect on the result of `named`.
+/// Information about one object, such as an Ingress, that is needed to decide which Secrets and
+/// ConfigMaps the gateway may read. It contains the object's identity, settings such as its class,
+/// and the Secrets and ConfigMaps to which it refers.
+///
+/// The function [`named`] makes the decision, and ignores a `Summary` that has the default value.
 #[derive(Debug, Default, PartialEq)]
 pub struct Summary {
     source: Object,
@@ -58,7 +61,9 @@ pub struct Summary {
     targets: Vec<Object>,
 }
 
-/// Says how an object affects which Secrets and ConfigMaps the gateway may read.
+/// The gateway may read only those Secrets and ConfigMaps to which its configuration refers. This
+/// enum says what kind of configuration an object is. It also contains the fields that decide
+/// whether a reference counts, such as an Ingress's class.
 #[derive(Debug, Default, PartialEq)]
 enum GatewayConfigKind {
     #[default]
@@ -132,9 +137,11 @@ pub fn named<'a>(summaries: &[&'a Summary]) -> BTreeSet<&'a Object> {
     named
 }
 
-/// Summarizes the ConfigMap with the gateway's settings. Pass `null` if the ConfigMap does not
-/// exist. The summary always refers to that ConfigMap itself, and to the Secrets with the
-/// certificates that the ingress CA has signed.
+/// Lists the Secrets and ConfigMaps that the gateway needs because of its settings. `object` is the
+/// ConfigMap with the settings, or `null` if that ConfigMap does not exist.
+///
+/// The result always includes that ConfigMap itself, and the Secrets with the certificates that the
+/// ingress CA has signed.
 pub fn settings(object: &Value) -> Summary {
     let mut summary = Summary::new("", CONFIG_MAP, object, GatewayConfigKind::Settings);
     summary.add_referenced_object(CONFIG_MAP, Some(NAMESPACE), NAME);
@@ -187,7 +194,8 @@ impl Summary {
         }
     }
 
-    /// Adds the Secret or ConfigMap that `path` specifies as `NAME` or `NAMESPACE/NAME`.
+    /// Records that the summarized object refers to a Secret or ConfigMap. `path` identifies the
+    /// Secret or ConfigMap as `NAME` or `NAMESPACE/NAME`.
     fn add_referenced_object_by_path(&mut self, kind: &'static str, path: &str) {
         match path.trim().split_once('/') {
             Some((namespace, name)) => self.add_referenced_object(kind, Some(namespace), name),
@@ -195,8 +203,9 @@ impl Summary {
         }
     }
 
-    /// Adds the object to which the Gateway API reference `to` points, if the object's kind is in
-    /// `kinds`. A reference without a kind means the first kind in `kinds`.
+    /// Records that the summarized object refers to another object through the Gateway API
+    /// reference `to`. The reference is ignored unless its kind is in `kinds`. A reference without
+    /// a kind means the first kind in `kinds`.
     fn add_object_from_gateway_api_ref(&mut self, to: &Value, kinds: &[&'static str]) {
         let kind = kinds
             .iter()

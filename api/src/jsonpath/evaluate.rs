@@ -13,9 +13,11 @@ use skiff_json::size;
 use super::{Operand, PathStep, Result, TemplatePiece};
 use crate::untyped::items;
 
-/// The amount by which each byte of the document increases the work budget.
+/// The work for evaluating a JSONPath template is limited. For each byte of the JSON document that
+/// is searched, the limit is raised by this amount.
 const WORK_PER_BYTE: usize = 32;
-/// The cost of visiting one value. One byte of output has the cost 1.
+/// The work for evaluating a JSONPath template is limited. Looking at one JSON value counts this
+/// much towards the limit. Writing one byte of output counts as 1.
 const VISIT_COST: usize = 8;
 
 /// The state of one JSONPath evaluation: the document and the remaining work budget.
@@ -121,8 +123,9 @@ impl<'a> JsonPathEvaluation<'a> {
         self.consume_evaluation_budget(VISIT_COST)?;
         let mut found = Vec::new();
         if let PathStep::Union(members) = step {
-            // List all results of the union's first member, then all results of the second member,
-            // and so on.
+            // A union such as `['a','b']` combines several selectors. Apply the first selector to
+            // all values, then the second selector, and so on. This determines the order of the
+            // results.
             for member in members {
                 found.extend(self.apply_path_step_to_values(member, values)?);
             }

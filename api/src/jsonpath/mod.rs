@@ -20,11 +20,12 @@ use serde_json::Value;
 
 use evaluate::{JsonPathEvaluation, value_as_text};
 
-/// The base work budget for evaluating a template from the command line, in bytes of output. Larger
-/// documents get an additional budget.
+/// Limits how much work the evaluation of a template from the command line may do. The unit is the
+/// work for writing one byte of output. For larger documents, the limit is raised.
 const TEMPLATE_WORK_BUDGET: usize = 16 << 20;
-/// The base work budget that all printer columns of one object share, in bytes of output. Larger
-/// objects get an additional budget.
+/// Limits how much work the JSONPath expressions of all printer columns may do together for one
+/// object. The unit is the work for writing one byte of output. For larger objects, the limit is
+/// raised.
 const ROW_WORK_BUDGET: usize = 32 << 10;
 
 /// The error for a JSONPath template that cannot be parsed or evaluated.
@@ -54,8 +55,9 @@ pub struct Template(Vec<TemplatePiece>);
 enum TemplatePiece {
     Text(String),
     Path(Vec<PathStep>),
-    /// A `{range}` loop. If the loop has no `{end}`, its body runs one extra time, with the value
-    /// that was current before the loop.
+    /// A loop of the form `{range PATH}BODY{end}`. A template may omit `{end}`, and then `ended` is
+    /// false. In that case, the body runs one extra time, on the value that was current before the
+    /// loop.
     Range {
         over: Vec<PathStep>,
         body: Vec<TemplatePiece>,
@@ -83,9 +85,11 @@ enum PathStep {
     /// at any depth.
     Descend,
     Union(Vec<PathStep>),
-    /// A filter such as `[?(@.a=="b")]`. Without a comparison, it selects the list items in which
-    /// the operand exists. With a comparison, it selects the items for which comparing the two
-    /// operands gives one of the listed orderings.
+    /// A filter, which selects some items of a list.
+    ///
+    /// - `[?(@.a)]` selects the items in which the operand `@.a` exists.
+    /// - `[?(@.a<=3)]` selects the items for which the comparison is true. The operator is stored
+    ///   as the results that it accepts, such as `Less` and `Equal` for `<=`.
     Filter(Operand, Option<(&'static [Ordering], Operand)>),
 }
 
@@ -152,8 +156,9 @@ impl Template {
     }
 }
 
-/// Evaluates the printer columns of one object. All columns share one work budget. So the work for
-/// a table grows only with the size of its objects, no matter which columns their CRD defines.
+/// Evaluates the JSONPath expressions of the printer columns for one object. The total work for all
+/// columns is limited. So the time for building a table depends only on the size of its objects, no
+/// matter which columns their CRD defines.
 pub(crate) struct RowEvaluator<'a>(JsonPathEvaluation<'a>);
 
 impl<'a> RowEvaluator<'a> {

@@ -12,7 +12,8 @@ const MAX_DEPTH: usize = 16;
 
 /// The characters at which a field name ends, unless they are escaped with a backslash.
 const NAME_DELIMITERS: &str = " \t\r\n.,[]$@{}";
-/// The additional characters at which a field name ends inside a filter.
+/// Inside a JSONPath filter such as `[?(@.a=="b")]`, a field name ends at these characters, as well
+/// as at those in [`NAME_DELIMITERS`].
 const FILTER_DELIMITERS: &str = "!<>=)";
 
 const OPERATORS: [(&str, &[Ordering]); 6] = [

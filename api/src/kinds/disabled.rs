@@ -5,8 +5,11 @@
 
 use serde_json::Value;
 
-/// The disabled fields. Each row has a kind, a path, and the space-separated names of the fields at
-/// that path. A `*` in the path stands for all items of a list or all entries of a map.
+/// The fields of those Kubernetes features that are off by default, and that Skiff does not
+/// implement. These fields are removed when a client writes an object.
+///
+/// Each row has a kind, a path, and the space-separated names of the fields at that path. A `*` in
+/// the path stands for all items of a list or all entries of a map.
 const DISABLED_FIELDS: &[(&str, &str, &str)] = &[
     ("Lease", "spec", "strategy preferredHolder"),
     ("DeviceClass", "spec", "extendedResourceName"),

@@ -13,7 +13,8 @@ use crate::field::{FieldError, FieldReason};
 /// Maximum length of the message that a `messageExpression` may produce, in bytes.
 const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 
-/// The work that is charged for visiting one rule, item or field, in estimated nanoseconds.
+/// The estimated time for visiting one rule, list item or field, in nanoseconds. Each visit counts
+/// this much towards the limit on the work for validating one object.
 const WORK_PER_STEP: usize = 50;
 
 /// The rule violations that were found in an object: the first 100 errors and the first 100
@@ -22,7 +23,8 @@ const WORK_PER_STEP: usize = 50;
 pub struct Outcome {
     /// Violations because of which the object must be rejected.
     pub errors: Vec<FieldError>,
-    /// Violations by values that the update does not change. They do not reject the object.
+    /// Rule violations in values that were already stored before this update. They do not cause the
+    /// object to be rejected.
     pub warnings: Vec<FieldError>,
 }
 
@@ -57,9 +59,9 @@ impl Rules {
 struct ValueBeforeUpdate<'v> {
     /// The value at the same path in the stored object, if there is one.
     old: Option<&'v Value>,
-    /// Returns whether the update leaves the value unchanged. A value that cannot be matched with
-    /// an old value counts as unchanged if the nearest enclosing value that has an old value is
-    /// unchanged.
+    /// Returns whether the update leaves the checked value unchanged. Some values, such as the
+    /// items of a list without keys, have no old value to compare with. In that case, the nearest
+    /// enclosing object or list that has an old value is compared instead.
     is_unchanged: &'v dyn Fn() -> bool,
 }
 
@@ -73,8 +75,9 @@ struct RuleEvaluator {
 }
 
 impl RuleEvaluator {
-    /// Checks a value after determining its previous state. `parent` is the previous state of the
-    /// enclosing object or list.
+    /// Evaluates the CEL rules on the value `new`. `old` is the same value before the update.
+    /// `parent` describes the enclosing object or list before the update. If there is no `old`,
+    /// `parent` decides whether the value counts as unchanged.
     fn check_child_value(
         &mut self,
         rules: &Rules,
@@ -102,8 +105,8 @@ impl RuleEvaluator {
         if new.is_null() {
             return Ok(());
         }
-        // Each branch of `allOf` visits the value again, so a visit is charged even if no rule
-        // runs.
+        // Count this visit towards the limit on validation work, even if no rule runs here. This is
+        // necessary because the same value is visited again for each schema in `allOf`.
         let steps = rules.local_rules.len()
             + estimate_iteration_cost(new)
             + previous.old.map_or(0, estimate_iteration_cost);
@@ -155,7 +158,8 @@ impl RuleEvaluator {
         Ok(())
     }
 
-    /// Calls `visit` while `field` is appended to the current path.
+    /// Appends `field` to `self.path`, which is the path of the checked value in error messages.
+    /// Then calls `visit`, and restores the path.
     fn with_field_path(
         &mut self,
         field: &str,
@@ -288,7 +292,8 @@ fn self_and_old_self<'a>(
     [CelValue::json(new, &rules.decl), old]
 }
 
-/// Returns how many steps of work are charged for iterating over the items or fields of a value.
+/// Estimates the cost of iterating over a list or an object, in steps. Each item or field is one
+/// step, and a very long field name adds more steps.
 fn estimate_iteration_cost(value: &Value) -> usize {
     match value {
         Value::Array(items) => items.len(),

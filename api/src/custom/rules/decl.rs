@@ -85,7 +85,9 @@ fn cel_type_of_string(schema: RawSchema<'_>) -> (DeclKind, u64, u64) {
     }
 }
 
-/// Returns the CEL type of an object, a maximum size of 0, and the object's minimum length as JSON.
+/// Returns the CEL type of an object, its maximum size, and its minimum length as JSON. The maximum
+/// size is a number of items or bytes. It does not apply to an object with fixed fields, so it is
+/// always 0.
 fn cel_type_of_object(schema: RawSchema<'_>, is_root: bool) -> (DeclKind, u64, u64) {
     let mut object = ObjectDecl::default();
     let mut min_bytes = 2;

@@ -54,11 +54,12 @@ struct ValidatorOfCelRules {
     highest_costs: Vec<(u64, String)>,
 }
 
-/// The facts about a nested schema that follow from the lists and maps that enclose it.
+/// Describes how the lists and maps around a nested schema affect its CEL rules: how often the
+/// rules can run, and whether they can use `oldSelf`.
 #[derive(Clone)]
 struct SchemaPosition {
-    /// The maximum number of values in one object that this schema describes, or `None` if there is
-    /// no limit.
+    /// A nested schema can apply many times in one custom resource, for example to each item of a
+    /// list. This is the maximum number of times, or `None` if there is no limit.
     cardinality: Option<u64>,
     /// The path of the outermost enclosing list that has no key fields, if there is one. Values
     /// inside such a list cannot be matched with old values, so their rules cannot use `oldSelf`.

@@ -38,8 +38,8 @@ pub struct Rules {
     properties: BTreeMap<Box<str>, Rules>,
     additional: Option<Box<Rules>>,
     items: Option<Box<Rules>>,
-    /// The rules in the branches of `allOf`, each with the index of its branch. These rules check
-    /// the same value as `local_rules`.
+    /// The CEL rules of each schema in `allOf`, together with that schema's index in the `allOf`
+    /// list. These rules check the current value itself, not one of its fields or items.
     all_of: Vec<(usize, Rules)>,
 }
 
@@ -70,8 +70,10 @@ pub fn field_types(schema: &Value) -> Vec<(String, Type)> {
     RawSchema(schema).properties().filter_map(name_and_type).collect()
 }
 
-/// A cache for the CEL types of fields whose names cannot be written in CEL. The key is the address
-/// of the field's schema. All branches of an `allOf` share this cache.
+/// A cache for the CEL types of some fields. A field whose name is not valid in CEL is missing from
+/// the CEL type of its object, so the field's type must be built separately.
+///
+/// The cache's key is a pointer to the field's schema. All schemas in an `allOf` share this cache.
 type UnnameableFieldTypes = HashMap<*const Value, Option<Arc<Decl>>>;
 
 /// The index of `oldSelf` among the variables of a rule. `self` has index 0.
@@ -101,10 +103,11 @@ impl Rules {
         }
     }
 
-    /// Compiles the rules in and below `schema`. Returns `None` if there are no rules.
+    /// Compiles the CEL rules in and below `schema`. Returns `None` if there are no rules.
     ///
-    /// `typed_schema` is the schema that declares the value's type. It is the same as `schema`,
-    /// except inside a branch of `allOf`, where it is the matching schema outside the branch.
+    /// `typed_schema` gives the type of the value that the rules check. Usually it is `schema`
+    /// itself. A schema inside `allOf` cannot declare a type, so in that case `typed_schema` is the
+    /// schema for the same value outside `allOf`.
     fn compile_schema(
         schema: RawSchema<'_>,
         typed_schema: RawSchema<'_>,
@@ -119,8 +122,9 @@ impl Rules {
             .filter(|(_, schema)| schema.has_rules())
             .filter_map(|(name, schema)| {
                 let typed_schema = typed_schema.property(name)?;
-                // A field whose name cannot be written in CEL is missing from the parent's type.
-                // Its own rules still need a type, so that type is declared separately.
+                // Look up the field's CEL type, which is needed to compile the field's validation
+                // rules. The CEL type of the enclosing object omits fields whose names are not
+                // valid in CEL. For such a field, build the type from the field's schema.
                 let declared = skiff_cel::escape(name)
                     .and_then(|name| decl.field(&name).map(|field| Arc::clone(&field.decl)));
                 let declare = || {

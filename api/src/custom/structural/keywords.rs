@@ -21,7 +21,8 @@ pub(super) struct SchemaPosition {
     /// Whether the schema describes an object's `apiVersion`, `kind` or `metadata`, or a part of
     /// them.
     in_common_field: bool,
-    /// If defaults are forbidden at this position, the end of the error message that explains why.
+    /// `Some` if the schema must not have a default at this position. The text completes the error
+    /// message "must not be set ...", for example with "in top-level metadata".
     no_defaults_reason: Option<&'static str>,
 }
 
@@ -230,7 +231,9 @@ fn check_list_map_keys(
     let required = items.get("required").and_then(Value::as_array).into_iter().flatten();
     let required: HashSet<&str> = required.filter_map(Value::as_str).collect();
     for key in keys {
-        // Each of the next two errors quotes all keys, so stop after the first such error.
+        // Check that each name in `x-kubernetes-list-map-keys` is unique and is a declared
+        // property. The error for a violation quotes the whole list of names, so return after the
+        // first violation.
         if !seen.insert(key) {
             return errors.invalid(keys_path, json!(keys), "must not contain duplicate entries");
         }

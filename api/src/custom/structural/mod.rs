@@ -348,9 +348,11 @@ fn check_combinator_subschema(
     }
 }
 
-/// Checks that each field or item that a branch mentions is also declared outside the branches.
-/// `outer` is the schema for the same value outside the branches. As in Kubernetes, only the
-/// branches of the root schema are checked.
+/// The keywords `allOf`, `anyOf`, `oneOf` and `not` contain subschemas. Checks that each field or
+/// item that such a subschema mentions is also declared in the main schema, outside these keywords.
+///
+/// `outer` is the part of the main schema that describes the same value as `schema`. As in
+/// Kubernetes, only the subschemas of the root schema are checked.
 fn check_subschema_fields_are_declared(
     schema: &Map<String, Value>,
     outer: Option<&Map<String, Value>>,

@@ -101,8 +101,11 @@ macro_rules! shared {
     };
 }
 
-/// Returns the values of `sideEffects` that an update may use, given the values of the stored
-/// webhooks. All values are allowed if a stored webhook has a value that new webhooks may not have.
+/// Returns the values of `sideEffects` that are allowed when a webhook configuration is updated.
+/// `old` yields the `sideEffects` of each stored webhook.
+///
+/// Normally, only `None` and `NoneOnDryRun` are allowed. But if a stored webhook already has
+/// another value, all values are allowed.
 pub(super) fn allowed_side_effects_on_update<'a>(
     mut old: impl Iterator<Item = &'a str>,
 ) -> &'static [&'static str] {

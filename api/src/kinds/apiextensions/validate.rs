@@ -190,8 +190,9 @@ fn errors_in_versions(spec: &Value, old: Option<&Value>) -> Vec<FieldError> {
                 errors.required(&path, "schemas are required");
             }
             None => {}
-            // Skip a schema that was already checked, either in the first version or when the
-            // stored CRD was written.
+            // Do not check the same schema twice. If all of the CRD's versions have the same
+            // schema, it is checked only for the first item of `spec.versions`. A schema that an
+            // update leaves unchanged was checked when it was stored.
             Some(_) if is_already_checked("schema") || is_schema_unchanged(version, old) => {}
             Some(_) if preserves_unknown_fields => {}
             Some(schema) => {
@@ -404,9 +405,11 @@ fn validate_stored_versions(object: &Value, errors: &mut Errors) {
 #[derive(Clone, Copy, PartialEq)]
 enum ApiApprovalState {
     Missing,
-    /// The annotation starts with "unapproved", which bypasses the need for an approval.
+    /// The CRD's annotation `api-approved.kubernetes.io` starts with "unapproved". The CRD may then
+    /// use an API group of the Kubernetes project without the project's approval.
     Bypassed,
-    /// The annotation contains a URL, which points to the approval.
+    /// The CRD's annotation `api-approved.kubernetes.io` contains a URL. The URL shows where the
+    /// Kubernetes project has approved the CRD's API.
     Granted,
     Invalid,
 }

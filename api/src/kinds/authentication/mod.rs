@@ -7,7 +7,8 @@ use k8s_openapi::api::authentication::v1 as k;
 
 use crate::catalogue::{Resource, Typed};
 
-/// The base for the catalogue entries of this API group. It contains the fields that they share.
+/// The settings that all resources of the API group `authentication.k8s.io` share. Each resource
+/// below takes its remaining fields from this constant.
 const AUTHENTICATION: Resource = Resource { group: "authentication.k8s.io", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[

@@ -10,7 +10,8 @@ use k8s_openapi::api::authorization::v1 as k;
 
 use crate::catalogue::{Resource, Typed};
 
-/// The base for the catalogue entries of this API group. It contains the fields that they share.
+/// The settings that all resources of the API group `authorization.k8s.io` share. Each resource
+/// below takes its remaining fields from this constant.
 const AUTHORIZATION: Resource = Resource { group: "authorization.k8s.io", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[

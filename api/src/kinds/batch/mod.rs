@@ -6,7 +6,8 @@ mod job;
 
 use crate::catalogue::Resource;
 
-/// The base for the catalogue entries of this API group. It contains the fields that they share.
+/// The settings that all resources of the API group `batch` share. The definitions of Job and
+/// CronJob take their remaining fields from this constant.
 const BATCH: Resource = Resource { group: "batch", ..Resource::BASE };
 
 pub(crate) const ENTRIES: &[Resource] = &[cron_job::ENTRY, job::ENTRY];

@@ -151,7 +151,9 @@ fn validate_limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'
                     "{low_name} value {} is greater than {high_name} value {}",
                     low.0, high.0
                 );
-                // The error shows the value of the field for which it is reported.
+                // The validation error names the LimitRange field `field`, and must show that
+                // field's value. Find out whether this value is the lower or the upper one of the
+                // two compared values.
                 let field_is_lower_bound = field == low_name || low_name == "default request";
                 let value = if field_is_lower_bound { low.0 } else { high.0 };
                 errors.invalid(&path.child(field).key(name), value, detail);

@@ -134,8 +134,9 @@ impl Validate for PersistentVolume {
 
 /// Whether the volume's local path ends in `/volumes/NAME`, like the paths that an agent creates.
 ///
-/// A transfer is requested with an annotation. This check keeps a user who can annotate a volume
-/// from pointing the volume at an arbitrary directory of a node.
+/// A volume's path is normally immutable. It may change only while an annotation says that the
+/// volume's data is being transferred, for example to another node. Without this check, a user who
+/// can set that annotation could point the volume at any directory of a node.
 fn is_in_data_dir(volume: &PersistentVolume) -> bool {
     let suffix = format!("/volumes/{}", volume.metadata.name.as_deref().unwrap_or_default());
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
@@ -273,7 +274,8 @@ fn validate_volume_source(
             );
         }
     }
-    // After the general settings are removed, each remaining field is a volume source.
+    // Remove the fields that do not say where the data is stored, such as `capacity` and
+    // `accessModes`. Each remaining field is a volume source, such as `nfs` or `csi`.
     let sources = json(&extract_volume_source(spec));
     let fields = sources.as_object().into_iter().flatten().map(|(field, _)| field.as_str());
     let Some(kind) = volume::require_single_source(errors, fields, path) else { return };
@@ -287,8 +289,9 @@ fn validate_volume_source(
     }
     if let Some(source) = &spec.local {
         errors.non_empty(&source.path, &path.child("local.path"));
-        // The paths of provisioned volumes start with a node's data directory, which may contain
-        // `..`. So this is only a portability rule, which those volumes skip.
+        // Reject `..` in the path, but only so that manifests also work on Kubernetes. Volumes that
+        // Skiff provisions skip this check, because their paths start with a node's data directory,
+        // which may contain `..`.
         errors.portability(|errors| {
             reject_parent_dir_components(errors, &source.path, &path.child("local.path"))
         });

@@ -21,7 +21,8 @@ enum VolumeSourceRule {
     Formatted(&'static str, Format),
     /// If the field is set, it must have one of the given values.
     OneOf(&'static str, &'static [&'static str]),
-    /// If the field is set, it must be a valid reference to a Secret.
+    /// The string names a field of the volume source, such as `secretRef`. If that field is set, it
+    /// must be a valid reference to a Secret.
     Secret(&'static str),
     /// The given function checks the whole volume source.
     Check(fn(&mut Errors, &Value, &Path<'_>)),

@@ -63,8 +63,8 @@ fn set_defaults(job: &mut Job) {
     }
 }
 
-/// Generates the selector and the template labels of a new Job from the Job's UID, so that the Job
-/// selects only its own pods. Does nothing if `manualSelector` is true.
+/// Adds a selector to a new Job, and matching labels to its pod template. Both contain the Job's
+/// UID, so that the Job selects only its own pods. Does nothing if `manualSelector` is true.
 fn generate_selector_and_labels(job: &mut Job) {
     let Some(name) = job.metadata.name.clone() else { return };
     let Some(uid) = job.metadata.uid.clone() else { return };
@@ -205,8 +205,9 @@ fn generated_pod_labels<'a>(name: &'a str, uid: &'a str) -> [(&'static str, &'a 
     ]
 }
 
-/// Rejects template labels and selectors that contradict the generated values, because they would
-/// select the pods of another Job. This happens if a user exports a Job and creates it again.
+/// Checks that a Job's selector and pod labels match the Job's own name and UID, from which the API
+/// server generates them. Other values would select the pods of another Job. This happens if a user
+/// exports a Job and creates it again.
 fn validate_generated_selector(errors: &mut Errors, job: &Job, spec: &JobSpec) {
     let Some(selector) = &spec.selector else { return };
     let Some(uid) = &job.metadata.uid else { return };

@@ -1,9 +1,10 @@
 //! Validates changes to a Job's status. Clients rely on these rules, no matter which controller
 //! manages the Job (see `spec.managedBy`).
 //!
-//! A rule applies only when one of the status fields that it covers changes. An update of the spec
-//! can break a rule for a moment, and the controller must still be able to correct the status
-//! afterwards.
+//! A change of the spec can make the stored status invalid. For example, after `completions` is
+//! lowered, `completedIndexes` can contain an index that is too high. This must not block the
+//! controller's later updates of the status. So a rule is checked only if an update changes one of
+//! the status fields that the rule covers.
 
 use std::collections::HashSet;
 
@@ -109,7 +110,8 @@ fn validate_condition_changes(
             errors.invalid(path, Value::Null, detail);
         }
     }
-    // A final condition requires the condition that announces it.
+    // A Job can have the condition `Failed` only if it also has `FailureTarget`. Likewise,
+    // `Complete` requires `SuccessCriteriaMet`.
     for (final_condition, prerequisite) in
         [("Failed", "FailureTarget"), ("Complete", "SuccessCriteriaMet")]
     {
