@@ -22,7 +22,9 @@ pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Ve
     if !unknown.is_empty() {
         remove_unknown_fields(object, Shape::Struct(shape));
     }
-    let Value::Object(map) = object else { return Err("it is not an object".into()) };
+    let Value::Object(map) = object else {
+        return Err("cannot decode the JSON value, because it is not an object".into());
+    };
     // Decode the metadata with its Rust type, because the API server writes into the metadata and
     // relies on the types of its fields.
     let metadata = map.remove("metadata").unwrap_or_else(|| json!({}));
