@@ -144,7 +144,7 @@ impl Catalogue {
 static BUILT_IN: LazyLock<Catalogue> = LazyLock::new(|| {
     static ALL: LazyLock<Vec<Resource>> = LazyLock::new(|| {
         let mut all = kinds::ALL.concat();
-        all.extend(versions::dropped_version_entries(&all));
+        all.extend(versions::resources_for_removed_api_versions(&all));
         all.extend_from_slice(versions::KEPT);
         all
     });

@@ -126,7 +126,7 @@ static ALL_OUTLINES: LazyLock<Vec<Outline>> = LazyLock::new(|| {
     static WITHOUT_SUCCESSOR: [Option<Outline>; versions::KEPT.len()] =
         build_outlines(&[versions::KEPT]);
     let mut all = Vec::from_iter(CURRENT.iter().flatten().copied());
-    all.extend(versions::dropped_version_outlines(&all));
+    all.extend(versions::resource_summaries_for_removed_versions(&all));
     all.extend(WITHOUT_SUCCESSOR.iter().flatten());
     all
 });

@@ -219,7 +219,7 @@ fn normalize_by_round_trip(
     }
     let read = read.map_err(|error| decode_error_message(kind, object, shape, &error))?;
     let unknown = match shape {
-        Some(shape) => shape::check_fields_and_times(object, shape)?,
+        Some(shape) => shape::find_unknown_fields_and_check_timestamps(object, shape)?,
         None => Vec::new(),
     };
     *object = read;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::Type;
-use super::tree::OwnershipTree;
+use super::tree::FieldGranularity;
 use crate::custom::schema::{self, Schema};
 use crate::shape::{ListType, Shape, Struct, truncate_path};
 
@@ -28,7 +28,9 @@ pub fn check<'a>(config: &Value, object: impl Into<Type<'a>>) -> Result<(), Stri
                 &mut problems,
             );
         }
-        Type::Custom(schema) => check_custom_value(config, schema, true, "", &mut problems),
+        Type::Custom(schema) => {
+            check_value_against_crd_schema(config, schema, true, "", &mut problems)
+        }
     }
     match problems.as_slice() {
         [] => Ok(()),
@@ -84,7 +86,7 @@ fn check_built_in_value(
             };
             check_list_items(
                 items,
-                OwnershipTree::of_shape(shape, list),
+                FieldGranularity::of_built_in_type(shape, list),
                 path,
                 problems,
                 check_item,
@@ -114,13 +116,15 @@ fn check_built_in_value(
 /// items have the same key.
 fn check_list_items(
     items: &[Value],
-    tree: OwnershipTree<'_>,
+    tree: FieldGranularity<'_>,
     path: &str,
     problems: &mut Vec<String>,
     check_item: impl Fn(&Value, &str, &mut Vec<String>),
 ) {
-    let has_distinct_items =
-        matches!(tree, OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_));
+    let has_distinct_items = matches!(
+        tree,
+        FieldGranularity::Keyed(..) | FieldGranularity::Set | FieldGranularity::Items(_)
+    );
     let mut seen = BTreeSet::new();
     for (index, item) in items.iter().enumerate() {
         if problems.len() >= MAX_REPORTED {
@@ -149,7 +153,7 @@ fn check_list_items(
 
 /// Like `check_built_in_value`, but for a custom resource or a part of it. `is_resource` is true if
 /// the value is a complete object with its own metadata.
-fn check_custom_value(
+fn check_value_against_crd_schema(
     config: &Value,
     schema: &Schema,
     is_resource: bool,
@@ -178,9 +182,13 @@ fn check_custom_value(
                             problems,
                         );
                     }
-                    (Some(field), _) => {
-                        check_custom_value(config, field, field.embedded, &path, problems)
-                    }
+                    (Some(field), _) => check_value_against_crd_schema(
+                        config,
+                        field,
+                        field.embedded,
+                        &path,
+                        problems,
+                    ),
                     (None, _) if schema.preserves_unknown => {}
                     (None, _) if problems.len() < MAX_REPORTED => {
                         problems.push(format!("{path}: field not declared in schema"));
@@ -192,12 +200,18 @@ fn check_custom_value(
         }
         (Array, Value::Array(items)) => {
             let tree = match schema.list {
-                schema::ListType::Atomic => OwnershipTree::Leaf,
-                _ => OwnershipTree::Items(schema),
+                schema::ListType::Atomic => FieldGranularity::Leaf,
+                _ => FieldGranularity::Items(schema),
             };
             let Some(item_schema) = schema.items.as_deref() else { return };
             let check_item = |item: &Value, path: &str, problems: &mut Vec<std::string::String>| {
-                check_custom_value(item, item_schema, item_schema.embedded, path, problems);
+                check_value_against_crd_schema(
+                    item,
+                    item_schema,
+                    item_schema.embedded,
+                    path,
+                    problems,
+                );
             };
             return check_list_items(items, tree, path, problems, check_item);
         }

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
-use super::tree::{ObjectMember, OwnershipTree, list_items_or_empty, non_empty_members};
+use super::tree::{FieldGranularity, ObjectMember, list_items_or_empty, non_empty_members};
 use super::{Element, FieldSet, Type};
 use crate::shape::{Field, Shape, Struct};
 
@@ -32,7 +32,7 @@ impl Changes {
         removed: FieldSet::LEAF,
     };
 
-    fn of_atomic_value(old: Option<&Value>, new: Option<&Value>) -> Self {
+    fn compare_as_whole_values(old: Option<&Value>, new: Option<&Value>) -> Self {
         match (old, new) {
             (_, None) if old.is_some() => Self::REMOVED,
             _ if old == new => Self::default(),
@@ -40,7 +40,7 @@ impl Changes {
         }
     }
 
-    fn from_children(children: Vec<(Element, Changes)>) -> Self {
+    fn from_changes_of_children(children: Vec<(Element, Changes)>) -> Self {
         let mut written = Vec::new();
         let mut removed = Vec::new();
         for (element, child) in children {
@@ -64,26 +64,26 @@ impl Changes {
 /// Returns the fields that differ between `old` and `new`. For an object that is being created,
 /// pass `{}` as `old`.
 pub fn compare<'a>(old: &Value, new: &Value, object: impl Into<Type<'a>>) -> Changes {
-    compare_values(Some(old), Some(new), OwnershipTree::of_object(object.into()))
+    compare_values(Some(old), Some(new), FieldGranularity::of_object(object.into()))
 }
 
-fn compare_values(old: Option<&Value>, new: Option<&Value>, tree: OwnershipTree<'_>) -> Changes {
+fn compare_values(old: Option<&Value>, new: Option<&Value>, tree: FieldGranularity<'_>) -> Changes {
     let old = old.filter(|old| !old.is_null());
     let new = new.filter(|new| !new.is_null());
     let children = match tree {
-        OwnershipTree::Leaf => None,
-        OwnershipTree::Struct(_)
-        | OwnershipTree::Schema(..)
-        | OwnershipTree::Map(_)
-        | OwnershipTree::Any => compare_members(old, new, tree),
-        OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_) => {
+        FieldGranularity::Leaf => None,
+        FieldGranularity::Struct(_)
+        | FieldGranularity::Schema(..)
+        | FieldGranularity::Map(_)
+        | FieldGranularity::Any => compare_members(old, new, tree),
+        FieldGranularity::Keyed(..) | FieldGranularity::Set | FieldGranularity::Items(_) => {
             compare_items(old, new, tree)
         }
     };
     // Compare the value as a whole if it has no parts that can have owners, for example because it
     // is atomic, or empty on both sides.
-    let Some(children) = children else { return Changes::of_atomic_value(old, new) };
-    let mut changes = Changes::from_children(children);
+    let Some(children) = children else { return Changes::compare_as_whole_values(old, new) };
+    let mut changes = Changes::from_changes_of_children(children);
     changes.written.is_member = old.is_none();
     changes.removed.is_member = new.is_none();
     changes
@@ -93,7 +93,7 @@ fn compare_values(old: Option<&Value>, new: Option<&Value>, tree: OwnershipTree<
 fn compare_members(
     old: Option<&Value>,
     new: Option<&Value>,
-    tree: OwnershipTree<'_>,
+    tree: FieldGranularity<'_>,
 ) -> Option<Vec<(Element, Changes)>> {
     let before = non_empty_members(old);
     let after = non_empty_members(new);
@@ -101,7 +101,7 @@ fn compare_members(
     // together with their object.
     let is_added_or_removed = old.is_none() != new.is_none();
     let implied_struct = match tree {
-        OwnershipTree::Struct(shape) if is_added_or_removed => Some(shape),
+        FieldGranularity::Struct(shape) if is_added_or_removed => Some(shape),
         _ => None,
     };
     if before.is_none() && after.is_none() && implied_struct.is_none() {
@@ -115,7 +115,7 @@ fn compare_members(
     let mut visit = |name: &str, before: Option<&Value>, after: Option<&Value>| {
         // Validation has already rejected or dropped unknown fields, so they can be skipped.
         let Some(member) = tree.find_member(name) else { return };
-        let implied_value = implied_empty_value(member, is_added_or_removed);
+        let implied_value = assumed_value_of_missing_field(member, is_added_or_removed);
         let before = before.or(old.and(implied_value));
         let after = after.or(new.and(implied_value));
         let changes = compare_values(before, after, member.tree);
@@ -143,17 +143,17 @@ fn compare_members(
 fn compare_items(
     old: Option<&Value>,
     new: Option<&Value>,
-    tree: OwnershipTree<'_>,
+    tree: FieldGranularity<'_>,
 ) -> Option<Vec<(Element, Changes)>> {
-    let before = identify_and_sort(list_items_or_empty(old), tree);
-    let after = identify_and_sort(list_items_or_empty(new), tree);
+    let before = list_items_sorted_by_id(list_items_or_empty(old), tree);
+    let after = list_items_sorted_by_id(list_items_or_empty(new), tree);
     if before.is_empty() && after.is_empty() {
         return None;
     }
     let mut children = Vec::new();
     let mut before = before.as_slice();
     let mut after = after.as_slice();
-    while let Some(element) = smallest_first_element(before, after) {
+    while let Some(element) = next_item_id_to_compare(before, after) {
         let element = element.clone();
         let old_items = take_leading_items(&mut before, &element);
         let new_items = take_leading_items(&mut after, &element);
@@ -161,7 +161,7 @@ fn compare_items(
             ([] | [_], [] | [_]) => compare_values(
                 old_items.first().map(|old| old.1),
                 new_items.first().map(|new| new.1),
-                tree.item_tree(),
+                tree.list_item_granularity(),
             ),
             // Several items have the same key. They are treated together as one value.
             (_, []) => Changes::REMOVED,
@@ -181,14 +181,17 @@ type IdentifiedItem<'a> = (Element, &'a Value);
 
 /// Pairs each list item with the path element that identifies it, and sorts the pairs by element.
 /// An item without a key cannot have an owner, so it is left out.
-fn identify_and_sort<'v>(items: &'v [Value], tree: OwnershipTree<'_>) -> Vec<IdentifiedItem<'v>> {
+fn list_items_sorted_by_id<'v>(
+    items: &'v [Value],
+    tree: FieldGranularity<'_>,
+) -> Vec<IdentifiedItem<'v>> {
     let mut identified: Vec<_> =
         items.iter().filter_map(|item| Some((tree.identify_item(item).ok()?, item))).collect();
     identified.sort_by(|a, b| a.0.cmp(&b.0));
     identified
 }
 
-fn smallest_first_element<'a>(
+fn next_item_id_to_compare<'a>(
     old: &'a [IdentifiedItem<'_>],
     new: &'a [IdentifiedItem<'_>],
 ) -> Option<&'a Element> {
@@ -211,14 +214,14 @@ fn take_leading_items<'a, 'v>(
 /// Returns the empty value that a field has implicitly whenever its parent exists, or `None` if the
 /// field can really be absent. Such implicit values exist because the field is not a pointer in
 /// Kubernetes' Go types. They have no owner.
-fn implied_empty_value(
+fn assumed_value_of_missing_field(
     member: ObjectMember<'_>,
     is_added_or_removed: bool,
 ) -> Option<&'static Value> {
     static EMPTY: LazyLock<Value> = LazyLock::new(|| serde_json::json!({}));
     let field = member.field?;
     match member.tree {
-        OwnershipTree::Struct(_) if !field.pointer => Some(&EMPTY),
+        FieldGranularity::Struct(_) if !field.pointer => Some(&EMPTY),
         _ if field.required || (field.always && is_added_or_removed) => zero_value(field),
         _ => None,
     }

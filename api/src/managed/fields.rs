@@ -2,22 +2,22 @@
 
 use serde_json::Value;
 
-use super::tree::OwnershipTree;
+use super::tree::FieldGranularity;
 use super::{Element, FieldSet, Type};
 
 /// Returns the set of all fields in a configuration. The manager that applies the configuration
 /// becomes an owner of these fields.
 pub fn fields<'a>(config: &Value, object: impl Into<Type<'a>>) -> FieldSet {
-    collect_fields(config, OwnershipTree::of_object(object.into()))
+    collect_fields(config, FieldGranularity::of_object(object.into()))
 }
 
-fn collect_fields(value: &Value, tree: OwnershipTree<'_>) -> FieldSet {
+fn collect_fields(value: &Value, tree: FieldGranularity<'_>) -> FieldSet {
     match (tree, value) {
         (
-            OwnershipTree::Struct(_)
-            | OwnershipTree::Schema(..)
-            | OwnershipTree::Map(_)
-            | OwnershipTree::Any,
+            FieldGranularity::Struct(_)
+            | FieldGranularity::Schema(..)
+            | FieldGranularity::Map(_)
+            | FieldGranularity::Any,
             Value::Object(map),
         ) => {
             let children = map.iter().filter_map(|(name, value)| {
@@ -31,17 +31,17 @@ fn collect_fields(value: &Value, tree: OwnershipTree<'_>) -> FieldSet {
             FieldSet::from_children(false, children)
         }
         (
-            OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_),
+            FieldGranularity::Keyed(..) | FieldGranularity::Set | FieldGranularity::Items(_),
             Value::Array(items),
         ) => {
             let children = items.iter().filter_map(|item| {
-                let mut child = collect_fields(item, tree.item_tree());
+                let mut child = collect_fields(item, tree.list_item_granularity());
                 child.is_member = true;
                 Some((tree.identify_item(item).ok()?, child))
             });
             FieldSet::from_children(false, children)
         }
-        (OwnershipTree::Leaf | OwnershipTree::Any, _) => FieldSet::LEAF,
+        (FieldGranularity::Leaf | FieldGranularity::Any, _) => FieldSet::LEAF,
         // A `null` in place of an object or a list contains no fields that could be owned.
         _ => FieldSet::default(),
     }

@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::fields::fields;
-use super::tree::OwnershipTree;
+use super::tree::FieldGranularity;
 use super::{Changes, FieldSet, Type, compare, merge, renamed};
 use crate::shape::{Shape, Struct, canonicalize, repair, spelled_like};
 
@@ -147,7 +147,7 @@ impl Managers {
             };
             self.grant_ownership(entry, written);
         }
-        self.clean_up_and_sort();
+        self.prune_and_sort_managed_fields();
     }
 
     /// Performs a server-side apply, and returns the new object without defaults.
@@ -237,7 +237,7 @@ impl Managers {
             _ => Some(writer.now.to_owned()),
         };
         managers.0.push(entry);
-        managers.clean_up_and_sort();
+        managers.prune_and_sort_managed_fields();
         *self = managers;
         Ok(object)
     }
@@ -277,15 +277,15 @@ impl Managers {
 
     /// Removes the managers that own no fields, limits the number of `Update` entries, and sorts
     /// the list.
-    fn clean_up_and_sort(&mut self) {
+    fn prune_and_sort_managed_fields(&mut self) {
         self.0.retain(|entry| !entry.fields.is_empty());
-        self.merge_oldest_updaters();
+        self.merge_oldest_update_entries();
         self.0.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
     }
 
     /// If there are more than `MAX_UPDATERS` entries with the operation `Update`, merges the oldest
     /// of them into one entry per API version.
-    fn merge_oldest_updaters(&mut self) {
+    fn merge_oldest_update_entries(&mut self) {
         let is_updater = |entry: &ManagedFieldsEntry| entry.operation == Operation::Update;
         let updaters = self.0.iter().filter(|entry| is_updater(entry)).count();
         let mut excess = updaters.saturating_sub(MAX_UPDATERS);
@@ -340,10 +340,10 @@ fn canonical_copy(object: &Value, object_type: Type<'_>) -> Value {
 /// Returns the fields of a manager's previous configuration that no manager owns any more. A
 /// declared field still counts as owned if anything below that field has an owner.
 fn dropped_fields(previous: &FieldSet, owned: &FieldSet, object_type: Type<'_>) -> FieldSet {
-    fn collect_dropped(
+    fn collect_fields_no_longer_owned(
         previous: &FieldSet,
         owned: Option<&FieldSet>,
-        tree: OwnershipTree<'_>,
+        tree: FieldGranularity<'_>,
     ) -> FieldSet {
         let children = previous.children.iter().map(|(element, previous)| {
             let owned = owned.and_then(|owned| owned.child(element));
@@ -358,13 +358,13 @@ fn dropped_fields(previous: &FieldSet, owned: &FieldSet, object_type: Type<'_>) 
             let dropped = if is_owned_in(previous) && !owned.is_some_and(is_owned_in) {
                 FieldSet::LEAF
             } else {
-                collect_dropped(previous, owned, tree.child_tree(element))
+                collect_fields_no_longer_owned(previous, owned, tree.child_granularity(element))
             };
             (element.clone(), dropped)
         });
         FieldSet::from_children(false, children)
     }
-    collect_dropped(previous, Some(owned), OwnershipTree::of_object(object_type))
+    collect_fields_no_longer_owned(previous, Some(owned), FieldGranularity::of_object(object_type))
 }
 
 impl ManagedFieldsEntry {
@@ -388,7 +388,7 @@ impl ManagedFieldsEntry {
             api_version: text("apiVersion").to_owned(),
             time: Some(text("time")).filter(|time| !time.is_empty()).map(str::to_owned),
             subresource: text("subresource").to_owned(),
-            fields: renamed::to_stored_names(fields, text("apiVersion")),
+            fields: renamed::rename_fields_to_storage_version(fields, text("apiVersion")),
         })
     }
 
@@ -449,7 +449,7 @@ impl Serialize for ManagedFieldsEntry {
         map.serialize_entry("fieldsType", "FieldsV1")?;
         map.serialize_entry(
             "fieldsV1",
-            &renamed::from_stored_names(&self.fields, &self.api_version),
+            &renamed::rename_fields_to_api_version(&self.fields, &self.api_version),
         )?;
         if !self.subresource.is_empty() {
             map.serialize_entry("subresource", &self.subresource)?;

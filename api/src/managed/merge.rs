@@ -5,28 +5,28 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::tree::OwnershipTree;
+use super::tree::FieldGranularity;
 use super::{Element, FieldSet, Type};
 
 /// Merges a configuration into the object `live`, without removing any fields. List items keep
 /// their order, unless the configuration orders them differently.
 pub(super) fn merge_configuration(live: Value, config: &Value, object: Type<'_>) -> Value {
-    merge_value(live, config, OwnershipTree::of_object(object))
+    merge_value(live, config, FieldGranularity::of_object(object))
 }
 
-pub(super) fn merge_value(live: Value, config: &Value, tree: OwnershipTree<'_>) -> Value {
+pub(super) fn merge_value(live: Value, config: &Value, tree: FieldGranularity<'_>) -> Value {
     match (tree, live, config) {
         (
-            OwnershipTree::Struct(_)
-            | OwnershipTree::Schema(..)
-            | OwnershipTree::Map(_)
-            | OwnershipTree::Any,
+            FieldGranularity::Struct(_)
+            | FieldGranularity::Schema(..)
+            | FieldGranularity::Map(_)
+            | FieldGranularity::Any,
             Value::Object(mut live),
             Value::Object(new),
         ) => {
             for (name, config) in new {
                 let child_tree =
-                    tree.find_member(name).map_or(OwnershipTree::Any, |member| member.tree);
+                    tree.find_member(name).map_or(FieldGranularity::Any, |member| member.tree);
                 let merged = match live.remove(name) {
                     Some(live) => merge_value(live, config, child_tree),
                     None => config.clone(),
@@ -36,18 +36,18 @@ pub(super) fn merge_value(live: Value, config: &Value, tree: OwnershipTree<'_>) 
             Value::Object(live)
         }
         (
-            OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_),
+            FieldGranularity::Keyed(..) | FieldGranularity::Set | FieldGranularity::Items(_),
             Value::Array(live),
             Value::Array(new),
         ) => Value::Array(merge_list_items(live, new, tree)),
         // A `null` in the configuration does not change an object that has fields.
         (
-            OwnershipTree::Struct(_) | OwnershipTree::Schema(..) | OwnershipTree::Map(_),
+            FieldGranularity::Struct(_) | FieldGranularity::Schema(..) | FieldGranularity::Map(_),
             Value::Object(live),
             Value::Null,
         ) if !live.is_empty() => Value::Object(live),
         (
-            OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_),
+            FieldGranularity::Keyed(..) | FieldGranularity::Set | FieldGranularity::Items(_),
             Value::Array(live),
             Value::Null,
         ) if !live.is_empty() => Value::Array(live),
@@ -57,7 +57,7 @@ pub(super) fn merge_value(live: Value, config: &Value, tree: OwnershipTree<'_>) 
 
 /// Merges two lists item by item. The items in the configuration get the configuration's order. An
 /// item that only the live list has stays in front of the next item that both lists have.
-fn merge_list_items(live: Vec<Value>, config: &[Value], tree: OwnershipTree<'_>) -> Vec<Value> {
+fn merge_list_items(live: Vec<Value>, config: &[Value], tree: FieldGranularity<'_>) -> Vec<Value> {
     let identify = |item: &Value| tree.identify_item(item).ok();
     let config_ids: Vec<Option<Element>> = config.iter().map(identify).collect();
     let live_ids: Vec<Option<Element>> = live.iter().map(identify).collect();
@@ -98,7 +98,7 @@ fn merge_list_items(live: Vec<Value>, config: &[Value], tree: OwnershipTree<'_>)
             shared_ids.next();
         }
         merged.push(match live {
-            Some(live) => merge_value(live, item, tree.item_tree()),
+            Some(live) => merge_value(live, item, tree.list_item_granularity()),
             None => item.clone(),
         });
     }
@@ -108,16 +108,16 @@ fn merge_list_items(live: Vec<Value>, config: &[Value], tree: OwnershipTree<'_>)
 
 /// Removes each field in `fields` from an object, together with everything below that field.
 pub(super) fn remove_fields(value: &mut Value, fields: &FieldSet, object: Type<'_>) {
-    remove_from_value(value, fields, OwnershipTree::of_object(object));
+    remove_from_value(value, fields, FieldGranularity::of_object(object));
 }
 
-fn remove_from_value(value: &mut Value, fields: &FieldSet, tree: OwnershipTree<'_>) {
+fn remove_from_value(value: &mut Value, fields: &FieldSet, tree: FieldGranularity<'_>) {
     match (tree, value) {
         (
-            OwnershipTree::Struct(_)
-            | OwnershipTree::Schema(..)
-            | OwnershipTree::Map(_)
-            | OwnershipTree::Any,
+            FieldGranularity::Struct(_)
+            | FieldGranularity::Schema(..)
+            | FieldGranularity::Map(_)
+            | FieldGranularity::Any,
             Value::Object(map),
         ) => {
             for (element, fields) in &fields.children {
@@ -125,20 +125,20 @@ fn remove_from_value(value: &mut Value, fields: &FieldSet, tree: OwnershipTree<'
                 if fields.is_member {
                     map.remove(&**name);
                 } else if let Some(value) = map.get_mut(&**name) {
-                    let child_tree = tree.child_tree(element);
+                    let child_tree = tree.child_granularity(element);
                     remove_from_value(value, fields, child_tree);
                     null_if_empty(value, child_tree);
                 }
             }
         }
         (
-            OwnershipTree::Keyed(..) | OwnershipTree::Set | OwnershipTree::Items(_),
+            FieldGranularity::Keyed(..) | FieldGranularity::Set | FieldGranularity::Items(_),
             Value::Array(items),
         ) => items.retain_mut(|item| {
             let Ok(element) = tree.identify_item(item) else { return true };
             let Some(fields) = fields.child(&element) else { return true };
             if !fields.is_member {
-                remove_from_value(item, fields, tree.item_tree());
+                remove_from_value(item, fields, tree.list_item_granularity());
             }
             !fields.is_member
         }),
@@ -148,8 +148,10 @@ fn remove_from_value(value: &mut Value, fields: &FieldSet, tree: OwnershipTree<'
 
 /// Sets a nullable field to `null` if all of its content has been removed. In this way, a `null` in
 /// an applied configuration takes effect.
-fn null_if_empty(value: &mut Value, tree: OwnershipTree<'_>) {
-    let (OwnershipTree::Schema(schema, _) | OwnershipTree::Items(schema)) = tree else { return };
+fn null_if_empty(value: &mut Value, tree: FieldGranularity<'_>) {
+    let (FieldGranularity::Schema(schema, _) | FieldGranularity::Items(schema)) = tree else {
+        return;
+    };
     let is_empty = value.as_object().is_some_and(|map| map.is_empty())
         || value.as_array().is_some_and(Vec::is_empty);
     if schema.nullable && is_empty {

@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use super::tree::OwnershipTree;
+use super::tree::FieldGranularity;
 use super::{Type, check, merge};
 
 /// Merges an admission policy's configuration into an object, without removing any fields.
@@ -17,12 +17,12 @@ pub fn overlay(
     object_type: Option<Type<'_>>,
 ) -> Result<Value, String> {
     let Some(object_type) = object_type else {
-        return Ok(merge::merge_value(object, config, OwnershipTree::Any));
+        return Ok(merge::merge_value(object, config, FieldGranularity::Any));
     };
     check(config, object_type)
         .map_err(|why| format!("failed to convert patch object to typed object: {why}"))?;
     let mut atomic_paths = Vec::new();
-    collect_atomic_paths(config, OwnershipTree::of_object(object_type), "", &mut atomic_paths);
+    collect_atomic_paths(config, FieldGranularity::of_object(object_type), "", &mut atomic_paths);
     if !atomic_paths.is_empty() {
         return Err(format!(
             "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
@@ -36,12 +36,12 @@ pub fn overlay(
 /// replaced as a whole, so a policy that sets them could delete existing content by accident.
 fn collect_atomic_paths(
     config: &Value,
-    tree: OwnershipTree<'_>,
+    tree: FieldGranularity<'_>,
     path: &str,
     paths: &mut Vec<String>,
 ) {
     match (tree, config) {
-        (OwnershipTree::Leaf, Value::Array(_) | Value::Object(_)) => paths.push(path.to_owned()),
+        (FieldGranularity::Leaf, Value::Array(_) | Value::Object(_)) => paths.push(path.to_owned()),
         (_, Value::Object(fields)) => {
             for (name, value) in fields {
                 if let Some(member) = tree.find_member(name) {
@@ -49,10 +49,15 @@ fn collect_atomic_paths(
                 }
             }
         }
-        (OwnershipTree::Any, _) => {}
+        (FieldGranularity::Any, _) => {}
         (_, Value::Array(items)) => {
             for (index, item) in items.iter().enumerate() {
-                collect_atomic_paths(item, tree.item_tree(), &format!("{path}[{index}]"), paths);
+                collect_atomic_paths(
+                    item,
+                    tree.list_item_granularity(),
+                    &format!("{path}[{index}]"),
+                    paths,
+                );
             }
         }
         _ => {}

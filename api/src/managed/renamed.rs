@@ -47,7 +47,10 @@ fn renamed_fields_of(api_version: &str) -> &'static [RenamedField] {
     }
 }
 
-pub(super) fn to_stored_names(mut fields: FieldSet, api_version: &str) -> FieldSet {
+pub(super) fn rename_fields_to_storage_version(
+    mut fields: FieldSet,
+    api_version: &str,
+) -> FieldSet {
     for (versioned_path, stored_paths) in renamed_fields_of(api_version) {
         let taken = fields.take(versioned_path);
         stored_paths.iter().for_each(|path| fields.insert_at_path(path, taken.clone()));
@@ -55,7 +58,10 @@ pub(super) fn to_stored_names(mut fields: FieldSet, api_version: &str) -> FieldS
     fields
 }
 
-pub(super) fn from_stored_names<'a>(fields: &'a FieldSet, api_version: &str) -> Cow<'a, FieldSet> {
+pub(super) fn rename_fields_to_api_version<'a>(
+    fields: &'a FieldSet,
+    api_version: &str,
+) -> Cow<'a, FieldSet> {
     let mut fields = Cow::Borrowed(fields);
     for (versioned_path, stored_paths) in renamed_fields_of(api_version) {
         let taken = stored_paths.iter().map(|path| fields.to_mut().take(path)).collect();

@@ -56,10 +56,10 @@ impl FieldSet {
         if map.is_empty() {
             return Some(Self::LEAF);
         }
-        Self::parse_node(map)
+        Self::parse_fields_v1_object(map)
     }
 
-    fn parse_node(map: &Map<String, Value>) -> Option<Self> {
+    fn parse_fields_v1_object(map: &Map<String, Value>) -> Option<Self> {
         let mut is_member = false;
         let mut children = Vec::with_capacity(map.len());
         for (text, fields) in map {

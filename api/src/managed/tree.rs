@@ -13,7 +13,7 @@ use crate::shape::{self, Field, ListType, Shape, Struct};
 
 /// Describes how a value is divided into parts that can have separate owners.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum OwnershipTree<'a> {
+pub(super) enum FieldGranularity<'a> {
     /// The value is owned as a whole. It is a scalar, or an atomic list, map or struct.
     Leaf,
     /// An object of a built-in type. Each field is owned separately.
@@ -35,7 +35,7 @@ pub(super) enum OwnershipTree<'a> {
     Any,
 }
 
-impl<'a> OwnershipTree<'a> {
+impl<'a> FieldGranularity<'a> {
     /// Returns the ownership tree for a complete object of the given type.
     pub(super) fn of_object(object: Type<'a>) -> Self {
         match object {
@@ -57,7 +57,7 @@ impl<'a> OwnershipTree<'a> {
         }
     }
 
-    pub(super) fn of_shape(shape: Shape, list_type: ListType) -> Self {
+    pub(super) fn of_built_in_type(shape: Shape, list_type: ListType) -> Self {
         match (shape, list_type) {
             (Shape::Struct(shape), _) if !shape.atomic => Self::Struct(shape),
             (Shape::Map(value), ListType::Default) => Self::Map(value),
@@ -68,7 +68,7 @@ impl<'a> OwnershipTree<'a> {
     }
 
     fn of_field(field: &Field) -> Self {
-        Self::of_shape(field.shape(), field.list_type)
+        Self::of_built_in_type(field.shape(), field.list_type)
     }
 
     /// Looks up the field or map key `name` of an object. Returns `None` if the object's type has
@@ -84,7 +84,9 @@ impl<'a> OwnershipTree<'a> {
                     tree: Self::of_field(field),
                 })
             }
-            Self::Map(value) => Some(map_key(Self::of_shape(value.shape(), ListType::Default))),
+            Self::Map(value) => {
+                Some(map_key(Self::of_built_in_type(value.shape(), ListType::Default)))
+            }
             Self::Schema(_, true) if matches!(name, "apiVersion" | "kind" | "metadata") => {
                 // These three fields are the same in all kinds, so take their types from ConfigMap.
                 Self::Struct(Struct::named("core.v1.ConfigMap")?).find_member(name)
@@ -103,9 +105,9 @@ impl<'a> OwnershipTree<'a> {
     }
 
     /// Returns the ownership tree for the items of this list.
-    pub(super) fn item_tree(self) -> Self {
+    pub(super) fn list_item_granularity(self) -> Self {
         match self {
-            Self::Keyed(item, _) => Self::of_shape(item.shape(), ListType::Default),
+            Self::Keyed(item, _) => Self::of_built_in_type(item.shape(), ListType::Default),
             Self::Items(list) if matches!(list.list, schema::ListType::Map(_)) => {
                 list.items.as_deref().map_or(Self::Any, Self::of_schema)
             }
@@ -114,12 +116,12 @@ impl<'a> OwnershipTree<'a> {
     }
 
     /// Returns the ownership tree for the field or list item that `element` selects.
-    pub(super) fn child_tree(self, element: &Element) -> Self {
+    pub(super) fn child_granularity(self, element: &Element) -> Self {
         match (self, element) {
             (_, Element::Field(name)) => {
                 self.find_member(name).map_or(Self::Any, |member| member.tree)
             }
-            _ => self.item_tree(),
+            _ => self.list_item_granularity(),
         }
     }
 
@@ -132,12 +134,12 @@ impl<'a> OwnershipTree<'a> {
                     Shape::Struct(shape) => shape.field(key)?.default.map(Value::from),
                     _ => None,
                 };
-                identify_by_keys(keys.split(','), default, item)
+                identify_list_item_by_keys(keys.split(','), default, item)
             }
             Self::Items(Schema { list: schema::ListType::Map(keys), items, .. }) => {
                 let default =
                     |key: &str| items.as_ref()?.property(key)?.default.as_deref().cloned();
-                identify_by_keys(keys.iter().map(|key| &**key), default, item)
+                identify_list_item_by_keys(keys.iter().map(|key| &**key), default, item)
             }
             _ => match item {
                 Value::Object(_) => Err(UnidentifiableItem::Map),
@@ -177,7 +179,7 @@ pub(super) struct ObjectMember<'a> {
     /// Whether the member is a field that the object's type declares, rather than a key of a map.
     pub(super) is_declared: bool,
     /// Describes how the member's value is divided into separately owned parts.
-    pub(super) tree: OwnershipTree<'a>,
+    pub(super) tree: FieldGranularity<'a>,
 }
 
 impl ObjectMember<'_> {
@@ -192,7 +194,7 @@ impl ObjectMember<'_> {
 
 /// Identifies an item by its key fields. A missing key field has its default
 /// value, if any: a port without a protocol is a TCP port.
-fn identify_by_keys<'k>(
+fn identify_list_item_by_keys<'k>(
     keys: impl Iterator<Item = &'k str> + Clone,
     default: impl Fn(&str) -> Option<Value>,
     item: &Value,

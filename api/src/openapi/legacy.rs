@@ -24,7 +24,7 @@ struct SchemaDifference {
     edit: fn(&str, &mut Value),
 }
 
-fn schema_difference_of(resource: &Resource) -> Option<SchemaDifference> {
+fn difference_from_current_version(resource: &Resource) -> Option<SchemaDifference> {
     let differs = |types, edit| Some(SchemaDifference { types, edit });
     match (resource.group, resource.version, resource.kind) {
         (_, "v1beta1", "Ingress") => differs(
@@ -35,7 +35,7 @@ fn schema_difference_of(resource: &Resource) -> Option<SchemaDifference> {
                 "HTTPIngressPath",
                 "IngressBackend",
             ],
-            edit_legacy_ingress,
+            convert_ingress_schema_to_v1beta1,
         ),
         ("apps" | "extensions", "v1beta1" | "v1alpha1", kind) => match kind {
             "DaemonSet" => differs(&["DaemonSetSpec"], edit_legacy_workload),
@@ -58,10 +58,10 @@ fn schema_difference_of(resource: &Resource) -> Option<SchemaDifference> {
             edit_legacy_metrics,
         ),
         ("admissionregistration.k8s.io", "v1beta1", "MutatingWebhookConfiguration") => {
-            differs(&["MutatingWebhook"], relax_v1_required_fields)
+            differs(&["MutatingWebhook"], make_v1_required_fields_optional)
         }
         ("admissionregistration.k8s.io", "v1beta1", "ValidatingWebhookConfiguration") => {
-            differs(&["ValidatingWebhook"], relax_v1_required_fields)
+            differs(&["ValidatingWebhook"], make_v1_required_fields_optional)
         }
         (_, "v1beta1", "CertificateSigningRequest") => differs(
             &[
@@ -69,13 +69,13 @@ fn schema_difference_of(resource: &Resource) -> Option<SchemaDifference> {
                 "CertificateSigningRequestStatus",
                 "CertificateSigningRequestCondition",
             ],
-            relax_v1_required_fields,
+            make_v1_required_fields_optional,
         ),
         (_, "v1beta1", "SubjectAccessReview" | "LocalSubjectAccessReview") => {
             differs(&["SubjectAccessReviewSpec"], add_legacy_fields)
         }
         (_, "v1beta1", "EndpointSlice") => differs(&["Endpoint"], add_legacy_fields),
-        (_, "v1beta1", "Event") => differs(&[], edit_legacy_event),
+        (_, "v1beta1", "Event") => differs(&[], convert_event_schema_to_v1beta1),
         (_, "v1beta1" | "v1beta2", "PriorityLevelConfiguration") => differs(
             &["PriorityLevelConfigurationSpec", "LimitedPriorityLevelConfiguration"],
             add_legacy_fields,
@@ -93,13 +93,13 @@ fn schema_difference_of(resource: &Resource) -> Option<SchemaDifference> {
 /// `name` is the name of the kind's schema, and `definitions` contains the types to which that
 /// schema refers. For each copied type, returns the name of the copy and the name of the current
 /// type.
-pub(super) fn separate_legacy_types(
+pub(super) fn adapt_schemas_to_removed_version(
     resource: &Resource,
     name: &str,
     schema: &mut Value,
     definitions: &mut Map<String, Value>,
 ) -> Vec<(String, String)> {
-    let Some(difference) = schema_difference_of(resource) else { return Vec::new() };
+    let Some(difference) = difference_from_current_version(resource) else { return Vec::new() };
     let Some(shape) = resource.behaviour.shape() else { return Vec::new() };
     let current_kind_name = shape.full_name();
     let prefix = |name: &str| match name.rfind('.') {
@@ -177,7 +177,7 @@ fn edit_legacy_workload(name: &str, schema: &mut Value) {
 
 /// Edits the schemas of an old Ingress. A backend has `serviceName` and `servicePort`, and
 /// `pathType` is optional.
-fn edit_legacy_ingress(name: &str, schema: &mut Value) {
+fn convert_ingress_schema_to_v1beta1(name: &str, schema: &mut Value) {
     match name {
         "IngressSpec" => {
             if let Some(properties) = schema.place(&["properties"]).as_object_mut()
@@ -236,7 +236,7 @@ fn edit_legacy_metrics(name: &str, schema: &mut Value) {
 }
 
 /// Makes those fields optional that are required only in version `v1`.
-fn relax_v1_required_fields(_: &str, schema: &mut Value) {
+fn make_v1_required_fields_optional(_: &str, schema: &mut Value) {
     for field in ["admissionReviewVersions", "sideEffects", "signerName", "status"] {
         make_optional(schema, field);
     }
@@ -262,7 +262,7 @@ fn add_legacy_fields(name: &str, schema: &mut Value) {
 }
 
 /// Edits the schema of a `v1beta1` Event, whose field names differ from those of a core Event.
-fn edit_legacy_event(_: &str, schema: &mut Value) {
+fn convert_event_schema_to_v1beta1(_: &str, schema: &mut Value) {
     for field in ["involvedObject", "message", "reportingComponent", "source"] {
         remove_property(schema, field);
     }

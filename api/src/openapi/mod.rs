@@ -61,17 +61,17 @@ pub fn v3_index(catalogue: &Catalogue) -> Value {
 
 /// Returns a hash that changes whenever the OpenAPI v3 document of a group version changes.
 pub fn v3_hash(catalogue: &Catalogue, group: &str, version: &str) -> String {
-    hash_document_inputs(catalogue.members(group, version).iter().copied())
+    hash_openapi_document_inputs(catalogue.members(group, version).iter().copied())
 }
 
 /// Returns a hash that changes whenever a document that describes all kinds changes.
 pub fn hash_of_all(catalogue: &Catalogue) -> String {
-    hash_document_inputs(catalogue.all())
+    hash_openapi_document_inputs(catalogue.all())
 }
 
 /// Hashes everything from which a document is generated: its resources and this crate's source
 /// code.
-fn hash_document_inputs<'a>(kinds: impl Iterator<Item = &'a Resource>) -> String {
+fn hash_openapi_document_inputs<'a>(kinds: impl Iterator<Item = &'a Resource>) -> String {
     let mut hasher = DefaultHasher::new();
     env!("SKIFF_API_SOURCES").hash(&mut hasher);
     for resource in kinds {

@@ -24,7 +24,7 @@ pub(super) fn add_resource_paths(
     let supports = |verb: &str| resource.verbs.contains(&verb);
     let mut on_collection = Map::new();
     if supports("list") {
-        on_collection.insert("get".into(), writer.list_operation("list", &schema));
+        on_collection.insert("get".into(), writer.build_list_operation("list", &schema));
     }
     if supports("create") {
         on_collection.insert(
@@ -56,7 +56,7 @@ pub(super) fn add_resource_paths(
     if resource.namespaced && supports("list") {
         let mut in_all_namespaces = Map::new();
         in_all_namespaces
-            .insert("get".into(), writer.list_operation("listForAllNamespaces", &schema));
+            .insert("get".into(), writer.build_list_operation("listForAllNamespaces", &schema));
         writer.insert_path(paths, format!("{root}/{}", resource.plural), in_all_namespaces);
     }
 
@@ -141,7 +141,7 @@ impl OperationWriter<'_> {
         paths.insert(path, Value::Object(operations));
     }
 
-    fn list_operation(&self, verb: &str, schema: &str) -> Value {
+    fn build_list_operation(&self, verb: &str, schema: &str) -> Value {
         self.build_operation(verb, "list", None, LIST_PARAMETERS, None, &format!("{schema}List"))
     }
 

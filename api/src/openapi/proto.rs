@@ -7,18 +7,18 @@ use prost::{Message, Oneof};
 use serde_json::{Map, Value};
 
 pub(super) fn is_v2_document(bytes: &[u8]) -> bool {
-    Document::decode(bytes).is_ok_and(|document| document.swagger == "2.0")
+    OpenApiV2Document::decode(bytes).is_ok_and(|document| document.swagger == "2.0")
 }
 
 /// Encodes an OpenAPI v2 document, which is given as JSON, as protobuf.
 pub(super) fn encode_v2_document(document: &Value) -> Vec<u8> {
-    Document {
+    OpenApiV2Document {
         swagger: string_or_empty(&document["swagger"]),
-        info: Some(Info {
+        info: Some(ApiTitleAndVersion {
             title: string_or_empty(&document["info"]["title"]),
             version: string_or_empty(&document["info"]["version"]),
         }),
-        paths: Some(Paths { path: convert_entries(&document["paths"], NamedPathItem::new) }),
+        paths: Some(ApiUrlPaths { path: convert_entries(&document["paths"], NamedPathItem::new) }),
         definitions: Some(Definitions {
             additional_properties: convert_entries(&document["definitions"], NamedSchema::new),
         }),
@@ -27,19 +27,19 @@ pub(super) fn encode_v2_document(document: &Value) -> Vec<u8> {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Document {
+struct OpenApiV2Document {
     #[prost(string, tag = "1")]
     swagger: String,
     #[prost(message, optional, tag = "2")]
-    info: Option<Info>,
+    info: Option<ApiTitleAndVersion>,
     #[prost(message, optional, tag = "8")]
-    paths: Option<Paths>,
+    paths: Option<ApiUrlPaths>,
     #[prost(message, optional, tag = "9")]
     definitions: Option<Definitions>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Info {
+struct ApiTitleAndVersion {
     #[prost(string, tag = "1")]
     title: String,
     #[prost(string, tag = "2")]
@@ -47,7 +47,7 @@ struct Info {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Paths {
+struct ApiUrlPaths {
     #[prost(message, repeated, tag = "2")]
     path: Vec<NamedPathItem>,
 }
@@ -63,21 +63,21 @@ struct NamedPathItem {
 #[derive(Clone, PartialEq, Message)]
 struct PathItem {
     #[prost(message, optional, tag = "2")]
-    get: Option<Operation>,
+    get: Option<HttpOperation>,
     #[prost(message, optional, tag = "3")]
-    put: Option<Operation>,
+    put: Option<HttpOperation>,
     #[prost(message, optional, tag = "4")]
-    post: Option<Operation>,
+    post: Option<HttpOperation>,
     #[prost(message, optional, tag = "5")]
-    delete: Option<Operation>,
+    delete: Option<HttpOperation>,
     #[prost(message, optional, tag = "8")]
-    patch: Option<Operation>,
+    patch: Option<HttpOperation>,
     #[prost(message, repeated, tag = "9")]
-    parameters: Vec<ParametersItem>,
+    parameters: Vec<RequestParameterWrapper>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Operation {
+struct HttpOperation {
     #[prost(string, repeated, tag = "1")]
     tags: Vec<String>,
     #[prost(string, tag = "3")]
@@ -89,17 +89,17 @@ struct Operation {
     #[prost(string, repeated, tag = "7")]
     consumes: Vec<String>,
     #[prost(message, repeated, tag = "8")]
-    parameters: Vec<ParametersItem>,
+    parameters: Vec<RequestParameterWrapper>,
     #[prost(message, optional, tag = "9")]
-    responses: Option<Responses>,
+    responses: Option<HttpResponsesByStatusCode>,
     #[prost(string, repeated, tag = "10")]
     schemes: Vec<String>,
     #[prost(message, repeated, tag = "13")]
-    vendor_extension: Vec<NamedAny>,
+    vendor_extension: Vec<OpenApiVendorExtension>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct ParametersItem {
+struct RequestParameterWrapper {
     #[prost(message, optional, tag = "1")]
     parameter: Option<Parameter>,
 }
@@ -129,11 +129,11 @@ struct BodyParameter {
 #[derive(Clone, PartialEq, Message)]
 struct NonBodyParameter {
     #[prost(oneof = "NonBody", tags = "3, 4")]
-    parameter: Option<NonBody>,
+    parameter: Option<QueryOrPathParameter>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-enum NonBody {
+enum QueryOrPathParameter {
     #[prost(message, tag = "3")]
     Query(QueryParameter),
     #[prost(message, tag = "4")]
@@ -171,21 +171,21 @@ struct PathParameter {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Responses {
+struct HttpResponsesByStatusCode {
     #[prost(message, repeated, tag = "1")]
-    response_code: Vec<NamedResponseValue>,
+    response_code: Vec<StatusCodeAndResponse>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct NamedResponseValue {
+struct StatusCodeAndResponse {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(message, optional, tag = "2")]
-    value: Option<ResponseValue>,
+    value: Option<HttpResponseWrapper>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct ResponseValue {
+struct HttpResponseWrapper {
     #[prost(message, optional, tag = "1")]
     response: Option<Response>,
 }
@@ -231,44 +231,44 @@ struct Schema {
     #[prost(message, optional, boxed, tag = "21")]
     additional_properties: Option<Box<SchemaItem>>,
     #[prost(message, optional, tag = "22")]
-    r#type: Option<TypeItem>,
+    r#type: Option<SchemaTypeNames>,
     #[prost(message, optional, tag = "23")]
-    items: Option<ItemsItem>,
+    items: Option<ArrayItemSchemas>,
     #[prost(message, optional, tag = "25")]
     properties: Option<Definitions>,
     #[prost(message, repeated, tag = "31")]
-    vendor_extension: Vec<NamedAny>,
+    vendor_extension: Vec<OpenApiVendorExtension>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct TypeItem {
+struct SchemaTypeNames {
     #[prost(string, repeated, tag = "1")]
     value: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct ItemsItem {
+struct ArrayItemSchemas {
     #[prost(message, repeated, tag = "1")]
     schema: Vec<Schema>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct NamedAny {
+struct OpenApiVendorExtension {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(message, optional, tag = "2")]
-    value: Option<Any>,
+    value: Option<YamlEncodedValue>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Any {
+struct YamlEncodedValue {
     #[prost(string, tag = "2")]
     yaml: String,
 }
 
 impl NamedPathItem {
     fn new(name: &str, item: &Value) -> NamedPathItem {
-        let operation = |method: &str| item.get(method).map(Operation::new);
+        let operation = |method: &str| item.get(method).map(HttpOperation::new);
         let value = PathItem {
             get: operation("get"),
             put: operation("put"),
@@ -281,17 +281,17 @@ impl NamedPathItem {
     }
 }
 
-impl Operation {
-    fn new(operation: &Value) -> Operation {
-        Operation {
+impl HttpOperation {
+    fn new(operation: &Value) -> HttpOperation {
+        HttpOperation {
             tags: to_string_list(&operation["tags"]),
             description: string_or_empty(&operation["description"]),
             operation_id: string_or_empty(&operation["operationId"]),
             produces: to_string_list(&operation["produces"]),
             consumes: to_string_list(&operation["consumes"]),
             parameters: parameters_of(operation),
-            responses: Some(Responses {
-                response_code: convert_entries(&operation["responses"], NamedResponseValue::new),
+            responses: Some(HttpResponsesByStatusCode {
+                response_code: convert_entries(&operation["responses"], StatusCodeAndResponse::new),
             }),
             schemes: to_string_list(&operation["schemes"]),
             vendor_extension: vendor_extensions(operation),
@@ -299,17 +299,17 @@ impl Operation {
     }
 }
 
-impl NamedResponseValue {
-    fn new(name: &str, response: &Value) -> NamedResponseValue {
+impl StatusCodeAndResponse {
+    fn new(name: &str, response: &Value) -> StatusCodeAndResponse {
         let response = Response {
             description: string_or_empty(&response["description"]),
             schema: response
                 .get("schema")
                 .map(|schema| SchemaItem { schema: Some(Schema::new(schema)) }),
         };
-        NamedResponseValue {
+        StatusCodeAndResponse {
             name: name.to_owned(),
-            value: Some(ResponseValue { response: Some(response) }),
+            value: Some(HttpResponseWrapper { response: Some(response) }),
         }
     }
 }
@@ -329,8 +329,12 @@ impl Schema {
             description: string_or_empty(&schema["description"]),
             required: to_string_list(&schema["required"]),
             additional_properties: schema.get("additionalProperties").map(boxed),
-            r#type: schema.get("type").map(|name| TypeItem { value: vec![string_or_empty(name)] }),
-            items: schema.get("items").map(|items| ItemsItem { schema: vec![Schema::new(items)] }),
+            r#type: schema
+                .get("type")
+                .map(|name| SchemaTypeNames { value: vec![string_or_empty(name)] }),
+            items: schema
+                .get("items")
+                .map(|items| ArrayItemSchemas { schema: vec![Schema::new(items)] }),
             properties: schema.get("properties").map(|properties| Definitions {
                 additional_properties: convert_entries(properties, NamedSchema::new),
             }),
@@ -339,10 +343,10 @@ impl Schema {
     }
 }
 
-fn parameters_of(parent: &Value) -> Vec<ParametersItem> {
+fn parameters_of(parent: &Value) -> Vec<RequestParameterWrapper> {
     let parameters = parent["parameters"].as_array().into_iter().flatten();
     parameters
-        .map(|parameter| ParametersItem { parameter: Some(Parameter::new(parameter)) })
+        .map(|parameter| RequestParameterWrapper { parameter: Some(Parameter::new(parameter)) })
         .collect()
 }
 
@@ -360,7 +364,7 @@ impl Parameter {
                 let body = BodyParameter { description, name, r#in, required, schema };
                 return Parameter { body_parameter: Some(body), non_body_parameter: None };
             }
-            "path" => NonBody::Path(PathParameter {
+            "path" => QueryOrPathParameter::Path(PathParameter {
                 required,
                 r#in,
                 description,
@@ -368,7 +372,13 @@ impl Parameter {
                 r#type,
                 unique_items,
             }),
-            _ => NonBody::Query(QueryParameter { r#in, description, name, r#type, unique_items }),
+            _ => QueryOrPathParameter::Query(QueryParameter {
+                r#in,
+                description,
+                name,
+                r#type,
+                unique_items,
+            }),
         };
         Parameter {
             body_parameter: None,
@@ -379,13 +389,13 @@ impl Parameter {
 
 /// Converts the vendor extensions of an object, which are the fields that begin with `x-`. Their
 /// values must be YAML. They are written as JSON, because JSON is also valid YAML.
-fn vendor_extensions(object: &Value) -> Vec<NamedAny> {
+fn vendor_extensions(object: &Value) -> Vec<OpenApiVendorExtension> {
     let extensions =
         object.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with("x-"));
     extensions
-        .map(|(name, value)| NamedAny {
+        .map(|(name, value)| OpenApiVendorExtension {
             name: name.clone(),
-            value: Some(Any { yaml: format!("{value}\n") }),
+            value: Some(YamlEncodedValue { yaml: format!("{value}\n") }),
         })
         .collect()
 }
@@ -423,7 +433,7 @@ mod tests {
             }},
             "definitions": {"P": {"type": "object", "properties": {"a": {"$ref": "#/definitions/Q"}}}},
         });
-        let decoded = Document::decode(encode_v2_document(&document).as_slice()).unwrap();
+        let decoded = OpenApiV2Document::decode(encode_v2_document(&document).as_slice()).unwrap();
         let path = decoded.paths.unwrap().path.remove(0).value.unwrap();
         let patch = path.patch.unwrap();
         assert_eq!(patch.vendor_extension[0].name, "x-kubernetes-group-version-kind");
@@ -431,7 +441,9 @@ mod tests {
         assert_eq!(serde_json::from_str::<Value>(yaml).unwrap()["kind"], "Pod");
         let query =
             patch.parameters[0].parameter.clone().unwrap().non_body_parameter.unwrap().parameter;
-        assert!(matches!(query, Some(NonBody::Query(query)) if query.name == "fieldValidation"));
+        assert!(
+            matches!(query, Some(QueryOrPathParameter::Query(query)) if query.name == "fieldValidation")
+        );
         let schema = decoded.definitions.unwrap().additional_properties.remove(0).value.unwrap();
         assert_eq!(
             schema.properties.unwrap().additional_properties[0].value.as_ref().unwrap().reference,

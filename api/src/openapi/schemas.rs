@@ -50,7 +50,7 @@ pub(super) fn build_schemas<'a>(
         if let Some(Value::Object(mut definitions)) =
             schema.as_object_mut().and_then(|s| s.remove("$defs"))
         {
-            current_names.extend(legacy::separate_legacy_types(
+            current_names.extend(legacy::adapt_schemas_to_removed_version(
                 resource,
                 &name,
                 &mut schema,

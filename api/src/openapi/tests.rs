@@ -35,11 +35,14 @@ fn index_names_every_group_version() {
     );
     // Leaving out any one kind must change the hash of the document.
     let all: Vec<_> = catalogue::all().collect();
-    assert_eq!(hash_document_inputs(all.iter().copied()), hash_of_all(Catalogue::built_in()));
+    assert_eq!(
+        hash_openapi_document_inputs(all.iter().copied()),
+        hash_of_all(Catalogue::built_in())
+    );
     for without in 0..all.len() {
         let others = all.iter().copied().enumerate().filter(|(index, _)| *index != without);
         assert_ne!(
-            hash_document_inputs(others.map(|(_, kind)| kind)),
+            hash_openapi_document_inputs(others.map(|(_, kind)| kind)),
             hash_of_all(Catalogue::built_in()),
             "{}",
             all[without].kind

@@ -68,7 +68,7 @@ pub fn operations(patch: &Value) -> Result<&[Value], PatchError> {
 /// The failure of one patch operation: the `PatchError` variant to create, and the reason as text.
 struct OperationFailure(fn(String) -> PatchError, String);
 
-fn unprocessable_failure(why: impl Into<String>) -> OperationFailure {
+fn cannot_apply_operation_error(why: impl Into<String>) -> OperationFailure {
     OperationFailure(PatchError::Unprocessable, why.into())
 }
 
@@ -86,7 +86,7 @@ impl PatchedDocument<'_> {
     fn apply_operation(&mut self, operation: &Value) -> Result<(), OperationFailure> {
         let string_field = |field| {
             operation[field].as_str().ok_or_else(|| {
-                unprocessable_failure(format!("the operation has no field `{field}`"))
+                cannot_apply_operation_error(format!("the operation has no field `{field}`"))
             })
         };
         let op = string_field("op")?;
@@ -115,7 +115,7 @@ impl PatchedDocument<'_> {
                 }
             }
             _ => {
-                return Err(unprocessable_failure(
+                return Err(cannot_apply_operation_error(
                     "op must be add, remove, replace, move, copy or test",
                 ));
             }
@@ -206,13 +206,14 @@ fn find_parent<'a>(
     path: &str,
 ) -> Result<(ParentContainer<'a>, String), OperationFailure> {
     let mut keys = path.split('/').skip(1).map(|key| key.replace("~1", "/").replace("~0", "~"));
-    let mut key = keys.next().ok_or_else(|| unprocessable_failure("a path must begin with /"))?;
+    let mut key =
+        keys.next().ok_or_else(|| cannot_apply_operation_error("a path must begin with /"))?;
     loop {
         let parent = match value {
             Value::Object(map) => ParentContainer::Object(map),
             Value::Array(items) => ParentContainer::List(items),
             _ => {
-                return Err(unprocessable_failure(format!(
+                return Err(cannot_apply_operation_error(format!(
                     "there is no object or list that could contain {key:?}"
                 )));
             }
@@ -236,15 +237,15 @@ fn find_parent<'a>(
 fn parse_list_index(key: &str, length: usize) -> Result<usize, OperationFailure> {
     let index: isize = key
         .parse()
-        .map_err(|_| unprocessable_failure(format!("{key:?} is not a valid list index")))?;
+        .map_err(|_| cannot_apply_operation_error(format!("{key:?} is not a valid list index")))?;
     let position = usize::try_from(index).ok().or(length.checked_add_signed(index));
     position
         .filter(|position| *position < length)
-        .ok_or_else(|| unprocessable_failure(format!("the list has no index {index}")))
+        .ok_or_else(|| cannot_apply_operation_error(format!("the list has no index {index}")))
 }
 
 fn missing_field_failure(key: &str) -> OperationFailure {
-    unprocessable_failure(format!("the field {key:?} does not exist"))
+    cannot_apply_operation_error(format!("the field {key:?} does not exist"))
 }
 
 fn check_depth(path: &str, value: &Value) -> Result<(), OperationFailure> {

@@ -25,7 +25,7 @@ pub fn three_way(
     let [mut original, mut modified, current] =
         [original, modified, current].map(|value| value.as_object().cloned().unwrap_or_default());
     if shape.is_none() {
-        drop_repeated_nulls(&mut original, &mut modified);
+        remove_fields_null_in_both_manifests(&mut original, &mut modified);
     }
     Value::Object(diff_map(&original, &modified, &current, shape.map_or(Shape::Any, Shape::Struct)))
 }
@@ -34,14 +34,14 @@ type Object = Map<String, Value>;
 
 /// Removes the fields that are `null` in both manifests. As in kubectl, a `null` in a merge patch
 /// deletes its field only on the first apply. After that, other clients may set the field.
-fn drop_repeated_nulls(original: &mut Object, modified: &mut Object) {
+fn remove_fields_null_in_both_manifests(original: &mut Object, modified: &mut Object) {
     original.retain(|key, before| match (before, modified.get_mut(key)) {
         (Value::Null, Some(Value::Null)) => {
             modified.remove(key);
             false
         }
         (Value::Object(before), Some(Value::Object(after))) => {
-            drop_repeated_nulls(before, after);
+            remove_fields_null_in_both_manifests(before, after);
             true
         }
         _ => true,

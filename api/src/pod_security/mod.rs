@@ -74,7 +74,7 @@ pub struct Violation {
 
 impl Version {
     /// Whether this version is Kubernetes 1.`minor` or newer.
-    fn is_at_least(self, minor: u32) -> bool {
+    fn is_at_least_minor_version(self, minor: u32) -> bool {
         match self {
             Self::Latest => true,
             Self::Minor(policy_minor) => policy_minor.min(NEWEST_MINOR_VERSION) >= minor,

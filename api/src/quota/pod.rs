@@ -28,7 +28,7 @@ pub fn amounts(pod: &Value, side: &str, with_overhead: bool) -> Usage {
 
 /// Returns the total requests or limits of a pod, like [`amounts`] with overhead. A container that
 /// is being resized counts with the larger of its old and new size.
-fn amounts_including_resize(pod: &Value, side: &str) -> Usage {
+fn requests_or_limits_including_resize(pod: &Value, side: &str) -> Usage {
     total_for_pod(pod, side, true, |container| {
         let mut container_amounts = parse(&container["resources"][side]);
         let lists = ["containerStatuses", "initContainerStatuses"];
@@ -122,13 +122,13 @@ pub(super) fn counts_against_quota(pod: &Value, now: Timestamp) -> bool {
 /// `requests.cpu`.
 pub(super) fn pod_usage(pod: &Value) -> Usage {
     let mut usage = Usage::new();
-    for (name, amount) in amounts_including_resize(pod, "requests") {
+    for (name, amount) in requests_or_limits_including_resize(pod, "requests") {
         if matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage") || is_huge_page(&name) {
             usage.insert(name.clone(), amount);
         }
         usage.insert(format!("requests.{name}"), amount);
     }
-    for (name, amount) in amounts_including_resize(pod, "limits") {
+    for (name, amount) in requests_or_limits_including_resize(pod, "limits") {
         usage.insert(format!("limits.{name}"), amount);
     }
     usage

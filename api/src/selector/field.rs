@@ -33,7 +33,7 @@ impl FieldSelector {
     pub fn parse(text: &str) -> Result<FieldSelector, SelectorError> {
         let mut requirements = Vec::new();
         for term in split_into_terms(text).filter(|term| !term.is_empty()) {
-            let (field, value, equal) = parse_term(term).ok_or_else(|| {
+            let (field, value, equal) = parse_field_selector_term(term).ok_or_else(|| {
                 SelectorError::new(format!("invalid selector: '{text}'; can't understand '{term}'"))
             })?;
             let value = unescape_value(value)?;
@@ -89,7 +89,7 @@ fn split_into_terms(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Splits a term such as `a!=b` into the field, the value, and whether the two must be equal.
-fn parse_term(term: &str) -> Option<(&str, &str, bool)> {
+fn parse_field_selector_term(term: &str) -> Option<(&str, &str, bool)> {
     let equals_sign = term.find('=')?;
     let field = &term[..equals_sign];
     let value = &term[equals_sign + 1..];

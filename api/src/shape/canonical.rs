@@ -36,7 +36,7 @@ fn canonicalize_struct(value: &mut Value, shape: &'static Struct) -> Result<(), 
         // An autoscaler's `policies` is the only list that must be kept when it is empty. A missing
         // list gets a default, but validation rejects an empty list.
         let is_kept = field.name == "policies" && shape.name.ends_with(".HPAScalingRules");
-        field.required || is_kept || !is_same_as_missing(value, field)
+        field.required || is_kept || !can_omit_empty_value(value, field)
     });
     first_error.map_or(Ok(()), Err)
 }
@@ -50,7 +50,7 @@ fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityErr
         }
         (Shape::List(item), Value::Array(items)) => {
             let shape = item.shape();
-            if has_single_spelling(shape) {
+            if is_type_always_canonical(shape) {
                 return Ok(());
             }
             for (index, item) in items.iter_mut().enumerate() {
@@ -62,7 +62,7 @@ fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityErr
         }
         (Shape::Map(value), Value::Object(map)) => {
             let shape = value.shape();
-            if has_single_spelling(shape) {
+            if is_type_always_canonical(shape) {
                 return Ok(());
             }
             for (key, value) in map {
@@ -92,13 +92,13 @@ fn prepend_to_path(name: &str, path: &str) -> String {
 
 /// Whether each value of this shape can be written in only one way, so that it is already in
 /// canonical form.
-pub(super) fn has_single_spelling(shape: Shape) -> bool {
+pub(super) fn is_type_always_canonical(shape: Shape) -> bool {
     use Shape::{List, Map, Number, Open, Quantity, Struct};
     !matches!(shape, Struct(_) | Open(_) | List(_) | Map(_) | Quantity | Number)
 }
 
 /// Whether this value of the field means the same as if the field were missing.
-fn is_same_as_missing(value: &Value, field: &Field) -> bool {
+fn can_omit_empty_value(value: &Value, field: &Field) -> bool {
     match (field.shape(), value) {
         (_, Value::Null) => true,
         (Shape::List(_), Value::Array(items)) => items.is_empty(),

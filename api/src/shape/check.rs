@@ -37,26 +37,26 @@ impl WrongType {
 /// Returns the paths of the object's unknown fields, in the order in which they occur. At most 100
 /// paths are returned.
 pub fn unknown_fields(object: &Value, shape: &'static Struct) -> Vec<String> {
-    let mut checker = ShapeChecker::default();
-    checker.check_value(object, Shape::Struct(shape));
+    let mut checker = JsonTypeChecker::default();
+    checker.find_type_errors_and_unknown_fields(object, Shape::Struct(shape));
     checker.unknown
 }
 
 /// Returns the paths of unknown fields like [`unknown_fields`]. Returns an error if a timestamp has
 /// a format that the Rust types accept but Kubernetes rejects.
-pub(crate) fn check_fields_and_times(
+pub(crate) fn find_unknown_fields_and_check_timestamps(
     object: &Value,
     shape: &'static Struct,
 ) -> Result<Vec<String>, String> {
-    let mut checker = ShapeChecker::default();
-    checker.check_value(object, Shape::Struct(shape));
+    let mut checker = JsonTypeChecker::default();
+    checker.find_type_errors_and_unknown_fields(object, Shape::Struct(shape));
     checker.bad_time.map_or(Ok(checker.unknown), Err)
 }
 
 /// Returns the first field of the object whose value has the wrong type, if there is any.
 pub fn wrong_type(object: &Value, shape: &'static Struct) -> Option<WrongType> {
-    let mut checker = ShapeChecker::default();
-    checker.check_value(object, Shape::Struct(shape));
+    let mut checker = JsonTypeChecker::default();
+    checker.find_type_errors_and_unknown_fields(object, Shape::Struct(shape));
     checker.wrong
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn truncate_path(path: &str) -> &str {
 }
 
 #[derive(Default)]
-struct ShapeChecker {
+struct JsonTypeChecker {
     /// Path of the current value.
     path: String,
     bad_time: Option<String>,
@@ -75,8 +75,8 @@ struct ShapeChecker {
     wrong: Option<WrongType>,
 }
 
-impl ShapeChecker {
-    fn check_value(&mut self, value: &Value, shape: Shape) {
+impl JsonTypeChecker {
+    fn find_type_errors_and_unknown_fields(&mut self, value: &Value, shape: Shape) {
         let parent = truncate_path(&self.path).len();
         self.path.truncate(parent);
         match (shape, value) {
@@ -86,7 +86,9 @@ impl ShapeChecker {
                 for (name, value) in map {
                     self.enter_field(parent, name);
                     match shape.field(name) {
-                        Some(field) => self.check_value(value, field.shape()),
+                        Some(field) => {
+                            self.find_type_errors_and_unknown_fields(value, field.shape())
+                        }
                         None if self.unknown.len() < MAX_REPORTED_FIELDS => {
                             self.unknown.push(self.path.clone())
                         }
@@ -98,13 +100,13 @@ impl ShapeChecker {
                 for (index, value) in items.iter().enumerate() {
                     self.path.truncate(parent);
                     let _ = write!(self.path, "[{index}]");
-                    self.check_value(value, item.shape());
+                    self.find_type_errors_and_unknown_fields(value, item.shape());
                 }
             }
             (Shape::Map(item), Value::Object(map)) => {
                 for (key, value) in map {
                     self.enter_field(parent, key);
-                    self.check_value(value, item.shape());
+                    self.find_type_errors_and_unknown_fields(value, item.shape());
                 }
             }
             (Shape::Time | Shape::MicroTime, Value::String(text)) => {

@@ -28,14 +28,15 @@ pub fn equal<T: PartialEq + Serialize>(left: &T, right: &T) -> bool {
     let Ok(first) = encode(left) else { return false };
     let Ok(second) = encode(right) else { return false };
     match shape_of_rust_type(type_name::<T>()) {
-        Some(shape) => equal_with_shape([first, second], shape),
+        Some(shape) => are_equal_after_normalizing([first, second], shape),
         // A transparent wrapper has no shape, but it is serialized under the name of the type
         // that it wraps. So look for shapes with that name.
-        None => struct_name(left).is_some_and(|name| equal_by_type_name([first, second], name)),
+        None => struct_name(left)
+            .is_some_and(|name| are_equal_for_all_candidate_types([first, second], name)),
     }
 }
 
-fn equal_with_shape(mut values: [Value; 2], shape: &'static Struct) -> bool {
+fn are_equal_after_normalizing(mut values: [Value; 2], shape: &'static Struct) -> bool {
     values.iter_mut().all(|value| canonicalize(value, shape).is_ok())
         && same(&values[0], &values[1], Shape::Struct(shape))
 }
@@ -43,12 +44,12 @@ fn equal_with_shape(mut values: [Value; 2], shape: &'static Struct) -> bool {
 /// Compares two values if only the name of their type is known. Several API groups and versions can
 /// have a type with this name. The values must be equal under every such type that has all of their
 /// fields, and at least one such type must exist.
-fn equal_by_type_name(values: [Value; 2], name: &str) -> bool {
+fn are_equal_for_all_candidate_types(values: [Value; 2], name: &str) -> bool {
     let named = types().filter(|shape| shape.name.rsplit('.').next() == Some(name));
     let fitting =
         named.filter(|shape| values.iter().all(|value| unknown_fields(value, shape).is_empty()));
     fitting
-        .map(|shape| equal_with_shape(values.clone(), shape))
+        .map(|shape| are_equal_after_normalizing(values.clone(), shape))
         .reduce(|a, b| a && b)
         .unwrap_or(false)
 }
@@ -76,7 +77,7 @@ pub fn same(left: &Value, right: &Value, shape: Shape) -> bool {
 /// spelling that `new` uses.
 pub fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Value> {
     let mut old = Cow::Borrowed(old);
-    for (path, text) in find_respelled_quantities(&old, new, shape) {
+    for (path, text) in find_equal_quantities_written_differently(&old, new, shape) {
         if let Some(value) = old.to_mut().pointer_mut(&path) {
             *value = text.into();
         }
@@ -86,13 +87,17 @@ pub fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Va
 
 /// Finds the quantities that have the same value in `old` and `new`, but a different spelling.
 /// Returns the JSON pointer of each such quantity, and its spelling in `new`.
-fn find_respelled_quantities(old: &Value, new: &Value, shape: Shape) -> Vec<(String, String)> {
+fn find_equal_quantities_written_differently(
+    old: &Value,
+    new: &Value,
+    shape: Shape,
+) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    collect_respelled_quantities(old, new, shape, &mut String::new(), &mut found);
+    collect_equal_quantities_written_differently(old, new, shape, &mut String::new(), &mut found);
     found
 }
 
-fn collect_respelled_quantities(
+fn collect_equal_quantities_written_differently(
     old: &Value,
     new: &Value,
     shape: Shape,
@@ -103,7 +108,7 @@ fn collect_respelled_quantities(
         let length = path.len();
         path.push('/');
         path.push_str(&key.replace('~', "~0").replace('/', "~1"));
-        collect_respelled_quantities(old, new, shape, path, found);
+        collect_equal_quantities_written_differently(old, new, shape, path, found);
         path.truncate(length);
     };
     match (shape, old, new) {

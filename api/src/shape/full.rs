@@ -7,7 +7,7 @@ use serde::ser::{SerializeMap as _, SerializeSeq as _};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::canonical::has_single_spelling;
+use super::canonical::is_type_always_canonical;
 use super::{Field, Shape, Struct};
 
 /// A value of the given shape, serialized with every field that Go's encoder
@@ -34,14 +34,16 @@ impl Serialize for Full<'_> {
                 }
                 map.end()
             }
-            (Shape::List(item), Value::Array(items)) if !has_single_spelling(item.shape()) => {
+            (Shape::List(item), Value::Array(items)) if !is_type_always_canonical(item.shape()) => {
                 let mut list = serializer.serialize_seq(Some(items.len()))?;
                 for value in items {
                     list.serialize_element(&Full(value, item.shape()))?;
                 }
                 list.end()
             }
-            (Shape::Map(item), Value::Object(object)) if !has_single_spelling(item.shape()) => {
+            (Shape::Map(item), Value::Object(object))
+                if !is_type_always_canonical(item.shape()) =>
+            {
                 let mut map = serializer.serialize_map(Some(object.len()))?;
                 for (key, value) in object {
                     map.serialize_entry(key, &Full(value, item.shape()))?;

@@ -23,7 +23,7 @@ use std::sync::{LazyLock, OnceLock};
 
 pub use canonical::canonicalize;
 pub use check::{WrongType, unknown_fields, wrong_type};
-pub(crate) use check::{check_fields_and_times, truncate_path};
+pub(crate) use check::{find_unknown_fields_and_check_timestamps, truncate_path};
 pub use equality::{equal, same, spelled_like};
 pub use full::{Full, Zero, left_out};
 pub use repair::repair;
@@ -174,7 +174,7 @@ impl Field {
     pub fn shape(&self) -> Shape {
         // Cache the parsed shape, because every write request needs the shapes of all fields in its
         // object.
-        *self.shape.get_or_init(|| parse_shape(self.spec))
+        *self.shape.get_or_init(|| parse_field_type(self.spec))
     }
 }
 
@@ -273,10 +273,10 @@ fn parse_field_description(name: &'static str, mut words: std::str::Split<'stati
     field
 }
 
-fn parse_shape(spec: &'static str) -> Shape {
+fn parse_field_type(spec: &'static str) -> Shape {
     // Leaking the element's shape is safe, because each field of `TYPES` is parsed only once and is
     // needed until the process exits.
-    let leak_element = |element| Element(Box::leak(Box::new(parse_shape(element))));
+    let leak_element = |element| Element(Box::leak(Box::new(parse_field_type(element))));
     if let Some(element) = spec.strip_prefix("[]") {
         return Shape::List(leak_element(element));
     }
@@ -322,7 +322,10 @@ mod tests {
             match base.strip_prefix('@') {
                 Some(name) => assert!(Struct::named(name).is_some(), "{line}"),
                 None => {
-                    assert!(base == "any" || !matches!(parse_shape(spec), Shape::Any), "{line}")
+                    assert!(
+                        base == "any" || !matches!(parse_field_type(spec), Shape::Any),
+                        "{line}"
+                    )
                 }
             }
             for word in &words[2..] {

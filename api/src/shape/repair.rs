@@ -32,8 +32,12 @@ pub fn repair(value: &mut Value, shape: Shape) -> bool {
             changed |= fill_missing_required_times(map, shape);
             changed
         }
-        (Shape::List(item), Value::Array(items)) => repair_elements(items.iter_mut(), item.shape()),
-        (Shape::Map(item), Value::Object(map)) => repair_elements(map.values_mut(), item.shape()),
+        (Shape::List(item), Value::Array(items)) => {
+            make_list_or_map_values_decodable(items.iter_mut(), item.shape())
+        }
+        (Shape::Map(item), Value::Object(map)) => {
+            make_list_or_map_values_decodable(map.values_mut(), item.shape())
+        }
         (Shape::Bytes, value) => skiff_json::bytes(value).is_some_and(|bytes| {
             let before = std::mem::replace(value, BASE64_STANDARD.encode(bytes).into());
             before != *value
@@ -56,7 +60,10 @@ fn fill_missing_required_times(object: &mut Map<String, Value>, shape: &Struct) 
     changed
 }
 
-fn repair_elements<'a>(values: impl Iterator<Item = &'a mut Value>, shape: Shape) -> bool {
+fn make_list_or_map_values_decodable<'a>(
+    values: impl Iterator<Item = &'a mut Value>,
+    shape: Shape,
+) -> bool {
     let mut changed = false;
     for value in values {
         if value.is_null() {

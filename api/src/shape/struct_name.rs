@@ -4,12 +4,12 @@ use serde::ser::{self, Impossible, Serialize, Serializer};
 
 /// The name that `value` passes to `serialize_struct`, if it is a struct.
 pub(super) fn struct_name(value: &impl Serialize) -> Option<&'static str> {
-    value.serialize(StructNameProbe).err()?.0
+    value.serialize(StructNameCapturingSerializer).err()?.0
 }
 
 /// A serializer that only captures a struct's name. It returns the name as an error from its first
 /// call, so that no field is serialized.
-struct StructNameProbe;
+struct StructNameCapturingSerializer;
 
 #[derive(Debug, thiserror::Error)]
 #[error("serialization was stopped on purpose, because only the struct's name is needed")]
@@ -31,7 +31,7 @@ macro_rules! no_struct {
     )*};
 }
 
-impl Serializer for StructNameProbe {
+impl Serializer for StructNameCapturingSerializer {
     type Ok = ();
     type Error = CapturedStructName;
     type SerializeSeq = UnusedSerializer;

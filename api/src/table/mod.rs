@@ -71,7 +71,10 @@ impl Column {
     }
 
     /// A text column that only `-o wide` shows.
-    pub(crate) const fn wide(name: &'static str, description: &'static str) -> Column {
+    pub(crate) const fn text_for_wide_output(
+        name: &'static str,
+        description: &'static str,
+    ) -> Column {
         Column::new(name, "string", 1, description)
     }
 }

@@ -7,10 +7,11 @@ use super::{Column, format_selector};
 use crate::untyped::items;
 
 pub(crate) const CONTAINERS: Column =
-    Column::wide("Containers", "Names of the containers in the template.");
+    Column::text_for_wide_output("Containers", "Names of the containers in the template.");
 pub(crate) const IMAGES: Column =
-    Column::wide("Images", "Images of the containers in the template.");
-pub(crate) const SELECTOR: Column = Column::wide("Selector", "Labels that the pods have.");
+    Column::text_for_wide_output("Images", "Images of the containers in the template.");
+pub(crate) const SELECTOR: Column =
+    Column::text_for_wide_output("Selector", "Labels that the pods have.");
 
 /// Builds the list of columns for a kind with a pod template. The list has the name, the kind's own
 /// columns, the age, and the columns whose cells [`append_template_cells`] adds.

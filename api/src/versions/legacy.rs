@@ -4,30 +4,30 @@
 //! These entries have no categories, so that `kubectl get all` shows each object only once. They
 //! come last in the catalogue, so that clients prefer the current groups.
 
-use super::dropped::{DROPPED_VERSIONS, DroppedVersion, SuccessorKind};
+use super::dropped::{REMOVED_API_VERSIONS, RemovedApiVersion, ReplacementForRemovedKind};
 use crate::catalogue::{Legacy, Outline, Resource, Subresource};
 
 /// Builds the catalogue entries for the dropped versions of the kinds in `current`. The entries are
 /// built once, and their memory is kept until the process exits.
-pub(crate) fn dropped_version_entries(current: &[Resource]) -> Vec<Resource> {
+pub(crate) fn resources_for_removed_api_versions(current: &[Resource]) -> Vec<Resource> {
     let mut entries = Vec::new();
-    for dropped in DROPPED_VERSIONS {
+    for dropped in REMOVED_API_VERSIONS {
         for successor in dropped.kinds {
             let name = (successor.group, successor.version, successor.plural);
             let found =
                 current.iter().find(|entry| (entry.group, entry.version, entry.plural) == name);
             if let Some(current_entry) = found {
-                entries.push(entry_for_dropped_kind(dropped, successor, current_entry));
+                entries.push(build_resource_for_removed_version(dropped, successor, current_entry));
             }
         }
     }
     entries
 }
 
-/// Like [`dropped_version_entries`], but builds the [`Outline`] of each entry, which is the form
+/// Like [`resources_for_removed_api_versions`], but builds the [`Outline`] of each entry, which is the form
 /// that clients use.
-pub(crate) fn dropped_version_outlines(current: &[Outline]) -> Vec<Outline> {
-    let dropped_kinds = DROPPED_VERSIONS
+pub(crate) fn resource_summaries_for_removed_versions(current: &[Outline]) -> Vec<Outline> {
+    let dropped_kinds = REMOVED_API_VERSIONS
         .iter()
         .flat_map(|dropped| dropped.kinds.iter().map(move |successor| (dropped, successor)));
     Vec::from_iter(dropped_kinds.filter_map(|(dropped, successor)| {
@@ -52,9 +52,9 @@ pub(crate) fn dropped_version_outlines(current: &[Outline]) -> Vec<Outline> {
     }))
 }
 
-fn entry_for_dropped_kind(
-    dropped: &DroppedVersion,
-    successor: &SuccessorKind,
+fn build_resource_for_removed_version(
+    dropped: &RemovedApiVersion,
+    successor: &ReplacementForRemovedKind,
     current: &Resource,
 ) -> Resource {
     let (kind, plural, singular) =
@@ -105,7 +105,7 @@ fn entry_for_dropped_kind(
 mod tests {
     use crate::catalogue::{self, Resource, all, find};
 
-    use super::DROPPED_VERSIONS;
+    use super::REMOVED_API_VERSIONS;
 
     /// The dropped kinds of the Go module `k8s.io/api` that have a current replacement, listed by
     /// API group and version.
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn every_dropped_kind_has_an_entry() {
-        let rows: usize = DROPPED_VERSIONS.iter().map(|old| old.kinds.len()).sum();
+        let rows: usize = REMOVED_API_VERSIONS.iter().map(|old| old.kinds.len()).sum();
         assert_eq!(all().filter(|entry| entry.is_dropped()).count(), rows);
     }
 

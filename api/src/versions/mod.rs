@@ -11,5 +11,7 @@ mod dropped;
 mod legacy;
 mod without_successor;
 
-pub(crate) use legacy::{dropped_version_entries, dropped_version_outlines};
+pub(crate) use legacy::{
+    resource_summaries_for_removed_versions, resources_for_removed_api_versions,
+};
 pub(crate) use without_successor::ENTRIES as KEPT;

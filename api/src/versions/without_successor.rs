@@ -29,7 +29,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
         short_names: &["psp"],
         namespaced: false,
         inert: true,
-        behaviour: &StoreOnlyBehaviour { shape: "policy.v1beta1.PodSecurityPolicy" },
+        behaviour: &RemovedKindBehaviour { shape: "policy.v1beta1.PodSecurityPolicy" },
         deprecated: Some(
             "policy/v1beta1 PodSecurityPolicy is deprecated in v1.21+, unavailable in v1.25+",
         ),
@@ -42,7 +42,7 @@ pub(crate) const ENTRIES: &[Resource] = &[
         plural: "podpresets",
         singular: "podpreset",
         inert: true,
-        behaviour: &StoreOnlyBehaviour { shape: "settings.v1alpha1.PodPreset" },
+        behaviour: &RemovedKindBehaviour { shape: "settings.v1alpha1.PodPreset" },
         deprecated: Some("settings.k8s.io/v1alpha1 PodPreset is unavailable in v1.20+"),
         ..Resource::BASE
     },
@@ -50,12 +50,12 @@ pub(crate) const ENTRIES: &[Resource] = &[
 
 /// The behaviour of a dropped kind that has no generated Rust type. Its objects are only checked
 /// against a shape and stored.
-struct StoreOnlyBehaviour {
+struct RemovedKindBehaviour {
     /// The name of the shape that lists the kind's fields and their types.
     shape: &'static str,
 }
 
-impl Behaviour for StoreOnlyBehaviour {
+impl Behaviour for RemovedKindBehaviour {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let Some(shape) = self.shape() else { return Ok(Vec::new()) };
         shaped::normalize(object, shape)
@@ -121,7 +121,7 @@ fn metadata_definitions() -> BTreeMap<String, Value> {
 fn schema_of_struct(shape: &'static Struct, definitions: &mut BTreeMap<String, Value>) -> Value {
     let mut properties = Map::new();
     for field in &shape.fields {
-        properties.insert(field.name.to_owned(), schema_of_shape(field.shape(), definitions));
+        properties.insert(field.name.to_owned(), json_schema_of_type(field.shape(), definitions));
     }
     let mut schema = json!({"type": "object", "properties": properties});
     let required: Vec<&str> =
@@ -132,9 +132,9 @@ fn schema_of_struct(shape: &'static Struct, definitions: &mut BTreeMap<String, V
     schema
 }
 
-fn schema_of_shape(shape: Shape, definitions: &mut BTreeMap<String, Value>) -> Value {
+fn json_schema_of_type(shape: Shape, definitions: &mut BTreeMap<String, Value>) -> Value {
     let schema_of_element =
-        |element: Element, definitions: &mut _| schema_of_shape(element.shape(), definitions);
+        |element: Element, definitions: &mut _| json_schema_of_type(element.shape(), definitions);
     match shape {
         Shape::String | Shape::Time | Shape::MicroTime | Shape::Quantity => {
             json!({"type": "string"})

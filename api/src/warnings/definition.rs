@@ -11,7 +11,7 @@ use crate::untyped::{items, text};
 
 /// Warns about each `format` of a string in a CRD's schemas that Skiff does not know. Values with
 /// an unknown format are not validated against that format.
-pub(crate) fn custom_resource_definition(definition: &Value, warnings: &mut Warnings) {
+pub(crate) fn warn_about_unknown_crd_formats(definition: &Value, warnings: &mut Warnings) {
     let versions = items(&definition["spec"]["versions"]).iter();
 
     let mut unknown = BTreeSet::new();

@@ -24,17 +24,17 @@ use serde_json::Value;
 use crate::catalogue::Resource;
 use crate::quantity::Quantity;
 
-pub(crate) use self::definition::custom_resource_definition;
+pub(crate) use self::definition::warn_about_unknown_crd_formats;
 pub use self::labels::{csi_storage_capacity, node, runtime_class, storage_class};
 pub use self::network::{
     api_service, endpoint_slice, endpoints, ingress, network_policy, service, service_account,
 };
 pub use self::pod::pod;
-pub(crate) use self::quota::resource_quota;
+pub(crate) use self::quota::warn_if_quota_requests_exceed_limits;
 pub(crate) use self::storage::csi_driver;
 pub use self::storage::{persistent_volume, persistent_volume_claim};
 pub use self::workload::{cron_job, job, template, workload};
-pub(crate) use self::workload::{daemon_set, stateful_set};
+pub(crate) use self::workload::{stateful_set, warn_about_daemon_set};
 
 /// Maximum number of warnings in a response.
 const MAX_WARNINGS: usize = 100;
@@ -99,7 +99,7 @@ impl Warnings {
     /// Returns the warnings about fields and values of a custom resource that have no effect.
     /// Warnings that the `old` object already caused are left out.
     pub fn about_custom_write(object: &Value, old: Option<&Value>) -> Vec<String> {
-        Self::new_since_old_object(object, old, |object, warnings| {
+        Self::warnings_introduced_by_update(object, old, |object, warnings| {
             own_keys::check_custom_resource(object, warnings);
             without_effect::check_custom_resource(object, warnings);
         })
@@ -108,11 +108,15 @@ impl Warnings {
     /// Returns the warnings for a write to a pod's subresource `ephemeralcontainers`. They are
     /// about newly added fields that have no effect.
     pub fn about_ephemeral_containers(pod: &Value, old: Option<&Value>) -> Vec<String> {
-        Self::new_since_old_object(pod, old, without_effect::check_ephemeral_containers)
+        Self::warnings_introduced_by_update(pod, old, without_effect::check_ephemeral_containers)
     }
 
     /// Returns the warnings that `warn` reports for `object`, but not for the `old` object.
-    fn new_since_old_object(object: &Value, old: Option<&Value>, warn: Warn) -> Vec<String> {
+    fn warnings_introduced_by_update(
+        object: &Value,
+        old: Option<&Value>,
+        warn: Warn,
+    ) -> Vec<String> {
         let already_reported = old.map(|old| Self::about(old, warn)).unwrap_or_default();
         Self::about(object, warn)
             .into_iter()

@@ -151,7 +151,7 @@ pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
 /// the field path if `object` is itself a template.
 fn check_object(kind: &str, object: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
     for key in SKIFF_KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
-        key.check_value_and_location(object, path, warnings);
+        key.warn_if_key_invalid_or_misplaced(object, path, warnings);
     }
     for (_, field, template_kind) in TEMPLATES.iter().filter(|(kinds, ..)| kinds.contains(&kind)) {
         for_each_value_at(object, field, path, &mut |template, template_path| {
@@ -191,7 +191,7 @@ impl KeyLocation {
 }
 
 impl SkiffKey {
-    fn check_value_and_location(
+    fn warn_if_key_invalid_or_misplaced(
         &self,
         object: &Value,
         path: Option<&Path<'_>>,

@@ -7,7 +7,7 @@ use crate::quantity::Quantity;
 
 /// Warns if a ResourceQuota allows more requests than limits for a resource. Pods could never use
 /// such a quota for requests completely.
-pub(crate) fn resource_quota(quota: &Value, warnings: &mut Warnings) {
+pub(crate) fn warn_if_quota_requests_exceed_limits(quota: &Value, warnings: &mut Warnings) {
     let hard_quota = |name: String| {
         let amount: Quantity = quota["spec"]["hard"][&name].as_str()?.parse().ok()?;
         Some((format!("{name} ({amount})"), amount))

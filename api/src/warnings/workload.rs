@@ -21,7 +21,7 @@ pub fn workload(object: &Value, warnings: &mut Warnings) {
 }
 
 /// Warns about problems in a DaemonSet's pod template.
-pub(crate) fn daemon_set(object: &Value, warnings: &mut Warnings) {
+pub(crate) fn warn_about_daemon_set(object: &Value, warnings: &mut Warnings) {
     check_pod_or_template(warnings, "spec.template.", &object["spec"]["template"]);
 }
 

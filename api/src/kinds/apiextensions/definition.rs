@@ -29,7 +29,7 @@ pub(super) const ENTRY: Resource = Resource {
     categories: &["api-extensions"],
     namespaced: false,
     needs_version: true,
-    warn: Some(warnings::custom_resource_definition),
+    warn: Some(warnings::warn_about_unknown_crd_formats),
     subresources: &[status_subresource("CustomResourceDefinition", GROUP, "v1")],
     behaviour: &CrdBehaviour,
     ..Resource::BASE

@@ -23,7 +23,7 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "DaemonSet",
     plural: "daemonsets",
     singular: "daemonset",
-    warn: Some(warnings::daemon_set),
+    warn: Some(warnings::warn_about_daemon_set),
     short_names: &["ds"],
     categories: &["all"],
     subresources: &[status_subresource("DaemonSet", "apps", "v1")],
@@ -50,7 +50,7 @@ fn set_defaults(daemon_set: &mut DaemonSet) {
         fill(&mut rolling.max_unavailable, IntOrString::Int(0));
         fill(&mut rolling.max_surge, IntOrString::Int(0));
     }
-    defaults::fill_pod_template(&mut spec.template);
+    defaults::fill_pod_template_defaults(&mut spec.template);
 }
 
 /// Updates the annotation that contains a DaemonSet's template generation. The generation grows by

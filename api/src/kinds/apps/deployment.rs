@@ -49,7 +49,7 @@ fn set_defaults(deployment: &mut Deployment) {
         fill(&mut rolling.max_unavailable, IntOrString::String("25%".to_owned()));
         fill(&mut rolling.max_surge, IntOrString::String("25%".to_owned()));
     }
-    defaults::fill_pod_template(&mut spec.template);
+    defaults::fill_pod_template_defaults(&mut spec.template);
 }
 
 impl Validate for Deployment {

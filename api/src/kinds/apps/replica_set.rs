@@ -40,7 +40,7 @@ pub(crate) const ENTRY: Resource = Resource {
 fn set_defaults(replica_set: &mut ReplicaSet) {
     let spec = replica_set.spec.get_or_insert_default();
     fill(&mut spec.replicas, 1);
-    defaults::fill_pod_template(spec.template.get_or_insert_default());
+    defaults::fill_pod_template_defaults(spec.template.get_or_insert_default());
 }
 
 impl Validate for ReplicaSet {

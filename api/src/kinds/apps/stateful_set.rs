@@ -62,7 +62,7 @@ fn set_defaults(stateful_set: &mut StatefulSet) {
     for claim in spec.volume_claim_templates.iter_mut().flatten() {
         persistent_volume_claim::set_defaults(claim);
     }
-    defaults::fill_pod_template(&mut spec.template);
+    defaults::fill_pod_template_defaults(&mut spec.template);
 }
 
 impl Validate for StatefulSet {

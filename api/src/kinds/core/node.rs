@@ -189,11 +189,11 @@ static PRINTER: Printer = Printer {
         Column::text("Roles", "Roles, from the node's labels."),
         AGE,
         Column::text("Version", "Version of the node's agent."),
-        Column::wide("Internal-IP", "Address inside the cluster."),
-        Column::wide("External-IP", "Address outside the cluster."),
-        Column::wide("OS-Image", "Operating system."),
-        Column::wide("Kernel-Version", "Kernel."),
-        Column::wide("Container-Runtime", "Container engine and its version."),
+        Column::text_for_wide_output("Internal-IP", "Address inside the cluster."),
+        Column::text_for_wide_output("External-IP", "Address outside the cluster."),
+        Column::text_for_wide_output("OS-Image", "Operating system."),
+        Column::text_for_wide_output("Kernel-Version", "Kernel."),
+        Column::text_for_wide_output("Container-Runtime", "Container engine and its version."),
     ],
     row: |object, now| {
         let info = &object["status"]["nodeInfo"];

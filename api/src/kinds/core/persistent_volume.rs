@@ -317,7 +317,7 @@ static PRINTER: Printer = Printer {
         Column::text("VolumeAttributesClass", "Its class of attributes."),
         Column::text("Reason", "Why it failed."),
         AGE,
-        Column::wide("VolumeMode", "File system or block device."),
+        Column::text_for_wide_output("VolumeMode", "File system or block device."),
     ],
     row: |object, now| {
         let spec = &object["spec"];

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::field::{Errors, Path};
-use crate::kinds::core::pod::defaults::fill_pod_template;
+use crate::kinds::core::pod::defaults::fill_pod_template_defaults;
 use crate::kinds::core::pod::spec;
 use crate::table::template::container_names_and_images;
 use crate::table::{self, Column, NAME, Printer};
@@ -29,7 +29,7 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn set_defaults(template: &mut PodTemplate) {
-    fill_pod_template(template.template.get_or_insert_default());
+    fill_pod_template_defaults(template.template.get_or_insert_default());
 }
 
 impl Validate for PodTemplate {

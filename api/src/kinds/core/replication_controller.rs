@@ -41,7 +41,7 @@ fn set_defaults(controller: &mut ReplicationController) {
     let Some(spec) = &mut controller.spec else { return };
     fill(&mut spec.replicas, 1);
     let Some(template) = &mut spec.template else { return };
-    defaults::fill_pod_template(template);
+    defaults::fill_pod_template_defaults(template);
     let labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone());
     if let Some(labels) = labels {
         if spec.selector.as_ref().is_none_or(|selector| selector.is_empty()) {
@@ -55,7 +55,7 @@ fn set_defaults(controller: &mut ReplicationController) {
 
 impl Validate for ReplicationController {
     fn validate(errors: &mut Errors, controller: &Self) {
-        validate_spec(errors, &or_default(&controller.spec));
+        validate_replication_controller_spec(errors, &or_default(&controller.spec));
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, _: &Self, part: Part) {
@@ -70,12 +70,12 @@ impl Validate for ReplicationController {
                 replica_counts,
             );
         } else {
-            validate_spec(errors, &or_default(&new.spec));
+            validate_replication_controller_spec(errors, &or_default(&new.spec));
         }
     }
 }
 
-fn validate_spec(errors: &mut Errors, spec: &ReplicationControllerSpec) {
+fn validate_replication_controller_spec(errors: &mut Errors, spec: &ReplicationControllerSpec) {
     errors
         .counts(&SPEC, &[("minReadySeconds", spec.min_ready_seconds), ("replicas", spec.replicas)]);
     let selector = LabelSelector { match_labels: spec.selector.clone(), match_expressions: None };

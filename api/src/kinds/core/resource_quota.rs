@@ -16,7 +16,7 @@ pub(crate) const ENTRY: Resource = Resource {
     kind: "ResourceQuota",
     plural: "resourcequotas",
     singular: "resourcequota",
-    warn: Some(crate::warnings::resource_quota),
+    warn: Some(crate::warnings::warn_if_quota_requests_exceed_limits),
     returns_deleted: true,
     short_names: &["quota"],
     subresources: &[status_subresource("ResourceQuota", "", "v1")],

@@ -31,8 +31,8 @@ const VIEW_OF_CORE_EVENTS: Legacy = Legacy {
     own_type: true,
     reshaped: true,
     warning: None,
-    to_current: events::to_core,
-    from_current: events::from_core,
+    to_current: events::convert_event_to_core_group,
+    from_current: events::convert_event_from_core_group,
     allows: |_| false,
 };
 
@@ -82,8 +82,8 @@ impl Validate for Event {
         }
         let mut new = json(new);
         let mut old = json(old);
-        events::to_core(&mut new);
-        events::to_core(&mut old);
+        events::convert_event_to_core_group(&mut new);
+        events::convert_event_to_core_group(&mut old);
         let fields =
             [&new, &old].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys());
         for field in fields.collect::<BTreeSet<_>>() {

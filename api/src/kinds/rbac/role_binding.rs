@@ -102,9 +102,9 @@ pub(super) static PRINTER: Printer = Printer {
         NAME,
         Column::text("Role", "The role that is given."),
         AGE,
-        Column::wide("Users", "Users who get it."),
-        Column::wide("Groups", "Groups that get it."),
-        Column::wide("ServiceAccounts", "Service accounts that get it."),
+        Column::text_for_wide_output("Users", "Users who get it."),
+        Column::text_for_wide_output("Groups", "Groups that get it."),
+        Column::text_for_wide_output("ServiceAccounts", "Service accounts that get it."),
     ],
     row: |object, now| {
         let role = &object["roleRef"];

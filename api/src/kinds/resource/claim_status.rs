@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::{
 use serde_json::Value;
 use skiff_codec::decode;
 
-use super::resource_claim::{validate_request_reference, validate_request_references};
+use super::resource_claim::{validate_device_request_exists, validate_request_references};
 use super::{
     MAX_ITEMS, validate_dns_label, validate_driver_data, validate_opaque_config, validate_pool_name,
 };
@@ -114,7 +114,7 @@ fn validate_allocation(
         list(&devices.results),
         &results_path,
         |errors, result, path| {
-            validate_request_reference(errors, &result.request, claim, &path.child("request"));
+            validate_device_request_exists(errors, &result.request, claim, &path.child("request"));
             validate_csi_driver_name(errors, &result.driver, &path.child("driver"));
             validate_pool_name(errors, &result.pool, &path.child("pool"));
             validate_dns_label(errors, &result.device, &path.child("device"));

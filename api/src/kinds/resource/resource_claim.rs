@@ -43,15 +43,15 @@ fn set_defaults(claim: &mut ResourceClaim) {
 pub(super) fn set_device_request_defaults(claim: &mut DeviceClaim) {
     for request in claim.requests.iter_mut().flatten() {
         if let Some(exactly) = &mut request.exactly {
-            default_to_one_device(&mut exactly.allocation_mode, &mut exactly.count);
+            fill_allocation_mode_and_count(&mut exactly.allocation_mode, &mut exactly.count);
         }
         for request in request.first_available.iter_mut().flatten() {
-            default_to_one_device(&mut request.allocation_mode, &mut request.count);
+            fill_allocation_mode_and_count(&mut request.allocation_mode, &mut request.count);
         }
     }
 }
 
-fn default_to_one_device(mode: &mut Option<String>, count: &mut Option<i64>) {
+fn fill_allocation_mode_and_count(mode: &mut Option<String>, count: &mut Option<i64>) {
     fill_text(mode, "ExactCount");
     if mode.as_deref() == Some("ExactCount") && count.is_none_or(|count| count == 0) {
         *count = Some(1);
@@ -123,14 +123,14 @@ pub(super) fn validate_request_references(
 ) {
     let path = path.child("requests");
     validate_bounded_list(errors, MAX_ITEMS, references, &path, |errors, name, path| {
-        validate_request_reference(errors, name, claim, path);
+        validate_device_request_exists(errors, name, claim, path);
     });
     reject_duplicate_keys(errors, references, &path, None);
 }
 
 /// Checks that `name` refers to a device request of the claim. The name has the form
 /// `REQUEST[/ALTERNATIVE]`.
-pub(super) fn validate_request_reference(
+pub(super) fn validate_device_request_exists(
     errors: &mut Errors,
     name: &str,
     claim: &DeviceClaim,

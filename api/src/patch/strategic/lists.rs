@@ -20,7 +20,7 @@ const MAX_ITEMS_PER_KEY: usize = 16;
 
 /// Applies each `$setElementOrder/LIST` directive. The patch for that list is merged here too, so
 /// that the result can be sorted.
-pub(super) fn set_element_orders(
+pub(super) fn apply_list_order_directives(
     object: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
     fields: FieldTypeInfo,
@@ -209,7 +209,7 @@ fn required_merge_key_value(item: &Value, key: &str) -> Result<String, PatchErro
 
 pub(super) fn list_item_type_info(shape: Shape) -> FieldTypeInfo {
     match shape {
-        Shape::List(item) => FieldTypeInfo::of_shape(item.shape()),
+        Shape::List(item) => FieldTypeInfo::of_value_type(item.shape()),
         _ => FieldTypeInfo::Unknown,
     }
 }

@@ -23,7 +23,7 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
-use self::lists::{delete_from_list, list_item_type_info, merge_list, set_element_orders};
+use self::lists::{apply_list_order_directives, delete_from_list, list_item_type_info, merge_list};
 use super::{PatchError, directive};
 use crate::shape::{Element, Field, Merge, Shape, Struct};
 
@@ -63,7 +63,7 @@ impl FieldTypeInfo {
         }
     }
 
-    fn of_shape(shape: Shape) -> FieldTypeInfo {
+    fn of_value_type(shape: Shape) -> FieldTypeInfo {
         match shape {
             Shape::Struct(shape) => FieldTypeInfo::Struct(shape),
             Shape::Map(element) => FieldTypeInfo::Map(element),
@@ -90,7 +90,7 @@ fn merge_map(
         return Ok(());
     }
     apply_retain_keys(object, &mut patch)?;
-    set_element_orders(object, &mut patch, fields)?;
+    apply_list_order_directives(object, &mut patch, fields)?;
     for (key, value) in patch {
         if let Some(list) = key.strip_prefix(directive::DELETE_FROM_LIST) {
             delete_from_list(object, list, &value)?;
@@ -108,7 +108,7 @@ fn merge_map(
                 object.insert(key, Value::Object(without_directives(new)));
             }
             (Some(Value::Object(old)), Value::Object(new)) => {
-                merge_map(old, new, FieldTypeInfo::of_shape(shape))?
+                merge_map(old, new, FieldTypeInfo::of_value_type(shape))?
             }
             (Some(Value::Array(old)), Value::Array(new)) => {
                 let merge = field.map_or(Merge::Replace, |field| field.merge);

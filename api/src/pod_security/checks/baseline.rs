@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use super::restricted;
 use super::words::{
-    all_containers, describe_offenders, format_container_names, has_user_namespace, quote_and_join,
-    report_violation, singular_or_plural, violating_container_names,
+    all_containers, describe_violating_pod_and_containers, format_container_names,
+    has_user_namespace, quote_and_join, report_violation, singular_or_plural,
+    violating_container_names,
 };
 use crate::pod_security::{Version, Violation};
 use crate::untyped::{items, text};
@@ -26,7 +27,8 @@ pub(super) fn check_app_armor(_: Version, pod: &Value) -> Option<Violation> {
     };
     let pod_violates = violates(&pod["spec"]["securityContext"]);
     let names = violating_container_names(pod, &mut violates);
-    let mut offenders: Vec<String> = describe_offenders(pod_violates, &names).into_iter().collect();
+    let mut offenders: Vec<String> =
+        describe_violating_pod_and_containers(pod_violates, &names).into_iter().collect();
     let mut annotations: Vec<String> = pod["metadata"]["annotations"]
         .as_object()
         .into_iter()
@@ -161,7 +163,7 @@ pub(super) fn check_host_ports(_: Version, pod: &Value) -> Option<Violation> {
 /// Checks that no probe or lifecycle handler sets `host`. They must connect to the pod itself,
 /// because otherwise a pod could make its node connect to any host.
 pub(super) fn check_probe_hosts(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.is_at_least(34) {
+    if !version.is_at_least_minor_version(34) {
         return None;
     }
     let mut names = BTreeSet::new();
@@ -195,7 +197,7 @@ pub(super) fn check_probe_hosts(version: Version, pod: &Value) -> Option<Violati
 
 pub(super) fn check_privileged(_: Version, pod: &Value) -> Option<Violation> {
     let names = violating_container_names(pod, |context| context["privileged"] == true);
-    let offenders = describe_offenders(false, &names)?;
+    let offenders = describe_violating_pod_and_containers(false, &names)?;
     report_violation(
         "privileged",
         format!("{offenders} must not set securityContext.privileged=true"),
@@ -215,7 +217,7 @@ pub(super) fn check_se_linux_options(version: Version, pod: &Value) -> Option<Vi
         let kind = text(&options["type"]);
         let is_allowed_type =
             matches!(kind, "" | "container_t" | "container_init_t" | "container_kvm_t")
-                || kind == "container_engine_t" && version.is_at_least(31);
+                || kind == "container_engine_t" && version.is_at_least_minor_version(31);
         let sets_user = !text(&options["user"]).is_empty();
         let sets_role = !text(&options["role"]).is_empty();
         if !is_allowed_type {
@@ -227,7 +229,7 @@ pub(super) fn check_se_linux_options(version: Version, pod: &Value) -> Option<Vi
     };
     let pod_violates = violates(&pod["spec"]["securityContext"]);
     let names = violating_container_names(pod, &mut violates);
-    let offenders = describe_offenders(pod_violates, &names)?;
+    let offenders = describe_violating_pod_and_containers(pod_violates, &names)?;
     let mut problems = Vec::new();
     if !forbidden_types.is_empty() {
         let word = singular_or_plural("type", "types", forbidden_types.len());
@@ -262,7 +264,7 @@ pub(super) fn check_seccomp_profile(_: Version, pod: &Value) -> Option<Violation
     };
     let pod_violates = violates(&pod["spec"]["securityContext"]);
     let names = violating_container_names(pod, &mut violates);
-    let offenders = describe_offenders(pod_violates, &names)?;
+    let offenders = describe_violating_pod_and_containers(pod_violates, &names)?;
     let quoted_types = quote_and_join(forbidden_types.iter().map(String::as_str));
     report_violation(
         "seccompProfile",
@@ -289,9 +291,9 @@ const SAFE_SYSCTLS: [(&str, u32); 12] = [
 
 pub(super) fn check_sysctls(version: Version, pod: &Value) -> Option<Violation> {
     let is_safe = |name: &str| {
-        SAFE_SYSCTLS
-            .iter()
-            .any(|(safe_name, first_minor)| *safe_name == name && version.is_at_least(*first_minor))
+        SAFE_SYSCTLS.iter().any(|(safe_name, first_minor)| {
+            *safe_name == name && version.is_at_least_minor_version(*first_minor)
+        })
     };
     let names: Vec<&str> = items(&pod["spec"]["securityContext"]["sysctls"])
         .iter()
@@ -304,7 +306,8 @@ pub(super) fn check_sysctls(version: Version, pod: &Value) -> Option<Violation> 
 pub(super) fn check_windows_host_process(_: Version, pod: &Value) -> Option<Violation> {
     let violates = |context: &Value| context["windowsOptions"]["hostProcess"] == true;
     let names = violating_container_names(pod, violates);
-    let offenders = describe_offenders(violates(&pod["spec"]["securityContext"]), &names)?;
+    let offenders =
+        describe_violating_pod_and_containers(violates(&pod["spec"]["securityContext"]), &names)?;
     report_violation(
         "hostProcess",
         format!("{offenders} must not set securityContext.windowsOptions.hostProcess=true"),

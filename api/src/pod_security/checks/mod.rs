@@ -16,7 +16,7 @@ pub(super) type PodSecurityCheck = fn(Version, &Value) -> Option<Violation>;
 
 /// The levels at which a `baseline` check runs.
 #[derive(PartialEq)]
-enum AppliesToLevels {
+enum BaselineCheckScope {
     /// The check runs at both the `baseline` and the `restricted` level.
     Both,
     /// The check runs only at the `baseline` level, because `restricted` replaces it with a
@@ -24,19 +24,19 @@ enum AppliesToLevels {
     BaselineOnly,
 }
 
-const BASELINE_CHECKS: [(PodSecurityCheck, AppliesToLevels); 12] = [
-    (baseline::check_app_armor, AppliesToLevels::Both),
-    (baseline::check_capabilities, AppliesToLevels::BaselineOnly),
-    (baseline::check_host_namespaces, AppliesToLevels::Both),
-    (baseline::check_host_path_volumes, AppliesToLevels::BaselineOnly),
-    (baseline::check_host_ports, AppliesToLevels::Both),
-    (baseline::check_probe_hosts, AppliesToLevels::Both),
-    (baseline::check_privileged, AppliesToLevels::Both),
-    (baseline::check_proc_mount, AppliesToLevels::BaselineOnly),
-    (baseline::check_se_linux_options, AppliesToLevels::Both),
-    (baseline::check_seccomp_profile, AppliesToLevels::BaselineOnly),
-    (baseline::check_sysctls, AppliesToLevels::Both),
-    (baseline::check_windows_host_process, AppliesToLevels::Both),
+const BASELINE_CHECKS: [(PodSecurityCheck, BaselineCheckScope); 12] = [
+    (baseline::check_app_armor, BaselineCheckScope::Both),
+    (baseline::check_capabilities, BaselineCheckScope::BaselineOnly),
+    (baseline::check_host_namespaces, BaselineCheckScope::Both),
+    (baseline::check_host_path_volumes, BaselineCheckScope::BaselineOnly),
+    (baseline::check_host_ports, BaselineCheckScope::Both),
+    (baseline::check_probe_hosts, BaselineCheckScope::Both),
+    (baseline::check_privileged, BaselineCheckScope::Both),
+    (baseline::check_proc_mount, BaselineCheckScope::BaselineOnly),
+    (baseline::check_se_linux_options, BaselineCheckScope::Both),
+    (baseline::check_seccomp_profile, BaselineCheckScope::BaselineOnly),
+    (baseline::check_sysctls, BaselineCheckScope::Both),
+    (baseline::check_windows_host_process, BaselineCheckScope::Both),
 ];
 
 const RESTRICTED_CHECKS: [PodSecurityCheck; 7] = [
@@ -54,7 +54,7 @@ pub(super) fn checks_for_policy(policy: Policy) -> impl Iterator<Item = PodSecur
     let is_restricted = policy.level == Level::Restricted;
     let baseline_checks = BASELINE_CHECKS
         .iter()
-        .filter(move |(_, levels)| !is_restricted || *levels == AppliesToLevels::Both)
+        .filter(move |(_, levels)| !is_restricted || *levels == BaselineCheckScope::Both)
         .map(|(check, _)| *check);
     let restricted_checks = RESTRICTED_CHECKS.iter().filter(move |_| is_restricted).copied();
     baseline_checks.chain(restricted_checks)

@@ -7,25 +7,26 @@ use serde_json::Value;
 
 use super::baseline;
 use super::words::{
-    describe_offenders, format_container_names, has_user_namespace, is_exempt_windows_pod,
-    quote_and_join, report_violation, singular_or_plural, violating_container_names,
+    describe_violating_pod_and_containers, format_container_names, has_user_namespace,
+    is_exempt_windows_pod, quote_and_join, report_violation, singular_or_plural,
+    violating_container_names,
 };
 use crate::pod_security::{Version, Violation};
 use crate::untyped::{items, text};
 
 pub(super) fn check_privilege_escalation(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.is_at_least(8) || is_exempt_windows_pod(version, pod) {
+    if !version.is_at_least_minor_version(8) || is_exempt_windows_pod(version, pod) {
         return None;
     }
     let names =
         violating_container_names(pod, |context| context["allowPrivilegeEscalation"] != false);
-    let offenders = describe_offenders(false, &names)?;
+    let offenders = describe_violating_pod_and_containers(false, &names)?;
     let detail = format!("{offenders} must set securityContext.allowPrivilegeEscalation=false");
     report_violation("allowPrivilegeEscalation != false", detail)
 }
 
 pub(super) fn check_capabilities(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.is_at_least(22) {
+    if !version.is_at_least_minor_version(22) {
         return baseline::check_capabilities(version, pod);
     }
     if is_exempt_windows_pod(version, pod) {
@@ -60,7 +61,7 @@ pub(super) fn check_proc_mount(_: Version, pod: &Value) -> Option<Violation> {
         }
         is_forbidden
     });
-    let offenders = describe_offenders(false, &names)?;
+    let offenders = describe_violating_pod_and_containers(false, &names)?;
     let detail = format!(
         "{offenders} must not set securityContext.procMount to {}",
         quote_and_join(forbidden_types)
@@ -114,7 +115,9 @@ pub(super) fn check_run_as_non_root(version: Version, pod: &Value) -> Option<Vio
     }
     let pod_value = &pod["spec"]["securityContext"]["runAsNonRoot"];
     let set_to_false = violating_container_names(pod, |context| context["runAsNonRoot"] == false);
-    if let Some(offenders) = describe_offenders(*pod_value == false, &set_to_false) {
+    if let Some(offenders) =
+        describe_violating_pod_and_containers(*pod_value == false, &set_to_false)
+    {
         return report_violation(
             REASON,
             format!("{offenders} must not set securityContext.runAsNonRoot=false"),
@@ -124,7 +127,7 @@ pub(super) fn check_run_as_non_root(version: Version, pod: &Value) -> Option<Vio
         return None;
     }
     let not_set = violating_container_names(pod, |context| context["runAsNonRoot"].is_null());
-    let offenders = describe_offenders(false, &not_set)?;
+    let offenders = describe_violating_pod_and_containers(false, &not_set)?;
     report_violation(
         REASON,
         format!("pod or {offenders} must set securityContext.runAsNonRoot=true"),
@@ -132,17 +135,20 @@ pub(super) fn check_run_as_non_root(version: Version, pod: &Value) -> Option<Vio
 }
 
 pub(super) fn check_run_as_user(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.is_at_least(23) || has_user_namespace(version, pod) {
+    if !version.is_at_least_minor_version(23) || has_user_namespace(version, pod) {
         return None;
     }
     let runs_as_root = |context: &Value| context["runAsUser"] == 0;
     let names = violating_container_names(pod, runs_as_root);
-    let offenders = describe_offenders(runs_as_root(&pod["spec"]["securityContext"]), &names)?;
+    let offenders = describe_violating_pod_and_containers(
+        runs_as_root(&pod["spec"]["securityContext"]),
+        &names,
+    )?;
     report_violation("runAsUser=0", format!("{offenders} must not set runAsUser=0"))
 }
 
 pub(super) fn check_seccomp_profile(version: Version, pod: &Value) -> Option<Violation> {
-    if !version.is_at_least(19) {
+    if !version.is_at_least_minor_version(19) {
         return baseline::check_seccomp_profile(version, pod);
     }
     if is_exempt_windows_pod(version, pod) {
@@ -155,7 +161,7 @@ pub(super) fn check_seccomp_profile(version: Version, pod: &Value) -> Option<Vio
         return None;
     }
     let names = violating_container_names(pod, |context| context["seccompProfile"].is_null());
-    let offenders = describe_offenders(false, &names)?;
+    let offenders = describe_violating_pod_and_containers(false, &names)?;
     let detail = format!(
         "pod or {offenders} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \
          \"Localhost\""

@@ -46,7 +46,10 @@ pub(super) fn format_container_names(names: &[&str]) -> String {
 
 /// Describes who violates a check, as in `pod and container "a"`. Returns `None` if neither the pod
 /// nor any container violates the check.
-pub(super) fn describe_offenders(pod_violates: bool, container_names: &[&str]) -> Option<String> {
+pub(super) fn describe_violating_pod_and_containers(
+    pod_violates: bool,
+    container_names: &[&str],
+) -> Option<String> {
     let containers = (!container_names.is_empty()).then(|| format_container_names(container_names));
     match (pod_violates, containers) {
         (true, Some(containers)) => Some(format!("pod and {containers}")),
@@ -61,11 +64,11 @@ pub(super) fn report_violation(reason: &'static str, detail: String) -> Option<V
 
 /// Whether the pod is a Windows pod, which is exempt from some checks since Kubernetes 1.25.
 pub(super) fn is_exempt_windows_pod(version: Version, pod: &Value) -> bool {
-    version.is_at_least(25) && pod["spec"]["os"]["name"] == "windows"
+    version.is_at_least_minor_version(25) && pod["spec"]["os"]["name"] == "windows"
 }
 
 /// Whether the pod has its own user namespace, where root has no privileges on the host. The checks
 /// take this into account only since Kubernetes 1.35.
 pub(super) fn has_user_namespace(version: Version, pod: &Value) -> bool {
-    version.is_at_least(35) && pod["spec"]["hostUsers"] == false
+    version.is_at_least_minor_version(35) && pod["spec"]["hostUsers"] == false
 }

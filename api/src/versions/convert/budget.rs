@@ -15,18 +15,22 @@ const UNUSED_LABEL: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-
 
 /// Converts a PodDisruptionBudget from `v1beta1` to `v1`.
 pub(crate) fn to_v1(budget: &mut Value) {
-    convert_empty_selector(budget, "DoesNotExist", "Exists");
+    translate_selector_between_api_versions(budget, "DoesNotExist", "Exists");
 }
 
 /// Converts a PodDisruptionBudget from `v1` to `v1beta1`.
 pub(crate) fn from_v1(budget: &mut Value) {
-    convert_empty_selector(budget, "Exists", "DoesNotExist");
+    translate_selector_between_api_versions(budget, "Exists", "DoesNotExist");
 }
 
 /// Converts a selector whose meaning depends on the version. An empty selector becomes a selector
 /// on [`UNUSED_LABEL`] with the operator `operator_for_empty`. A selector on that label with the
 /// operator `operator_to_clear` becomes empty.
-fn convert_empty_selector(budget: &mut Value, operator_to_clear: &str, operator_for_empty: &str) {
+fn translate_selector_between_api_versions(
+    budget: &mut Value,
+    operator_to_clear: &str,
+    operator_for_empty: &str,
+) {
     let Some(selector) = budget.pointer_mut("/spec/selector") else { return };
     let unused_label_selector =
         |operator: &str| json!({"matchExpressions": [{"key": UNUSED_LABEL, "operator": operator}]});

@@ -49,7 +49,7 @@ pub(crate) fn claim_from_v1(claim: &mut Value) {
 }
 
 /// Converts a ResourceSlice from `v1beta1` to `v1`.
-pub(crate) fn slice_to_v1(slice: &mut Value) {
+pub(crate) fn resource_slice_v1beta1_to_v1(slice: &mut Value) {
     for device in objects_in_list_mut(slice, "/spec/devices") {
         if let Some(Value::Object(basic)) = device.remove("basic") {
             device.extend(basic);
@@ -58,7 +58,7 @@ pub(crate) fn slice_to_v1(slice: &mut Value) {
 }
 
 /// Converts a ResourceSlice from `v1` to `v1beta1`.
-pub(crate) fn slice_from_v1(slice: &mut Value) {
+pub(crate) fn resource_slice_v1_to_v1beta1(slice: &mut Value) {
     for device in objects_in_list_mut(slice, "/spec/devices") {
         let name = device.remove("name");
         let basic = std::mem::take(device);
@@ -69,7 +69,7 @@ pub(crate) fn slice_from_v1(slice: &mut Value) {
 
 /// Converts a ResourceSlice from `v1alpha3` to `v1`.
 pub(crate) fn alpha_slice_to_v1(slice: &mut Value) {
-    slice_to_v1(slice);
+    resource_slice_v1beta1_to_v1(slice);
     for_each_capacity(slice, |capacity| {
         if !capacity.is_object() {
             *capacity = json!({"value": capacity});
@@ -84,7 +84,7 @@ pub(crate) fn alpha_slice_from_v1(slice: &mut Value) {
             *capacity = value.take();
         }
     });
-    slice_from_v1(slice);
+    resource_slice_v1_to_v1beta1(slice);
 }
 
 fn for_each_capacity(slice: &mut Value, change: impl Fn(&mut Value)) {
@@ -126,8 +126,10 @@ mod tests {
         let alpha = device(json!({"name": "d", "basic": {"capacity": {"memory": "1Gi"}}}));
         let new = device(json!({"name": "d", "capacity": {"memory": {"value": "1Gi"}}}));
         type Convert = fn(&mut Value);
-        let conversions: [(Value, Convert, Convert); 2] =
-            [(beta, slice_to_v1, slice_from_v1), (alpha, alpha_slice_to_v1, alpha_slice_from_v1)];
+        let conversions: [(Value, Convert, Convert); 2] = [
+            (beta, resource_slice_v1beta1_to_v1, resource_slice_v1_to_v1beta1),
+            (alpha, alpha_slice_to_v1, alpha_slice_from_v1),
+        ];
         for (old, to_v1, from_v1) in conversions {
             let mut slice = old.clone();
             to_v1(&mut slice);

@@ -18,7 +18,7 @@ const RENAMED_FIELDS: &[(&str, &str)] = &[
 ];
 
 /// Converts an Event from `events.k8s.io/v1` to the core group.
-pub(crate) fn to_core(event: &mut Value) {
+pub(crate) fn convert_event_to_core_group(event: &mut Value) {
     let Value::Object(map) = event else { return };
     for (new, core) in RENAMED_FIELDS {
         rename_field(map, new, core);
@@ -27,15 +27,15 @@ pub(crate) fn to_core(event: &mut Value) {
 
 /// Converts an Event from `events.k8s.io/v1beta1` to the core group. The field `series.state` is
 /// removed, because later versions do not have it.
-pub(crate) fn beta_to_core(event: &mut Value) {
+pub(crate) fn convert_v1beta1_event_to_core_group(event: &mut Value) {
     if let Some(series) = event.get_mut("series").and_then(Value::as_object_mut) {
         series.remove("state");
     }
-    to_core(event);
+    convert_event_to_core_group(event);
 }
 
 /// Converts an Event from the core group to `events.k8s.io/v1`.
-pub(crate) fn from_core(event: &mut Value) {
+pub(crate) fn convert_event_from_core_group(event: &mut Value) {
     let Value::Object(map) = event else { return };
     for (new, core) in RENAMED_FIELDS {
         rename_field(map, core, new);
@@ -53,9 +53,9 @@ mod tests {
         let new = json!({"regarding": {"kind": "Pod"}, "note": "hello", "reason": "R", "deprecatedCount": 2});
         let core = json!({"involvedObject": {"kind": "Pod"}, "message": "hello", "reason": "R", "count": 2});
         let mut event = new.clone();
-        to_core(&mut event);
+        convert_event_to_core_group(&mut event);
         assert_eq!(event, core);
-        from_core(&mut event);
+        convert_event_from_core_group(&mut event);
         assert_eq!(event, new);
     }
 }

@@ -10,7 +10,7 @@
 
 use serde_json::{Value, json};
 
-use super::metrics::{self, TargetOrCurrent};
+use super::metrics::{self, MetricValueKind};
 use super::{ensure_object_field, remove_annotation, rename_field, set_annotation};
 use crate::field::FieldError;
 use crate::meta::annotation;
@@ -52,7 +52,7 @@ const FIELDS_IN_V1_ANNOTATIONS: [FieldInAnnotation; 4] = [
 
 /// Converts a HorizontalPodAutoscaler from `v1` to `v2`.
 pub(crate) fn v1_to_v2(hpa: &mut Value) {
-    FIELDS_IN_V1_ANNOTATIONS.iter().for_each(|field| field.restore_from_annotation(hpa));
+    FIELDS_IN_V1_ANNOTATIONS.iter().for_each(|field| field.restore_field_from_annotation(hpa));
     cpu_percentage_to_metric(hpa, "spec", "targetCPUUtilizationPercentage", "metrics", "target");
     cpu_percentage_to_metric(
         hpa,
@@ -73,7 +73,7 @@ pub(crate) fn v2_to_v1(hpa: &mut Value) {
         "currentMetrics",
         "current",
     );
-    FIELDS_IN_V1_ANNOTATIONS.iter().for_each(|field| field.move_into_annotation(hpa));
+    FIELDS_IN_V1_ANNOTATIONS.iter().for_each(|field| field.move_field_into_annotation(hpa));
     // In `v1`, the status must contain both replica counts.
     if let Some(status) = hpa.get_mut("status").and_then(Value::as_object_mut) {
         status.entry("currentReplicas").or_insert(json!(0));
@@ -83,18 +83,18 @@ pub(crate) fn v2_to_v1(hpa: &mut Value) {
 
 /// Converts a HorizontalPodAutoscaler from `v2beta1` to `v2`.
 pub(crate) fn v2beta1_to_v2(hpa: &mut Value) {
-    BEHAVIOR.restore_from_annotation(hpa);
+    BEHAVIOR.restore_field_from_annotation(hpa);
     for_each_metric_list(hpa, metrics::to_v2);
 }
 
 /// Converts a HorizontalPodAutoscaler from `v2` to `v2beta1`.
 pub(crate) fn v2_to_v2beta1(hpa: &mut Value) {
     for_each_metric_list(hpa, metrics::from_v2);
-    BEHAVIOR.move_into_annotation(hpa);
+    BEHAVIOR.move_field_into_annotation(hpa);
 }
 
 /// Converts a HorizontalPodAutoscaler from `extensions/v1beta1` to `autoscaling/v2`.
-pub(crate) fn extensions_to_v2(hpa: &mut Value) {
+pub(crate) fn convert_extensions_v1beta1_to_v2(hpa: &mut Value) {
     if let Some(spec) = hpa.get_mut("spec").and_then(Value::as_object_mut) {
         rename_field(spec, "scaleRef", "scaleTargetRef");
         if let Some(target) = spec.get_mut("scaleTargetRef").and_then(Value::as_object_mut) {
@@ -109,7 +109,7 @@ pub(crate) fn extensions_to_v2(hpa: &mut Value) {
 }
 
 /// Converts a HorizontalPodAutoscaler from `autoscaling/v2` to `extensions/v1beta1`.
-pub(crate) fn v2_to_extensions(hpa: &mut Value) {
+pub(crate) fn convert_v2_to_extensions_v1beta1(hpa: &mut Value) {
     v2_to_v1(hpa);
     let Some(spec) = hpa.get_mut("spec").and_then(Value::as_object_mut) else { return };
     rename_field(spec, "scaleTargetRef", "scaleRef");
@@ -123,15 +123,15 @@ pub(crate) fn v2_to_extensions(hpa: &mut Value) {
 
 impl FieldInAnnotation {
     /// Removes the field from the autoscaler, and stores its value as JSON in the annotation.
-    fn move_into_annotation(&self, hpa: &mut Value) {
+    fn move_field_into_annotation(&self, hpa: &mut Value) {
         let part = hpa.get_mut(self.part).and_then(Value::as_object_mut);
         let Some(mut value) = part.and_then(|part| part.remove(self.field)) else { return };
         if value.is_null() || value.as_array().is_some_and(Vec::is_empty) {
             return;
         }
         match self.field {
-            "metrics" => metrics::from_v2(&mut value, TargetOrCurrent::Target),
-            "currentMetrics" => metrics::from_v2(&mut value, TargetOrCurrent::Current),
+            "metrics" => metrics::from_v2(&mut value, MetricValueKind::Target),
+            "currentMetrics" => metrics::from_v2(&mut value, MetricValueKind::Current),
             _ => {}
         }
         set_annotation(hpa, self.annotation, value.to_string());
@@ -139,12 +139,12 @@ impl FieldInAnnotation {
 
     /// Restores the field from its annotation, and removes the annotation. If the annotation is not
     /// valid JSON, the autoscaler is left unchanged.
-    fn restore_from_annotation(&self, hpa: &mut Value) {
+    fn restore_field_from_annotation(&self, hpa: &mut Value) {
         let text = annotation(hpa, self.annotation);
         let Some(mut value) = text.and_then(|text| serde_json::from_str(text).ok()) else { return };
         match self.field {
-            "metrics" => metrics::to_v2(&mut value, TargetOrCurrent::Target),
-            "currentMetrics" => metrics::to_v2(&mut value, TargetOrCurrent::Current),
+            "metrics" => metrics::to_v2(&mut value, MetricValueKind::Target),
+            "currentMetrics" => metrics::to_v2(&mut value, MetricValueKind::Current),
             "behavior" => lowercase_first_letter_of_keys(&mut value),
             _ => {}
         }
@@ -172,10 +172,10 @@ fn lowercase_first_letter_of_keys(value: &mut Value) {
     }
 }
 
-fn for_each_metric_list(hpa: &mut Value, change: fn(&mut Value, TargetOrCurrent)) {
+fn for_each_metric_list(hpa: &mut Value, change: fn(&mut Value, MetricValueKind)) {
     let lists = [
-        ("/spec/metrics", TargetOrCurrent::Target),
-        ("/status/currentMetrics", TargetOrCurrent::Current),
+        ("/spec/metrics", MetricValueKind::Target),
+        ("/status/currentMetrics", MetricValueKind::Current),
     ];
     for (pointer, role) in lists {
         if let Some(metrics) = hpa.pointer_mut(pointer) {
@@ -232,7 +232,7 @@ fn metric_to_cpu_percentage(
 
 /// Returns whether the dropped versions accept an autoscaler with this validation error. They
 /// accept a `scaleTargetRef` without an API group.
-pub(crate) fn is_allowed_in_dropped_versions(error: &FieldError) -> bool {
+pub(crate) fn is_allowed_in_removed_versions(error: &FieldError) -> bool {
     error.field == "spec.scaleTargetRef.apiVersion"
 }
 
@@ -301,10 +301,10 @@ mod tests {
             "scaleRef": {"kind": "Deployment", "name": "d", "apiVersion": "extensions/v1beta1", "subresource": "scale"},
             "maxReplicas": 3, "cpuUtilization": {"targetPercentage": 50}}});
         let mut hpa = old.clone();
-        extensions_to_v2(&mut hpa);
+        convert_extensions_v1beta1_to_v2(&mut hpa);
         assert_eq!(hpa["spec"]["scaleTargetRef"]["name"], "d");
         assert_eq!(hpa["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 50);
-        v2_to_extensions(&mut hpa);
+        convert_v2_to_extensions_v1beta1(&mut hpa);
         assert_eq!(hpa, old);
     }
 }

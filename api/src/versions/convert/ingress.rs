@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use super::rename_field;
 
 /// Converts an Ingress from `v1beta1` to `v1`.
-pub(crate) fn to_v1(ingress: &mut Value) {
+pub(crate) fn convert_ingress_to_v1(ingress: &mut Value) {
     let Some(spec) = ingress.get_mut("spec").and_then(Value::as_object_mut) else { return };
     rename_field(spec, "backend", "defaultBackend");
     if let Some(backend) = spec.get_mut("defaultBackend").and_then(Value::as_object_mut) {
@@ -30,7 +30,7 @@ pub(crate) fn to_v1(ingress: &mut Value) {
 }
 
 /// Converts an Ingress from `v1` to `v1beta1`.
-pub(crate) fn from_v1(ingress: &mut Value) {
+pub(crate) fn convert_ingress_from_v1(ingress: &mut Value) {
     let Some(spec) = ingress.get_mut("spec").and_then(Value::as_object_mut) else { return };
     rename_field(spec, "defaultBackend", "backend");
     if let Some(backend) = spec.get_mut("backend").and_then(Value::as_object_mut) {
@@ -102,9 +102,9 @@ mod tests {
             ]}}],
         }});
         let mut ingress = old.clone();
-        to_v1(&mut ingress);
+        convert_ingress_to_v1(&mut ingress);
         assert_eq!(ingress, new);
-        from_v1(&mut ingress);
+        convert_ingress_from_v1(&mut ingress);
         assert_eq!(ingress, old);
     }
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 ///
 /// A Job without a selector gets a generated selector. If it selected pods by its template's
 /// labels, two Jobs with the same template would count each other's pods.
-pub(crate) fn to_batch(job: &mut Value) {
+pub(crate) fn convert_job_to_batch_v1(job: &mut Value) {
     let Some(spec) = job.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let automatic = spec.remove("autoSelector").is_some_and(|auto| auto == true);
     if !automatic && spec.get("selector").is_some_and(|selector| !selector.is_null()) {
@@ -16,7 +16,7 @@ pub(crate) fn to_batch(job: &mut Value) {
 }
 
 /// Converts a Job from `batch/v1` to `extensions/v1beta1`.
-pub(crate) fn from_batch(job: &mut Value) {
+pub(crate) fn convert_job_from_batch_v1(job: &mut Value) {
     let Some(spec) = job.get_mut("spec").and_then(Value::as_object_mut) else { return };
     if spec.remove("manualSelector").is_none_or(|manual| manual != true) {
         spec.insert("autoSelector".to_owned(), json!(true));
@@ -37,13 +37,13 @@ mod tests {
         ];
         for (old, new) in cases {
             let mut job = json!({"spec": old});
-            to_batch(&mut job);
+            convert_job_to_batch_v1(&mut job);
             assert_eq!(job["spec"], new);
-            from_batch(&mut job);
+            convert_job_from_batch_v1(&mut job);
             assert_eq!(job["spec"], old);
         }
         let mut bare = json!({"spec": {}});
-        to_batch(&mut bare);
+        convert_job_to_batch_v1(&mut bare);
         assert_eq!(bare, json!({"spec": {}}));
     }
 }

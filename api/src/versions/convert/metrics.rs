@@ -18,14 +18,14 @@ const SOURCES: &[&str] = &["containerResource", "external", "object", "pods", "r
 
 /// Tells whether a list of metrics contains the target values or the measured values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TargetOrCurrent {
+pub(super) enum MetricValueKind {
     /// The values that the autoscaler tries to reach, in `spec.metrics`.
     Target,
     /// The measured values, in `status.currentMetrics`.
     Current,
 }
 
-impl TargetOrCurrent {
+impl MetricValueKind {
     /// Returns the name of the field that contains the values in a `v2` metric source.
     fn v2_field_name(self) -> &'static str {
         match self {
@@ -36,7 +36,7 @@ impl TargetOrCurrent {
 
     /// Returns the names of the value fields. Each pair has the name in `v2beta1` and the name in
     /// `v2`.
-    fn old_and_new_value_names(self) -> [(&'static str, &'static str); 3] {
+    fn field_names_in_v2beta1_and_v2(self) -> [(&'static str, &'static str); 3] {
         match self {
             Self::Target => [
                 ("targetAverageUtilization", "averageUtilization"),
@@ -54,13 +54,13 @@ impl TargetOrCurrent {
 
 /// Converts a list of metrics from `v2beta1` to `v2`. A metric that already has the `v2` format is
 /// left unchanged.
-pub(super) fn to_v2(metrics: &mut Value, role: TargetOrCurrent) {
-    for_each_source(metrics, |kind, source| source_to_v2(kind, source, role));
+pub(super) fn to_v2(metrics: &mut Value, role: MetricValueKind) {
+    for_each_source(metrics, |kind, source| convert_metric_source_to_v2(kind, source, role));
 }
 
 /// Converts a list of metrics from `v2` to `v2beta1`.
-pub(super) fn from_v2(metrics: &mut Value, role: TargetOrCurrent) {
-    for_each_source(metrics, |kind, source| source_from_v2(kind, source, role));
+pub(super) fn from_v2(metrics: &mut Value, role: MetricValueKind) {
+    for_each_source(metrics, |kind, source| convert_metric_source_from_v2(kind, source, role));
 }
 
 fn for_each_source(metrics: &mut Value, mut change: impl FnMut(&str, &mut Map<String, Value>)) {
@@ -73,7 +73,7 @@ fn for_each_source(metrics: &mut Value, mut change: impl FnMut(&str, &mut Map<St
     }
 }
 
-fn source_to_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCurrent) {
+fn convert_metric_source_to_v2(kind: &str, source: &mut Map<String, Value>, role: MetricValueKind) {
     let is_object = kind == "object";
     // Skip a source that already has the v2 format. The field `target` does not show this for an
     // object metric, because v2beta1 uses `target` for the described object.
@@ -82,7 +82,7 @@ fn source_to_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCurre
         return;
     }
     let mut values = Map::new();
-    for (old, new) in role.old_and_new_value_names() {
+    for (old, new) in role.field_names_in_v2beta1_and_v2() {
         if let Some(value) = source.remove(old) {
             values.insert(new.to_owned(), value);
         }
@@ -106,7 +106,7 @@ fn source_to_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCurre
         }
         source.insert("metric".to_owned(), metric.into());
     }
-    if role == TargetOrCurrent::Target {
+    if role == MetricValueKind::Target {
         let target_type = if values.contains_key("averageUtilization") {
             "Utilization"
         } else if values.contains_key("averageValue") {
@@ -119,7 +119,11 @@ fn source_to_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCurre
     source.insert(role.v2_field_name().to_owned(), values.into());
 }
 
-fn source_from_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCurrent) {
+fn convert_metric_source_from_v2(
+    kind: &str,
+    source: &mut Map<String, Value>,
+    role: MetricValueKind,
+) {
     let Some(Value::Object(mut values)) = source.remove(role.v2_field_name()) else { return };
     if kind == "object" {
         rename_field(source, "describedObject", "target");
@@ -128,7 +132,7 @@ fn source_from_v2(kind: &str, source: &mut Map<String, Value>, role: TargetOrCur
         }
         values.entry("value").or_insert_with(|| json!("0"));
     }
-    for (old, new) in role.old_and_new_value_names() {
+    for (old, new) in role.field_names_in_v2beta1_and_v2() {
         if let Some(value) = values.remove(new) {
             source.insert(old.to_owned(), value);
         }
@@ -156,45 +160,45 @@ mod tests {
         let selector = json!({"matchLabels": {"a": "b"}});
         let cases = [
             (
-                TargetOrCurrent::Target,
+                MetricValueKind::Target,
                 json!({"type": "Resource", "resource": {"name": "memory", "targetAverageUtilization": 60}}),
                 json!({"type": "Resource", "resource": {"name": "memory",
                     "target": {"type": "Utilization", "averageUtilization": 60}}}),
             ),
             (
-                TargetOrCurrent::Target,
+                MetricValueKind::Target,
                 json!({"type": "ContainerResource", "containerResource": {
                     "name": "cpu", "container": "c", "targetAverageValue": "100m"}}),
                 json!({"type": "ContainerResource", "containerResource": {
                     "name": "cpu", "container": "c", "target": {"type": "AverageValue", "averageValue": "100m"}}}),
             ),
             (
-                TargetOrCurrent::Target,
+                MetricValueKind::Target,
                 json!({"type": "Pods", "pods": {"metricName": "hits", "selector": selector, "targetAverageValue": "1k"}}),
                 json!({"type": "Pods", "pods": {"metric": {"name": "hits", "selector": selector},
                     "target": {"type": "AverageValue", "averageValue": "1k"}}}),
             ),
             (
-                TargetOrCurrent::Target,
+                MetricValueKind::Target,
                 json!({"type": "Object", "object": {"target": described, "metricName": "hits", "targetValue": "7"}}),
                 json!({"type": "Object", "object": {"describedObject": described, "metric": {"name": "hits"},
                     "target": {"type": "Value", "value": "7"}}}),
             ),
             (
-                TargetOrCurrent::Target,
+                MetricValueKind::Target,
                 json!({"type": "Object", "object": {"target": described, "metricName": "hits",
                     "targetValue": "0", "averageValue": "7"}}),
                 json!({"type": "Object", "object": {"describedObject": described, "metric": {"name": "hits"},
                     "target": {"type": "AverageValue", "averageValue": "7"}}}),
             ),
             (
-                TargetOrCurrent::Target,
+                MetricValueKind::Target,
                 json!({"type": "External", "external": {"metricName": "queue", "metricSelector": selector, "targetValue": "3"}}),
                 json!({"type": "External", "external": {"metric": {"name": "queue", "selector": selector},
                     "target": {"type": "Value", "value": "3"}}}),
             ),
             (
-                TargetOrCurrent::Current,
+                MetricValueKind::Current,
                 json!({"type": "Resource", "resource": {"name": "cpu",
                     "currentAverageUtilization": 5, "currentAverageValue": "3m"}}),
                 json!({"type": "Resource", "resource": {"name": "cpu",

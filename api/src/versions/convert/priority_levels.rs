@@ -22,41 +22,43 @@ pub(crate) fn v1beta3_to_v1(level: &mut Value) {
     if annotation(level, PRESERVE_ZERO_ANNOTATION).is_some() {
         remove_annotation(level, PRESERVE_ZERO_ANNOTATION);
     } else {
-        remove_shares_if_zero(level);
+        remove_concurrency_shares_if_zero(level);
     }
 }
 
 /// Converts a PriorityLevelConfiguration from `v1` to `v1beta3`.
 pub(crate) fn v1_to_v1beta3(level: &mut Value) {
-    if limited_settings_mut(level).is_some_and(|limited| limited.get(SHARES) == Some(&json!(0))) {
+    if concurrency_limit_settings_mut(level)
+        .is_some_and(|limited| limited.get(SHARES) == Some(&json!(0)))
+    {
         set_annotation(level, PRESERVE_ZERO_ANNOTATION, String::new());
     }
 }
 
 /// Converts a PriorityLevelConfiguration from `v1beta2` or an earlier version to `v1`.
 pub(crate) fn v1beta2_to_v1(level: &mut Value) {
-    if let Some(limited) = limited_settings_mut(level) {
+    if let Some(limited) = concurrency_limit_settings_mut(level) {
         rename_field(limited, OLD_SHARES, SHARES);
     }
-    remove_shares_if_zero(level);
+    remove_concurrency_shares_if_zero(level);
 }
 
 /// Converts a PriorityLevelConfiguration from `v1` to `v1beta2` or an earlier version.
 pub(crate) fn v1_to_v1beta2(level: &mut Value) {
-    if let Some(limited) = limited_settings_mut(level) {
+    if let Some(limited) = concurrency_limit_settings_mut(level) {
         rename_field(limited, SHARES, OLD_SHARES);
     }
 }
 
-fn remove_shares_if_zero(level: &mut Value) {
-    if let Some(limited) = limited_settings_mut(level)
+fn remove_concurrency_shares_if_zero(level: &mut Value) {
+    if let Some(limited) = concurrency_limit_settings_mut(level)
         && limited.get(SHARES) == Some(&json!(0))
     {
         limited.remove(SHARES);
     }
 }
 
-fn limited_settings_mut(level: &mut Value) -> Option<&mut Map<String, Value>> {
+fn concurrency_limit_settings_mut(level: &mut Value) -> Option<&mut Map<String, Value>> {
     level.pointer_mut("/spec/limited")?.as_object_mut()
 }
 

@@ -8,7 +8,7 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 const HOST: &str = "kubernetes.io/hostname";
 
 /// Converts an EndpointSlice from `v1beta1` to `v1`.
-pub(crate) fn to_v1(slice: &mut Value) {
+pub(crate) fn convert_endpoint_slice_to_v1(slice: &mut Value) {
     for endpoint in endpoints_mut(slice) {
         let Some(Value::Object(mut topology)) = endpoint.remove("topology") else { continue };
         if let Some(zone) = topology.remove(ZONE) {
@@ -24,7 +24,7 @@ pub(crate) fn to_v1(slice: &mut Value) {
 }
 
 /// Converts an EndpointSlice from `v1` to `v1beta1`.
-pub(crate) fn from_v1(slice: &mut Value) {
+pub(crate) fn convert_endpoint_slice_from_v1(slice: &mut Value) {
     for endpoint in endpoints_mut(slice) {
         let mut topology = endpoint.remove("deprecatedTopology").unwrap_or_else(|| json!({}));
         if let Some(zone) = endpoint.remove("zone") {
@@ -61,9 +61,9 @@ mod tests {
             {},
         ]});
         let mut slice = old.clone();
-        to_v1(&mut slice);
+        convert_endpoint_slice_to_v1(&mut slice);
         assert_eq!(slice, new);
-        from_v1(&mut slice);
+        convert_endpoint_slice_from_v1(&mut slice);
         assert_eq!(slice, old);
     }
 
@@ -71,8 +71,8 @@ mod tests {
     fn malformed_slices_are_left_unchanged() {
         for odd in [json!({"endpoints": [5, null]}), json!({"endpoints": {}}), json!([])] {
             let mut slice = odd.clone();
-            to_v1(&mut slice);
-            from_v1(&mut slice);
+            convert_endpoint_slice_to_v1(&mut slice);
+            convert_endpoint_slice_from_v1(&mut slice);
             assert_eq!(slice, odd);
         }
     }

@@ -28,7 +28,7 @@ pub(super) fn check_built_in_object(kind: &Resource, object: &Value, warnings: &
         let name = format!("{} {}", kind.api_version(), kind.kind);
         warnings.add(format!("nothing acts on {name}: the object is stored and has no effect"));
     }
-    check_kind_or_part(kind.kind, object, None, warnings);
+    warn_about_ignored_fields(kind.kind, object, None, warnings);
 }
 
 /// Warns about fields without effect in a custom resource of the Gateway API. Other custom
@@ -40,20 +40,20 @@ pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     if group_and_version.is_some_and(|(group, _)| group == crate::gateway::GROUP)
         && GATEWAY_KINDS.contains(&kind)
     {
-        check_kind_or_part(kind, object, None, warnings);
+        warn_about_ignored_fields(kind, object, None, warnings);
     }
 }
 
 /// Warns about fields without effect in a pod's ephemeral containers.
 pub(super) fn check_ephemeral_containers(pod: &Value, warnings: &mut Warnings) {
     for_each_value_at(pod, "spec.ephemeralContainers[]", None, &mut |container, path| {
-        check_kind_or_part("container", container, Some(path), warnings);
+        warn_about_ignored_fields("container", container, Some(path), warnings);
     });
 }
 
 /// Warns about the fields without effect in `value`, and then in the parts that `value` contains.
 /// `place` is the name of a kind, or of a shared part such as `container`.
-fn check_kind_or_part(
+fn warn_about_ignored_fields(
     place: &str,
     value: &Value,
     path: Option<&Path<'_>>,
@@ -81,12 +81,12 @@ fn check_kind_or_part(
     }
     for (part, _, field) in SHARED_PARTS.iter().filter(|(_, within, _)| within.contains(&place)) {
         for_each_value_at(value, field, path, &mut |part_value, path| {
-            check_kind_or_part(part, part_value, Some(path), warnings)
+            warn_about_ignored_fields(part, part_value, Some(path), warnings)
         });
     }
     for (variant, _, pointer, name) in KIND_VARIANTS.iter().filter(|(_, kind, ..)| *kind == place) {
         if value.pointer(pointer).is_some_and(|actual| actual == name) {
-            check_kind_or_part(variant, value, path, warnings);
+            warn_about_ignored_fields(variant, value, path, warnings);
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn set_job_and_cron_job_defaults(spec: &mut JobSpec) {
             fill_text(&mut pattern.status, "True");
         }
     }
-    defaults::fill_pod_template(&mut spec.template);
+    defaults::fill_pod_template_defaults(&mut spec.template);
 }
 
 pub(crate) fn validate_job_spec(errors: &mut Errors, spec: &JobSpec, path: &Path<'_>) {

@@ -141,7 +141,7 @@ static PRINTER: Printer = Printer {
         Column::text("StorageClass", "Its storage class."),
         Column::text("VolumeAttributesClass", "Its class of attributes."),
         AGE,
-        Column::wide("VolumeMode", "File system or block device."),
+        Column::text_for_wide_output("VolumeMode", "File system or block device."),
     ],
     row: |object, now| {
         let spec = &object["spec"];

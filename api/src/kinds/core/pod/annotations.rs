@@ -93,7 +93,7 @@ fn validate_annotation(
 
 /// Checks that the seccomp and AppArmor annotations specify the same profiles as the
 /// `securityContext` fields. `path` is the field path of `spec`.
-pub(super) fn validate_profiles_match_fields(
+pub(super) fn validate_annotations_match_security_context(
     errors: &mut Errors,
     meta: &ObjectMeta,
     spec: &PodSpec,

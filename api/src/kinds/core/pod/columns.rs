@@ -16,10 +16,13 @@ pub(super) static PRINTER: Printer = Printer {
         Column::text("Status", "What the pod is doing, or what keeps it from that."),
         Column::text("Restarts", "How often containers were restarted, and when last."),
         AGE,
-        Column::wide("IP", "Address of the pod."),
-        Column::wide("Node", "Node that runs the pod."),
-        Column::wide("Nominated Node", "Node on which room is being made for the pod."),
-        Column::wide("Readiness Gates", "Readiness gates that are open, of all."),
+        Column::text_for_wide_output("IP", "Address of the pod."),
+        Column::text_for_wide_output("Node", "Node that runs the pod."),
+        Column::text_for_wide_output(
+            "Nominated Node",
+            "Node on which room is being made for the pod.",
+        ),
+        Column::text_for_wide_output("Readiness Gates", "Readiness gates that are open, of all."),
     ],
     row: |pod, now| {
         let summary = summarize_pod(pod);

@@ -14,7 +14,7 @@ use crate::field::{Errors, Path, json, list};
 const ONLY_ADDITIONS: &str = "only additions are allowed (no mutations or deletions)";
 
 /// Rejects an update that adds a scheduling gate. An update may only remove gates.
-pub(super) fn reject_added_gates(
+pub(super) fn reject_added_scheduling_gates(
     errors: &mut Errors,
     new: &PodSpec,
     old: &PodSpec,
@@ -36,7 +36,7 @@ pub(super) fn reject_added_gates(
 ///
 /// `reverted` is a copy of the new spec. This function resets both fields in that copy to their old
 /// values, so that the caller finds no difference when it compares the copy with `old`.
-pub(super) fn validate_and_revert_node_selection(
+pub(super) fn check_then_undo_node_selection_change(
     errors: &mut Errors,
     reverted: &mut PodSpec,
     old: &PodSpec,

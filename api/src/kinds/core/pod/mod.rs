@@ -145,9 +145,14 @@ impl Validate for Pod {
     fn validate(errors: &mut Errors, pod: &Self) {
         let spec = &*or_default(&pod.spec);
         let path = Path::root("spec");
-        validate_whole_pod(errors, pod, spec);
+        validate_pod_spec_and_annotations(errors, pod, spec);
         errors.portability(|errors| {
-            annotations::validate_profiles_match_fields(errors, &pod.metadata, spec, &path)
+            annotations::validate_annotations_match_security_context(
+                errors,
+                &pod.metadata,
+                spec,
+                &path,
+            )
         });
         if !list(&spec.ephemeral_containers).is_empty() {
             let detail = "cannot be set on create";
@@ -173,7 +178,7 @@ impl Validate for Pod {
         // Check the whole pod even if its spec is unchanged. Validation ratcheting runs an update
         // without changes to find the errors that the stored pod already has, and then ignores
         // those errors.
-        validate_whole_pod(errors, new, new_spec);
+        validate_pod_spec_and_annotations(errors, new, new_spec);
         if new_spec == old_spec {
             return;
         }
@@ -203,7 +208,7 @@ impl Validate for Pod {
 
 /// Checks a new or updated pod. This applies the rules for pod templates, and also the rules that
 /// apply only to actual pods.
-fn validate_whole_pod(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
+fn validate_pod_spec_and_annotations(errors: &mut Errors, pod: &Pod, spec: &PodSpec) {
     annotations::validate(errors, &pod.metadata, spec, &annotations::ANNOTATIONS_PATH);
     spec::validate(errors, spec, &SPEC);
     volume::validate_volumes_of_pod(errors, text(&pod.metadata.name), spec);

@@ -23,7 +23,7 @@ pub(super) fn validate_probe(
     purpose: ProbeKind,
     path: &Path<'_>,
 ) {
-    let actions = HandlerActions {
+    let actions = ProbeOrLifecycleActions {
         exec: probe.exec.as_ref(),
         http_get: probe.http_get.as_ref(),
         tcp_socket: probe.tcp_socket.as_ref(),
@@ -80,7 +80,7 @@ fn validate_lifecycle_handler(
     grace_seconds: i64,
     path: &Path<'_>,
 ) {
-    let actions = HandlerActions {
+    let actions = ProbeOrLifecycleActions {
         exec: handler.exec.as_ref(),
         http_get: handler.http_get.as_ref(),
         tcp_socket: handler.tcp_socket.as_ref(),
@@ -91,7 +91,7 @@ fn validate_lifecycle_handler(
 }
 
 /// The actions that a probe or lifecycle handler can specify. Exactly one action must be set.
-struct HandlerActions<'a> {
+struct ProbeOrLifecycleActions<'a> {
     exec: Option<&'a ExecAction>,
     http_get: Option<&'a HTTPGetAction>,
     tcp_socket: Option<&'a TCPSocketAction>,
@@ -99,7 +99,7 @@ struct HandlerActions<'a> {
     sleep: Option<&'a SleepAction>,
 }
 
-impl HandlerActions<'_> {
+impl ProbeOrLifecycleActions<'_> {
     /// Checks the first action that is set, and rejects any further actions. A `sleep` action may
     /// not last longer than `grace_seconds`.
     fn validate(&self, errors: &mut Errors, grace_seconds: i64, path: &Path<'_>) {

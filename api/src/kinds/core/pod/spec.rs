@@ -25,7 +25,7 @@ pub(crate) fn validate_template(errors: &mut Errors, template: &PodTemplateSpec,
     errors.portability(|errors| {
         let meta = or_default(&template.metadata);
         annotations::validate(errors, &meta, spec, &annotations_path);
-        annotations::validate_profiles_match_fields(errors, &meta, spec, &path);
+        annotations::validate_annotations_match_security_context(errors, &meta, spec, &path);
     });
     if !list(&spec.ephemeral_containers).is_empty() {
         let detail = "ephemeral containers not allowed in pod template";

@@ -44,7 +44,7 @@ pub(super) fn validate_spec_update(errors: &mut Errors, new_spec: &PodSpec, old_
         old_tolerations,
         &path.child("tolerations"),
     );
-    gated::reject_added_gates(errors, new_spec, old_spec, &path);
+    gated::reject_added_scheduling_gates(errors, new_spec, old_spec, &path);
 
     // Revert the allowed changes in a copy of the new spec. Any difference that remains is a
     // forbidden change.
@@ -58,7 +58,7 @@ pub(super) fn validate_spec_update(errors: &mut Errors, new_spec: &PodSpec, old_
     reverted.tolerations.clone_from(&old_spec.tolerations);
     reverted.scheduling_gates.clone_from(&old_spec.scheduling_gates);
     if !list(&old_spec.scheduling_gates).is_empty() {
-        gated::validate_and_revert_node_selection(errors, &mut reverted, old_spec, &path);
+        gated::check_then_undo_node_selection_change(errors, &mut reverted, old_spec, &path);
     }
     if old_spec.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0)
         && new_spec.termination_grace_period_seconds == Some(1)

@@ -34,7 +34,7 @@ pub(crate) const ENTRY: Resource = Resource {
     ],
     behaviour: &Typed::<Service> {
         default: Some(set_defaults),
-        prepare: Some(prepare),
+        prepare: Some(fill_family_policy_and_cluster_ips),
         rules: Rules::STATUS,
         printer: &PRINTER,
         selectable: &["spec.clusterIP", "spec.type"],
@@ -107,7 +107,7 @@ fn default_session_affinity(spec: &mut ServiceSpec) {
 /// depend on the cluster, so the API server sets `ipFamilies` when it allocates the addresses.
 ///
 /// These values are set here and not with the defaults, because no field manager owns them.
-fn prepare(service: &mut Service) {
+fn fill_family_policy_and_cluster_ips(service: &mut Service) {
     let Some(spec) = &mut service.spec else { return };
     if text(&spec.type_) == "ExternalName" {
         return;
@@ -124,10 +124,10 @@ fn prepare(service: &mut Service) {
     fill(&mut spec.ip_family_policy, policy.to_owned());
 }
 
-/// Prepares an updated Service as [`prepare`] prepares a new Service. If the type is not
+/// Prepares an updated Service as [`fill_family_policy_and_cluster_ips`] prepares a new Service. If the type is not
 /// `LoadBalancer`, also removes the load balancer's addresses from the status.
 pub(crate) fn prepare_update(service: &mut Service) {
-    prepare(service);
+    fill_family_policy_and_cluster_ips(service);
     if text(&or_default(&service.spec).type_) != "LoadBalancer" {
         let conditions = service.status.take().and_then(|status| status.conditions);
         service.status =
@@ -268,7 +268,7 @@ static PRINTER: Printer = Printer {
         Column::text("External-IP", "Addresses outside the cluster."),
         Column::text("Port(s)", "Ports, with the node's port after a colon."),
         AGE,
-        Column::wide("Selector", "Labels of the pods behind the service."),
+        Column::text_for_wide_output("Selector", "Labels of the pods behind the service."),
     ],
     row: |object, now| {
         let spec = &object["spec"];

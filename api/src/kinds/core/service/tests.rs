@@ -8,7 +8,7 @@ fn spec_with_defaults(spec: Value) -> Value {
     let object = json!({"metadata": {"name": "web"}, "spec": spec});
     let mut object: Service = serde_json::from_value(object).unwrap();
     set_defaults(&mut object);
-    prepare(&mut object);
+    fill_family_policy_and_cluster_ips(&mut object);
     serde_json::to_value(object.spec).unwrap()
 }
 
@@ -55,7 +55,7 @@ fn service_fixture() -> Kind<Service> {
         }),
         default: |service| {
             set_defaults(service);
-            prepare(service);
+            fill_family_policy_and_cluster_ips(service);
         },
     }
 }

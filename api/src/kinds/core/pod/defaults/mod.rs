@@ -19,7 +19,7 @@ use crate::field::{fill, fill_nonzero, fill_text};
 use crate::shape::equal;
 
 /// Fills in the defaults of a workload's pod template.
-pub(crate) fn fill_pod_template(template: &mut PodTemplateSpec) {
+pub(crate) fn fill_pod_template_defaults(template: &mut PodTemplateSpec) {
     fill_pod_spec(template.spec.get_or_insert_default());
 }
 
