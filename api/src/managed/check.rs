@@ -1,4 +1,5 @@
-//! Checks that the configuration of a server-side apply matches the type of its kind.
+//! Checks the object that a client sends in a server-side apply. Its fields and their types must
+//! match the definition of the object's kind.
 //!
 //! Server-side apply always runs this check, regardless of the parameter `fieldValidation`.
 

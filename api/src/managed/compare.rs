@@ -13,7 +13,7 @@ use crate::shape::{Field, Shape, Struct};
 pub struct Changes {
     /// The fields that were added, or whose value has changed.
     pub written: FieldSet,
-    /// Fields that are removed.
+    /// The fields that exist in the old object, but not in the new object.
     pub removed: FieldSet,
 }
 
@@ -80,8 +80,9 @@ fn compare_values(old: Option<&Value>, new: Option<&Value>, tree: FieldGranulari
             compare_items(old, new, tree)
         }
     };
-    // Compare the value as a whole if it has no parts that can have owners, for example because it
-    // is atomic, or empty on both sides.
+    // `children` is `None` if the value cannot be compared field by field or item by item. For
+    // example, it is atomic, or both the old and the new value are empty. In that case, compare the
+    // two values as a whole.
     let Some(children) = children else { return Changes::compare_as_whole_values(old, new) };
     let mut changes = Changes::from_changes_of_children(children);
     changes.written.is_member = old.is_none();
@@ -97,8 +98,9 @@ fn compare_members(
 ) -> Option<Vec<(Element, Changes)>> {
     let before = non_empty_members(old);
     let after = non_empty_members(new);
-    // Go's encoder writes some fields even if they are empty. These fields are added and removed
-    // together with their object.
+    // Kubernetes' Go encoder writes some fields of a struct even if they are empty. So if the
+    // struct itself is added or removed, these fields count as added or removed too, even if the
+    // JSON omits them.
     let is_added_or_removed = old.is_none() != new.is_none();
     let implied_struct = match tree {
         FieldGranularity::Struct(shape) if is_added_or_removed => Some(shape),
@@ -179,8 +181,9 @@ fn compare_items(
 
 type IdentifiedItem<'a> = (Element, &'a Value);
 
-/// Pairs each list item with the path element that identifies it, and sorts the pairs by element.
-/// An item without a key cannot have an owner, so it is left out.
+/// Pairs each list item with its identifier, which is its key fields or its value. Sorts the pairs
+/// by identifier. An item without an identifier is left out, because `managedFields` cannot refer
+/// to it.
 fn list_items_sorted_by_id<'v>(
     items: &'v [Value],
     tree: FieldGranularity<'_>,
@@ -200,7 +203,7 @@ fn next_item_id_to_compare<'a>(
     first_old.into_iter().chain(first_new).min()
 }
 
-/// Removes the items with the given path element from the start of `from`, and returns them.
+/// Removes the list items whose identifier is `element` from the start of `from`, and returns them.
 fn take_leading_items<'a, 'v>(
     from: &mut &'a [IdentifiedItem<'v>],
     element: &Element,
@@ -211,9 +214,11 @@ fn take_leading_items<'a, 'v>(
     taken
 }
 
-/// Returns the empty value that a field has implicitly whenever its parent exists, or `None` if the
-/// field can really be absent. Such implicit values exist because the field is not a pointer in
-/// Kubernetes' Go types. They have no owner.
+/// Returns the value to assume for a field that is missing from its parent object.
+///
+/// A field that is not a pointer in Kubernetes' Go types exists whenever its parent exists. It then
+/// has an empty value, such as `{}` or `0`, which no field manager owns. For a field that can
+/// really be absent, this function returns `None`.
 fn assumed_value_of_missing_field(
     member: ObjectMember<'_>,
     is_added_or_removed: bool,
@@ -227,7 +232,9 @@ fn assumed_value_of_missing_field(
     }
 }
 
-/// Returns `[]` for a list, `0` for an integer that is not a pointer in Go, and otherwise `None`.
+/// Returns the value that an unset field has in Kubernetes' Go types: `[]` for a list, and `0` for
+/// an integer. Returns `None` for other types, and for a pointer to an integer, because an unset
+/// pointer has no value.
 fn zero_value(field: &Field) -> Option<&'static Value> {
     static ZEROS: LazyLock<[Value; 2]> = LazyLock::new(|| [serde_json::json!([]), 0.into()]);
     match field.shape() {

@@ -13,9 +13,11 @@ use serde_json::{Map, Value};
 pub enum Element {
     /// `f:NAME`: a field of an object, or a key of a map.
     Field(Cow<'static, str>),
-    /// `i:N`: the list item at index N. Skiff can parse this form, but never creates it.
+    /// A list item that is identified by its index N, written as `i:N`. Skiff can read this form in
+    /// `managedFields`, but never creates it.
     Index(i64),
-    /// `k:{…}`: the list item with the given key fields, which are a JSON object with sorted names.
+    /// A list item that is identified by its key fields, written as in `k:{"name":"web"}`. The
+    /// string contains these fields as a JSON object, in alphabetical order.
     Key(String),
     /// `v:…`: the list item with the given value, which is written as JSON.
     Value(String),

@@ -23,9 +23,11 @@ fn last_applied_annotation(live: &Value) -> Option<&str> {
     live.get("metadata")?.get("annotations")?.get(LAST_APPLIED)?.as_str()
 }
 
-/// Returns the conflicts that remain after kubectl has taken over the fields of client-side apply.
-/// A field causes no conflict if it still has the value from the `last-applied-configuration`
-/// annotation.
+/// Filters the conflicts of a server-side apply by kubectl, and returns those that remain.
+///
+/// A server-side apply has a conflict if it changes a field that another field manager owns. But
+/// kubectl may change the fields that it set earlier with client-side apply. So a field causes no
+/// conflict if it still has the value from the `last-applied-configuration` annotation.
 ///
 /// `read` converts the object in the annotation to the stored version. If `read` returns `None`,
 /// all conflicts remain.
@@ -70,8 +72,8 @@ pub fn sync_last_applied(object: &mut Value, config: &Value) {
         .filter(|(key, _)| *key != LAST_APPLIED)
         .map(|(key, value)| key.len() + length(value))
         .sum();
-    // If the annotation would exceed the size limit, remove it, because the object would be
-    // invalid.
+    // An object is invalid if its annotations together exceed the size limit. If the new value of
+    // `last-applied-configuration` does not fit, remove that annotation instead of updating it.
     if other_annotations_bytes + LAST_APPLIED.len() + text.len() > MAX_ANNOTATIONS_BYTES {
         annotations.remove(LAST_APPLIED);
     } else {

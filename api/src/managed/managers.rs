@@ -19,12 +19,12 @@ use crate::shape::{Shape, Struct, canonicalize, repair, spelled_like};
 const MAX_UPDATERS: usize = 10;
 const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
-/// The name of the manager that gets all existing fields when an object without `managedFields` is
-/// applied for the first time.
+/// The name of a placeholder field manager. In the first server-side apply to an object without
+/// `managedFields`, this manager becomes the owner of the fields that the object already has.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// The kind of write by which a manager got its fields. `managedFields` is sorted in the order of
-/// these variants.
+/// The type of request with which a field manager wrote its fields: a server-side apply or any
+/// other write. The entries of `managedFields` are sorted in the order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
     /// Server-side apply.
@@ -37,7 +37,7 @@ pub enum Operation {
 /// write.
 #[derive(Debug, Clone, Copy)]
 pub struct Writer<'a> {
-    /// The name of the manager.
+    /// The name of the field manager that makes the write, such as `kubectl`.
     pub manager: &'a str,
     /// The subresource that is written, or an empty string for the object itself.
     pub subresource: &'a str,
@@ -178,7 +178,8 @@ impl Managers {
             subresource: writer.subresource.to_owned(),
             fields: fields(config, object_type),
         };
-        // Take the entry of this manager's previous apply out of the list.
+        // If this field manager has applied the object before, take its old entry out of
+        // `managedFields`.
         let previous_index = managers.0.iter().position(|other| other.is_same_manager(&entry));
         let previous = previous_index.map(|index| managers.0.remove(index));
 
@@ -196,7 +197,8 @@ impl Managers {
         let live = canonical_copy(live, object_type);
         let live = match object_type {
             Type::BuiltIn(shape) => spelled_like(&live, &canonical_object, Shape::Struct(shape)),
-            // Custom resources have no quantity fields, whose notation could differ.
+            // In built-in kinds, the same quantity can be written in different ways. Custom
+            // resources have no quantity fields, so they need no adjustment.
             Type::Custom(_) => Cow::Borrowed(&live),
         };
         let Changes { written, removed } = compare(&live, &canonical_object, object_type);
@@ -212,15 +214,17 @@ impl Managers {
         }
         managers.revoke_ownership(&written, &removed);
         entry.fields.remove_unownable_fields();
-        // Ignore fields that cannot have an owner, so that an empty `uid` or `resourceVersion` in
-        // the configuration does not count as a change.
+        // Find out whether the apply changed anything. Ignore the fields that `managedFields` never
+        // lists, such as `uid` and `resourceVersion`. Otherwise an empty `uid` in the request would
+        // count as a change.
         let changed = [&written, &removed].into_iter().any(|fields| {
             let mut fields = fields.clone();
             fields.remove_unownable_fields();
             !fields.is_empty()
         });
-        // If the new configuration differs from the previous one only in explicit empty values that
-        // have no effect, the manager keeps its previous set of fields.
+        // A request can contain empty values, such as `""`, that have no effect on the stored
+        // object. If this request differs from the same field manager's previous apply only in such
+        // values, keep the set of fields that the manager owned before.
         let present_fields = fields(&canonical_object, object_type);
         let previous_fields =
             previous.as_ref().map(|previous| previous.fields.clone()).unwrap_or_default();
@@ -292,8 +296,10 @@ impl Managers {
         if excess == 0 {
             return;
         }
-        // Sort the results of earlier merges first, so that they are merged again. Otherwise an API
-        // version could get a second `ancient-changes` entry.
+        // Old `managedFields` entries are merged into an entry with the manager name
+        // `ancient-changes`. Sort any existing entries with that name to the front, so that they
+        // are included in this merge. Otherwise an API version could get a second `ancient-changes`
+        // entry.
         self.0.sort_by_cached_key(|entry| {
             (entry.manager != ANCIENT_CHANGES_MANAGER, entry.time.clone(), entry.manager.clone())
         });
@@ -331,7 +337,8 @@ fn canonical_copy(object: &Value, object_type: Type<'_>) -> Value {
         && let Some(shape) = shape
     {
         repair(part, Shape::Struct(shape));
-        // Ignore errors here, because validation rejects an object with malformed values later.
+        // Ignore it if a malformed value cannot be normalized, because validation rejects such an
+        // object later.
         let _ = canonicalize(part, shape);
     }
     object
@@ -374,7 +381,8 @@ impl ManagedFieldsEntry {
             return None;
         }
         let fields = match entry.get("fieldsV1") {
-            // The root object is never a member of the set, so `{}` means the empty set.
+            // A missing or empty `fieldsV1` means that the manager owns no fields. Deeper inside
+            // `fieldsV1`, `{}` marks an owned field, but the whole object is never owned.
             None | Some(Value::Null) => FieldSet::default(),
             Some(fields) => FieldSet { is_member: false, ..FieldSet::parse(fields)? },
         };
@@ -397,7 +405,7 @@ impl ManagedFieldsEntry {
         (self.operation, self.time.as_deref(), &self.manager, &self.api_version, &self.subresource)
     }
 
-    /// Whether two entries belong to the same manager.
+    /// Whether two entries of `managedFields` describe the same field manager.
     fn is_same_manager(&self, other: &Self) -> bool {
         self.identity() == other.identity()
     }
@@ -411,7 +419,8 @@ impl ManagedFieldsEntry {
     }
 }
 
-/// Formats the manager as in conflict messages, such as `"kubectl-edit" using apps/v1`.
+/// Formats the field manager of this entry for the error message about an apply conflict. An
+/// example is `"kubectl-edit" using apps/v1`.
 impl fmt::Display for ManagedFieldsEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.manager)?;

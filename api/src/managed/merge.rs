@@ -40,7 +40,8 @@ pub(super) fn merge_value(live: Value, config: &Value, tree: FieldGranularity<'_
             Value::Array(live),
             Value::Array(new),
         ) => Value::Array(merge_list_items(live, new, tree)),
-        // A `null` in the configuration does not change an object that has fields.
+        // If a server-side apply sends `null` for an existing object that has fields, keep that
+        // object unchanged.
         (
             FieldGranularity::Struct(_) | FieldGranularity::Schema(..) | FieldGranularity::Map(_),
             Value::Object(live),
@@ -55,8 +56,10 @@ pub(super) fn merge_value(live: Value, config: &Value, tree: FieldGranularity<'_
     }
 }
 
-/// Merges two lists item by item. The items in the configuration get the configuration's order. An
-/// item that only the live list has stays in front of the next item that both lists have.
+/// Merges the list from a server-side apply (`config`) into the stored list (`live`), item by item.
+///
+/// The items of `config` keep the order that they have in `config`. Items that are only in `live`
+/// are kept too. Each of them is placed before the next item of `live` that is also in `config`.
 fn merge_list_items(live: Vec<Value>, config: &[Value], tree: FieldGranularity<'_>) -> Vec<Value> {
     let identify = |item: &Value| tree.identify_item(item).ok();
     let config_ids: Vec<Option<Element>> = config.iter().map(identify).collect();
@@ -67,7 +70,8 @@ fn merge_list_items(live: Vec<Value>, config: &[Value], tree: FieldGranularity<'
     let mut live_only_items: Vec<Option<Value>> = Vec::with_capacity(live.len());
     for (element, item) in live_ids.iter().zip(live) {
         match element {
-            // If several live items have the same key, only the first of them is merged.
+            // If several items of the stored list have the same key, only the first of them is
+            // merged with the item from the request.
             Some(element) if in_config.contains_key(element) => {
                 shared_items.entry(element.clone()).or_insert(item);
                 live_only_items.push(None);
@@ -81,8 +85,8 @@ fn merge_list_items(live: Vec<Value>, config: &[Value], tree: FieldGranularity<'
     let mut merged = Vec::with_capacity(live_only_items.len() + config.len());
     let mut live_index = 0;
     for (element, item) in config_ids.iter().zip(config) {
-        // Move the items that only the live list has into the result, up to the next item that both
-        // lists have.
+        // Advance through the stored list until the next item that is also in the request's list.
+        // On the way, move the items that are only in the stored list into the result.
         while live_index < live_only_items.len()
             && (live_only_items[live_index].is_some()
                 || live_ids[live_index].as_ref() != shared_ids.peek().copied())

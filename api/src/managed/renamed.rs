@@ -1,8 +1,9 @@
 //! Translates the field names in `managedFields` between an API version and the stored version.
 //!
-//! An entry of `managedFields` uses the field names of its own `apiVersion`, because clients use
-//! the entry to extract their fields from an object. Skiff computes ownership with the field names
-//! of the stored version.
+//! A few fields have different names in different API versions. Skiff computes ownership with the
+//! names of the version in which it stores the object. But each entry of `managedFields` must use
+//! the names of its own `apiVersion`, because clients use the entry to find their fields in an
+//! object of that version.
 
 use std::borrow::Cow;
 

@@ -13,16 +13,19 @@ use super::Element;
 /// set. The children of a node are sorted, and no child is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
-    /// Whether the path to this node is in the set.
+    /// Each node of the tree stands for one field path, such as `spec.replicas`. This is true if
+    /// that path itself is in the `FieldSet`, and false if only paths below it can be.
     pub(super) is_member: bool,
     pub(super) children: Vec<(Element, FieldSet)>,
 }
 
 impl FieldSet {
-    /// A node that is itself in the set, and has no children.
+    /// A leaf in the tree of field paths: the field itself is in the `FieldSet`, and has no fields
+    /// below it.
     pub(super) const LEAF: FieldSet = FieldSet { is_member: true, children: Vec::new() };
 
-    /// Creates a node from children that may be in any order. Empty children are left out.
+    /// Creates a `FieldSet` for one field from the sets of the fields or list items directly below
+    /// it. These children may be in any order. Empty children are left out.
     pub(super) fn from_children(
         is_member: bool,
         children: impl Iterator<Item = (Element, Self)>,
@@ -52,7 +55,8 @@ impl FieldSet {
     /// Parses the `fieldsV1` of a `managedFields` entry. Returns `None` if it is malformed.
     pub fn parse(fields: &Value) -> Option<Self> {
         let Value::Object(map) = fields else { return None };
-        // In `fieldsV1`, an empty object means that the path to this object is in the set.
+        // In `fieldsV1`, the value `{}` marks a field that the manager owns, and that has no owned
+        // fields below it.
         if map.is_empty() {
             return Some(Self::LEAF);
         }
@@ -77,7 +81,8 @@ impl FieldSet {
         !self.is_member && self.children.is_empty()
     }
 
-    /// Returns the part of the set that begins with `element`, or `None` if no path begins with it.
+    /// Returns the subtree of this `FieldSet` for the field or list item `element`. Returns `None`
+    /// if no field path in the set begins with `element`.
     pub fn child(&self, element: &Element) -> Option<&Self> {
         let index =
             self.children.binary_search_by(|(child_element, _)| child_element.cmp(element)).ok()?;
@@ -190,8 +195,9 @@ impl FieldSet {
         paths
     }
 
-    /// Appends this node's paths to `paths` as long as they fit into `bytes_left`. Returns the
-    /// number of bytes that remain, or `None` if a path did not fit.
+    /// Formats each field path in this `FieldSet`, with `path` as its prefix, and appends it to
+    /// `paths`. The appended paths may use at most `bytes_left` bytes in total. Returns the number
+    /// of bytes that remain, or `None` if a path did not fit.
     fn collect_paths(
         &self,
         path: &mut String,

@@ -11,32 +11,38 @@ use super::{Element, Type};
 use crate::custom::schema::{self, Schema};
 use crate::shape::{self, Field, ListType, Shape, Struct};
 
-/// Describes how a value is divided into parts that can have separate owners.
+/// Server-side apply records which field manager (client) has set, and so owns, each part of an
+/// object. This type describes how one value is divided into such parts: by field, by map key, by
+/// list item, or not at all.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum FieldGranularity<'a> {
-    /// The value is owned as a whole. It is a scalar, or an atomic list, map or struct.
+    /// A value that a field manager can own only as a whole: a scalar, or an atomic list, map or
+    /// struct.
     Leaf,
-    /// An object of a built-in type. Each field is owned separately.
+    /// An object of a built-in type. Each of its fields can belong to a different field manager.
     Struct(&'static Struct),
-    /// A map of a built-in type. Each key is owned separately.
+    /// A map of a built-in type. Each of its keys can belong to a different field manager.
     Map(shape::Element),
-    /// A list in which each item is owned separately. The string lists the key fields that identify
-    /// an item, separated by commas.
+    /// A list in which each item can belong to a different field manager. The string lists the key
+    /// fields that identify an item, separated by commas.
     Keyed(shape::Element, &'static str),
-    /// A list of scalar values, in which each value is owned separately.
+    /// A list of scalar values, in which each value can belong to a different field manager.
     Set,
     /// An object that a CRD's schema describes. Each field is owned separately. The `bool` is true
     /// if the object has its own `apiVersion`, `kind` and `metadata`.
     Schema(&'a Schema, bool),
-    /// A list that a CRD's schema describes. Each item is owned separately.
+    /// A list that a CRD's schema describes. Each of its items can belong to a different field
+    /// manager.
     Items(&'a Schema),
-    /// A value without a known type. Each key of an object is owned separately, and any other value
-    /// is owned as a whole. Kubernetes calls this a "deduced" type.
+    /// A value without a known type, which Kubernetes calls a "deduced" type. If the value is an
+    /// object, each of its keys can belong to a different field manager. A field manager can own
+    /// any other value only as a whole.
     Any,
 }
 
 impl<'a> FieldGranularity<'a> {
-    /// Returns the ownership tree for a complete object of the given type.
+    /// Returns how a complete object of the given type is divided into parts that field managers
+    /// can own.
     pub(super) fn of_object(object: Type<'a>) -> Self {
         match object {
             Type::BuiltIn(shape) => Self::Struct(shape),
@@ -88,7 +94,8 @@ impl<'a> FieldGranularity<'a> {
                 Some(map_key(Self::of_built_in_type(value.shape(), ListType::Default)))
             }
             Self::Schema(_, true) if matches!(name, "apiVersion" | "kind" | "metadata") => {
-                // These three fields are the same in all kinds, so take their types from ConfigMap.
+                // `apiVersion`, `kind` and `metadata` are the same in all kinds, so take their
+                // types from ConfigMap.
                 Self::Struct(Struct::named("core.v1.ConfigMap")?).find_member(name)
             }
             Self::Schema(schema, _) => match (schema.property(name), &schema.additional) {
@@ -104,7 +111,7 @@ impl<'a> FieldGranularity<'a> {
         }
     }
 
-    /// Returns the ownership tree for the items of this list.
+    /// Returns how each item of this list is divided into parts that field managers can own.
     pub(super) fn list_item_granularity(self) -> Self {
         match self {
             Self::Keyed(item, _) => Self::of_built_in_type(item.shape(), ListType::Default),
@@ -115,7 +122,8 @@ impl<'a> FieldGranularity<'a> {
         }
     }
 
-    /// Returns the ownership tree for the field or list item that `element` selects.
+    /// Returns how the field or list item that `element` selects is divided into parts that field
+    /// managers can own.
     pub(super) fn child_granularity(self, element: &Element) -> Self {
         match (self, element) {
             (_, Element::Field(name)) => {
@@ -125,8 +133,9 @@ impl<'a> FieldGranularity<'a> {
         }
     }
 
-    /// Returns the path element that identifies an item of this list. Fails if the item cannot be
-    /// identified, for example because it has no key fields.
+    /// Returns the identifier under which `managedFields` records a list item: the item's key
+    /// fields, or its value. Fails if the item cannot be identified, for example because it has no
+    /// key fields.
     pub(super) fn identify_item(self, item: &Value) -> Result<Element, UnidentifiableItem> {
         match self {
             Self::Keyed(element, keys) => {
@@ -171,19 +180,24 @@ pub(super) enum UnidentifiableItem {
     NoKeys(Vec<String>),
 }
 
-/// The type information for one field or map key of an object, so that it is looked up only once.
+/// The type information for one member of a JSON object. A member is either a declared field or a
+/// map key. Callers keep this struct to avoid repeating the lookup.
 #[derive(Clone, Copy)]
 pub(super) struct ObjectMember<'a> {
-    /// The field's description if the member is a field of a built-in type, and otherwise `None`.
+    /// The description of the field in its built-in type. It is `None` for a map key, and for a
+    /// field that a CRD's schema describes.
     pub(super) field: Option<&'static Field>,
-    /// Whether the member is a field that the object's type declares, rather than a key of a map.
+    /// True for a field that the object's type declares, such as `spec`. False for a key of a map,
+    /// such as a label's key.
     pub(super) is_declared: bool,
-    /// Describes how the member's value is divided into separately owned parts.
+    /// Describes how the value of this field or map key is divided into parts that can belong to
+    /// different field managers.
     pub(super) tree: FieldGranularity<'a>,
 }
 
 impl ObjectMember<'_> {
-    /// Returns the path element for this member, whose name is `name`.
+    /// Returns the step `f:NAME` with which a path in `managedFields` selects this field or map
+    /// key. `name` is the name of the field or key.
     pub(super) fn path_element(self, name: &str) -> Element {
         Element::Field(match self.field {
             Some(field) => Cow::Borrowed(field.name),

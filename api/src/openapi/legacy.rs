@@ -17,10 +17,12 @@ use crate::untyped::Place as _;
 
 /// Describes how the schemas of a removed API version differ from those of the current version.
 struct SchemaDifference {
-    /// The short names of the types that differ, and of all types that refer to them.
+    /// The short names of the types that differ between the removed and the current API version.
+    /// The list also includes all types that refer to those types.
     types: &'static [&'static str],
-    /// Converts a current schema into its old form. It is called with the name and schema of the
-    /// kind itself, and of each type in `types`.
+    /// Converts the schema of a type in the current API version into its schema in the removed API
+    /// version. It is called with the name and schema of the kind itself, and of each type in
+    /// `types`.
     edit: fn(&str, &mut Value),
 }
 
@@ -88,11 +90,13 @@ fn difference_from_current_version(resource: &Resource) -> Option<SchemaDifferen
     }
 }
 
-/// Gives a removed API version its own copies of the types that differ from the current version.
+/// Adapts the OpenAPI schema of a kind to an API version that Kubernetes has removed.
 ///
-/// `name` is the name of the kind's schema, and `definitions` contains the types to which that
-/// schema refers. For each copied type, returns the name of the copy and the name of the current
-/// type.
+/// `schema` is the kind's schema, and `name` is that schema's name. `definitions` contains the
+/// types to which the schema refers. Some of these types were different in the removed version.
+/// Each of them is replaced by an edited copy, whose name belongs to the removed version.
+///
+/// Returns a pair for each replaced type: the name of the copy, and the name of the current type.
 pub(super) fn adapt_schemas_to_removed_version(
     resource: &Resource,
     name: &str,

@@ -27,7 +27,7 @@ pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0
 /// rejects it.
 pub const V2_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
-/// The two versions of OpenAPI.
+/// The version of the OpenAPI specification that a generated document follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OpenApiVersion {
     V2,
@@ -64,7 +64,8 @@ pub fn v3_hash(catalogue: &Catalogue, group: &str, version: &str) -> String {
     hash_openapi_document_inputs(catalogue.members(group, version).iter().copied())
 }
 
-/// Returns a hash that changes whenever a document that describes all kinds changes.
+/// Returns a hash over all served kinds. It changes whenever a document that covers the whole API
+/// changes, such as the OpenAPI v2 document.
 pub fn hash_of_all(catalogue: &Catalogue) -> String {
     hash_openapi_document_inputs(catalogue.all())
 }

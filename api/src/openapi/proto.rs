@@ -1,7 +1,8 @@
 //! Encodes the OpenAPI v2 document as protobuf, which kubectl prefers to JSON.
 //!
-//! The structs below have the names and field numbers of the public protobuf definition of
-//! `openapi.v2.Document`. They contain only the fields that Skiff's documents use.
+//! The structs below have the field numbers of the public protobuf definition of
+//! `openapi.v2.Document`. They contain only the fields that Skiff's documents use. If a struct is
+//! named differently in that definition, its comment gives the name of the protobuf message.
 
 use prost::{Message, Oneof};
 use serde_json::{Map, Value};
@@ -26,6 +27,7 @@ pub(super) fn encode_v2_document(document: &Value) -> Vec<u8> {
     .encode_to_vec()
 }
 
+/// The protobuf message `Document`, which is the root of an OpenAPI v2 document.
 #[derive(Clone, PartialEq, Message)]
 struct OpenApiV2Document {
     #[prost(string, tag = "1")]
@@ -38,6 +40,7 @@ struct OpenApiV2Document {
     definitions: Option<Definitions>,
 }
 
+/// The protobuf message `Info`, which contains the title and version of the API.
 #[derive(Clone, PartialEq, Message)]
 struct ApiTitleAndVersion {
     #[prost(string, tag = "1")]
@@ -46,6 +49,7 @@ struct ApiTitleAndVersion {
     version: String,
 }
 
+/// The protobuf message `Paths`, which lists the URL paths of the API.
 #[derive(Clone, PartialEq, Message)]
 struct ApiUrlPaths {
     #[prost(message, repeated, tag = "2")]
@@ -76,6 +80,7 @@ struct PathItem {
     parameters: Vec<RequestParameterWrapper>,
 }
 
+/// The protobuf message `Operation`, which describes one HTTP method of one URL path.
 #[derive(Clone, PartialEq, Message)]
 struct HttpOperation {
     #[prost(string, repeated, tag = "1")]
@@ -98,6 +103,7 @@ struct HttpOperation {
     vendor_extension: Vec<OpenApiVendorExtension>,
 }
 
+/// The protobuf message `ParametersItem`, which wraps one parameter of an HTTP request.
 #[derive(Clone, PartialEq, Message)]
 struct RequestParameterWrapper {
     #[prost(message, optional, tag = "1")]
@@ -170,12 +176,14 @@ struct PathParameter {
     unique_items: bool,
 }
 
+/// The protobuf message `Responses`, which lists the possible responses to an HTTP request.
 #[derive(Clone, PartialEq, Message)]
 struct HttpResponsesByStatusCode {
     #[prost(message, repeated, tag = "1")]
     response_code: Vec<StatusCodeAndResponse>,
 }
 
+/// The protobuf message `NamedResponseValue`, which pairs an HTTP status code with its response.
 #[derive(Clone, PartialEq, Message)]
 struct StatusCodeAndResponse {
     #[prost(string, tag = "1")]
@@ -184,6 +192,7 @@ struct StatusCodeAndResponse {
     value: Option<HttpResponseWrapper>,
 }
 
+/// The protobuf message `ResponseValue`, which wraps the description of one HTTP response.
 #[derive(Clone, PartialEq, Message)]
 struct HttpResponseWrapper {
     #[prost(message, optional, tag = "1")]
@@ -240,18 +249,21 @@ struct Schema {
     vendor_extension: Vec<OpenApiVendorExtension>,
 }
 
+/// The protobuf message `TypeItem`, which contains the `type` of a schema, such as `string`.
 #[derive(Clone, PartialEq, Message)]
 struct SchemaTypeNames {
     #[prost(string, repeated, tag = "1")]
     value: Vec<String>,
 }
 
+/// The protobuf message `ItemsItem`, which contains the schema for the items of an array.
 #[derive(Clone, PartialEq, Message)]
 struct ArrayItemSchemas {
     #[prost(message, repeated, tag = "1")]
     schema: Vec<Schema>,
 }
 
+/// The protobuf message `NamedAny`: the name and value of an OpenAPI field that begins with `x-`.
 #[derive(Clone, PartialEq, Message)]
 struct OpenApiVendorExtension {
     #[prost(string, tag = "1")]
@@ -260,6 +272,7 @@ struct OpenApiVendorExtension {
     value: Option<YamlEncodedValue>,
 }
 
+/// The protobuf message `Any`, which contains an arbitrary value as YAML text.
 #[derive(Clone, PartialEq, Message)]
 struct YamlEncodedValue {
     #[prost(string, tag = "2")]

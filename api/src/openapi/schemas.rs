@@ -56,9 +56,9 @@ pub(super) fn build_schemas<'a>(
                 &mut schema,
                 &mut definitions,
             ));
-            // Keep the first definition of each type. The core group comes first and has the
-            // complete definitions, while kinds that Kubernetes has dropped bring only simplified
-            // copies.
+            // Several kinds can define the same type, so keep the first definition. The core group
+            // comes first and has the complete definitions. The schemas of kinds that Kubernetes
+            // has removed contain only simplified definitions.
             for (name, definition) in definitions {
                 schemas.entry(name).or_insert(definition);
             }

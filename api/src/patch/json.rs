@@ -17,15 +17,17 @@ pub const MAX_OPERATIONS: usize = 10_000;
 /// Maximum number of bytes that all `copy` operations of a patch may copy together. Without a
 /// limit, each `copy` could double the size of the document.
 const MAX_COPIED_BYTES: usize = 3 << 20;
-/// Maximum size, in bytes, to which `copy` operations may grow a document. This limit is measured
-/// on the document, so it also covers all patches that webhooks and policies add to one request.
+/// Maximum size, in bytes, to which `copy` operations may grow a document. Webhooks and policies
+/// can apply many patches in one request. A limit for each single patch would not bound their total
+/// growth, so this limit applies to the size of the document.
 const MAX_GROWN_BYTES: usize = 2 * MAX_COPIED_BYTES;
 /// Maximum number of values that all operations of a patch may visit or shift together. A `move`
 /// visits everything in the moved value, and inserting or removing a list item shifts the later
 /// items.
 const MAX_TOUCHED_VALUES: usize = 2_000_000;
-/// Maximum nesting depth of the patched document. This is twice the limit of the JSON parser, and
-/// far below the depth at which recursion overflows the stack.
+/// Maximum number of levels to which objects and lists may be nested after a JSON patch. The JSON
+/// parser allows half as many levels. The limit is far below the depth at which recursive functions
+/// overflow the stack.
 const MAX_DEPTH: usize = 256;
 
 /// Applies a JSON patch to an object. After an error, the object may be partly patched, so the
@@ -78,7 +80,8 @@ struct PatchedDocument<'a> {
     /// The number of bytes that `copy` operations may still copy. It is `None` until the first
     /// `copy`.
     copy_bytes_left: Option<usize>,
-    /// The number of values that the operations have visited or shifted so far.
+    /// Measures the work that the JSON patch has caused so far. It counts the values inside each
+    /// moved value, and the list items that change position when an item is inserted or removed.
     touched_values: usize,
 }
 

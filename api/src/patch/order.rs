@@ -17,9 +17,12 @@ pub(super) fn item_identity(item: &Value, key: Option<&str>) -> String {
     }
 }
 
-/// Sorts a merged list. The items that are in `wanted` get the order of `wanted`. All other items
-/// keep their order from `old`, which lists the identities before the patch. Each of these other
-/// items is placed before the first wanted item that it preceded in `old`.
+/// Sorts a list after a strategic merge patch has been merged into it.
+///
+/// `wanted` lists the items whose order the patch specifies, and these items get that order. `old`
+/// gives the order before the patch, with one string from `item_identity` for each item. Items that
+/// are not in `wanted` keep their old order. Each of them is placed before the first item of
+/// `wanted` that came after it in `old`.
 pub(super) fn sort_merged_items(
     merged: Vec<Value>,
     wanted: &[Value],
@@ -45,8 +48,9 @@ pub(super) fn sort_merged_items(
     let mut arranged = Vec::with_capacity(wanted_items.len() + other_items.len());
     let mut other_items = other_items.into_iter().peekable();
     for (_, old_position, item) in wanted_items {
-        // First add the other items that preceded this item in the old list. A new item has no old
-        // position, so nothing has to be added before it.
+        // Before adding this item, add the items that the patch does not list and that came before
+        // this item in the old list. If this item is new, it has no old position, so nothing is
+        // added before it.
         while let Some((_, Some(other_position), _)) = other_items.peek()
             && old_position.is_some_and(|position| *other_position < position)
             && let Some((.., other)) = other_items.next()
@@ -59,7 +63,8 @@ pub(super) fn sort_merged_items(
     arranged
 }
 
-/// Maps each identity to the position at which it first occurs.
+/// Maps each string in `ids` to the position at which it first occurs. Each string identifies one
+/// list item, for example by the value of its merge key.
 fn first_positions(ids: impl Iterator<Item = String>) -> HashMap<String, usize> {
     let mut ranks = HashMap::new();
     for (rank, id) in ids.enumerate() {

@@ -32,8 +32,9 @@ pub fn three_way(
 
 type Object = Map<String, Value>;
 
-/// Removes the fields that are `null` in both manifests. As in kubectl, a `null` in a merge patch
-/// deletes its field only on the first apply. After that, other clients may set the field.
+/// Removes the fields that are `null` both in the previously applied manifest (`original`) and in
+/// the new manifest (`modified`). As in kubectl, a `null` in a merge patch deletes its field only
+/// on the first apply. After that, other clients may set the field.
 fn remove_fields_null_in_both_manifests(original: &mut Object, modified: &mut Object) {
     original.retain(|key, before| match (before, modified.get_mut(key)) {
         (Value::Null, Some(Value::Null)) => {
@@ -121,8 +122,8 @@ fn diff_field(
     }
 }
 
-/// Adds the changes in a list of scalar values, such as `finalizers`, to `patch`. Such a list is
-/// merged like a set.
+/// Computes the patch for a list of scalar values, such as `finalizers`, and adds it to `patch`.
+/// Such a list is merged like a set, so the patch names the values to add and the values to remove.
 fn diff_scalar_list(
     patch: &mut Object,
     key: &str,

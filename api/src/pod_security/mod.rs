@@ -27,7 +27,8 @@ const NEWEST_MINOR_VERSION: u32 = 35;
 pub enum Level {
     /// Allows every pod.
     Privileged,
-    /// Prevents known privilege escalations.
+    /// This level rejects pod settings that are known to allow privilege escalation, such as
+    /// privileged containers.
     Baseline,
     /// Also requires pods to follow hardening practices, such as running as a non-root user.
     Restricted,
@@ -127,11 +128,13 @@ impl fmt::Display for Policy {
 }
 
 impl Policies {
-    /// Reads the policies from a namespace's labels. Returns the policies, and an error for each
-    /// invalid label.
+    /// Reads the Pod Security policies of a namespace from its `pod-security.kubernetes.io/`
+    /// labels. There is one policy for each mode: `enforce`, `audit` and `warn`. Also returns an
+    /// error for each invalid label.
     ///
     /// A missing level means `privileged`, and a missing version means `latest`. An invalid
     /// `enforce` level is treated as `restricted`. If the `warn` level is missing, it is copied
+    /// from `enforce`.
     /// from `enforce`.
     pub fn of(namespace: &Value) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
@@ -171,8 +174,9 @@ impl Policies {
             audit: read_policy("audit", Level::Privileged),
             warn: read_policy("warn", Level::Privileged),
         };
-        // `warn` defaults to `enforce`. Enforcement rejects only pods, so without a warning a user
-        // would not notice that a workload can never create its pods.
+        // If the namespace has no label for the `warn` mode, warn at the level of the `enforce`
+        // mode. That mode rejects only pods, and not workloads such as Deployments. Without a
+        // warning, a user would not notice that a workload can never create its pods.
         let label = |name: &str| labels[format!("{LABEL_PREFIX}{name}")].as_str();
         if label("warn").is_none()
             && let Some(Ok(level)) = label("enforce").map(Level::from_str)

@@ -111,8 +111,9 @@ pub(super) fn counts_against_quota(pod: &Value, now: Timestamp) -> bool {
     let Some(grace_seconds) = pod["metadata"]["deletionGracePeriodSeconds"].as_i64() else {
         return true;
     };
-    // If the node is lost, it never confirms the deletion. So a terminating pod stops counting
-    // when its grace period has expired.
+    // A terminating pod stops counting against ResourceQuotas when its grace period has expired.
+    // Otherwise a pod on a lost node would keep counting, because that node never confirms the
+    // deletion.
     let grace_period = SignedDuration::from_secs(grace_seconds);
     let grace_ends_at = deleted_at.saturating_add(grace_period).unwrap_or(deleted_at);
     now <= grace_ends_at

@@ -17,7 +17,8 @@ pub fn canonicalize(object: &mut Value, shape: &'static Struct) -> Result<(), St
     canonicalize_struct(object, shape).map_err(|(path, message)| format!("{path}: {message}"))
 }
 
-/// The path of a malformed quantity, and the message that says what is wrong with it.
+/// The error for a resource quantity that cannot be parsed. It contains the quantity's field path
+/// and the error message.
 type QuantityError = (String, String);
 
 fn canonicalize_struct(value: &mut Value, shape: &'static Struct) -> Result<(), QuantityError> {
@@ -90,8 +91,8 @@ fn prepend_to_path(name: &str, path: &str) -> String {
     format!("{name}{dot}{path}")
 }
 
-/// Whether each value of this shape can be written in only one way, so that it is already in
-/// canonical form.
+/// Whether each value of this type can be written in only one way, so that it needs no
+/// normalization. This is false for a quantity, for example, because `1000m` equals `1`.
 pub(super) fn is_type_always_canonical(shape: Shape) -> bool {
     use Shape::{List, Map, Number, Open, Quantity, Struct};
     !matches!(shape, Struct(_) | Open(_) | List(_) | Map(_) | Quantity | Number)

@@ -1,8 +1,10 @@
-//! Checks an object against its shape, to find unknown fields and values of the wrong type.
+//! Compares a JSON object with the description of its built-in type, to find unknown fields and
+//! values of the wrong type.
 //!
 //! Deserializing into a Rust type reports neither the path of a wrong value nor the fields that it
-//! ignores. To get that information from serde, the deserializer of every type would have to be
-//! compiled three times. Walking the shape needs only one page of code for all types.
+//! ignores. Getting that information from serde would need additional deserializers, so the
+//! deserialization code of every type would be compiled three times. The check in this file needs
+//! only one page of code for all types.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,5 @@
-//! Compares objects by their meaning instead of their spelling. Kubernetes calls this semantic
-//! equality.
+//! Compares two API objects by the meaning of their values, instead of by how those values are
+//! written. Kubernetes calls this *semantic equality*.
 //!
 //! Two objects in canonical form can still spell a quantity differently. For example, `512Mi` and
 //! `536870912` are equal, but each is stored as it was written. So a comparison first gives equal
@@ -29,8 +29,9 @@ pub fn equal<T: PartialEq + Serialize>(left: &T, right: &T) -> bool {
     let Ok(second) = encode(right) else { return false };
     match shape_of_rust_type(type_name::<T>()) {
         Some(shape) => are_equal_after_normalizing([first, second], shape),
-        // A transparent wrapper has no shape, but it is serialized under the name of the type
-        // that it wraps. So look for shapes with that name.
+        // The Rust type's name belongs to no Kubernetes type. It may be a wrapper that serde
+        // serializes exactly like the Kubernetes type inside it. So look for Kubernetes types with
+        // the struct name that the value reports to serde.
         None => struct_name(left)
             .is_some_and(|name| are_equal_for_all_candidate_types([first, second], name)),
     }
@@ -41,9 +42,12 @@ fn are_equal_after_normalizing(mut values: [Value; 2], shape: &'static Struct) -
         && same(&values[0], &values[1], Shape::Struct(shape))
 }
 
-/// Compares two values if only the name of their type is known. Several API groups and versions can
-/// have a type with this name. The values must be equal under every such type that has all of their
-/// fields, and at least one such type must exist.
+/// Compares two values of a type for which only the name is known, without the API group and
+/// version.
+///
+/// Several built-in types can have this name. Such a type is a candidate if it declares all fields
+/// of both values. Returns true if there is at least one candidate, and the values are equal for
+/// every candidate.
 fn are_equal_for_all_candidate_types(values: [Value; 2], name: &str) -> bool {
     let named = types().filter(|shape| shape.name.rsplit('.').next() == Some(name));
     let fitting =

@@ -10,8 +10,8 @@ use serde_json::{Map, Value};
 use super::canonical::is_type_always_canonical;
 use super::{Field, Shape, Struct};
 
-/// A value of the given shape, serialized with every field that Go's encoder
-/// always writes.
+/// A JSON value together with its type. When it is serialized, the output also has the empty fields
+/// that Kubernetes' Go encoder always writes.
 #[derive(Debug, Clone, Copy)]
 pub struct Full<'a>(pub &'a Value, pub Shape);
 

@@ -59,7 +59,7 @@ pub enum Shape {
     /// Either an object with known fields, or a value of another type. An example is a field that
     /// can contain a JSON schema or `true`.
     Open(&'static Struct),
-    /// A list whose items all have the same shape.
+    /// A list whose items all have the same type.
     List(Element),
     /// A map with string keys.
     Map(Element),
@@ -70,7 +70,7 @@ pub enum Shape {
 pub struct Element(&'static Shape);
 
 impl Element {
-    /// Returns the shape of each list item or map value.
+    /// Returns the type of each list item or map value.
     pub fn shape(self) -> Shape {
         *self.0
     }
@@ -125,7 +125,8 @@ impl Struct {
         format!("{prefix}{}", self.name)
     }
 
-    /// The fields that Go's encoder writes even when they are empty.
+    /// Returns the fields of this type that are always present in Kubernetes' JSON, because Go's
+    /// encoder writes them even when they are empty.
     pub fn always(&self) -> impl Iterator<Item = &Field> {
         self.fields.iter().filter(|field| field.always)
     }
@@ -170,7 +171,7 @@ pub struct Field {
 }
 
 impl Field {
-    /// Returns the shape of the field's value.
+    /// Returns the type of the field's value, such as string, list or object.
     pub fn shape(&self) -> Shape {
         // Cache the parsed shape, because every write request needs the shapes of all fields in its
         // object.
@@ -194,14 +195,15 @@ pub enum Merge {
 /// Says how server-side apply tracks the owners of the items in a list or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListType {
-    /// A list is owned as a whole, but each entry of a map has its own owner.
+    /// A list belongs to a field manager only as a whole. In a map, each key can belong to a
+    /// different field manager.
     Default,
     /// The whole list or map is one value, which is owned and replaced as a whole.
     Atomic,
     /// The list is a set of plain values, and each value has its own owner.
     Set,
-    /// Each item of the list has its own owner. The string contains the names of the fields that
-    /// identify an item, separated by commas.
+    /// In server-side apply, each item of the list can belong to a different field manager. The
+    /// string contains the names of the fields that identify an item, separated by commas.
     Map(&'static str),
 }
 
@@ -266,7 +268,8 @@ fn parse_field_description(name: &'static str, mut words: std::str::Split<'stati
             ("map", keys) => field.list_type = ListType::Map(keys),
             ("default", text) => field.default = Some(text),
             ("always", _) => field.always = true,
-            // Unknown words can be ignored, because a test checks that `types.txt` has none.
+            // Ignore unknown options in a field's line of `types.txt`. A test checks that the file
+            // contains no such options.
             _ => {}
         }
     }

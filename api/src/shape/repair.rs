@@ -24,7 +24,8 @@ pub fn repair(value: &mut Value, shape: Shape) -> bool {
         (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {
             let mut changed = false;
             for (name, value) in map.iter_mut() {
-                // A null field counts as missing, so it needs no repair.
+                // Skip a field whose value is `null`. It counts as missing, so there is no value to
+                // rewrite for decoding.
                 if let Some(field) = shape.field(name).filter(|_| !value.is_null()) {
                     changed |= repair(value, field.shape());
                 }
@@ -69,7 +70,8 @@ fn make_list_or_map_values_decodable<'a>(
         if value.is_null() {
             *value = zero_value(shape);
             repair(value, shape);
-            // For some shapes the zero value is `null` again, so nothing has changed.
+            // The `null` was replaced by the zero value of its type. For some types, such as
+            // timestamps, that zero value is also `null`, which is no change.
             changed |= !value.is_null();
         } else {
             changed |= repair(value, shape);
@@ -82,7 +84,9 @@ fn make_list_or_map_values_decodable<'a>(
 fn remove_api_version_and_kind(item: &mut Value, shape: Shape) -> bool {
     let Shape::Struct(shape) = shape else { return false };
     let Value::Object(item) = item else { return false };
-    // Only a whole object has `metadata`. In other types, such as references, `kind` is data.
+    // Remove `apiVersion` and `kind` only from a whole API object, which is recognized by its field
+    // `metadata`. Other types must keep them. For example, the `kind` of a reference says what the
+    // reference points to.
     if shape.field("metadata").is_none() {
         return false;
     }

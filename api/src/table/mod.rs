@@ -21,7 +21,7 @@ pub(crate) use time::{age, format_time_since};
 
 /// Defines the table that `kubectl get` shows for one kind.
 pub struct Printer {
-    /// All columns, including the columns that only `-o wide` shows.
+    /// All columns of the table, including the columns that only `kubectl get -o wide` shows.
     pub columns: &'static [Column],
     /// The function that returns the cells of one object's row. Its second argument is the current
     /// time, which is used to compute ages.

@@ -28,7 +28,8 @@ pub(crate) fn drop_existing_errors(
         *existing_counts.entry(comparison_key(&error)).or_insert(0_usize) += 1;
     }
     errors.retain(|error| match existing_counts.get_mut(&comparison_key(error)) {
-        // Each error of the stored object cancels only one error of the update.
+        // The stored object already had this error, so do not report it. If the error now occurs
+        // more often than before, the additional occurrences are still reported.
         Some(remaining) if *remaining > 0 => {
             *remaining -= 1;
             false

@@ -16,8 +16,9 @@ use super::convert::{
 };
 use crate::field::FieldError;
 
-/// A dropped API group version, with those of its kinds that Kubernetes removed in the same
-/// release.
+/// An old API version that Kubernetes has removed, such as `apps/v1beta1`, with a list of its
+/// kinds. If the kinds of one version were removed in different Kubernetes releases, the version
+/// has a separate value for each release.
 pub(super) struct RemovedApiVersion {
     pub(super) group: &'static str,
     pub(super) version: &'static str,
@@ -33,21 +34,21 @@ pub(super) struct ReplacementForRemovedKind {
     pub(super) group: &'static str,
     pub(super) version: &'static str,
     pub(super) plural: &'static str,
-    /// The kind, plural and singular name in the dropped version. `None` if they are the same as
-    /// the current names.
+    /// The kind, plural and singular name in the old API version that Kubernetes has removed.
+    /// `None` if they are the same as the current names.
     pub(super) old_names: Option<(&'static str, &'static str, &'static str)>,
-    /// Whether the dropped version has fields with other names, or in other places, than the
-    /// current kind.
+    /// Whether some fields have other names or positions in the old, removed API version than in
+    /// the current version.
     pub(super) reshaped: bool,
     pub(super) to_current: fn(&mut Value),
     pub(super) from_current: fn(&mut Value),
-    /// Returns whether the dropped version accepted objects that have the given validation error in
-    /// the current version.
+    /// Takes a validation error of the current API version. Returns true if the old, removed API
+    /// version accepted objects with that error.
     pub(super) allows: fn(&FieldError) -> bool,
 }
 
-/// Describes a dropped group version, so far without kinds. Kubernetes deprecated the version in
-/// `releases.start`, and removed it in `releases.end`.
+/// Describes an API version that Kubernetes deprecated in the release `releases.start`, and removed
+/// in `releases.end`. The list of kinds starts empty, and `with_kinds` sets it.
 const fn removed_api_version(
     group: &'static str,
     version: &'static str,
@@ -68,8 +69,8 @@ impl RemovedApiVersion {
     }
 }
 
-/// Describes a successor in version `v1` that has the same fields as the dropped kind, so that no
-/// conversion is needed.
+/// Describes the `v1` kind that replaces a kind of a removed API version. Both kinds have the same
+/// fields, so no conversion is needed.
 const fn replacement_without_conversion(
     group: &'static str,
     plural: &'static str,
@@ -86,7 +87,8 @@ const fn replacement_without_conversion(
     }
 }
 
-/// Describes a successor in version `v1` whose fields differ from the fields of the dropped kind.
+/// Describes the `v1` kind that replaces a kind of a removed API version. The fields of the two
+/// kinds differ, so `to_current` and `from_current` convert objects between them.
 const fn replacement_with_conversion(
     group: &'static str,
     plural: &'static str,
@@ -107,8 +109,8 @@ fn allows_no_error(_: &FieldError) -> bool {
     false
 }
 
-/// Describes the successor of a workload kind whose dropped version had a default for
-/// `spec.selector`.
+/// Describes the `apps/v1` kind that replaces a workload kind of a removed API version. In that old
+/// version, `spec.selector` had a default.
 const fn replacement_for_old_workload(plural: &'static str) -> ReplacementForRemovedKind {
     ReplacementForRemovedKind {
         to_current: workloads::to_v1,

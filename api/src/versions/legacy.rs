@@ -7,8 +7,9 @@
 use super::dropped::{REMOVED_API_VERSIONS, RemovedApiVersion, ReplacementForRemovedKind};
 use crate::catalogue::{Legacy, Outline, Resource, Subresource};
 
-/// Builds the catalogue entries for the dropped versions of the kinds in `current`. The entries are
-/// built once, and their memory is kept until the process exits.
+/// Skiff still serves old API versions that Kubernetes has removed. This function builds the
+/// resource definitions for those versions of the kinds in `current`. The definitions are built
+/// once, and their memory is kept until the process exits.
 pub(crate) fn resources_for_removed_api_versions(current: &[Resource]) -> Vec<Resource> {
     let mut entries = Vec::new();
     for dropped in REMOVED_API_VERSIONS {
@@ -24,8 +25,8 @@ pub(crate) fn resources_for_removed_api_versions(current: &[Resource]) -> Vec<Re
     entries
 }
 
-/// Like [`resources_for_removed_api_versions`], but builds the [`Outline`] of each entry, which is the form
-/// that clients use.
+/// Builds an [`Outline`] for each kind in the old API versions that Kubernetes has removed. An
+/// `Outline` is the short description of a resource that clients use.
 pub(crate) fn resource_summaries_for_removed_versions(current: &[Outline]) -> Vec<Outline> {
     let dropped_kinds = REMOVED_API_VERSIONS
         .iter()
@@ -69,8 +70,8 @@ fn build_resource_for_removed_version(
         current.api_version(),
         current.kind,
     );
-    // Subresources of the current group version move to the dropped group version. Other
-    // subresources, such as `scale`, keep their own group version.
+    // A subresource such as `status` has the same API version as its resource, so give it the old,
+    // removed API version too. Other subresources, such as `scale`, keep their own API version.
     let convert_subresource = |subresource: &Subresource| {
         if (subresource.group, subresource.version) != (current.group, current.version) {
             return *subresource;

@@ -48,10 +48,11 @@ pub(crate) const ENTRIES: &[Resource] = &[
     },
 ];
 
-/// The behaviour of a dropped kind that has no generated Rust type. Its objects are only checked
-/// against a shape and stored.
+/// Handles a kind that Kubernetes has removed, and that has no generated Rust type. Its objects are
+/// only checked against a description of their fields, and then stored.
 struct RemovedKindBehaviour {
-    /// The name of the shape that lists the kind's fields and their types.
+    /// The name of the type description that lists the kind's fields, such as
+    /// `policy.v1beta1.PodSecurityPolicy`.
     shape: &'static str,
 }
 

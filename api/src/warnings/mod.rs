@@ -68,9 +68,9 @@ impl Warnings {
 
     /// Returns all warnings about a create or an update of an object of a built-in kind.
     ///
-    /// An update repeats the warnings that the `old` object already caused only if it changes more
-    /// than the metadata and the status. For some kinds, such as Pod, an update never repeats
-    /// warnings, as in Kubernetes.
+    /// In two cases, an update leaves out the warnings that the `old` object already caused:
+    /// - The update changes nothing but the metadata or the status.
+    /// - Kubernetes never repeats warnings for the object's kind, such as Pod.
     pub fn about_write(kind: &Resource, object: &Value, old: Option<&Value>) -> Vec<String> {
         let all_warnings_about = |object| {
             let mut warnings = Self::default();
@@ -105,8 +105,8 @@ impl Warnings {
         })
     }
 
-    /// Returns the warnings for a write to a pod's subresource `ephemeralcontainers`. They are
-    /// about newly added fields that have no effect.
+    /// Returns the warnings for a write to a pod's subresource `ephemeralcontainers`. There is one
+    /// warning for each newly added field of an ephemeral container that Skiff stores but ignores.
     pub fn about_ephemeral_containers(pod: &Value, old: Option<&Value>) -> Vec<String> {
         Self::warnings_introduced_by_update(pod, old, without_effect::check_ephemeral_containers)
     }

@@ -15,7 +15,8 @@ use crate::field::Path;
 use crate::gateway::{self, authority};
 use crate::{mesh, meta, node, volume};
 
-/// The map of an object in which one of Skiff's keys must be set.
+/// Says where Skiff looks for one of its `skiff.dev/` settings in an object: in the labels, the
+/// annotations or the TLS options.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeyLocation {
     Label,
@@ -28,10 +29,11 @@ enum KeyLocation {
 struct SkiffKey {
     name: &'static str,
     location: KeyLocation,
-    /// The kinds on which Skiff reads the key.
+    /// The kinds of objects on which Skiff reads this label, annotation or TLS option.
     kinds: &'static [&'static str],
     accepted_values: &'static [&'static str],
-    /// The part of the warning that explains what happens if the key has any other value.
+    /// Says what happens if this label, annotation or TLS option has a value that is not in
+    /// `accepted_values`. The text becomes part of the warning that the user gets for such a value.
     effect_of_other_values: &'static str,
 }
 
@@ -137,8 +139,8 @@ pub(super) fn check_skiff_keys(kind: &str, object: &Value, warnings: &mut Warnin
     check_object(kind, object, None, warnings);
 }
 
-/// Checks Skiff's keys in a custom resource of the Gateway API. Other custom resources are not
-/// checked.
+/// Checks the `skiff.dev/` labels, annotations and TLS options in a custom resource of the Gateway
+/// API. Other custom resources are not checked.
 pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     if let Some(gvk) = meta::gvk(object)
         && gvk.group == gateway::GROUP
@@ -147,8 +149,8 @@ pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
     }
 }
 
-/// Checks Skiff's keys in `object` and in its templates. `path` is `None` for a whole object, or
-/// the field path if `object` is itself a template.
+/// Checks the `skiff.dev/` labels, annotations and TLS options in `object` and in its templates.
+/// `path` is `None` for a whole object, or the field path if `object` is itself a template.
 fn check_object(kind: &str, object: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
     for key in SKIFF_KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
         key.warn_if_key_invalid_or_misplaced(object, path, warnings);

@@ -16,7 +16,8 @@ pub(super) struct SeenPorts<'a> {
     by_full_definition: HashMap<(PortAndProtocol<'a>, &'a str, i64), String>,
     by_container_port: HashMap<PortAndProtocol<'a>, String>,
     without_host_port: HashMap<PortAndProtocol<'a>, String>,
-    /// The ports by container port, host port, and whether the host IP is empty.
+    /// Finds earlier ports that use the same host port. The key has three parts: the container port
+    /// with its protocol, the host port, and a flag that is true if `hostIP` is empty.
     by_host_port: HashMap<(PortAndProtocol<'a>, i64, bool), String>,
     by_name: HashMap<&'a str, String>,
 }

@@ -1,5 +1,5 @@
-//! Defaults, validation and table columns of the ResourceQuota kind, which limits the resources
-//! that a namespace may use.
+//! Defaults, validation and table columns of the ResourceQuota kind. A ResourceQuota limits the
+//! resources, such as CPU and memory, that the objects in one namespace may use.
 
 use std::collections::BTreeSet;
 

@@ -170,7 +170,8 @@ fn validate_ip_block(errors: &mut Errors, block: &IPBlock, path: &Path<'_>) {
         let Some((except_address, except_prefix_length)) = names::parse_cidr(except) else {
             continue;
         };
-        // A subset has a longer prefix. Shortening that prefix must give the block's network.
+        // Each address range in `except` must be a smaller part of the range in `cidr`. So the
+        // `except` range must have a longer prefix, and its address must lie inside `cidr`.
         let is_strict_subset = except_prefix_length > prefix_length
             && names::parse_cidr(&format!("{except_address}/{prefix_length}")) == Some(network);
         if !is_strict_subset {

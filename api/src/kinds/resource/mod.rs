@@ -26,7 +26,8 @@ const MAX_BYTES: usize = 10 << 10;
 
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// The base for the catalogue entries of this API group. It contains the fields that they share.
+/// The settings that all resources of the API group `resource.k8s.io` share. The definition of each
+/// resource starts from these values.
 const RESOURCE: Resource =
     Resource { group: "resource.k8s.io", returns_deleted: true, ..Resource::BASE };
 

@@ -38,8 +38,8 @@ fn set_defaults(claim: &mut ResourceClaim) {
     }
 }
 
-/// Sets the defaults of each device request in a claim. By default, a request is for exactly one
-/// device.
+/// Sets the default `allocationMode` and `count` of each device request in a ResourceClaim. By
+/// default, a request asks for exactly one device.
 pub(super) fn set_device_request_defaults(claim: &mut DeviceClaim) {
     for request in claim.requests.iter_mut().flatten() {
         if let Some(exactly) = &mut request.exactly {

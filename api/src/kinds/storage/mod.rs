@@ -16,7 +16,8 @@ use crate::validation::{MetaRules, names};
 
 const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
-/// The base for the catalogue entries of this API group. It contains the fields that they share.
+/// The settings that all resources of the API group `storage.k8s.io` share. The definition of each
+/// resource starts from these values.
 const STORAGE: Resource =
     Resource { group: "storage.k8s.io", returns_deleted: true, ..Resource::BASE };
 

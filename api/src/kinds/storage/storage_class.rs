@@ -82,7 +82,9 @@ fn validate_allowed_topologies(errors: &mut Errors, terms: &[TopologySelectorTer
         reject_duplicate_keys(errors, labels.iter().map(|label| &label.key), &path, Some("key"));
         let unordered: BTreeMap<_, BTreeSet<_>> =
             labels.iter().map(|label| (&label.key, label.values.iter().collect())).collect();
-        // As in Kubernetes, a term without label expressions is reported as a duplicate.
+        // Reject a topology term that repeats an earlier term. A term without label expressions is
+        // rejected too. It gets the same `Duplicate` error only because Kubernetes reports it that
+        // way.
         if labels.is_empty() || !seen.insert(unordered) {
             errors.duplicate(&path, "");
         }

@@ -14,8 +14,11 @@ use crate::patch::order::{item_identity, sort_merged_items};
 use crate::patch::{PatchError, directive};
 use crate::shape::{Merge, Shape};
 
-/// Maximum number of patch items that have the same merge key and contain a list. Each such item
-/// traverses the lists of the target item again, so without a limit the work would be quadratic.
+/// Maximum number of items in a patch's list that have the same merge key and contain a nested
+/// list.
+///
+/// All these items are merged into the same item of the object, and each merge reads that item's
+/// nested lists again. Without a limit, the time would grow with the square of the patch's size.
 const MAX_ITEMS_PER_KEY: usize = 16;
 
 /// Applies each `$setElementOrder/LIST` directive. The patch for that list is merged here too, so

@@ -45,7 +45,7 @@ pub fn apply_strategic(
 enum FieldTypeInfo {
     /// The object is a built-in struct with declared fields.
     Struct(&'static Struct),
-    /// The object is a map whose values all have the same shape.
+    /// The object is a map whose values all have the same type.
     Map(Element),
     /// The object's type is unknown, so its lists are replaced instead of merged.
     Unknown,
@@ -146,8 +146,9 @@ fn apply_retain_keys(
     Ok(())
 }
 
-/// Prepares a value that the patch adds to the object, by removing all directives and `null` fields
-/// from it. They would have no effect, because there is no old value to change.
+/// Prepares a value that a strategic merge patch adds to the object. Removes all `null` fields from
+/// the value, and all directives, which are special keys such as `$patch`. Both would have no
+/// effect, because there is no old value to change.
 fn strip_directives(value: Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(without_directives(map)),

@@ -14,7 +14,8 @@ use super::{Level, Policy, Version, Violation};
 /// A function that runs one Pod Security check on a pod. It returns `None` if the pod passes.
 pub(super) type PodSecurityCheck = fn(Version, &Value) -> Option<Violation>;
 
-/// The levels at which a `baseline` check runs.
+/// Says whether a Pod Security check of the `baseline` level also runs at the stricter `restricted`
+/// level.
 #[derive(PartialEq)]
 enum BaselineCheckScope {
     /// The check runs at both the `baseline` and the `restricted` level.

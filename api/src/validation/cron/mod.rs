@@ -58,11 +58,13 @@ pub enum ScheduleError {
     /// A number is below the minimum or above the maximum of its field.
     #[error("{side} of range ({value}) {relation} {bound_name} ({bound}): {text}")]
     Bound {
-        /// The end of the range that is out of bounds. The value is `beginning` or `end`.
+        /// Which number of a range such as `1-5` is out of bounds, as a word for the message:
+        /// `beginning` for the first number, or `end` for the last number.
         side: &'static str,
         /// The number that is out of bounds.
         value: u32,
-        /// Whether the number is `below` or `above` the bound, as a word for the message.
+        /// A word for the error message: `below` if the number in the schedule is too small for its
+        /// cron field, or `above` if the number is too large.
         relation: &'static str,
         /// Whether the violated bound is the `minimum` or the `maximum`, as a word for the message.
         bound_name: &'static str,
@@ -261,8 +263,8 @@ fn parse_integer(text: &str) -> Result<u32, ScheduleError> {
 /// duration is malformed or too long.
 pub fn duration_seconds(text: &str) -> Option<i64> {
     let seconds = skiff_duration::go_nanos(text)? / skiff_duration::SECOND;
-    // Go limits a duration to 292 years. The limit here is higher, because stored schedules may
-    // have longer intervals.
+    // Go limits a duration to 292 years. This function allows more, because a CronJob that is
+    // already stored may have a longer `@every` interval.
     (seconds.abs() < 1_000_000_000_000_000).then_some(seconds as i64)
 }
 

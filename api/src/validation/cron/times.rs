@@ -13,8 +13,8 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 
 use super::{Calendar, Schedule};
 
-/// How many years ahead to search for the next run. A schedule with no run in that period is
-/// treated as impossible, for example February 30.
+/// How many years ahead to search for the next run of a cron schedule. If the schedule has no run
+/// in these years, it is assumed never to run. An example is a schedule for February 30.
 const MAX_SEARCH_YEARS: i16 = 5;
 
 /// The bit set of a schedule's hours when all 24 hours match.
@@ -27,8 +27,8 @@ pub struct Times<'a> {
     pub schedule: &'a Schedule,
     /// The time zone in which the schedule's hours and dates are interpreted.
     pub zone: &'a TimeZone,
-    /// The time at which the schedule became active. All run times are later, and the first
-    /// interval of an `@every` schedule starts at this time.
+    /// The time at which the cron schedule became active. Only runs after this time are returned. A
+    /// schedule such as `@every 1h` counts its intervals from this time.
     pub since: Timestamp,
 }
 

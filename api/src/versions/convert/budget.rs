@@ -1,16 +1,16 @@
 //! Converts PodDisruptionBudgets between `policy/v1beta1` and `policy/v1`.
 //!
-//! An empty selector selects no pods in `v1beta1`, but all pods in `v1`. To keep a selector's
-//! meaning, the conversion exchanges the selectors in each row of this table:
+//! An empty selector (`{}`) selects no pods in `v1beta1`, but all pods in `v1`. To keep a
+//! selector's meaning, the conversion uses a special label that no pod has:
 //!
-//! | pods | v1beta1 | v1 |
-//! |---|---|---|
-//! | none | `{}` | a label exists that no pod has |
-//! | all | that label does not exist | `{}` |
+//! - To select no pods, `v1beta1` uses `{}`, and `v1` requires that the special label exists.
+//! - To select all pods, `v1` uses `{}`, and `v1beta1` requires that the special label does not
+//!   exist.
 
 use serde_json::{Value, json};
 
-/// A label that no pod has. A selector on this label therefore matches either no pods or all pods.
+/// A label that no pod has. A selector that requires this label matches no pods. A selector that
+/// requires its absence matches all pods.
 const UNUSED_LABEL: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
 
 /// Converts a PodDisruptionBudget from `v1beta1` to `v1`.
@@ -23,9 +23,11 @@ pub(crate) fn from_v1(budget: &mut Value) {
     translate_selector_between_api_versions(budget, "Exists", "DoesNotExist");
 }
 
-/// Converts a selector whose meaning depends on the version. An empty selector becomes a selector
-/// on [`UNUSED_LABEL`] with the operator `operator_for_empty`. A selector on that label with the
-/// operator `operator_to_clear` becomes empty.
+/// Rewrites the selector of a PodDisruptionBudget so that it selects the same pods in the other API
+/// version. This is needed because an empty selector has opposite meanings in `v1beta1` and `v1`.
+///
+/// - An empty selector is replaced by one that tests [`UNUSED_LABEL`] with `operator_for_empty`.
+/// - A selector that tests that label with `operator_to_clear` is replaced by an empty selector.
 fn translate_selector_between_api_versions(
     budget: &mut Value,
     operator_to_clear: &str,

@@ -137,8 +137,9 @@ impl FieldInAnnotation {
         set_annotation(hpa, self.annotation, value.to_string());
     }
 
-    /// Restores the field from its annotation, and removes the annotation. If the annotation is not
-    /// valid JSON, the autoscaler is left unchanged.
+    /// Moves a `v2` field of an autoscaler, such as `spec.behavior`, back from the annotation in
+    /// which an old API version keeps it. The annotation is removed. If the annotation is not valid
+    /// JSON, the autoscaler is left unchanged.
     fn restore_field_from_annotation(&self, hpa: &mut Value) {
         let text = annotation(hpa, self.annotation);
         let Some(mut value) = text.and_then(|text| serde_json::from_str(text).ok()) else { return };
@@ -184,8 +185,12 @@ fn for_each_metric_list(hpa: &mut Value, change: fn(&mut Value, MetricValueKind)
     }
 }
 
-/// Replaces the CPU percentage in `field` by an entry in the list of metrics `list_field`. The
-/// entry contains the percentage below `value_field`, which is `target` or `current`.
+/// Converts the CPU percentage of a `v1` autoscaler into an item of the `v2` list of metrics.
+///
+/// - `part` is `spec` or `status`.
+/// - `field` is the `v1` field to remove, such as `targetCPUUtilizationPercentage`.
+/// - `list_field` is the `v2` list that gets the new item, such as `metrics`.
+/// - `value_field` is the item's field that gets the percentage: `target` or `current`.
 fn cpu_percentage_to_metric(
     hpa: &mut Value,
     part: &str,
@@ -230,8 +235,8 @@ fn metric_to_cpu_percentage(
     }
 }
 
-/// Returns whether the dropped versions accept an autoscaler with this validation error. They
-/// accept a `scaleTargetRef` without an API group.
+/// Returns whether the old API versions that Kubernetes has removed accept an autoscaler with this
+/// validation error. Those versions accept a `scaleTargetRef` without an API group.
 pub(crate) fn is_allowed_in_removed_versions(error: &FieldError) -> bool {
     error.field == "spec.scaleTargetRef.apiVersion"
 }

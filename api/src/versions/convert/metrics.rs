@@ -34,8 +34,8 @@ impl MetricValueKind {
         }
     }
 
-    /// Returns the names of the value fields. Each pair has the name in `v2beta1` and the name in
-    /// `v2`.
+    /// Returns the names of the fields that contain a metric's target or measured value. Each pair
+    /// has the field's name in `v2beta1` and its name in `v2`.
     fn field_names_in_v2beta1_and_v2(self) -> [(&'static str, &'static str); 3] {
         match self {
             Self::Target => [
@@ -75,8 +75,9 @@ fn for_each_source(metrics: &mut Value, mut change: impl FnMut(&str, &mut Map<St
 
 fn convert_metric_source_to_v2(kind: &str, source: &mut Map<String, Value>, role: MetricValueKind) {
     let is_object = kind == "object";
-    // Skip a source that already has the v2 format. The field `target` does not show this for an
-    // object metric, because v2beta1 uses `target` for the described object.
+    // Skip a metric that already has the `v2` format, which is recognized by a field that only `v2`
+    // has. Usually that field is `target` or `current`. But a metric of the type `Object` also has
+    // a `target` in `v2beta1`, so look for `describedObject` there.
     let field_only_in_v2 = if is_object { "describedObject" } else { role.v2_field_name() };
     if source.contains_key(field_only_in_v2) {
         return;
@@ -91,8 +92,8 @@ fn convert_metric_source_to_v2(kind: &str, source: &mut Map<String, Value>, role
         rename_field(source, "target", "describedObject");
         if let Some(average) = source.remove("averageValue") {
             values.insert("averageValue".to_owned(), average);
-            // `v2beta1` requires a plain value even if the metric uses an average, so a zero is
-            // only a placeholder.
+            // In `v2beta1`, a metric of the type `Object` must have a total value even if it uses
+            // `averageValue`. A total of zero then only fills that required field, so remove it.
             if values.get("value").is_some_and(is_zero) {
                 values.remove("value");
             }

@@ -33,7 +33,8 @@ fn rename_field(map: &mut Map<String, Value>, from: &str, to: &str) {
 }
 
 /// Returns the JSON object in `field`, and creates it if the field is missing or null. Returns
-/// `None` if the field has another type. The current kind rejects such a value later.
+/// `None` if the field has another type. Such a value is rejected later, after the conversion to
+/// the current API version.
 fn ensure_object_field<'a>(
     object: &'a mut Value,
     field: &str,

@@ -42,7 +42,8 @@ pub(crate) fn to_v1(object: &mut Value) {
     match kind.as_str() {
         "Deployment" => {
             if is_extensions_version {
-                // This version has no limits by default. In `apps/v1`, `i32::MAX` means "no limit".
+                // By default, a Deployment in `extensions/v1beta1` keeps all old revisions and has
+                // no progress deadline. In `apps/v1`, the value `i32::MAX` has the same effect.
                 spec.entry("revisionHistoryLimit").or_insert(json!(i32::MAX));
                 spec.entry("progressDeadlineSeconds").or_insert(json!(i32::MAX));
                 set_rolling_update_defaults(spec, &[("maxSurge", 1), ("maxUnavailable", 1)]);

@@ -5,12 +5,15 @@
 
 use crate::gateway::authority;
 
-/// The map keys that do have an effect in Skiff. A `*` in [`FIELDS_WITHOUT_EFFECT`] does not match
-/// them.
+/// The keys in a listener's `tls.options` that Skiff supports. They cause no warning about an
+/// ignored field, even if a `*` pattern in [`FIELDS_WITHOUT_EFFECT`] would match them.
 pub(super) const KEYS_WITH_EFFECT: &[&str] = &[authority::OPTION, authority::HOSTS_OPTION];
 
-/// The fields that have no effect. Each row has the kinds or shared parts that contain the fields,
-/// the field paths, and the text that tells the user the consequence.
+/// The fields that Skiff stores but ignores. Each row has three columns:
+///
+/// 1. Where the fields occur: kinds such as `Pod`, or nested structures such as `container`.
+/// 2. The field paths.
+/// 3. The text that tells the user the consequence.
 pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (
         &["volume", "PersistentVolume spec"],
@@ -162,9 +165,13 @@ pub(super) const SHARED_PARTS: &[(&str, &[&str], &str)] = &[
     ("PersistentVolume spec", &["PersistentVolume"], "spec"),
 ];
 
-/// Named subsets of a kind's objects, for warnings that apply only to those objects. Each row has
-/// the subset's name, the kind, a JSON pointer, and the value that an object must have at that
-/// pointer.
+/// Some warnings apply only to certain objects of a kind, such as StorageClasses with Skiff's local
+/// provisioner. Each row defines such a group of objects, and has four columns:
+///
+/// 1. The group's name, which [`FIELDS_WITHOUT_EFFECT`] uses.
+/// 2. The kind of the objects.
+/// 3. The JSON pointer to a field.
+/// 4. The value that this field has in the objects of the group.
 pub(super) const KIND_VARIANTS: &[(&str, &str, &str, &str)] = &[
     ("StorageClass of local volumes", "StorageClass", "/provisioner", "skiff.dev/local"),
     ("IngressClass of Skiff", "IngressClass", "/spec/controller", crate::gateway::CONTROLLER),

@@ -51,8 +51,9 @@ pub(super) fn check_ephemeral_containers(pod: &Value, warnings: &mut Warnings) {
     });
 }
 
-/// Warns about the fields without effect in `value`, and then in the parts that `value` contains.
-/// `place` is the name of a kind, or of a shared part such as `container`.
+/// Warns about each field in `value` that Skiff stores but ignores. Then does the same for nested
+/// structures, such as the containers of a pod. `place` says what `value` is: the name of a kind,
+/// or of a nested structure such as `container`.
 fn warn_about_ignored_fields(
     place: &str,
     value: &Value,

@@ -12,8 +12,14 @@ use serde_json::Value;
 use crate::field::{Errors, Path, text};
 use crate::validation::names;
 
-/// Drops the data sources of a claim that Kubernetes ignores. Then makes a remaining source appear
-/// in both `dataSource` and `dataSourceRef`.
+/// Prepares the fields that name the source from which a PersistentVolumeClaim copies its data.
+///
+/// Kubernetes ignores two kinds of source, so this function removes them:
+/// - a `dataSourceRef` that specifies a namespace;
+/// - a `dataSource` that is neither a PersistentVolumeClaim nor a VolumeSnapshot, unless a
+///   `dataSourceRef` remains.
+///
+/// If only one of the two fields is then set, its value is copied to the other field.
 pub(super) fn prepare_data_source(claim: &mut PersistentVolumeClaim) {
     const SUPPORTED_KINDS: [(&str, &str); 2] =
         [("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
@@ -26,8 +32,12 @@ pub(super) fn prepare_data_source(claim: &mut PersistentVolumeClaim) {
     sync_data_source_fields(spec);
 }
 
-/// Returns the function that prepares the data source in an update of the claim `old`. If the
-/// stored claim has a data source, that function drops nothing.
+/// Returns the function that prepares `dataSource` and `dataSourceRef` when the stored
+/// PersistentVolumeClaim `old` is updated.
+///
+/// If `old` has no data source, the update is prepared like a new claim, so unsupported sources are
+/// removed. Otherwise the returned function removes no source, and only copies one field to the
+/// other.
 pub(crate) fn prepare_function_for_update(old: &Value) -> fn(&mut PersistentVolumeClaim) {
     if old["spec"]["dataSource"].is_null() && old["spec"]["dataSourceRef"].is_null() {
         prepare_data_source

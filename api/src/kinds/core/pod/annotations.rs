@@ -26,7 +26,8 @@ pub(super) fn is_mirror_pod(meta: &ObjectMeta) -> bool {
     annotation_value(meta, MIRROR).is_some()
 }
 
-/// Checks the special annotations of a pod or pod template. `path` is the field path of the
+/// Checks the annotations of a pod or pod template that Kubernetes interprets: those for mirror
+/// pods, deletion cost, tolerations, seccomp and AppArmor. `path` is the field path of the
 /// annotations.
 pub(super) fn validate(errors: &mut Errors, meta: &ObjectMeta, spec: &PodSpec, path: &Path<'_>) {
     let Some(annotations) = &meta.annotations else { return };

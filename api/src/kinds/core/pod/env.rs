@@ -140,8 +140,10 @@ fn validate_key_reference(errors: &mut Errors, name: &str, key: &str, path: &Pat
     errors.required_format(&path.child("key"), key, names::config_key);
 }
 
-/// Checks the name in a reference to a ConfigMap or Secret. The name's format is only a portability
-/// rule, because an optional reference with a malformed name simply finds no object.
+/// Checks the name in a reference to a ConfigMap or Secret. The name must not be empty.
+///
+/// The name's format is checked only for compatibility with Kubernetes. Skiff does not depend on
+/// that check, because an optional reference with a malformed name simply finds no object.
 fn validate_referenced_name(errors: &mut Errors, name: &str, rule: Format, path: &Path<'_>) {
     errors.non_empty(name, path);
     errors.portability(|errors| errors.optional_format(path, name, rule));

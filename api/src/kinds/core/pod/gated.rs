@@ -31,11 +31,12 @@ pub(super) fn reject_added_scheduling_gates(
     }
 }
 
-/// Checks that an update only narrows the node selector and the node affinity of a pod with
-/// scheduling gates.
+/// Checks an update of a pod that has scheduling gates. The update may change the node selector and
+/// the node affinity, but only so that no additional nodes match.
 ///
-/// `reverted` is a copy of the new spec. This function resets both fields in that copy to their old
-/// values, so that the caller finds no difference when it compares the copy with `old`.
+/// `reverted` is a copy of the new spec. The caller later compares this copy with `old` to find
+/// forbidden changes. The two fields that are checked here must not appear in that comparison, so
+/// this function sets them to their old values in the copy.
 pub(super) fn check_then_undo_node_selection_change(
     errors: &mut Errors,
     reverted: &mut PodSpec,

@@ -175,9 +175,10 @@ impl Validate for Pod {
             let old = or_default(&old.status);
             return status::validate(errors, &new, &old, old_spec);
         }
-        // Check the whole pod even if its spec is unchanged. Validation ratcheting runs an update
-        // without changes to find the errors that the stored pod already has, and then ignores
-        // those errors.
+        // Check the whole pod even if its spec is unchanged. An update is rejected only for the
+        // errors that it introduces, which Kubernetes calls *validation ratcheting*. To find the
+        // errors that already exist, this function is also called with the stored pod as both `new`
+        // and `old`.
         validate_pod_spec_and_annotations(errors, new, new_spec);
         if new_spec == old_spec {
             return;
@@ -212,8 +213,8 @@ fn validate_pod_spec_and_annotations(errors: &mut Errors, pod: &Pod, spec: &PodS
     annotations::validate(errors, &pod.metadata, spec, &annotations::ANNOTATIONS_PATH);
     spec::validate(errors, spec, &SPEC);
     volume::validate_volumes_of_pod(errors, text(&pod.metadata.name), spec);
-    // This rule applies only to pods, because old templates may have a blank image that is filled
-    // in later.
+    // Reject an image name with leading or trailing whitespace. Pod templates are not checked for
+    // this, because an old template may have a blank image that is filled in later.
     for_each_container(spec, &SPEC, |container, path| {
         let image = text(&container.image);
         if image.trim() != image {

@@ -100,8 +100,9 @@ struct ProbeOrLifecycleActions<'a> {
 }
 
 impl ProbeOrLifecycleActions<'_> {
-    /// Checks the first action that is set, and rejects any further actions. A `sleep` action may
-    /// not last longer than `grace_seconds`.
+    /// Checks that a probe or lifecycle handler has exactly one action, such as `exec` or
+    /// `httpGet`. The first action that is set is validated, and any further actions are rejected.
+    /// A `sleep` action may not last longer than `grace_seconds`.
     fn validate(&self, errors: &mut Errors, grace_seconds: i64, path: &Path<'_>) {
         let present = [
             ("exec", self.exec.is_some()),

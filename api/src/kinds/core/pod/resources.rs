@@ -88,7 +88,8 @@ fn is_extended_resource(name: &str) -> bool {
     !is_native_resource(name) && !name.starts_with("requests.")
 }
 
-/// Whether Kubernetes itself defines the resource `name`.
+/// Whether `name` is a resource that Kubernetes itself defines, such as `cpu`. Such a name has no
+/// domain prefix, or its prefix ends with `kubernetes.io`.
 pub(crate) fn is_native_resource(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
@@ -154,8 +155,10 @@ pub(super) fn validate_container_resources(
     for (index, claim) in list(&requirements.claims).iter().enumerate() {
         let path = claims_path.index(index);
         errors.portability(|errors| {
-            // An empty `request` refers to all requests of the claim, so it overlaps with every
-            // other entry for that claim.
+            // Report duplicates in the container's `resources.claims`. Each item of that list names
+            // a ResourceClaim, and its field `request` can select one of the claim's device
+            // requests. An item without `request` selects all of them, so no other item may name
+            // the same claim.
             let request = text(&claim.request);
             let seen_requests = seen.entry(&claim.name).or_default();
             errors.optional_format(&path.child("request"), request, names::dns1123_label);

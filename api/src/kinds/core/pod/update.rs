@@ -79,8 +79,8 @@ fn revert_images(new: &mut [Container], old: &[Container]) {
     }
 }
 
-/// Checks an update of `activeDeadlineSeconds`. The deadline can be added or shortened, but not
-/// extended or removed.
+/// Checks an update of a pod's `activeDeadlineSeconds`, which limits how long the pod may run. An
+/// update can add or shorten this limit, but cannot extend or remove it.
 fn validate_deadline_update(errors: &mut Errors, new: &PodSpec, old: &PodSpec, path: &Path<'_>) {
     match (new.active_deadline_seconds, old.active_deadline_seconds) {
         (Some(new), Some(old)) if old < new => {
@@ -168,7 +168,8 @@ pub(crate) fn ignore_new_stop_signals(new: &mut Value, old: &Value) {
             }
         }
     }
-    // If the stop signals were the only change of the spec, keep the old generation.
+    // `metadata.generation` counts the changes of the spec. If the spec is unchanged now that the
+    // added `stopSignal` fields are removed, restore the old generation.
     if ignored && new["spec"] == old["spec"] {
         new.put(&["metadata", "generation"], old["metadata"]["generation"].clone());
     }

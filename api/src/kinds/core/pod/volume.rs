@@ -355,8 +355,10 @@ fn validate_projected_sources(errors: &mut Errors, sources: &[VolumeProjection],
             validate_token_expiration(errors, token.expiration_seconds, &path);
             validate_file_path(errors, &token.path, &path.child("path"));
         }
-        // `clusterTrustBundle` and `podCertificate` are not checked or counted. Kubernetes drops
-        // these sources without checking them, and the agent skips them.
+        // Each source of a projected volume may set only one type, such as `secret`. The types
+        // `clusterTrustBundle` and `podCertificate` are not validated, and are not included in
+        // `source_count`. Kubernetes drops these two types without validating them, and the agent
+        // skips them.
         if source_count > 1 {
             errors.forbidden(&path, "may not specify more than 1 volume type per source");
         }

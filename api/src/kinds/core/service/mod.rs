@@ -124,8 +124,9 @@ fn fill_family_policy_and_cluster_ips(service: &mut Service) {
     fill(&mut spec.ip_family_policy, policy.to_owned());
 }
 
-/// Prepares an updated Service as [`fill_family_policy_and_cluster_ips`] prepares a new Service. If the type is not
-/// `LoadBalancer`, also removes the load balancer's addresses from the status.
+/// Prepares an updated Service for storage. As for a new Service, `ipFamilyPolicy` and `clusterIPs`
+/// are filled in. If the type is not `LoadBalancer`, the load balancer's addresses are also removed
+/// from the status.
 pub(crate) fn prepare_update(service: &mut Service) {
     fill_family_policy_and_cluster_ips(service);
     if text(&or_default(&service.spec).type_) != "LoadBalancer" {
