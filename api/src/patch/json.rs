@@ -126,7 +126,9 @@ impl PatchedDocument<'_> {
         if self.touched_values > MAX_TOUCHED_VALUES {
             return Err(OperationFailure(
                 PatchError::TooLarge,
-                "the operations move too many values for one patch".into(),
+                "the operations move too many values for one patch (inserting or removing a \
+                 list item also moves all later items); split the patch into smaller patches"
+                    .into(),
             ));
         }
         Ok(())
@@ -217,7 +219,8 @@ fn find_parent<'a>(
             Value::Array(items) => ParentContainer::List(items),
             _ => {
                 return Err(cannot_apply_operation_error(format!(
-                    "there is no object or list that could contain {key:?}"
+                    "the path leads through a value that has no fields or items, so there is no \
+                     object or list that could contain {key:?}"
                 )));
             }
         };

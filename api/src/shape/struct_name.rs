@@ -12,7 +12,10 @@ pub(super) fn struct_name(value: &impl Serialize) -> Option<&'static str> {
 struct StructNameCapturingSerializer;
 
 #[derive(Debug, thiserror::Error)]
-#[error("serialization was stopped on purpose, because only the struct's name is needed")]
+#[error(
+    "not a real failure: serialization was stopped on purpose, because only the struct's name \
+     is needed to look up its Kubernetes type"
+)]
 struct CapturedStructName(Option<&'static str>);
 
 impl ser::Error for CapturedStructName {
