@@ -120,7 +120,7 @@ impl Errors {
     }
 
     /// Creates a collector that skips the rules that are passed to [`Errors::portability`].
-    pub(crate) fn without_portability() -> Self {
+    pub(crate) fn without_kubernetes_only_rules() -> Self {
         Self { skips_portability: true, ..Self::default() }
     }
 
@@ -130,7 +130,7 @@ impl Errors {
     /// A stored template or a static pod may break such a rule, and its pods must still keep
     /// running. So every new rule for pods, claims, ReplicaSets and Jobs must be run through this
     /// function.
-    pub(crate) fn portability(&mut self, rules: impl FnOnce(&mut Self)) {
+    pub(crate) fn check_portability_rules(&mut self, rules: impl FnOnce(&mut Self)) {
         if !self.skips_portability {
             rules(self);
         }
@@ -169,7 +169,7 @@ impl Errors {
     }
 
     /// Records a "required" error if `text` is empty.
-    pub(crate) fn non_empty(&mut self, text: &str, path: &Path<'_>) {
+    pub(crate) fn check_not_empty(&mut self, text: &str, path: &Path<'_>) {
         if text.is_empty() {
             self.required(path, "");
         }
@@ -189,22 +189,22 @@ impl Errors {
 
     /// Checks a string with one of the format rules in [`crate::validation::names`], and records an
     /// error for each violation.
-    pub(crate) fn format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
+    pub(crate) fn check_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         self.invalid_each(path, value, rule(value));
     }
 
     /// Checks the format of a string like [`Errors::format`], but accepts an empty string.
-    pub(crate) fn optional_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
+    pub(crate) fn check_format_unless_empty(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         if !value.is_empty() {
-            self.format(path, value, rule);
+            self.check_format(path, value, rule);
         }
     }
 
     /// Checks the format of a string like [`Errors::format`], but records a "required" error for an
     /// empty string.
-    pub(crate) fn required_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
-        self.non_empty(value, path);
-        self.optional_format(path, value, rule);
+    pub(crate) fn check_required_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
+        self.check_not_empty(value, path);
+        self.check_format_unless_empty(path, value, rule);
     }
 
     /// Records the error that a value refers to something that does not exist.
@@ -243,14 +243,14 @@ impl Errors {
     }
 
     /// Records a "too long" error if `bytes` is greater than `max`.
-    pub(crate) fn max_bytes(&mut self, path: &Path<'_>, bytes: usize, max: usize) {
+    pub(crate) fn check_max_bytes(&mut self, path: &Path<'_>, bytes: usize, max: usize) {
         if bytes > max {
             self.too_long(path, max);
         }
     }
 
     /// Records a "too many" error if `items` is greater than `max`.
-    pub(crate) fn max_items(&mut self, path: &Path<'_>, items: usize, max: usize) {
+    pub(crate) fn check_max_items(&mut self, path: &Path<'_>, items: usize, max: usize) {
         if items > max {
             self.too_many(path, items, max);
         }
@@ -336,7 +336,7 @@ pub(crate) const SPEC: Path<'static> = Path::root("spec");
 pub(crate) const STATUS: Path<'static> = Path::root("status");
 
 /// Sets `field` to the default `value` if the field is `None`.
-pub(super) fn fill<T>(field: &mut Option<T>, value: T) {
+pub(super) fn set_default_if_none<T>(field: &mut Option<T>, value: T) {
     field.get_or_insert(value);
 }
 

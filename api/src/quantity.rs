@@ -250,14 +250,14 @@ impl fmt::Display for Quantity {
                 write!(f, "{value}{suffix}")
             }
             Format::BinarySi | Format::DecimalSi => {
-                let (value, exponent) = factor_out_thousands(self.nanos, 18);
+                let (value, exponent) = split_into_number_and_exponent(self.nanos, 18);
                 let suffix = DECIMAL_SUFFIXES
                     .iter()
                     .find(|(_, power)| *power == exponent)
                     .map_or("", |(name, _)| name);
                 write!(f, "{value}{suffix}")
             }
-            Format::DecimalExponent => match factor_out_thousands(self.nanos, i32::MAX) {
+            Format::DecimalExponent => match split_into_number_and_exponent(self.nanos, i32::MAX) {
                 (value, 0) => write!(f, "{value}"),
                 (value, exponent) => write!(f, "{value}e{exponent}"),
             },
@@ -267,7 +267,7 @@ impl fmt::Display for Quantity {
 
 /// Converts billionths into a number and a decimal exponent. Divides by 1000 as often as possible
 /// without a remainder, but stops when the exponent reaches `limit`.
-fn factor_out_thousands(nanos: i128, limit: i32) -> (i128, i32) {
+fn split_into_number_and_exponent(nanos: i128, limit: i32) -> (i128, i32) {
     let mut value = nanos;
     let mut exponent = -9;
     while value % 1000 == 0 && exponent < limit {

@@ -121,24 +121,24 @@ impl CallEstimate {
 /// argument is the receiver.
 pub type Estimate = fn(&[Operand]) -> CallEstimate;
 
-fn estimate_without_size(cost: Range) -> CallEstimate {
+fn cost_with_unknown_result_size(cost: Range) -> CallEstimate {
     CallEstimate { cost, size: None }
 }
 
 /// Estimates that a call costs 1, whatever its arguments are.
 pub fn unit(_: &[Operand]) -> CallEstimate {
-    estimate_without_size(Range::exactly(1))
+    cost_with_unknown_result_size(Range::exactly(1))
 }
 
 /// Estimates the cost of an authorization check. The cost is so high that an expression can make
 /// only two checks within its cost limit.
 pub fn authorization_check(_: &[Operand]) -> CallEstimate {
-    estimate_without_size(Range::exactly(350_000))
+    cost_with_unknown_result_size(Range::exactly(350_000))
 }
 
 /// Estimates a function that reads a string once, and whose result is at most as long as that
 /// string.
-pub(crate) fn estimate_text_to_text(args: &[Operand]) -> CallEstimate {
+pub(crate) fn string_transformation_cost(args: &[Operand]) -> CallEstimate {
     CallEstimate {
         cost: args[0].estimated_size().scaled_by(CHARACTER_COST),
         size: Some(args[0].estimated_size()),
@@ -146,21 +146,21 @@ pub(crate) fn estimate_text_to_text(args: &[Operand]) -> CallEstimate {
 }
 
 /// Estimates a method that reads its receiver string once, and whose result has an unknown size.
-pub(crate) fn estimate_reading_receiver(args: &[Operand]) -> CallEstimate {
-    estimate_without_size(args[0].estimated_size().scaled_by(CHARACTER_COST))
+pub(crate) fn cost_of_reading_first_argument(args: &[Operand]) -> CallEstimate {
+    cost_with_unknown_result_size(args[0].estimated_size().scaled_by(CHARACTER_COST))
 }
 
 /// Estimates a function that reads only its second argument, such as the prefix that `startsWith`
 /// looks for.
-pub(crate) fn estimate_reading_argument(args: &[Operand]) -> CallEstimate {
-    estimate_without_size(args[1].estimated_size().scaled_by(CHARACTER_COST))
+pub(crate) fn cost_of_reading_second_argument(args: &[Operand]) -> CallEstimate {
+    cost_with_unknown_result_size(args[1].estimated_size().scaled_by(CHARACTER_COST))
 }
 
 /// Estimates the cost of `text.contains(substring)`.
-pub(crate) fn estimate_contains(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_substring_search_cost(args: &[Operand]) -> CallEstimate {
     let text_cost = args[0].estimated_size().scaled_by(CHARACTER_COST);
     let substring_cost = args[1].estimated_size().scaled_by(CHARACTER_COST);
-    estimate_without_size(text_cost.times(substring_cost))
+    cost_with_unknown_result_size(text_cost.times(substring_cost))
 }
 
 fn regex_search_cost(text_size: Range, pattern_size: Range) -> Range {
@@ -170,21 +170,24 @@ fn regex_search_cost(text_size: Range, pattern_size: Range) -> Range {
 }
 
 /// Estimates the cost of `text.matches(pattern)`.
-pub(crate) fn estimate_matches(args: &[Operand]) -> CallEstimate {
-    estimate_without_size(regex_search_cost(args[0].estimated_size(), args[1].estimated_size()))
+pub(crate) fn estimate_regex_match_cost(args: &[Operand]) -> CallEstimate {
+    cost_with_unknown_result_size(regex_search_cost(
+        args[0].estimated_size(),
+        args[1].estimated_size(),
+    ))
 }
 
 /// Estimates the cost of `text.find(pattern)` and `text.findAll(pattern)`.
 pub(crate) fn estimate_find(args: &[Operand]) -> CallEstimate {
     let size = Range { min: 0, max: args[0].estimated_size().max };
-    CallEstimate { size: Some(size), ..estimate_matches(args) }
+    CallEstimate { size: Some(size), ..estimate_regex_match_cost(args) }
 }
 
 /// Estimates the cost of `format.validate(text)`. The validation is assumed to cost as much as a
 /// search with a regular expression of 128 characters.
 pub fn named_format(args: &[Operand]) -> CallEstimate {
     let text_cost = args[1].estimated_size().scaled_by(CHARACTER_COST);
-    estimate_without_size(text_cost.scaled_by(128.0 * PATTERN_CHARACTER_COST))
+    cost_with_unknown_result_size(text_cost.scaled_by(128.0 * PATTERN_CHARACTER_COST))
 }
 
 /// Estimates the cost of parsing a label selector or a field selector, which is the call's second
@@ -194,24 +197,26 @@ pub fn selector(args: &[Operand]) -> CallEstimate {
     let reading_cost = selector_size.scaled_by(CHARACTER_COST);
     let requirement_count = selector_size.scaled_by(0.5);
     let requirements_cost = requirement_count.scaled_by((LIST_COST + MESSAGE_COST) as f64);
-    estimate_without_size(Range::exactly(LIST_COST).plus(reading_cost).plus(requirements_cost))
+    cost_with_unknown_result_size(
+        Range::exactly(LIST_COST).plus(reading_cost).plus(requirements_cost),
+    )
 }
 
 /// Estimates a method that looks at each element of a list. If the receiver is a string instead,
 /// the estimate is the cost of reading that string.
-pub(crate) fn estimate_traversal(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_list_traversal_cost(args: &[Operand]) -> CallEstimate {
     let Some((ty, size)) = args[0].list_item_type_and_size() else {
-        return estimate_reading_receiver(args);
+        return cost_of_reading_first_argument(args);
     };
     let mut cost_per_element = Range::exactly(1);
     if matches!(ty, Type::Text | Type::Bytes) {
         cost_per_element = cost_per_element.plus(size.scaled_by(CHARACTER_COST));
     }
-    estimate_without_size(args[0].estimated_size().times(cost_per_element))
+    cost_with_unknown_result_size(args[0].estimated_size().times(cost_per_element))
 }
 
 /// Estimates the cost of `text.replace(old, new)`, and the size of its result.
-pub(crate) fn estimate_replace(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_string_replace_cost(args: &[Operand]) -> CallEstimate {
     let text = args[0].estimated_size();
     let old = args[1].estimated_size();
     let new = args[2].estimated_size();
@@ -234,7 +239,7 @@ pub(crate) fn estimate_replace(args: &[Operand]) -> CallEstimate {
 }
 
 /// Estimates the cost of `text.split(separator)`, and the number of resulting parts.
-pub(crate) fn estimate_split(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_string_split_cost(args: &[Operand]) -> CallEstimate {
     let limit = args.get(2).and_then(|limit| u64::try_from(limit.integer_literal?).ok());
     let size = Range { min: 0, max: limit.unwrap_or(args[0].estimated_size().max) };
     CallEstimate {
@@ -256,14 +261,14 @@ pub(crate) fn estimate_join(args: &[Operand]) -> CallEstimate {
 }
 
 /// Estimates the conversion `bytes(text)`. Each character becomes up to four bytes.
-pub(crate) fn estimate_text_to_bytes(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_text_to_bytes_cost(args: &[Operand]) -> CallEstimate {
     let size = args[0].estimated_size();
     let bytes = Range { min: size.min, max: size.max.saturating_mul(4) };
     CallEstimate { cost: size.scaled_by(CHARACTER_COST), size: Some(bytes) }
 }
 
 /// Estimates the conversion `string(bytes)`. Up to four bytes become one character.
-pub(crate) fn estimate_bytes_to_text(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_bytes_to_text_cost(args: &[Operand]) -> CallEstimate {
     let size = args[0].estimated_size();
     CallEstimate {
         cost: size.scaled_by(CHARACTER_COST),
@@ -272,8 +277,8 @@ pub(crate) fn estimate_bytes_to_text(args: &[Operand]) -> CallEstimate {
 }
 
 /// Estimates the cost of `value in list`.
-pub(crate) fn estimate_in_list(args: &[Operand]) -> CallEstimate {
-    estimate_without_size(args[1].estimated_size())
+pub(crate) fn estimate_list_search_cost(args: &[Operand]) -> CallEstimate {
+    cost_with_unknown_result_size(args[1].estimated_size())
 }
 
 /// Estimates `a + b` for two strings or two byte sequences.
@@ -283,7 +288,7 @@ pub(crate) fn estimate_concatenation(args: &[Operand]) -> CallEstimate {
 }
 
 /// Estimates `a + b` for two lists. The cost is only 1, because Kubernetes does not copy the lists.
-pub(crate) fn estimate_list_concatenation(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_list_concatenation_cost(args: &[Operand]) -> CallEstimate {
     CallEstimate {
         cost: Range::exactly(1),
         size: Some(args[0].estimated_size().plus(args[1].estimated_size())),
@@ -292,27 +297,27 @@ pub(crate) fn estimate_list_concatenation(args: &[Operand]) -> CallEstimate {
 
 /// Estimates a comparison such as `a == b` or `a < b`. The cost depends on the size of the smaller
 /// operand.
-pub(crate) fn estimate_comparison(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_comparison_cost(args: &[Operand]) -> CallEstimate {
     if matches!(args[0].ty, Type::Opaque(_)) {
         return unit(args);
     }
     let max = args[0].estimated_size().max.min(args[1].estimated_size().max);
-    estimate_without_size(Range { min: u64::from(max > 0), max }.scaled_by(CHARACTER_COST))
+    cost_with_unknown_result_size(Range { min: u64::from(max > 0), max }.scaled_by(CHARACTER_COST))
 }
 
 /// Estimates the cost of `sets.contains(a, b)` and `sets.intersects(a, b)`.
 pub(crate) fn estimate_set_comparison(args: &[Operand]) -> CallEstimate {
     let pair_count = args[0].estimated_size().times(args[1].estimated_size());
-    estimate_without_size(pair_count.plus(Range::exactly(1)))
+    cost_with_unknown_result_size(pair_count.plus(Range::exactly(1)))
 }
 
 /// Estimates the cost of `sets.equivalent(a, b)`, which compares the sets in both directions.
 pub(crate) fn estimate_set_equivalence(args: &[Operand]) -> CallEstimate {
     let pair_count = args[0].estimated_size().times(args[1].estimated_size());
-    estimate_without_size(pair_count.scaled_by(2.0).plus(Range::exactly(1)))
+    cost_with_unknown_result_size(pair_count.scaled_by(2.0).plus(Range::exactly(1)))
 }
 
-fn estimate_new_list(cost_per_item: f64, size: Range) -> CallEstimate {
+fn estimate_list_creation_cost(cost_per_item: f64, size: Range) -> CallEstimate {
     CallEstimate {
         cost: size.scaled_by(cost_per_item).plus(Range::exactly(1 + LIST_COST)),
         size: Some(size),
@@ -321,7 +326,7 @@ fn estimate_new_list(cost_per_item: f64, size: Range) -> CallEstimate {
 
 /// Estimates a function that copies a list, such as `list.reverse()`.
 pub(crate) fn estimate_list_copy(args: &[Operand]) -> CallEstimate {
-    estimate_new_list(1.0, args[0].estimated_size())
+    estimate_list_creation_cost(1.0, args[0].estimated_size())
 }
 
 /// Estimates the cost of `list.flatten(depth)`.
@@ -330,7 +335,7 @@ pub(crate) fn estimate_flatten(args: &[Operand]) -> CallEstimate {
         Some(argument) => argument.integer_literal.map_or(f64::MAX, |depth| depth as f64),
         None => 1.0,
     };
-    estimate_new_list(depth.max(0.0), args[0].estimated_size())
+    estimate_list_creation_cost(depth.max(0.0), args[0].estimated_size())
 }
 
 /// Estimates the cost of `list.slice(start, end)`.
@@ -339,14 +344,14 @@ pub(crate) fn estimate_slice(args: &[Operand]) -> CallEstimate {
         |index: usize| args[index].integer_literal.and_then(|number| u64::try_from(number).ok());
     let start = literal_at(1).unwrap_or(0);
     let end = literal_at(2).unwrap_or(args[0].estimated_size().max);
-    estimate_new_list(1.0, Range::exactly(end.saturating_sub(start)))
+    estimate_list_creation_cost(1.0, Range::exactly(end.saturating_sub(start)))
 }
 
 /// Estimates the cost of `lists.range(n)`.
-pub(crate) fn estimate_lists_range(args: &[Operand]) -> CallEstimate {
+pub(crate) fn estimate_integer_range_cost(args: &[Operand]) -> CallEstimate {
     let count =
         args[0].integer_literal.map_or(u64::MAX, |number| u64::try_from(number).unwrap_or(0));
-    estimate_new_list(1.0, Range::exactly(count))
+    estimate_list_creation_cost(1.0, Range::exactly(count))
 }
 
 /// Estimates `list.distinct()` and `list.sort()`, on the assumption that they compare every pair of
@@ -357,5 +362,5 @@ pub(crate) fn estimate_pairwise_comparison(args: &[Operand]) -> CallEstimate {
         matches!(keys.list_item_type_and_size(), Some((Type::Text | Type::Bytes, _)));
     let cost_per_pair = if has_text_keys { 2.0 + CHARACTER_COST } else { 2.0 };
     let pair_count = keys.estimated_size().times(keys.estimated_size());
-    estimate_new_list(cost_per_pair, pair_count)
+    estimate_list_creation_cost(cost_per_pair, pair_count)
 }

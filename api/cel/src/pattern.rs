@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use regex::{Regex, RegexBuilder};
 use regex_syntax::ast::parse::ParserBuilder;
 
-use crate::pattern_effort::CompileEffort;
+use crate::pattern_effort::RegexCompileCost;
 
 /// The maximum number of states in a pattern's automaton. For example, `[a-z]{1,63}` needs states
 /// for each of its 63 repetitions. Each state takes memory, and a search may visit each state for
@@ -49,7 +49,7 @@ pub struct Pattern {
     source: Box<str>,
     translated: Box<str>,
     states: usize,
-    effort: CompileEffort,
+    effort: RegexCompileCost,
     regex: OnceLock<Option<Regex>>,
 }
 
@@ -67,7 +67,7 @@ impl Pattern {
     /// Determines the size of a regular expression without compiling it. This finds only some
     /// errors. A pattern with an error that is not found here never matches.
     pub fn sized(source: &str) -> Result<Pattern, String> {
-        Ok(Pattern::translate_and_parse(source)?.0)
+        Ok(Pattern::translate_and_parse_go_regex(source)?.0)
     }
 
     /// Loads a pattern from a stored object. This works like [`Pattern::sized`], but cannot fail:
@@ -78,14 +78,14 @@ impl Pattern {
             source: source.into(),
             translated: "".into(),
             states: 0,
-            effort: CompileEffort { weight: 0, work: 0 },
+            effort: RegexCompileCost { weight: 0, work: 0 },
             regex: OnceLock::from(None),
         })
     }
 
     /// Translates a pattern to Rust's syntax and parses it. If the translation fails, the result is
     /// `Err`. If only the parsing fails, the pattern is returned together with the error message.
-    fn translate_and_parse(source: &str) -> Result<(Pattern, Option<String>), String> {
+    fn translate_and_parse_go_regex(source: &str) -> Result<(Pattern, Option<String>), String> {
         let (translated, states) = GoSyntaxTranslator::new(source)
             .translate()
             .map_err(|reason| regexp_error_message(source, reason))?;
@@ -93,7 +93,7 @@ impl Pattern {
             return Err(regexp_error_message(source, SyntaxError::TooLarge));
         }
         let tree = ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated);
-        let effort = CompileEffort::estimate(tree.as_ref().ok(), translated.len());
+        let effort = RegexCompileCost::estimate(tree.as_ref().ok(), translated.len());
         let error = tree.err().map(|err| regexp_error_message(source, err.kind()));
         let source = source.into();
         let translated = translated.into();
@@ -104,7 +104,7 @@ impl Pattern {
     /// pattern is not compiled, because one request can contain a hundred thousand patterns, and
     /// even a short pattern can take milliseconds to compile.
     pub(crate) fn parse_without_compiling(source: &str) -> Result<Pattern, String> {
-        let (pattern, error) = Pattern::translate_and_parse(source)?;
+        let (pattern, error) = Pattern::translate_and_parse_go_regex(source)?;
         match error {
             Some(message) => Err(message),
             None => Ok(pattern),
@@ -159,7 +159,7 @@ impl Pattern {
     pub(crate) fn get_or_compile_regex(&self) -> Option<Cow<'_, Regex>> {
         match self.regex.get() {
             Some(compiled) => compiled.as_ref().map(Cow::Borrowed),
-            None if self.has_room_to_stay_compiled() => {
+            None if self.fits_in_compiled_regex_cache() => {
                 self.keep_compiled_regex(self.compile_regex().ok()).map(Cow::Borrowed)
             }
             None => self.compile_regex().ok().map(Cow::Owned),
@@ -168,7 +168,7 @@ impl Pattern {
 
     /// Whether the process has enough room left to keep this pattern compiled. A large pattern is
     /// kept only while less than half of the room is used, so that room remains for small patterns.
-    fn has_room_to_stay_compiled(&self) -> bool {
+    fn fits_in_compiled_regex_cache(&self) -> bool {
         let is_large = self.effort.weight > MAX_KEPT_WEIGHT / 200;
         let limit = if is_large { MAX_KEPT_WEIGHT / 2 } else { MAX_KEPT_WEIGHT };
         KEPT_WEIGHT.load(Relaxed) < limit
@@ -250,7 +250,7 @@ impl<'s> GoSyntaxTranslator<'s> {
                 '[' => self.translate_character_class()?,
                 '(' => {
                     self.translated.push('(');
-                    self.copy_group_header();
+                    self.copy_regex_group_flags_or_name();
                     self.groups.push((0, 0));
                 }
                 ')' => {
@@ -259,7 +259,7 @@ impl<'s> GoSyntaxTranslator<'s> {
                     if self.groups.is_empty() {
                         return Err(SyntaxError::Parenthesis);
                     }
-                    self.count_element_states(states.saturating_add(last).saturating_add(1))?;
+                    self.add_to_regex_size_estimate(states.saturating_add(last).saturating_add(1))?;
                 }
                 '{' => match parse_repetition_count(self.unread) {
                     Some((max_count, length)) => {
@@ -272,21 +272,21 @@ impl<'s> GoSyntaxTranslator<'s> {
                         if let Some((_, last)) = self.groups.last_mut() {
                             *last = last.saturating_mul(max_count.max(1));
                         }
-                        self.count_element_states(0)?;
+                        self.add_to_regex_size_estimate(0)?;
                     }
                     None => {
                         self.translated.push_str("\\{");
-                        self.count_element_states(1)?;
+                        self.add_to_regex_size_estimate(1)?;
                     }
                 },
                 '}' => {
                     self.translated.push_str("\\}");
-                    self.count_element_states(1)?;
+                    self.add_to_regex_size_estimate(1)?;
                 }
                 '*' | '+' | '?' | '|' | '^' | '$' => self.translated.push(next),
                 _ => {
                     self.translated.push(next);
-                    self.count_element_states(if next == '.' { 4 } else { 1 })?;
+                    self.add_to_regex_size_estimate(if next == '.' { 4 } else { 1 })?;
                 }
             }
         }
@@ -302,7 +302,7 @@ impl<'s> GoSyntaxTranslator<'s> {
 
     /// Adds an element with this number of `states` to the current group. After a repetition, the
     /// caller passes 0, which only adds the repeated element to the group's total.
-    fn count_element_states(&mut self, states: usize) -> Result<(), SyntaxError> {
+    fn add_to_regex_size_estimate(&mut self, states: usize) -> Result<(), SyntaxError> {
         if let Some((sum, last)) = self.groups.last_mut() {
             *sum = sum.saturating_add(std::mem::replace(last, states));
             if sum.saturating_add(*last) > MAX_STATES {
@@ -313,7 +313,7 @@ impl<'s> GoSyntaxTranslator<'s> {
     }
 
     /// Copies the flags or the name at the start of a group, such as `?:`, `?i` or `?P<name>`.
-    fn copy_group_header(&mut self) {
+    fn copy_regex_group_flags_or_name(&mut self) {
         if self.unread.starts_with('?') {
             let end = self.unread.find([':', ')', '>']).unwrap_or(self.unread.len());
             // If the group contains only flags, as in `(?i)`, leave its `)` for the caller.
@@ -378,7 +378,7 @@ impl<'s> GoSyntaxTranslator<'s> {
             '<' | '>' => self.translated.push(kind),
             _ => self.translated.extend(['\\', kind]),
         }
-        if in_class { Ok(()) } else { self.count_element_states(states) }
+        if in_class { Ok(()) } else { self.add_to_regex_size_estimate(states) }
     }
 
     fn translate_character_class(&mut self) -> Result<(), SyntaxError> {
@@ -396,7 +396,7 @@ impl<'s> GoSyntaxTranslator<'s> {
             match next {
                 ']' if !is_first => break,
                 '[' if self.unread.starts_with(':')
-                    && limited_lookahead(self.unread).contains(":]") =>
+                    && first_64_bytes(self.unread).contains(":]") =>
                 {
                     let end = self.unread.find(":]").map_or(0, |end| end + 2);
                     self.translated.push('[');
@@ -413,21 +413,21 @@ impl<'s> GoSyntaxTranslator<'s> {
         self.translated.push(']');
         let has_unicode_class =
             self.translated[start..].contains("\\p") || self.translated[start..].contains("\\P");
-        self.count_element_states(if has_unicode_class { UNICODE_CLASS_STATES } else { 4 })
+        self.add_to_regex_size_estimate(if has_unicode_class { UNICODE_CLASS_STATES } else { 4 })
     }
 }
 
 /// Returns the first 64 bytes of `text`. The end of a class name or of a repetition count is
 /// searched only in this part, because searching the whole rest of the pattern at each bracket
 /// would take quadratic time.
-fn limited_lookahead(text: &str) -> &str {
+fn first_64_bytes(text: &str) -> &str {
     &text[..text.floor_char_boundary(64)]
 }
 
 /// Parses the part of a repetition that follows `{`, which is `n}`, `n,}` or `n,m}`. Returns the
 /// highest count and the length of this part, or `None` if `text` does not start with such a part.
 fn parse_repetition_count(text: &str) -> Option<(usize, usize)> {
-    let end = limited_lookahead(text).find('}')?;
+    let end = first_64_bytes(text).find('}')?;
     let (least, most) = text[..end].split_once(',').unwrap_or((&text[..end], &text[..end]));
     let number = |digits: &str| {
         let valid = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());

@@ -23,20 +23,20 @@ const MAX_WEIGHT: usize = 100_000;
 const ALL_CODE_POINTS: usize = 0x11_0000;
 
 #[derive(Debug)]
-pub(crate) struct CompileEffort {
+pub(crate) struct RegexCompileCost {
     /// The estimated memory of the compiled automaton, in units of about 80 bytes.
     pub(crate) weight: usize,
     /// The estimated time to compile the pattern, in nanoseconds.
     pub(crate) work: usize,
 }
 
-impl CompileEffort {
+impl RegexCompileCost {
     /// Estimates the effort to compile a pattern of `length` bytes. `tree` is the pattern's syntax
     /// tree, or `None` if the pattern has a syntax error.
-    pub(crate) fn estimate(tree: Option<&Ast>, length: usize) -> CompileEffort {
+    pub(crate) fn estimate(tree: Option<&Ast>, length: usize) -> RegexCompileCost {
         let mut estimator = EffortEstimator { ignores_case: false, work: length * 500 };
         let weight = BASE_WEIGHT + tree.map_or(0, |tree| estimator.tree_weight(tree));
-        CompileEffort { weight, work: estimator.work.saturating_add(weight * 500) }
+        RegexCompileCost { weight, work: estimator.work.saturating_add(weight * 500) }
     }
 }
 
@@ -52,7 +52,7 @@ struct EffortEstimator {
 
 /// The size of a character class.
 #[derive(Clone, Copy)]
-struct ClassSize {
+struct CharacterClassSize {
     /// The estimated memory of the compiled class, in units of about 80 bytes.
     weight: usize,
     /// The approximate number of characters that the class matches.
@@ -84,13 +84,13 @@ impl EffortEstimator {
                 let flags_weight = group.flags().map_or(2, |flags| self.visit_flags(flags));
                 flags_weight + self.tree_weight(&group.ast)
             }
-            Ast::Alternation(alternation) => self.total_weight(&alternation.asts),
-            Ast::Concat(sequence) => self.total_weight(&sequence.asts),
+            Ast::Alternation(alternation) => self.estimate_memory_of_trees(&alternation.asts),
+            Ast::Concat(sequence) => self.estimate_memory_of_trees(&sequence.asts),
         };
         weight.min(MAX_WEIGHT)
     }
 
-    fn total_weight(&mut self, trees: &[Ast]) -> usize {
+    fn estimate_memory_of_trees(&mut self, trees: &[Ast]) -> usize {
         trees.iter().map(|tree| self.tree_weight(tree)).fold(0, usize::saturating_add)
     }
 
@@ -101,7 +101,7 @@ impl EffortEstimator {
         1
     }
 
-    fn unicode_class_size(&mut self, class: &ClassUnicode) -> ClassSize {
+    fn unicode_class_size(&mut self, class: &ClassUnicode) -> CharacterClassSize {
         self.work = self.work.saturating_add(100_000);
         // Case folding skips ranges that contain no letters with upper and lower case. A Unicode
         // category such as `\pL` has no other long ranges, so it counts as fewer characters.
@@ -110,16 +110,16 @@ impl EffortEstimator {
             ClassUnicodeKind::Named(name) if name.len() <= 2 => ALL_CODE_POINTS / 16,
             _ => ALL_CODE_POINTS,
         };
-        let size = ClassSize { weight: UNICODE_CLASS_WEIGHT, characters };
+        let size = CharacterClassSize { weight: UNICODE_CLASS_WEIGHT, characters };
         self.fold_case_and_negate(size, class.is_negated())
     }
 
-    fn bracketed_class_size(&mut self, class: &ClassBracketed) -> ClassSize {
+    fn bracketed_class_size(&mut self, class: &ClassBracketed) -> CharacterClassSize {
         let size = self.class_set_size(&class.kind);
         self.fold_case_and_negate(size, class.negated)
     }
 
-    fn class_set_size(&mut self, set: &ClassSet) -> ClassSize {
+    fn class_set_size(&mut self, set: &ClassSet) -> CharacterClassSize {
         match set {
             ClassSet::Item(item) => self.class_item_size(item),
             ClassSet::BinaryOp(operation) => {
@@ -130,28 +130,29 @@ impl EffortEstimator {
         }
     }
 
-    fn class_item_size(&mut self, item: &ClassSetItem) -> ClassSize {
+    fn class_item_size(&mut self, item: &ClassSetItem) -> CharacterClassSize {
         match item {
-            ClassSetItem::Empty(_) => ClassSize::EMPTY,
+            ClassSetItem::Empty(_) => CharacterClassSize::EMPTY,
             ClassSetItem::Literal(literal) => {
-                ClassSize { weight: literal.c.len_utf8(), characters: 1 }
+                CharacterClassSize { weight: literal.c.len_utf8(), characters: 1 }
             }
             ClassSetItem::Range(range) => {
                 let weight = if range.end.c.is_ascii() { 1 } else { NON_ASCII_WEIGHT };
                 let characters = (range.end.c as usize).abs_diff(range.start.c as usize) + 1;
-                ClassSize { weight, characters }
+                CharacterClassSize { weight, characters }
             }
-            ClassSetItem::Ascii(class) => {
-                self.fold_case_and_negate(ClassSize { weight: 4, characters: 128 }, class.negated)
-            }
+            ClassSetItem::Ascii(class) => self.fold_case_and_negate(
+                CharacterClassSize { weight: 4, characters: 128 },
+                class.negated,
+            ),
             ClassSetItem::Perl(_) => {
-                ClassSize { weight: UNICODE_CLASS_WEIGHT, characters: ALL_CODE_POINTS }
+                CharacterClassSize { weight: UNICODE_CLASS_WEIGHT, characters: ALL_CODE_POINTS }
             }
             ClassSetItem::Unicode(class) => self.unicode_class_size(class),
             ClassSetItem::Bracketed(class) => self.bracketed_class_size(class),
             ClassSetItem::Union(members) => {
                 let sizes = members.items.iter().map(|item| self.class_item_size(item));
-                sizes.fold(ClassSize::EMPTY, ClassSize::union_with)
+                sizes.fold(CharacterClassSize::EMPTY, CharacterClassSize::union_with)
             }
         }
     }
@@ -159,23 +160,30 @@ impl EffortEstimator {
     /// Counts the time for case folding if the pattern ignores case, and returns the size of the
     /// class after its negation, if it is `negated`. The regex compiler also folds case before it
     /// negates a class, so a class such as `[^a]` compiles quickly.
-    fn fold_case_and_negate(&mut self, size: ClassSize, negated: bool) -> ClassSize {
+    fn fold_case_and_negate(
+        &mut self,
+        size: CharacterClassSize,
+        negated: bool,
+    ) -> CharacterClassSize {
         if self.ignores_case {
             self.work = self.work.saturating_add(size.characters * 8);
         }
         if negated {
-            ClassSize { weight: size.weight + NON_ASCII_WEIGHT, characters: ALL_CODE_POINTS }
+            CharacterClassSize {
+                weight: size.weight + NON_ASCII_WEIGHT,
+                characters: ALL_CODE_POINTS,
+            }
         } else {
             size
         }
     }
 }
 
-impl ClassSize {
-    const EMPTY: ClassSize = ClassSize { weight: 0, characters: 0 };
+impl CharacterClassSize {
+    const EMPTY: CharacterClassSize = CharacterClassSize { weight: 0, characters: 0 };
 
-    fn union_with(self, other: ClassSize) -> ClassSize {
-        ClassSize {
+    fn union_with(self, other: CharacterClassSize) -> CharacterClassSize {
+        CharacterClassSize {
             weight: (self.weight + other.weight).min(MAX_WEIGHT),
             characters: (self.characters + other.characters).min(ALL_CODE_POINTS),
         }

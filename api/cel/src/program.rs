@@ -13,7 +13,7 @@ use crate::value::{Constant, Value};
 /// at once.
 #[derive(Debug)]
 pub struct Program {
-    pub(crate) node: Node,
+    pub(crate) node: ExpressionNode,
     pub(crate) ty: Type,
     pub(crate) cost: Range,
     /// The depth of the expression's syntax tree.
@@ -46,15 +46,15 @@ impl Program {
         inputs: &[Value<'a>],
         budget: &mut Budget,
     ) -> Result<Value<'a>, Fault> {
-        let mut evaluator = Evaluator::new(inputs, budget.start_run()?);
+        let mut evaluator = Evaluator::new(inputs, budget.start_evaluation()?);
         let result = evaluator.eval(&self.node);
-        budget.charge_finished_run(&evaluator.run, result)
+        budget.subtract_evaluation_usage(&evaluator.run, result)
     }
 }
 
 /// One node in the tree of a compiled expression.
 #[derive(Debug)]
-pub(crate) enum Node {
+pub(crate) enum ExpressionNode {
     Constant(Constant),
     Variable(usize),
     /// A variable that a macro declares, such as `x` in `list.all(x, x > 0)`. The number is its
@@ -64,28 +64,28 @@ pub(crate) enum Node {
     /// The macro `has(operand.field)`, which tests whether a field is present.
     Has(Box<FieldSelection>),
     Index(Box<IndexAccess>),
-    And(Box<[Node]>),
-    Or(Box<[Node]>),
-    If(Box<[Node; 3]>),
+    And(Box<[ExpressionNode]>),
+    Or(Box<[ExpressionNode]>),
+    If(Box<[ExpressionNode; 3]>),
     List(Box<[ListItem]>),
     Map(Box<[MapEntry]>),
     Message(Box<MessageNode>),
-    Call(&'static Function, Box<[Node]>),
+    Call(&'static Function, Box<[ExpressionNode]>),
     /// A call with several candidate functions. The evaluator chooses the function at run time,
     /// when the types of the arguments are known.
-    Dispatch(Box<[&'static Function]>, Box<[Node]>),
+    Dispatch(Box<[&'static Function]>, Box<[ExpressionNode]>),
     Loop(Box<LoopMacro>),
     OptionalMap(Box<OptionalMapMacro>),
     /// A call of `optional.or(other)`, or of `optional.orValue(other)` if `unwrap` is true.
     OptionalOr {
-        operands: Box<[Node; 2]>,
+        operands: Box<[ExpressionNode; 2]>,
         unwrap: bool,
     },
 }
 
 #[derive(Debug)]
 pub(crate) struct FieldSelection {
-    pub(crate) operand: Node,
+    pub(crate) operand: ExpressionNode,
     pub(crate) field: Box<str>,
     /// Whether the selection is written as `operand.?field`, so that its result is an optional.
     pub(crate) optional: bool,
@@ -93,22 +93,22 @@ pub(crate) struct FieldSelection {
 
 #[derive(Debug)]
 pub(crate) struct IndexAccess {
-    pub(crate) operand: Node,
-    pub(crate) key: Node,
+    pub(crate) operand: ExpressionNode,
+    pub(crate) key: ExpressionNode,
     /// Whether the access is written as `operand[?key]`, so that its result is an optional.
     pub(crate) optional: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct ListItem {
-    pub(crate) value: Node,
+    pub(crate) value: ExpressionNode,
     pub(crate) optional: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct MapEntry {
-    pub(crate) key: Node,
-    pub(crate) value: Node,
+    pub(crate) key: ExpressionNode,
+    pub(crate) value: ExpressionNode,
     pub(crate) optional: bool,
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct MessageNode {
     pub(crate) name: Arc<str>,
     /// Each field's name, its value, and whether it is written as `?name: value`. In that form the
     /// value is an optional, and the field is set only if the optional has a value.
-    pub(crate) fields: Box<[(Box<str>, Node, bool)]>,
+    pub(crate) fields: Box<[(Box<str>, ExpressionNode, bool)]>,
 }
 
 /// A macro that loops over a list or a map, such as `all`, `filter` or `map`.
@@ -125,12 +125,12 @@ pub(crate) struct MessageNode {
 pub(crate) struct LoopMacro {
     pub(crate) kind: LoopKind,
     /// The list or map that the macro loops over.
-    pub(crate) collection: Node,
+    pub(crate) collection: ExpressionNode,
     /// Whether the macro declares two variables: one for the index or key, and one for the value.
     pub(crate) has_two_variables: bool,
     /// An optional condition. The macro skips the elements for which this condition is false.
-    pub(crate) filter: Option<Node>,
-    pub(crate) body: Node,
+    pub(crate) filter: Option<ExpressionNode>,
+    pub(crate) body: ExpressionNode,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,22 +149,22 @@ pub(crate) enum LoopKind {
 /// The macro `optional.optMap(name, body)`, or `optional.optFlatMap(name, body)` if `flat` is true.
 #[derive(Debug)]
 pub(crate) struct OptionalMapMacro {
-    pub(crate) optional: Node,
-    pub(crate) body: Node,
+    pub(crate) optional: ExpressionNode,
+    pub(crate) body: ExpressionNode,
     pub(crate) flat: bool,
 }
 
-impl Node {
+impl ExpressionNode {
     /// Whether the node only reads variables, fields and elements. Kubernetes charges no cost for
     /// such a node if it is the key in `a[key]`, or a branch of `condition ? a : b`.
     pub(crate) fn only_reads_data(&self) -> bool {
         match self {
-            Node::Variable(_) | Node::Local(_) => true,
-            Node::Select(select) => select.operand.only_reads_data(),
-            Node::Index(index) => {
+            ExpressionNode::Variable(_) | ExpressionNode::Local(_) => true,
+            ExpressionNode::Select(select) => select.operand.only_reads_data(),
+            ExpressionNode::Index(index) => {
                 let key = &index.key;
                 index.operand.only_reads_data()
-                    && (key.only_reads_data() || matches!(key, Node::Constant(_)))
+                    && (key.only_reads_data() || matches!(key, ExpressionNode::Constant(_)))
             }
             _ => false,
         }

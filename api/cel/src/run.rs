@@ -129,14 +129,14 @@ impl Budget {
 
     /// Starts an evaluation, whose cost may exceed neither the limit for one expression nor the
     /// rest of this budget.
-    pub(crate) fn start_run(&mut self) -> Result<Run, Fault> {
+    pub(crate) fn start_evaluation(&mut self) -> Result<Run, Fault> {
         self.work(50)?;
         Ok(Run::new(self.cost_left.min(CALL_LIMIT)))
     }
 
     /// Subtracts the cost, work and memory of a finished evaluation from the budget. Returns the
     /// evaluation's `result`, or `Fault::OutOfBudget` if the budget has run out.
-    pub(crate) fn charge_finished_run<T>(
+    pub(crate) fn subtract_evaluation_usage<T>(
         &mut self,
         run: &Run,
         result: Result<T, Fault>,
@@ -213,7 +213,7 @@ impl Run {
     }
 
     /// Counts the time that it takes to compile `pattern`, unless the pattern is already compiled.
-    pub(crate) fn charge_pattern_compilation(&mut self, pattern: &Pattern) -> Result<(), Fault> {
+    pub(crate) fn record_regex_compile_time(&mut self, pattern: &Pattern) -> Result<(), Fault> {
         let total = self.pattern_compile_work.saturating_add(pattern.setup_work() as u64);
         if total > PATTERN_COMPILE_LIMIT {
             return Err(Fault::CostLimit);
@@ -255,7 +255,7 @@ impl Run {
         self.work(50_000 + source.len() * 2_000)?;
         let pattern = Pattern::sized(source).map_err(Fault::new)?;
         self.work(pattern.states() * 1_000)?;
-        self.charge_pattern_compilation(&pattern)?;
+        self.record_regex_compile_time(&pattern)?;
         let pattern = pattern.into_compiled().map_err(Fault::new)?;
         if self.cached_patterns.len() == MAX_CACHED_PATTERNS {
             self.cached_patterns.remove(0);

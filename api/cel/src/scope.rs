@@ -129,7 +129,8 @@ impl<'a> Scope<'a> {
     }
 
     fn run_program(&self, program: &'a Program) -> EvalResult<'a> {
-        let mut evaluator = Evaluator::new(&self.inputs, self.budget.borrow_mut().start_run()?);
+        let mut evaluator =
+            Evaluator::new(&self.inputs, self.budget.borrow_mut().start_evaluation()?);
         let outer_depth = self.depth.replace(self.depth.get() + program.depth + ENTRY_DEPTH);
         let result = evaluator.eval(&program.node);
         self.depth.set(outer_depth);
@@ -138,7 +139,7 @@ impl<'a> Scope<'a> {
             // expression only once, so do not count the cost twice.
             evaluator.run.reset_cost_to(0);
         }
-        self.budget.borrow_mut().charge_finished_run(&evaluator.run, result)
+        self.budget.borrow_mut().subtract_evaluation_usage(&evaluator.run, result)
     }
 }
 

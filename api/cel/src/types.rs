@@ -94,7 +94,7 @@ impl Type {
 
     /// Whether the type consists of at most `parts_left` parts. For example, `list(int)` has two
     /// parts. The counted parts are subtracted from `parts_left`.
-    pub(crate) fn fits_within_parts(&self, parts_left: &mut usize) -> bool {
+    pub(crate) fn is_within_type_size_limit(&self, parts_left: &mut usize) -> bool {
         let parts = if let Type::Message(name) = self { 1 + name.len() / 16 } else { 1 };
         let Some(remaining) = parts_left.checked_sub(parts) else { return false };
         *parts_left = remaining;

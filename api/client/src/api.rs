@@ -12,11 +12,11 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skiff_codec::{decode, encode};
 
-use crate::target::{BuiltRequest, ResourceNameFunctions, ResourceTarget};
+use crate::target::{BuiltRequest, ResourceNameFunctions, UntypedResourceClient};
 
 /// A typed API client for the objects of one kind, either in one namespace or in all namespaces.
 pub struct Api<K> {
-    pub(crate) target: Arc<ResourceTarget>,
+    pub(crate) target: Arc<UntypedResourceClient>,
     object_type: PhantomData<fn() -> K>,
 }
 
@@ -47,7 +47,9 @@ impl<K: Resource<DynamicType = ()>> Api<K> {
     fn from_static_type(client: Client, namespace: Option<&str>) -> Self {
         let names: ResourceNameFunctions =
             [K::group, K::version, K::api_version, K::kind, K::plural];
-        Self::from_target(ResourceTarget::from_name_functions(client, names, namespace))
+        Self::from_target(UntypedResourceClient::from_resource_trait_functions(
+            client, names, namespace,
+        ))
     }
 }
 
@@ -55,7 +57,7 @@ impl Api<Value> {
     /// Creates a client that returns the objects of all namespaces as untyped JSON. This is for
     /// callers that keep only a few fields of each object.
     pub fn json(client: Client, resource: ApiResource) -> Self {
-        Self::from_target(ResourceTarget::new(client, resource, None))
+        Self::from_target(UntypedResourceClient::new(client, resource, None))
     }
 }
 
@@ -72,7 +74,7 @@ impl<K> Api<K> {
         let kind = kube::core::GroupVersionKind::gvk(group, version, "");
         let resource = ApiResource::from_gvk_with_plural(&kind, plural);
         let namespace = (!namespace.is_empty()).then_some(namespace);
-        Self::from_target(ResourceTarget::new(client, resource, namespace))
+        Self::from_target(UntypedResourceClient::new(client, resource, namespace))
     }
 
     /// Converts this client into the `kube` crate's client for untyped objects.
@@ -80,7 +82,7 @@ impl<K> Api<K> {
         self.target.to_kube_api()
     }
 
-    fn from_target(target: Arc<ResourceTarget>) -> Self {
+    fn from_target(target: Arc<UntypedResourceClient>) -> Self {
         Self { target, object_type: PhantomData }
     }
 
@@ -99,7 +101,7 @@ impl<K> Api<K> {
         K: Serialize,
     {
         let request = self.request_builder().create(params, encode_request_body(object)?);
-        self.target.send_for_metadata(request).await
+        self.target.send_and_parse_metadata(request).await
     }
 
     /// Patches an object's status, and returns only the metadata of the patched object. This is for
@@ -111,7 +113,7 @@ impl<K> Api<K> {
         patch: &Patch<impl Serialize>,
     ) -> Result<ObjectMeta> {
         let request = self.request_builder().patch_subresource("status", name, params, patch);
-        self.target.send_for_metadata(request).await
+        self.target.send_and_parse_metadata(request).await
     }
 
     /// Requests the deletion of an object.

@@ -49,9 +49,9 @@ impl<V: PartialEq> Cache<V> {
             Change::Put(object) => {
                 let key = Key::of_object(&object);
                 let projection = project(object);
-                self.set_projection(key, projection)
+                self.insert_or_remove_object(key, projection)
             }
-            Change::Delete(object) => self.set_projection(Key::of_object(&object), None),
+            Change::Delete(object) => self.insert_or_remove_object(Key::of_object(&object), None),
             Change::Listing => {
                 // Collect the list separately, so that readers never see a part of it.
                 self.listing = Some(BTreeMap::new());
@@ -68,7 +68,7 @@ impl<V: PartialEq> Cache<V> {
 
     /// Stores the projection for `key`, or removes the key if `projection` is `None`. Returns
     /// whether readers can see a difference.
-    fn set_projection(&mut self, key: Key, projection: Option<V>) -> bool {
+    fn insert_or_remove_object(&mut self, key: Key, projection: Option<V>) -> bool {
         let is_listing = self.listing.is_some();
         let objects = match &mut self.listing {
             Some(listed_objects) => listed_objects,

@@ -32,7 +32,7 @@ impl UntypedObject {
 
 impl<'de> Deserialize<'de> for UntypedObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = deserializer.deserialize_map(KeySkippingVisitor { omitted: None })?;
+        let value = deserializer.deserialize_map(SkipManagedFieldsVisitor { omitted: None })?;
         let metadata_field = |key: &str| Some(value["metadata"][key].as_str()?.to_owned());
         let meta = ObjectMeta {
             name: metadata_field("name"),
@@ -45,11 +45,11 @@ impl<'de> Deserialize<'de> for UntypedObject {
 
 /// Deserializes a JSON map, and skips the key `omitted`. If `omitted` is `None`, the map is a whole
 /// API object, and the key `managedFields` inside its `metadata` is skipped.
-struct KeySkippingVisitor {
+struct SkipManagedFieldsVisitor {
     omitted: Option<&'static str>,
 }
 
-impl<'de> Visitor<'de> for KeySkippingVisitor {
+impl<'de> Visitor<'de> for SkipManagedFieldsVisitor {
     type Value = Value;
 
     fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -71,7 +71,7 @@ impl<'de> Visitor<'de> for KeySkippingVisitor {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for KeySkippingVisitor {
+impl<'de> DeserializeSeed<'de> for SkipManagedFieldsVisitor {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {

@@ -20,14 +20,14 @@ pub(crate) type ResourceNameFunctions = [fn(&()) -> Cow<'_, str>; 5];
 
 /// The destination of API requests: one resource on one server, either in one namespace or in all
 /// namespaces.
-pub(crate) struct ResourceTarget {
+pub(crate) struct UntypedResourceClient {
     client: Client,
     resource: ApiResource,
     namespace: Option<String>,
     pub(crate) request_builder: Request,
 }
 
-impl ResourceTarget {
+impl UntypedResourceClient {
     pub(crate) fn new(client: Client, resource: ApiResource, namespace: Option<&str>) -> Arc<Self> {
         let request_builder = Request::new(DynamicObject::url_path(&resource, namespace));
         Arc::new(Self {
@@ -38,7 +38,7 @@ impl ResourceTarget {
         })
     }
 
-    pub(crate) fn from_name_functions(
+    pub(crate) fn from_resource_trait_functions(
         client: Client,
         names: ResourceNameFunctions,
         namespace: Option<&str>,
@@ -66,7 +66,7 @@ impl ResourceTarget {
     }
 
     /// Sends a request and reads only the metadata of the response.
-    pub(crate) fn send_for_metadata(
+    pub(crate) fn send_and_parse_metadata(
         &self,
         request: BuiltRequest,
     ) -> BoxFuture<'_, Result<ObjectMeta>> {

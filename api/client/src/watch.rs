@@ -30,7 +30,7 @@ use tracing::error;
 use crate::Api;
 use crate::object::UntypedObject;
 use crate::pod::WatchedPod;
-use crate::target::ResourceTarget;
+use crate::target::UntypedResourceClient;
 
 /// The pause between two attempts to watch a kind that the API server does not serve.
 const NOT_SERVED_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
@@ -70,7 +70,7 @@ where
     }
 
     let untyped_events = watch_json_objects(&api.target, config, Box::new(backoff));
-    convert_events(untyped_events, decode_object)
+    filter_map_event_objects(untyped_events, decode_object)
 }
 
 /// Works like [`watch_with`], for a custom resource whose CRD may not be installed. While the CRD
@@ -85,7 +85,7 @@ where
 {
     let events = watch_with(api, config, backoff).flat_map(|event| {
         if is_not_served(&event) {
-            empty_list_then_pause()
+            events_for_missing_kind()
         } else {
             futures::stream::iter([event]).boxed()
         }
@@ -108,12 +108,12 @@ where
 {
     // One round tries each version once. When a round ends, the next round begins.
     let start_round =
-        move || watch_each_version_once(versions.clone(), config.clone(), backoff.clone());
+        move || watch_api_versions_in_turn(versions.clone(), config.clone(), backoff.clone());
     futures::stream::repeat_with(start_round).flatten().boxed()
 }
 
 /// Runs one round of [`watch_any_version`]. The stream ends when the last version is not served.
-fn watch_each_version_once<K>(
+fn watch_api_versions_in_turn<K>(
     versions: Vec<Api<K>>,
     config: Config,
     backoff: impl Backoff + Clone + 'static,
@@ -139,7 +139,7 @@ where
         match event {
             Some(event) => futures::stream::iter([event]).boxed(),
             None if has_listed => futures::stream::empty().boxed(),
-            None => empty_list_then_pause(),
+            None => events_for_missing_kind(),
         }
     })
 }
@@ -160,7 +160,7 @@ fn is_not_served<K>(event: &Result<Event<K>>) -> bool {
 
 /// Returns the events of an empty list, followed by a pause. The pause is necessary because every
 /// new list resets the watch's back-off.
-fn empty_list_then_pause<K: Send + 'static>() -> EventStream<K> {
+fn events_for_missing_kind<K: Send + 'static>() -> EventStream<K> {
     let sleep = futures::stream::once(tokio::time::sleep(NOT_SERVED_PAUSE));
     // The pause is a stream that yields nothing, and ends when the sleep is over.
     let pause = sleep.filter_map(|()| ready(None));
@@ -170,7 +170,7 @@ fn empty_list_then_pause<K: Send + 'static>() -> EventStream<K> {
 
 /// Watches objects as untyped JSON. This function is not generic, so it is compiled only once.
 fn watch_json_objects(
-    target: &ResourceTarget,
+    target: &UntypedResourceClient,
     config: Config,
     backoff: Box<dyn Backoff>,
 ) -> EventStream<UntypedObject> {
@@ -203,7 +203,7 @@ where
     let events =
         futures::stream::unfold((first_watcher, new_watcher), |(mut current, new_watcher)| async {
             let event = current.next().await?;
-            if event.as_ref().is_err_and(needs_new_list) {
+            if event.as_ref().is_err_and(watch_error_requires_relist) {
                 current = new_watcher();
             }
             Some((event, (current, new_watcher)))
@@ -218,7 +218,7 @@ where
 /// - the revision is too old (410),
 /// - the server cannot convert the next event (500), or
 /// - the store was restored to an earlier revision (`ResourceVersionTooLarge`).
-fn needs_new_list(error: &Error) -> bool {
+fn watch_error_requires_relist(error: &Error) -> bool {
     let (Error::WatchError(status)
     | Error::WatchStartFailed(kube::Error::Api(status))
     | Error::WatchFailed(kube::Error::Api(status))) = error
@@ -232,7 +232,7 @@ fn needs_new_list(error: &Error) -> bool {
 
 /// Watches pods. Each pod is parsed directly into its Rust type, without an untyped JSON tree.
 fn watch_pods(
-    target: &ResourceTarget,
+    target: &UntypedResourceClient,
     config: Config,
     backoff: Box<dyn Backoff>,
 ) -> EventStream<Pod> {
@@ -244,14 +244,14 @@ fn watch_pods(
         }
     };
     let events = watch_untyped(target.to_kube_api(), config, backoff);
-    convert_events(events, pod_if_valid)
+    filter_map_event_objects(events, pod_if_valid)
 }
 
 /// Converts the object in each event with `convert`, and skips the event if `convert` returns
 /// `None`.
 ///
 /// The stream is polled by hand, because `filter_map` would compile another future for each kind.
-fn convert_events<T: 'static, K: 'static>(
+fn filter_map_event_objects<T: 'static, K: 'static>(
     mut events: EventStream<T>,
     convert: fn(T) -> Option<K>,
 ) -> EventStream<K> {

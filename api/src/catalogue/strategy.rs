@@ -75,7 +75,7 @@ impl Resource {
             object: &Value,
         ) -> Vec<FieldError> {
             match decode_for_validation::<T>(object) {
-                Ok(typed) => typed.collect_errors(Errors::without_portability()),
+                Ok(typed) => typed.collect_errors(Errors::without_kubernetes_only_rules()),
                 Err(error) => vec![error],
             }
         }

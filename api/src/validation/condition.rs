@@ -33,11 +33,15 @@ pub(crate) fn validate_standard_conditions(
         if condition.last_transition_time.0.as_second() == UNSET_TIME {
             errors.required(&path.child("lastTransitionTime"), "");
         }
-        errors.required_format(&path.child("reason"), &condition.reason, condition_reason_errors);
+        errors.check_required_format(
+            &path.child("reason"),
+            &condition.reason,
+            condition_reason_errors,
+        );
         for (field, value, max) in
             [("reason", &condition.reason, 1024), ("message", &condition.message, 32 << 10)]
         {
-            errors.max_bytes(&path.child(field), value.len(), max);
+            errors.check_max_bytes(&path.child(field), value.len(), max);
         }
     });
 }

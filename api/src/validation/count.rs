@@ -10,7 +10,7 @@ use crate::field::{Errors, Path, json};
 pub(crate) fn validate_count_or_percent(errors: &mut Errors, value: &IntOrString, path: &Path<'_>) {
     match value {
         IntOrString::Int(count) => errors.non_negative(path, *count),
-        IntOrString::String(percentage) => errors.format(path, percentage, names::percent),
+        IntOrString::String(percentage) => errors.check_format(path, percentage, names::percent),
     }
 }
 

@@ -94,7 +94,7 @@ pub(crate) fn validate_new_metadata(errors: &mut Errors, meta: &ObjectMeta, rule
     } else if namespace.is_empty() {
         errors.required(&path.child("namespace"), "");
     } else {
-        errors.format(&path.child("namespace"), namespace, names::dns1123_label);
+        errors.check_format(&path.child("namespace"), namespace, names::dns1123_label);
     }
     validate_common_metadata(errors, meta, &path);
 }
@@ -165,13 +165,13 @@ fn validate_common_metadata(errors: &mut Errors, meta: &ObjectMeta, path: &Path<
 pub fn labels(errors: &mut Errors, labels: Option<&BTreeMap<String, String>>, path: &Path<'_>) {
     for (key, value) in labels.into_iter().flatten() {
         label_key(errors, key, path);
-        errors.format(path, value, names::label_value);
+        errors.check_format(path, value, names::label_value);
     }
 }
 
 /// Checks that a label key has the format `[prefix/]name`.
 pub fn label_key(errors: &mut Errors, key: &str, path: &Path<'_>) {
-    errors.format(path, key, names::qualified_name);
+    errors.check_format(path, key, names::qualified_name);
 }
 
 fn validate_annotations(
@@ -185,7 +185,7 @@ fn validate_annotations(
         errors.invalid_each(path, key, names::qualified_name(&key.to_lowercase()));
         total_bytes += key.len() + value.len();
     }
-    errors.max_bytes(path, total_bytes, ANNOTATIONS_MAX_BYTES);
+    errors.check_max_bytes(path, total_bytes, ANNOTATIONS_MAX_BYTES);
 }
 
 fn validate_owner_references(errors: &mut Errors, owners: &[OwnerReference], path: &Path<'_>) {
@@ -282,7 +282,7 @@ pub fn finalizer_warnings(object: &Value, old: &Value) -> Vec<String> {
 
 fn validate_finalizer_names(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
     for finalizer in finalizers {
-        errors.format(path, finalizer, names::qualified_name);
+        errors.check_format(path, finalizer, names::qualified_name);
     }
     let has = |name: &str| finalizers.iter().any(|finalizer| finalizer == name);
     if has("orphan") && has("foregroundDeletion") {
@@ -334,7 +334,7 @@ fn validate_selector_requirement(
     label_key(errors, &requirement.key, &path.child("key"));
     let values_path = path.child("values");
     for (index, value) in values.iter().enumerate() {
-        errors.format(&values_path.index(index), value, names::label_value);
+        errors.check_format(&values_path.index(index), value, names::label_value);
     }
 }
 

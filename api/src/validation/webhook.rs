@@ -34,7 +34,7 @@ pub(crate) fn validate_review_versions(errors: &mut Errors, versions: &[String],
     let mut listed = HashSet::new();
     validate_each(errors, versions, path, |errors, version, path| {
         if listed.insert(version.as_str()) {
-            errors.format(path, version, names::dns1035_label);
+            errors.check_format(path, version, names::dns1035_label);
         } else {
             errors.invalid(path, version.as_str(), "duplicate version");
         }
@@ -45,8 +45,8 @@ pub(crate) fn validate_review_versions(errors: &mut Errors, versions: &[String],
 }
 
 fn validate_service_reference(errors: &mut Errors, service: &ServiceReference, path: &Path<'_>) {
-    errors.non_empty(&service.name, &path.child("name"));
-    errors.non_empty(&service.namespace, &path.child("namespace"));
+    errors.check_not_empty(&service.name, &path.child("name"));
+    errors.check_not_empty(&service.namespace, &path.child("namespace"));
     let port = i64::from(service.port.unwrap_or(443));
     for message in names::port_number(port) {
         errors.invalid(&path.child("port"), port, format!("port is not valid: {message}"));

@@ -7,7 +7,7 @@ use crate::ast::Expr;
 use crate::estimate::{CallEstimate, Operand, Range, SELECT_COST};
 use crate::functions::Function;
 use crate::pattern::Pattern;
-use crate::program::{IndexAccess, Node};
+use crate::program::{ExpressionNode, IndexAccess};
 use crate::run::Run;
 use crate::types::Type;
 use crate::value::Constant;
@@ -18,19 +18,19 @@ const CONVERSIONS: [&str; 8] =
     ["bool", "bytes", "double", "duration", "int", "string", "timestamp", "uint"];
 
 impl TypeChecker<'_> {
-    pub(super) fn check_call(
+    pub(super) fn type_check_function_call(
         &mut self,
         expr: &Expr<'_>,
         function: &str,
         target: Option<&Expr<'_>>,
         args: &[Expr<'_>],
     ) -> CheckedExpr {
-        if let Some(expanded) = self.check_if_macro(expr, function, target, args) {
+        if let Some(expanded) = self.try_type_check_macro_call(expr, function, target, args) {
             return expanded;
         }
         match (function, args) {
             ("_?_:_", [condition, if_true, if_false]) => {
-                return self.check_conditional(expr.offset, condition, if_true, if_false);
+                return self.type_check_ternary_operator(expr.offset, condition, if_true, if_false);
             }
             ("_[_]", [operand, key]) => {
                 return self.check_index_access(expr.offset, operand, key, false);
@@ -43,7 +43,7 @@ impl TypeChecker<'_> {
         // A function in a namespace, such as `sets.contains(a, b)`, is parsed as a method call on
         // `sets`. So first look for a function with the dotted name.
         if let Some(target) = target
-            && !self.starts_with_macro_variable(target)
+            && !self.starts_with_local_variable(target)
             && let Some(namespace) = target.qualified_name()
         {
             let name = format!("{namespace}.{function}");
@@ -55,7 +55,12 @@ impl TypeChecker<'_> {
             && let [other] = args
             && matches!(function, "or" | "orValue")
         {
-            return self.check_optional_or(expr.offset, target, other, function == "orValue");
+            return self.type_check_fallback_for_optional(
+                expr.offset,
+                target,
+                other,
+                function == "orValue",
+            );
         }
         self.resolve_overloads(
             expr.offset,
@@ -127,9 +132,9 @@ impl TypeChecker<'_> {
         let cost = operands.iter().fold(estimate.cost, |sum, arg| sum.plus(arg.cost));
         let precomputed = self.precompute_literal_arguments(name, &mut nodes, &argument_offsets);
         let node = match (precomputed, &candidates[..]) {
-            (Some(constant), _) => Node::Constant(constant),
-            (None, [function]) => Node::Call(function, nodes.into()),
-            _ => Node::Dispatch(candidates.into(), nodes.into()),
+            (Some(constant), _) => ExpressionNode::Constant(constant),
+            (None, [function]) => ExpressionNode::Call(function, nodes.into()),
+            _ => ExpressionNode::Dispatch(candidates.into(), nodes.into()),
         };
         let mut call = computed_expr(node, ty, cost);
         call.operand.size = estimate.size.or(call.operand.size);
@@ -171,15 +176,17 @@ impl TypeChecker<'_> {
     fn precompute_literal_arguments(
         &mut self,
         name: &str,
-        nodes: &mut [Node],
+        nodes: &mut [ExpressionNode],
         argument_offsets: &[usize],
     ) -> Option<Constant> {
         if matches!(name, "matches" | "find" | "findAll")
-            && let [_, pattern @ Node::Constant(Constant::Text(_)), ..] = nodes
-            && let Node::Constant(Constant::Text(source)) = &*pattern
+            && let [_, pattern @ ExpressionNode::Constant(Constant::Text(_)), ..] = nodes
+            && let ExpressionNode::Constant(Constant::Text(source)) = &*pattern
         {
             match Pattern::parse_without_compiling(source) {
-                Ok(parsed) => *pattern = Node::Constant(Constant::Pattern(Arc::new(parsed))),
+                Ok(parsed) => {
+                    *pattern = ExpressionNode::Constant(Constant::Pattern(Arc::new(parsed)))
+                }
                 Err(err) => {
                     self.report_error(
                         argument_offsets[1],
@@ -189,7 +196,7 @@ impl TypeChecker<'_> {
             }
             return None;
         }
-        let [Node::Constant(constant)] = nodes else { return None };
+        let [ExpressionNode::Constant(constant)] = nodes else { return None };
         if !CONVERSIONS.contains(&name) {
             return None;
         }
@@ -206,7 +213,7 @@ impl TypeChecker<'_> {
         }
     }
 
-    fn check_conditional(
+    fn type_check_ternary_operator(
         &mut self,
         offset: usize,
         condition: &Expr<'_>,
@@ -233,7 +240,7 @@ impl TypeChecker<'_> {
             condition.operand.cost.plus(if_true.operand.cost.union_with(if_false.operand.cost));
         let size = if_true.operand.estimated_size().union_with(if_false.operand.estimated_size());
         let nodes = [condition.node, if_true.node, if_false.node];
-        let mut result = computed_expr(Node::If(Box::new(nodes)), ty, cost);
+        let mut result = computed_expr(ExpressionNode::If(Box::new(nodes)), ty, cost);
         result.operand.size = Some(size);
         result
     }
@@ -271,10 +278,10 @@ impl TypeChecker<'_> {
         let cost = operand.operand.cost.plus(key.operand.cost).plus(Range::exactly(SELECT_COST));
         let decl = operand.operand.decl.as_ref().and_then(|decl| decl.element().cloned());
         let node = IndexAccess { operand: operand.node, key: key.node, optional };
-        expr_with_estimated_size(Node::Index(Box::new(node)), ty, cost, decl)
+        expr_with_estimated_size(ExpressionNode::Index(Box::new(node)), ty, cost, decl)
     }
 
-    fn check_optional_or(
+    fn type_check_fallback_for_optional(
         &mut self,
         offset: usize,
         target: &Expr<'_>,
@@ -313,6 +320,6 @@ impl TypeChecker<'_> {
         let ty = if matches!(inner, Type::Dyn) { other.operand.ty.clone() } else { wanted };
         let cost = target.operand.cost.plus(other.operand.cost).plus(Range::exactly(1));
         let operands = Box::new([target.node, other.node]);
-        computed_expr(Node::OptionalOr { operands, unwrap }, ty, cost)
+        computed_expr(ExpressionNode::OptionalOr { operands, unwrap }, ty, cost)
     }
 }

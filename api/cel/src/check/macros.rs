@@ -5,17 +5,17 @@
 //! variable. The cost estimates here follow that expansion. Reading the accumulator costs 1, and so
 //! does each operator that is applied to it.
 
-use super::{CheckedExpr, MacroVariable, TypeChecker, computed_expr};
+use super::{CheckedExpr, LocalVariable, TypeChecker, computed_expr};
 use crate::ast::{Expr, ExprKind};
 use crate::estimate::{
     LIST_COST, MAP_COST, Operand, Range, SELECT_COST, estimate_pairwise_comparison,
 };
-use crate::program::{FieldSelection, LoopKind, LoopMacro, Node, OptionalMapMacro};
+use crate::program::{ExpressionNode, FieldSelection, LoopKind, LoopMacro, OptionalMapMacro};
 use crate::types::{DeclKind, MAP_KEY_DECL, Type};
 
 impl TypeChecker<'_> {
     /// Checks a call of a macro. Returns `None` if the call refers to an ordinary function instead.
-    pub(super) fn check_if_macro(
+    pub(super) fn try_type_check_macro_call(
         &mut self,
         expr: &Expr<'_>,
         function: &str,
@@ -82,7 +82,7 @@ impl TypeChecker<'_> {
         let cost = operand.operand.cost;
         let select =
             FieldSelection { operand: operand.node, field: (*field).into(), optional: false };
-        computed_expr(Node::Has(Box::new(select)), Type::Bool, cost)
+        computed_expr(ExpressionNode::Has(Box::new(select)), Type::Bool, cost)
     }
 
     fn check_loop_macro(
@@ -103,7 +103,7 @@ impl TypeChecker<'_> {
             let Some(name) = name.as_ident() else {
                 return self.report_error(name.offset, "argument is not an identifier");
             };
-            self.locals.push(MacroVariable { name: name.to_owned(), ..local });
+            self.locals.push(LocalVariable { name: name.to_owned(), ..local });
         }
         let filter = filter.map(|filter| self.check_condition(filter));
         let wants_bool = matches!(
@@ -138,7 +138,7 @@ impl TypeChecker<'_> {
             filter,
             body: body.node,
         };
-        let mut result = computed_expr(Node::Loop(Box::new(loop_macro)), ty, cost);
+        let mut result = computed_expr(ExpressionNode::Loop(Box::new(loop_macro)), ty, cost);
         result.operand.size = Some(size);
         result
     }
@@ -162,12 +162,12 @@ impl TypeChecker<'_> {
         offset: usize,
         collection: &Operand,
         has_two_variables: bool,
-    ) -> [MacroVariable; 2] {
+    ) -> [LocalVariable; 2] {
         // If the collection has no declaration, Kubernetes estimates the variable's size as if the
         // variable were the root of the declared data.
         let root = self.env.root_decl.clone();
         let item = collection.decl.as_ref().map_or(root.clone(), |decl| decl.element().cloned());
-        let local = |ty, decl| MacroVariable { name: String::new(), ty, decl };
+        let local = |ty, decl| LocalVariable { name: String::new(), ty, decl };
         match &collection.ty {
             Type::List(item_ty) => {
                 let value = local((**item_ty).clone(), item);
@@ -219,7 +219,7 @@ impl TypeChecker<'_> {
                 .report_error(name.offset, "optMap() variable name must be a simple identifier");
         };
         let decl = optional.operand.decl.clone().or_else(|| self.env.root_decl.clone());
-        self.locals.push(MacroVariable { name: variable.to_owned(), ty: inner, decl });
+        self.locals.push(LocalVariable { name: variable.to_owned(), ty: inner, decl });
         let body_offset = body.offset;
         let body = self.check_expr(body);
         self.locals.pop();
@@ -234,7 +234,7 @@ impl TypeChecker<'_> {
         let cost_if_present = read_cost.plus(body.operand.cost).plus(Range::exactly(LIST_COST + 1));
         let cost = read_cost.plus(Range { min: 1, max: cost_if_present.max });
         let node = OptionalMapMacro { optional: optional.node, body: body.node, flat };
-        computed_expr(Node::OptionalMap(Box::new(node)), ty, cost)
+        computed_expr(ExpressionNode::OptionalMap(Box::new(node)), ty, cost)
     }
 }
 

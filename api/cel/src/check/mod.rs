@@ -12,14 +12,14 @@ use std::sync::Arc;
 use crate::ast::{Expr, ExprKind, MapLiteralEntry, MessageField};
 use crate::env::{Env, MAX_ERRORS};
 use crate::estimate::{LIST_COST, MAP_COST, MESSAGE_COST, Operand, Range, SELECT_COST};
-use crate::program::{FieldSelection, ListItem, MapEntry, MessageNode, Node};
+use crate::program::{ExpressionNode, FieldSelection, ListItem, MapEntry, MessageNode};
 use crate::types::{Decl, Type};
 use crate::value::Constant;
 
 pub(crate) struct TypeChecker<'e> {
     env: &'e Env,
     /// The variables that the enclosing macros have declared, such as `x` in `list.all(x, x > 0)`.
-    locals: Vec<MacroVariable>,
+    locals: Vec<LocalVariable>,
     /// Whether the current node is inside an argument of `format`. Only there may the items of a
     /// list literal have different types.
     allows_mixed_types: bool,
@@ -30,7 +30,7 @@ pub(crate) struct TypeChecker<'e> {
     pub(crate) is_variable_read: Vec<bool>,
 }
 
-struct MacroVariable {
+struct LocalVariable {
     name: String,
     ty: Type,
     decl: Option<Arc<Decl>>,
@@ -38,7 +38,7 @@ struct MacroVariable {
 
 /// The result of checking an expression: its program node, and its type, cost and size.
 pub(crate) struct CheckedExpr {
-    pub(crate) node: Node,
+    pub(crate) node: ExpressionNode,
     pub(crate) operand: Operand,
 }
 
@@ -74,7 +74,7 @@ impl<'e> TypeChecker<'e> {
         if self.errors.len() < MAX_ERRORS {
             self.errors.push((offset, message.into()));
         }
-        computed_expr(Node::Constant(Constant::Null), Type::Dyn, Range::exactly(0))
+        computed_expr(ExpressionNode::Constant(Constant::Null), Type::Dyn, Range::exactly(0))
     }
 
     pub(crate) fn check_expr(&mut self, expr: &Expr<'_>) -> CheckedExpr {
@@ -85,10 +85,14 @@ impl<'e> TypeChecker<'e> {
                 self.check_field_selection(expr, operand, field, *optional)
             }
             ExprKind::Call { function, target, args } => {
-                self.check_call(expr, function, target.as_deref(), args)
+                self.type_check_function_call(expr, function, target.as_deref(), args)
             }
-            ExprKind::And(terms) => self.check_logical_terms(expr.offset, terms, "_&&_", Node::And),
-            ExprKind::Or(terms) => self.check_logical_terms(expr.offset, terms, "_||_", Node::Or),
+            ExprKind::And(terms) => {
+                self.check_logical_terms(expr.offset, terms, "_&&_", ExpressionNode::And)
+            }
+            ExprKind::Or(terms) => {
+                self.check_logical_terms(expr.offset, terms, "_||_", ExpressionNode::Or)
+            }
             ExprKind::List(_) => self.check_list_literal(expr),
             ExprKind::Map(entries) => self.check_map_literal(entries),
             ExprKind::Message { name, fields } => {
@@ -100,7 +104,11 @@ impl<'e> TypeChecker<'e> {
     fn check_identifier(&mut self, offset: usize, name: &str) -> CheckedExpr {
         if let Some(index) = self.locals.iter().rposition(|local| local.name == name) {
             let local = &self.locals[index];
-            return variable_read_expr(Node::Local(index), local.ty.clone(), local.decl.clone());
+            return new_expr_for_variable(
+                ExpressionNode::Local(index),
+                local.ty.clone(),
+                local.decl.clone(),
+            );
         }
         self.resolve_global_name(name).unwrap_or_else(|| {
             self.report_error(offset, format!("undeclared reference to '{name}' (in container '')"))
@@ -117,15 +125,15 @@ impl<'e> TypeChecker<'e> {
             self.env.variables.iter().position(|(declared_name, _)| *declared_name == name)
         {
             self.is_variable_read[index] = true;
-            return Some(variable_read_expr(
-                Node::Variable(index),
+            return Some(new_expr_for_variable(
+                ExpressionNode::Variable(index),
                 self.env.variables[index].1.clone(),
                 root,
             ));
         }
         let is_type = TYPE_NAMES.contains(&name) || LIBRARY_TYPES.contains(&name);
-        let constant = || Node::Constant(Constant::Type(name.into()));
-        is_type.then(|| variable_read_expr(constant(), Type::Type, root))
+        let constant = || ExpressionNode::Constant(Constant::Type(name.into()));
+        is_type.then(|| new_expr_for_variable(constant(), Type::Type, root))
     }
 
     fn check_field_selection(
@@ -136,7 +144,7 @@ impl<'e> TypeChecker<'e> {
         optional: bool,
     ) -> CheckedExpr {
         if let Some(name) = expr.qualified_name()
-            && !self.starts_with_macro_variable(expr)
+            && !self.starts_with_local_variable(expr)
             && let Some(global) = self.resolve_global_name(&name)
         {
             return global;
@@ -155,7 +163,7 @@ impl<'e> TypeChecker<'e> {
         );
         let cost =
             operand.operand.cost.plus(Range::exactly(if is_charged { SELECT_COST } else { 0 }));
-        let node = Node::Select(Box::new(FieldSelection {
+        let node = ExpressionNode::Select(Box::new(FieldSelection {
             operand: operand.node,
             field: field.into(),
             optional,
@@ -165,10 +173,10 @@ impl<'e> TypeChecker<'e> {
 
     /// Whether the first name in an expression such as `a.b.c` is a variable that a macro has
     /// declared.
-    fn starts_with_macro_variable(&self, expr: &Expr<'_>) -> bool {
+    fn starts_with_local_variable(&self, expr: &Expr<'_>) -> bool {
         match &expr.kind {
             ExprKind::Ident(name) => self.locals.iter().any(|local| local.name == *name),
-            ExprKind::Select { operand, .. } => self.starts_with_macro_variable(operand),
+            ExprKind::Select { operand, .. } => self.starts_with_local_variable(operand),
             _ => false,
         }
     }
@@ -219,7 +227,7 @@ impl<'e> TypeChecker<'e> {
         offset: usize,
         terms: &[Expr<'_>],
         function: &str,
-        make_node: fn(Box<[Node]>) -> Node,
+        make_node: fn(Box<[ExpressionNode]>) -> ExpressionNode,
     ) -> CheckedExpr {
         let terms: Vec<CheckedExpr> = terms.iter().map(|term| self.check_expr(term)).collect();
         let mut cost = Range::exactly(0);
@@ -264,13 +272,13 @@ impl<'e> TypeChecker<'e> {
         let constants: Option<Vec<Constant>> = items
             .iter()
             .map(|item| match &item.value {
-                Node::Constant(constant) if !item.optional => Some(constant.clone()),
+                ExpressionNode::Constant(constant) if !item.optional => Some(constant.clone()),
                 _ => None,
             })
             .collect();
         let node = match constants {
-            Some(constants) => Node::Constant(Constant::List(constants.into())),
-            None => Node::List(items.into()),
+            Some(constants) => ExpressionNode::Constant(Constant::List(constants.into())),
+            None => ExpressionNode::List(items.into()),
         };
         let mut list = computed_expr(node, Type::list(ty.unwrap_or(Type::Dyn)), cost);
         list.operand.size = Some(Range::exactly(size));
@@ -294,7 +302,7 @@ impl<'e> TypeChecker<'e> {
         }
         let ty = Type::map(key_ty.unwrap_or(Type::Dyn), value_ty.unwrap_or(Type::Dyn));
         let size = nodes.len() as u64;
-        let mut map = computed_expr(Node::Map(nodes.into()), ty, cost);
+        let mut map = computed_expr(ExpressionNode::Map(nodes.into()), ty, cost);
         map.operand.size = Some(Range::exactly(size));
         map
     }
@@ -351,7 +359,7 @@ impl<'e> TypeChecker<'e> {
         }
         let name: Arc<str> = name.into();
         let node = MessageNode { name: Arc::clone(&name), fields: nodes.into() };
-        computed_expr(Node::Message(Box::new(node)), Type::Message(name), cost)
+        computed_expr(ExpressionNode::Message(Box::new(node)), Type::Message(name), cost)
     }
 
     /// Returns the type that an element adds to a list, map or message literal. If the element is
@@ -411,7 +419,8 @@ fn check_literal(constant: &Constant) -> CheckedExpr {
         // The parser creates no other kinds of literals.
         _ => (Type::Dyn, 1),
     };
-    let mut literal = computed_expr(Node::Constant(constant.clone()), ty, Range::exactly(0));
+    let mut literal =
+        computed_expr(ExpressionNode::Constant(constant.clone()), ty, Range::exactly(0));
     literal.operand.size = Some(Range::exactly(size));
     if let Constant::Int(value) = constant {
         literal.operand.integer_literal = Some(*value);
@@ -421,24 +430,24 @@ fn check_literal(constant: &Constant) -> CheckedExpr {
 
 /// Creates the checked form of an expression whose value is computed, and therefore has no
 /// declaration.
-fn computed_expr(node: Node, ty: Type, cost: Range) -> CheckedExpr {
+fn computed_expr(node: ExpressionNode, ty: Type, cost: Range) -> CheckedExpr {
     expr_with_estimated_size(node, ty, cost, None)
 }
 
-fn variable_read_expr(node: Node, ty: Type, decl: Option<Arc<Decl>>) -> CheckedExpr {
+fn new_expr_for_variable(node: ExpressionNode, ty: Type, decl: Option<Arc<Decl>>) -> CheckedExpr {
     expr_with_estimated_size(node, ty, Range::exactly(SELECT_COST), decl)
 }
 
 /// Creates the checked form of an expression. The estimated size of its value comes from `decl`.
 /// Without a declaration, the size is 1 for a scalar type and unknown for other types.
 fn expr_with_estimated_size(
-    node: Node,
+    node: ExpressionNode,
     ty: Type,
     cost: Range,
     decl: Option<Arc<Decl>>,
 ) -> CheckedExpr {
     let mut parts_left = MAX_TYPE_PARTS;
-    let ty = if ty.fits_within_parts(&mut parts_left) { ty } else { Type::Dyn };
+    let ty = if ty.is_within_type_size_limit(&mut parts_left) { ty } else { Type::Dyn };
     let declared = decl.as_ref().map(|decl| Range { min: 0, max: decl.max_size });
     let size = declared.or_else(|| ty.is_scalar().then_some(Range::exactly(1)));
     CheckedExpr { node, operand: Operand { ty, cost, size, decl, integer_literal: None } }

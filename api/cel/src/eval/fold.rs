@@ -37,7 +37,7 @@ impl<'a> Evaluator<'a, '_> {
         let result = match loop_macro.kind {
             LoopKind::All => self.eval_all_or_exists(loop_macro, elements, is_list, false),
             LoopKind::Exists => self.eval_all_or_exists(loop_macro, elements, is_list, true),
-            LoopKind::ExistsOne => self.eval_exists_one(loop_macro, elements, is_list),
+            LoopKind::ExistsOne => self.eval_exactly_one_match_macro(loop_macro, elements, is_list),
             LoopKind::Map | LoopKind::Filter => self.build_list(loop_macro, elements, is_list),
             LoopKind::TransformMap | LoopKind::TransformMapEntry => {
                 self.build_map(loop_macro, elements, is_list)
@@ -112,7 +112,7 @@ impl<'a> Evaluator<'a, '_> {
         }
     }
 
-    fn eval_exists_one(
+    fn eval_exactly_one_match_macro(
         &mut self,
         loop_macro: &'a LoopMacro,
         elements: KeyValuePairs<'a>,

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use crate::estimate::{LIST_COST, MAP_COST, MESSAGE_COST, SELECT_COST};
 use crate::functions::{Function, scalar_to_string};
 use crate::program::{
-    FieldSelection, IndexAccess, ListItem, MapEntry, MessageNode, Node, OptionalMapMacro,
+    ExpressionNode, FieldSelection, IndexAccess, ListItem, MapEntry, MessageNode, OptionalMapMacro,
 };
 use crate::run::{Fault, Run};
 use crate::value::{Key, Map, Value};
@@ -31,7 +31,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         Evaluator { inputs, locals: Vec::new(), run }
     }
 
-    pub(crate) fn eval(&mut self, node: &'a Node) -> EvalResult<'a> {
+    pub(crate) fn eval(&mut self, node: &'a ExpressionNode) -> EvalResult<'a> {
         let memory_before = self.run.memory;
         // A literal has no cost, but a loop can evaluate thousands of literals. So every node
         // counts as a little work.
@@ -42,36 +42,44 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         if value.is_scalar() {
             self.run.memory = memory_before;
         } else {
-            value.check_depth_and_charge(&mut self.run)?;
+            value.check_depth_and_count_memory(&mut self.run)?;
         }
         Ok(value)
     }
 
     /// Evaluates one node according to its kind. Each match arm only calls another function, so
     /// that the stack frame of this recursive function stays small.
-    fn eval_by_node_kind(&mut self, node: &'a Node) -> EvalResult<'a> {
+    fn eval_by_node_kind(&mut self, node: &'a ExpressionNode) -> EvalResult<'a> {
         match node {
-            Node::Constant(constant) => Ok(constant.as_value()),
-            Node::Variable(index) => self.charge_variable_read(self.inputs.get(*index).cloned()),
-            Node::Local(index) => self.charge_variable_read(self.locals.get(*index).cloned()),
-            Node::Select(select) => self.eval_field_selection(select),
-            Node::Has(select) => self.eval_has_macro(select),
-            Node::Index(index) => self.eval_index_access(index),
-            Node::And(terms) => self.eval_logical_terms(terms, false),
-            Node::Or(terms) => self.eval_logical_terms(terms, true),
-            Node::If(nodes) => self.eval_conditional(nodes),
-            Node::List(items) => self.eval_list_literal(items),
-            Node::Map(entries) => self.eval_map_literal(entries),
-            Node::Message(message) => self.eval_message_literal(message),
-            Node::Call(function, args) => self.eval_call(function, args),
-            Node::Dispatch(functions, args) => self.call_first_matching_function(functions, args),
-            Node::Loop(loop_macro) => self.eval_loop_macro(loop_macro),
-            Node::OptionalMap(map) => self.eval_optional_map_macro(map),
-            Node::OptionalOr { operands, unwrap } => self.eval_optional_or(operands, *unwrap),
+            ExpressionNode::Constant(constant) => Ok(constant.as_value()),
+            ExpressionNode::Variable(index) => {
+                self.add_cost_of_reading_variable(self.inputs.get(*index).cloned())
+            }
+            ExpressionNode::Local(index) => {
+                self.add_cost_of_reading_variable(self.locals.get(*index).cloned())
+            }
+            ExpressionNode::Select(select) => self.eval_field_selection(select),
+            ExpressionNode::Has(select) => self.eval_has_macro(select),
+            ExpressionNode::Index(index) => self.eval_index_access(index),
+            ExpressionNode::And(terms) => self.eval_logical_terms(terms, false),
+            ExpressionNode::Or(terms) => self.eval_logical_terms(terms, true),
+            ExpressionNode::If(nodes) => self.eval_conditional(nodes),
+            ExpressionNode::List(items) => self.eval_list_literal(items),
+            ExpressionNode::Map(entries) => self.eval_map_literal(entries),
+            ExpressionNode::Message(message) => self.eval_message_literal(message),
+            ExpressionNode::Call(function, args) => self.eval_call(function, args),
+            ExpressionNode::Dispatch(functions, args) => {
+                self.call_first_matching_function(functions, args)
+            }
+            ExpressionNode::Loop(loop_macro) => self.eval_loop_macro(loop_macro),
+            ExpressionNode::OptionalMap(map) => self.eval_optional_map_macro(map),
+            ExpressionNode::OptionalOr { operands, unwrap } => {
+                self.eval_optional_or(operands, *unwrap)
+            }
         }
     }
 
-    fn charge_variable_read(&mut self, value: Option<Value<'a>>) -> EvalResult<'a> {
+    fn add_cost_of_reading_variable(&mut self, value: Option<Value<'a>>) -> EvalResult<'a> {
         self.run.charge(SELECT_COST)?;
         self.run.work(5)?;
         value.ok_or_else(|| Fault::new("no such attribute"))
@@ -79,7 +87,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
 
     /// Evaluates a node. If the node only reads variables, fields and elements, its cost is not
     /// counted.
-    fn eval_with_free_reads(&mut self, node: &'a Node) -> EvalResult<'a> {
+    fn eval_without_counting_plain_reads(&mut self, node: &'a ExpressionNode) -> EvalResult<'a> {
         let cost_before = self.run.cost();
         let value = self.eval(node);
         if node.only_reads_data() {
@@ -129,7 +137,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
 
     fn eval_index_access(&mut self, index: &'a IndexAccess) -> EvalResult<'a> {
         let operand = self.eval(&index.operand)?;
-        let key = self.eval_with_free_reads(&index.key)?;
+        let key = self.eval_without_counting_plain_reads(&index.key)?;
         self.run.charge(SELECT_COST)?;
         self.run.work(30 + key.comparison_work())?;
         let (operand, optional) = match operand {
@@ -160,13 +168,19 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
     }
 
-    /// Evaluates the terms of `&&` or `||`. `decisive` is the value with which one term decides the
+    /// Evaluates the terms of `&&` or `||`. `short_circuit_value` is the value with which one term decides the
     /// whole result: false for `&&`, and true for `||`.
-    fn eval_logical_terms(&mut self, terms: &'a [Node], decisive: bool) -> EvalResult<'a> {
+    fn eval_logical_terms(
+        &mut self,
+        terms: &'a [ExpressionNode],
+        short_circuit_value: bool,
+    ) -> EvalResult<'a> {
         let mut first_fault = None;
         for term in terms {
             match self.eval(term) {
-                Ok(Value::Bool(value)) if value == decisive => return Ok(Value::Bool(decisive)),
+                Ok(Value::Bool(value)) if value == short_circuit_value => {
+                    return Ok(Value::Bool(short_circuit_value));
+                }
                 Ok(Value::Bool(_)) => {}
                 Ok(_) => first_fault = first_fault.or(Some(Fault::NoSuchOverload)),
                 Err(limit) if limit.is_limit() => return Err(limit),
@@ -175,14 +189,16 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
         match first_fault {
             Some(fault) => Err(fault),
-            None => Ok(Value::Bool(!decisive)),
+            None => Ok(Value::Bool(!short_circuit_value)),
         }
     }
 
-    fn eval_conditional(&mut self, nodes: &'a [Node; 3]) -> EvalResult<'a> {
+    fn eval_conditional(&mut self, nodes: &'a [ExpressionNode; 3]) -> EvalResult<'a> {
         let [condition, if_true, if_false] = nodes;
         match self.eval(condition)? {
-            Value::Bool(value) => self.eval_with_free_reads(if value { if_true } else { if_false }),
+            Value::Bool(value) => {
+                self.eval_without_counting_plain_reads(if value { if_true } else { if_false })
+            }
             _ => Err(Fault::NoSuchOverload),
         }
     }
@@ -191,7 +207,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
     /// this returns the value inside the optional, or `None` if the optional is empty.
     fn eval_literal_element(
         &mut self,
-        node: &'a Node,
+        node: &'a ExpressionNode,
         optional: bool,
     ) -> Result<Option<Value<'a>>, Fault> {
         let value = self.eval(node)?;
@@ -213,7 +229,10 @@ impl<'a, 'i> Evaluator<'a, 'i> {
 
     fn eval_map_literal(&mut self, entries: &'a [MapEntry]) -> EvalResult<'a> {
         let is_constant = entries.iter().all(|entry| {
-            matches!((&entry.key, &entry.value), (Node::Constant(_), Node::Constant(_)))
+            matches!(
+                (&entry.key, &entry.value),
+                (ExpressionNode::Constant(_), ExpressionNode::Constant(_))
+            )
         });
         self.run.charge(if is_constant { 0 } else { MAP_COST })?;
         self.run.allocate(entries.len() * 100)?;
@@ -240,7 +259,11 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         Ok(Value::Map(Map::new_message(&message.name, fields)))
     }
 
-    fn eval_call(&mut self, function: &'static Function, args: &'a [Node]) -> EvalResult<'a> {
+    fn eval_call(
+        &mut self,
+        function: &'static Function,
+        args: &'a [ExpressionNode],
+    ) -> EvalResult<'a> {
         self.run.work(10)?;
         match args {
             [] => (function.body)(&mut self.run, &[]),
@@ -263,7 +286,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
     fn call_first_matching_function(
         &mut self,
         functions: &[&'static Function],
-        args: &'a [Node],
+        args: &'a [ExpressionNode],
     ) -> EvalResult<'a> {
         let args = args.iter().map(|arg| self.eval(arg)).collect::<Result<Vec<_>, _>>()?;
         for function in functions {
@@ -291,7 +314,11 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         if map.flat { value } else { Ok(Value::some(value?)) }
     }
 
-    fn eval_optional_or(&mut self, operands: &'a [Node; 2], unwrap: bool) -> EvalResult<'a> {
+    fn eval_optional_or(
+        &mut self,
+        operands: &'a [ExpressionNode; 2],
+        unwrap: bool,
+    ) -> EvalResult<'a> {
         match self.eval(&operands[0])? {
             Value::Optional(Some(inner)) if unwrap => Ok((*inner).clone()),
             value @ Value::Optional(Some(_)) => Ok(value),

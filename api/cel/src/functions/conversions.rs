@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::Sig::{A, Bool, Bytes, Double, Duration, Dyn, Int, Text, Timestamp, Type, Uint};
 use super::{Function, Sig, global, method};
 use crate::estimate::{
-    CHARACTER_COST, estimate_bytes_to_text, estimate_text_to_bytes, scale_rounding_up,
+    CHARACTER_COST, estimate_bytes_to_text_cost, estimate_text_to_bytes_cost, scale_rounding_up,
 };
 use crate::run::{Fault, Run};
 use crate::value::{Shared, Value, time};
@@ -72,7 +72,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
             global(&[Int], Text),
             global(&[Uint], Text),
             global(&[Double], Text),
-            global(&[Bytes], Text).costs(estimate_bytes_to_text),
+            global(&[Bytes], Text).costs(estimate_bytes_to_text_cost),
             global(&[Timestamp], Text),
             global(&[Duration], Text),
         ],
@@ -80,7 +80,10 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "bytes",
-        overloads: &[global(&[Bytes], Bytes), global(&[Text], Bytes).costs(estimate_text_to_bytes)],
+        overloads: &[
+            global(&[Bytes], Bytes),
+            global(&[Text], Bytes).costs(estimate_text_to_bytes_cost),
+        ],
         body: text_to_bytes,
     },
     Function {

@@ -6,8 +6,8 @@ use std::cmp::Ordering;
 use super::Sig::{A, Bool, Bytes, Double, Duration, Dyn, Int, Text, Timestamp, Uint};
 use super::{Function, Overload, Sig, global, method, operators};
 use crate::estimate::{
-    CHARACTER_COST, LIST_COST, estimate_flatten, estimate_list_copy, estimate_lists_range,
-    estimate_pairwise_comparison, estimate_slice, estimate_traversal,
+    CHARACTER_COST, LIST_COST, estimate_flatten, estimate_integer_range_cost, estimate_list_copy,
+    estimate_list_traversal_cost, estimate_pairwise_comparison, estimate_slice,
 };
 use crate::run::{Fault, Run};
 use crate::value::{self, List, Value};
@@ -23,40 +23,41 @@ const DURATIONS: Sig = Sig::List(&Duration);
 const TIMES: Sig = Sig::List(&Timestamp);
 
 const MIN_MAX_OVERLOADS: &[Overload] = &[
-    method(&[INTS], Int).costs(estimate_traversal),
-    method(&[UINTS], Uint).costs(estimate_traversal),
-    method(&[DOUBLES], Double).costs(estimate_traversal),
-    method(&[BOOLS], Bool).costs(estimate_traversal),
-    method(&[DURATIONS], Duration).costs(estimate_traversal),
-    method(&[TIMES], Timestamp).costs(estimate_traversal),
-    method(&[TEXTS], Text).costs(estimate_traversal),
-    method(&[BYTES], Bytes).costs(estimate_traversal),
+    method(&[INTS], Int).costs(estimate_list_traversal_cost),
+    method(&[UINTS], Uint).costs(estimate_list_traversal_cost),
+    method(&[DOUBLES], Double).costs(estimate_list_traversal_cost),
+    method(&[BOOLS], Bool).costs(estimate_list_traversal_cost),
+    method(&[DURATIONS], Duration).costs(estimate_list_traversal_cost),
+    method(&[TIMES], Timestamp).costs(estimate_list_traversal_cost),
+    method(&[TEXTS], Text).costs(estimate_list_traversal_cost),
+    method(&[BYTES], Bytes).costs(estimate_list_traversal_cost),
 ];
 
-const INDEX_OF_OVERLOADS: &[Overload] = &[method(&[LIST, A], Int).costs(estimate_traversal)];
+const INDEX_OF_OVERLOADS: &[Overload] =
+    &[method(&[LIST, A], Int).costs(estimate_list_traversal_cost)];
 
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "isSorted",
         overloads: &[
-            method(&[INTS], Bool).costs(estimate_traversal),
-            method(&[UINTS], Bool).costs(estimate_traversal),
-            method(&[DOUBLES], Bool).costs(estimate_traversal),
-            method(&[BOOLS], Bool).costs(estimate_traversal),
-            method(&[DURATIONS], Bool).costs(estimate_traversal),
-            method(&[TIMES], Bool).costs(estimate_traversal),
-            method(&[TEXTS], Bool).costs(estimate_traversal),
-            method(&[BYTES], Bool).costs(estimate_traversal),
+            method(&[INTS], Bool).costs(estimate_list_traversal_cost),
+            method(&[UINTS], Bool).costs(estimate_list_traversal_cost),
+            method(&[DOUBLES], Bool).costs(estimate_list_traversal_cost),
+            method(&[BOOLS], Bool).costs(estimate_list_traversal_cost),
+            method(&[DURATIONS], Bool).costs(estimate_list_traversal_cost),
+            method(&[TIMES], Bool).costs(estimate_list_traversal_cost),
+            method(&[TEXTS], Bool).costs(estimate_list_traversal_cost),
+            method(&[BYTES], Bool).costs(estimate_list_traversal_cost),
         ],
         body: is_sorted,
     },
     Function {
         name: "sum",
         overloads: &[
-            method(&[INTS], Int).costs(estimate_traversal),
-            method(&[UINTS], Uint).costs(estimate_traversal),
-            method(&[DOUBLES], Double).costs(estimate_traversal),
-            method(&[DURATIONS], Duration).costs(estimate_traversal),
+            method(&[INTS], Int).costs(estimate_list_traversal_cost),
+            method(&[UINTS], Uint).costs(estimate_list_traversal_cost),
+            method(&[DOUBLES], Double).costs(estimate_list_traversal_cost),
+            method(&[DURATIONS], Duration).costs(estimate_list_traversal_cost),
         ],
         body: sum,
     },
@@ -123,14 +124,14 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "lists.range",
-        overloads: &[global(&[Int], INTS).costs(estimate_lists_range)],
+        overloads: &[global(&[Int], INTS).costs(estimate_integer_range_cost)],
         body: integer_range_list,
     },
 ];
 
 /// Returns the list that is the first argument, and charges the cost of visiting each of its
 /// elements.
-fn charge_list_traversal<'l, 'a>(
+fn get_list_and_add_traversal_cost<'l, 'a>(
     run: &mut Run,
     args: &'l [Value<'a>],
 ) -> Result<&'l List<'a>, Fault> {
@@ -151,7 +152,7 @@ fn charge_list_traversal<'l, 'a>(
 }
 
 fn is_sorted<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let list = charge_list_traversal(run, args)?;
+    let list = get_list_and_add_traversal_cost(run, args)?;
     let mut previous: Option<Value<'a>> = None;
     for item in list.iter() {
         if let Some(previous) = &previous {
@@ -167,7 +168,7 @@ fn is_sorted<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
 }
 
 fn sum<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let list = charge_list_traversal(run, args)?;
+    let list = get_list_and_add_traversal_cost(run, args)?;
     let cost_before_additions = run.cost();
     let mut items = list.iter();
     let mut total = items.next().unwrap_or(Value::Int(0));
@@ -187,7 +188,7 @@ fn find_min_or_max<'a>(
     name: &str,
     wanted: Ordering,
 ) -> Result<Value<'a>, Fault> {
-    let list = charge_list_traversal(run, args)?;
+    let list = get_list_and_add_traversal_cost(run, args)?;
     let mut items = list.iter();
     let empty = || Fault::new(format!("{name} called on empty list"));
     let mut best = items.next().ok_or_else(empty)?;
@@ -203,7 +204,7 @@ fn find_min_or_max<'a>(
 
 fn index_of<'a>(run: &mut Run, args: &[Value<'a>], wants_last: bool) -> Result<Value<'a>, Fault> {
     let [_, wanted] = args else { return Err(Fault::NoSuchOverload) };
-    let list = charge_list_traversal(run, args)?;
+    let list = get_list_and_add_traversal_cost(run, args)?;
     let mut found = -1;
     for (index, item) in list.iter().enumerate() {
         if value::values_equal(run, &item, wanted)? {
@@ -217,7 +218,7 @@ fn index_of<'a>(run: &mut Run, args: &[Value<'a>], wants_last: bool) -> Result<V
 }
 
 /// Charges the cost of creating a list with this number of items.
-fn charge_new_list(run: &mut Run, items: u64) -> Result<(), Fault> {
+fn add_list_creation_cost(run: &mut Run, items: u64) -> Result<(), Fault> {
     run.charge(items.saturating_add(LIST_COST + 1))
 }
 
@@ -235,7 +236,7 @@ fn slice_list<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault>
     if to > list.len() {
         return Err(refuse(&format!("list is length {}", list.len())));
     }
-    charge_new_list(run, (to - from) as u64)?;
+    add_list_creation_cost(run, (to - from) as u64)?;
     Value::list(run, (from..to).filter_map(|index| list.get(index)).collect())
 }
 
@@ -247,7 +248,7 @@ fn flatten_list<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Faul
         }
         _ => return Err(Fault::NoSuchOverload),
     };
-    charge_new_list(run, depth.saturating_mul(list.len() as u64))?;
+    add_list_creation_cost(run, depth.saturating_mul(list.len() as u64))?;
     let mut items = Vec::new();
     flatten_into(run, &mut items, list, depth)?;
     Ok(Value::List(List::new(items)))
@@ -271,14 +272,14 @@ fn flatten_into<'a>(
 
 fn reverse<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     let [Value::List(list)] = args else { return Err(Fault::NoSuchOverload) };
-    charge_new_list(run, list.len() as u64)?;
+    add_list_creation_cost(run, list.len() as u64)?;
     run.work(list.len() * 10)?;
     Value::list(run, (0..list.len()).rev().filter_map(|index| list.get(index)).collect())
 }
 
 /// Charges the cost of comparing every pair among `count` values. The cost is higher if the `first`
 /// value is a string or a byte sequence.
-fn charge_pairwise_comparison(
+fn add_pairwise_comparison_cost(
     run: &mut Run,
     count: usize,
     first: Option<&Value<'_>>,
@@ -286,12 +287,12 @@ fn charge_pairwise_comparison(
     let is_text = matches!(first, Some(Value::Text(_) | Value::Bytes(_)));
     let cost_per_pair = if is_text { 2.0 + CHARACTER_COST } else { 2.0 };
     let pair_count = (count as f64).powi(2);
-    charge_new_list(run, (pair_count * cost_per_pair) as u64)
+    add_list_creation_cost(run, (pair_count * cost_per_pair) as u64)
 }
 
 fn remove_duplicates<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     let [Value::List(list)] = args else { return Err(Fault::NoSuchOverload) };
-    charge_pairwise_comparison(run, list.len(), list.get(0).as_ref())?;
+    add_pairwise_comparison_cost(run, list.len(), list.get(0).as_ref())?;
     let mut items: Vec<Value<'a>> = Vec::new();
     for item in list.iter() {
         if value::position_of_equal_item(run, items.iter().cloned(), &item)?.is_none() {
@@ -308,7 +309,7 @@ pub(crate) fn sort_list_by_keys<'a>(
     list: &List<'a>,
     keys: Vec<Value<'a>>,
 ) -> Result<Value<'a>, Fault> {
-    charge_pairwise_comparison(run, keys.len(), keys.first())?;
+    add_pairwise_comparison_cost(run, keys.len(), keys.first())?;
     run.allocate(keys.len() * 2 * size_of::<Value<'_>>())?;
     // The comparison function of a sort cannot return an error. So check the keys and count the
     // work before sorting.
@@ -332,7 +333,7 @@ fn integer_range_list<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>
     let [Value::Int(count)] = args else { return Err(Fault::NoSuchOverload) };
     let count = u64::try_from(*count)
         .map_err(|_| Fault::new(format!("lists.range: size must be non-negative, got {count}")))?;
-    charge_new_list(run, count)?;
+    add_list_creation_cost(run, count)?;
     run.allocate(count as usize * size_of::<Value<'_>>())?;
     Ok(Value::List(List::new((0..count as i64).map(Value::Int).collect())))
 }

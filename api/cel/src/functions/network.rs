@@ -121,8 +121,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "containsIP",
         overloads: &[
-            method(&[CIDR, IP], Bool).costs(estimate_contains_ip),
-            method(&[CIDR, Text], Bool).costs(estimate_contains_ip),
+            method(&[CIDR, IP], Bool).costs(estimate_contains_ip_cost),
+            method(&[CIDR, Text], Bool).costs(estimate_contains_ip_cost),
         ],
         body: |run, args| {
             let [cidr, other] = args else { return Err(Fault::NoSuchOverload) };
@@ -138,8 +138,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "containsCIDR",
         overloads: &[
-            method(&[CIDR, CIDR], Bool).costs(estimate_contains_cidr),
-            method(&[CIDR, Text], Bool).costs(estimate_contains_cidr),
+            method(&[CIDR, CIDR], Bool).costs(estimate_contains_cidr_cost),
+            method(&[CIDR, Text], Bool).costs(estimate_contains_cidr_cost),
         ],
         body: |run, args| {
             let [cidr, other] = args else { return Err(Fault::NoSuchOverload) };
@@ -308,7 +308,7 @@ fn apply_ip_predicate<'a>(
     Ok(Value::Bool(predicate(&ip.0)))
 }
 
-fn estimate_contains_ip(args: &[Operand]) -> CallEstimate {
+fn estimate_contains_ip_cost(args: &[Operand]) -> CallEstimate {
     let parse_cost = if args[1].is_text() {
         args[1].estimated_size().scaled_by(CHARACTER_COST)
     } else {
@@ -319,7 +319,7 @@ fn estimate_contains_ip(args: &[Operand]) -> CallEstimate {
     CallEstimate { cost: compare_cost.plus(parse_cost), ..unit(args) }
 }
 
-fn estimate_contains_cidr(args: &[Operand]) -> CallEstimate {
+fn estimate_contains_cidr_cost(args: &[Operand]) -> CallEstimate {
     let mask_cost = Range { min: 4, max: 16 }.scaled_by(CHARACTER_COST).plus(Range::exactly(1));
-    CallEstimate { cost: estimate_contains_ip(args).cost.plus(mask_cost), ..unit(args) }
+    CallEstimate { cost: estimate_contains_ip_cost(args).cost.plus(mask_cost), ..unit(args) }
 }

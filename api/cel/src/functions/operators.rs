@@ -8,8 +8,8 @@ use jiff::SignedDuration;
 use super::Sig::{A, B, Bool, Bytes, Double, Duration, Int, Text, Timestamp, Uint};
 use super::{Function, Overload, Sig, global};
 use crate::estimate::{
-    CHARACTER_COST, estimate_comparison, estimate_concatenation, estimate_in_list,
-    estimate_list_concatenation, scale_rounding_up,
+    CHARACTER_COST, estimate_comparison_cost, estimate_concatenation,
+    estimate_list_concatenation_cost, estimate_list_search_cost, scale_rounding_up,
 };
 use crate::run::{Fault, Run};
 use crate::types::ListOrder;
@@ -28,8 +28,8 @@ const ORDERING_OVERLOADS: &[Overload] = &[
     global(&[Double, Double], Bool),
     global(&[Double, Int], Bool),
     global(&[Double, Uint], Bool),
-    global(&[Text, Text], Bool).costs(estimate_comparison),
-    global(&[Bytes, Bytes], Bool).costs(estimate_comparison),
+    global(&[Text, Text], Bool).costs(estimate_comparison_cost),
+    global(&[Bytes, Bytes], Bool).costs(estimate_comparison_cost),
     global(&[Timestamp, Timestamp], Bool),
     global(&[Duration, Duration], Bool),
 ];
@@ -37,7 +37,7 @@ const ORDERING_OVERLOADS: &[Overload] = &[
 const NUMERIC_OVERLOADS: &[Overload] =
     &[global(&[Int, Int], Int), global(&[Uint, Uint], Uint), global(&[Double, Double], Double)];
 
-const EQUALITY_OVERLOADS: &[Overload] = &[global(&[A, A], Bool).costs(estimate_comparison)];
+const EQUALITY_OVERLOADS: &[Overload] = &[global(&[A, A], Bool).costs(estimate_comparison_cost)];
 
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
@@ -73,7 +73,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "@in",
         overloads: &[
-            global(&[A, LIST], Bool).costs(estimate_in_list),
+            global(&[A, LIST], Bool).costs(estimate_list_search_cost),
             global(&[A, Sig::Map(&A, &B)], Bool),
         ],
         body: test_membership,
@@ -86,7 +86,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
             global(&[Double, Double], Double),
             global(&[Text, Text], Text).costs(estimate_concatenation),
             global(&[Bytes, Bytes], Bytes).costs(estimate_concatenation),
-            global(&[LIST, LIST], LIST).costs(estimate_list_concatenation),
+            global(&[LIST, LIST], LIST).costs(estimate_list_concatenation_cost),
             global(&[Duration, Duration], Duration),
             global(&[Timestamp, Duration], Timestamp),
             global(&[Duration, Timestamp], Timestamp),
@@ -123,11 +123,11 @@ pub(super) const FUNCTIONS: &[Function] = &[
 /// Implements `==` if `wanted` is true, and `!=` if `wanted` is false.
 fn test_equality<'a>(run: &mut Run, args: &[Value<'a>], wanted: bool) -> Result<Value<'a>, Fault> {
     let [a, b] = args else { return Err(Fault::NoSuchOverload) };
-    charge_comparison(run, a, b)?;
+    add_comparison_cost(run, a, b)?;
     Ok(Value::Bool(value::values_equal(run, a, b)? == wanted))
 }
 
-fn charge_comparison(run: &mut Run, a: &Value<'_>, b: &Value<'_>) -> Result<(), Fault> {
+fn add_comparison_cost(run: &mut Run, a: &Value<'_>, b: &Value<'_>) -> Result<(), Fault> {
     if let Value::Opaque(_) = a {
         return run.charge(1);
     }
@@ -145,7 +145,7 @@ fn test_ordering<'a>(
     let [a, b] = args else { return Err(Fault::NoSuchOverload) };
     match (a, b) {
         (Value::Text(_), Value::Text(_)) | (Value::Bytes(_), Value::Bytes(_)) => {
-            charge_comparison(run, a, b)?;
+            add_comparison_cost(run, a, b)?;
         }
         _ => run.charge(1)?,
     }
@@ -250,7 +250,7 @@ fn concatenate_lists<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<Va
     }
     let index_of_a = ListItemIndex::new(run, a, order)?;
     for item in b.iter() {
-        match index_of_a.find_position(run, &item)? {
+        match index_of_a.position_of_matching_item(run, &item)? {
             Some(index) => items[index] = item,
             None => items.push(item),
         }

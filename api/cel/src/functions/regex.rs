@@ -7,7 +7,8 @@ use regex::Regex;
 use super::Sig::{Bool, Int, Text};
 use super::{Function, Sig, global, method};
 use crate::estimate::{
-    CHARACTER_COST, PATTERN_CHARACTER_COST, estimate_find, estimate_matches, scale_rounding_up,
+    CHARACTER_COST, PATTERN_CHARACTER_COST, estimate_find, estimate_regex_match_cost,
+    scale_rounding_up,
 };
 use crate::pattern::Pattern;
 use crate::run::{Fault, Run};
@@ -17,12 +18,12 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "matches",
         overloads: &[
-            method(&[Text, Text], Bool).costs(estimate_matches),
-            global(&[Text, Text], Bool).costs(estimate_matches),
+            method(&[Text, Text], Bool).costs(estimate_regex_match_cost),
+            global(&[Text, Text], Bool).costs(estimate_regex_match_cost),
         ],
         body: |run, args| {
             let [text, pattern] = args else { return Err(Fault::NoSuchOverload) };
-            charge_and_search(run, text, pattern, |_, pattern, text| {
+            search_regex_within_limits(run, text, pattern, |_, pattern, text| {
                 Ok(Value::Bool(pattern.is_match(text)))
             })
         },
@@ -32,7 +33,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         overloads: &[method(&[Text, Text], Text).costs(estimate_find)],
         body: |run, args| {
             let [text, pattern] = args else { return Err(Fault::NoSuchOverload) };
-            charge_and_search(run, text, pattern, |run, pattern, text| {
+            search_regex_within_limits(run, text, pattern, |run, pattern, text| {
                 let found = pattern.find(text);
                 Value::new_text(run, found.map_or("", |found| found.as_str()))
             })
@@ -50,7 +51,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
 
 /// Charges for searching `text` with `pattern`, and then calls `search` with the compiled regular
 /// expression and the text.
-fn charge_and_search<'a, T>(
+fn search_regex_within_limits<'a, T>(
     run: &mut Run,
     text: &Value<'a>,
     pattern: &Value<'a>,
@@ -69,7 +70,7 @@ fn charge_and_search<'a, T>(
             &dynamic_pattern
         }
     };
-    run.charge_pattern_compilation(pattern)?;
+    run.record_regex_compile_time(pattern)?;
     // A search usually takes about one nanosecond per byte. In the worst case, it visits every
     // state of the automaton for every byte.
     let usual_work = text.len().saturating_mul(pattern.states().clamp(4, 400) / 4);
@@ -87,7 +88,7 @@ fn find_all<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
         }
         _ => return Err(Fault::NoSuchOverload),
     };
-    charge_and_search(run, text, pattern, |run, pattern, text| {
+    search_regex_within_limits(run, text, pattern, |run, pattern, text| {
         let mut items = Vec::new();
         for found in pattern.find_iter(text).take(max_matches) {
             // With a pattern such as `a*b|a`, the search for each match may read all the remaining

@@ -13,7 +13,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         name: "sets.contains",
         overloads: &[global(&[LIST, LIST], Bool).costs(estimate_set_comparison)],
         body: |run, args| {
-            let (a, b) = charge_set_comparison(run, args, 1)?;
+            let (a, b) = get_lists_and_add_comparison_cost(run, args, 1)?;
             Ok(Value::Bool(contains_all_items(run, a, b)?))
         },
     },
@@ -21,7 +21,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         name: "sets.equivalent",
         overloads: &[global(&[LIST, LIST], Bool).costs(estimate_set_equivalence)],
         body: |run, args| {
-            let (a, b) = charge_set_comparison(run, args, 2)?;
+            let (a, b) = get_lists_and_add_comparison_cost(run, args, 2)?;
             Ok(Value::Bool(contains_all_items(run, a, b)? && contains_all_items(run, b, a)?))
         },
     },
@@ -29,7 +29,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         name: "sets.intersects",
         overloads: &[global(&[LIST, LIST], Bool).costs(estimate_set_comparison)],
         body: |run, args| {
-            let (a, b) = charge_set_comparison(run, args, 1)?;
+            let (a, b) = get_lists_and_add_comparison_cost(run, args, 1)?;
             for item in a.iter() {
                 if value::position_of_equal_item(run, b.iter(), &item)?.is_some() {
                     return Ok(Value::Bool(true));
@@ -42,7 +42,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
 
 /// Returns the two lists in `args`. It first charges the cost of comparing each item of one list
 /// with each item of the other list, as often as `times` specifies.
-fn charge_set_comparison<'l, 'a>(
+fn get_lists_and_add_comparison_cost<'l, 'a>(
     run: &mut Run,
     args: &'l [Value<'a>],
     times: u64,

@@ -3,9 +3,9 @@
 use super::Sig::{Bool, Dyn, Int, Text};
 use super::{Function, Sig, checked_index, format, global, method};
 use crate::estimate::{
-    CHARACTER_COST, estimate_contains, estimate_join, estimate_reading_argument,
-    estimate_reading_receiver, estimate_replace, estimate_split, estimate_text_to_text,
-    estimate_traversal, scale_rounding_up,
+    CHARACTER_COST, cost_of_reading_first_argument, cost_of_reading_second_argument, estimate_join,
+    estimate_list_traversal_cost, estimate_string_replace_cost, estimate_string_split_cost,
+    estimate_substring_search_cost, scale_rounding_up, string_transformation_cost,
 };
 use crate::run::{Fault, Run};
 use crate::value::{Shared, Value};
@@ -15,72 +15,72 @@ const TEXTS: Sig = Sig::List(&Text);
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "contains",
-        overloads: &[method(&[Text, Text], Bool).costs(estimate_contains)],
+        overloads: &[method(&[Text, Text], Bool).costs(estimate_substring_search_cost)],
         body: contains_substring,
     },
     Function {
         name: "startsWith",
-        overloads: &[method(&[Text, Text], Bool).costs(estimate_reading_argument)],
+        overloads: &[method(&[Text, Text], Bool).costs(cost_of_reading_second_argument)],
         body: |run, args| has_prefix_or_suffix(run, args, |text, start| text.starts_with(start)),
     },
     Function {
         name: "endsWith",
-        overloads: &[method(&[Text, Text], Bool).costs(estimate_reading_argument)],
+        overloads: &[method(&[Text, Text], Bool).costs(cost_of_reading_second_argument)],
         body: |run, args| has_prefix_or_suffix(run, args, |text, end| text.ends_with(end)),
     },
     Function { name: "charAt", overloads: &[method(&[Text, Int], Text)], body: char_at },
     Function {
         name: "indexOf",
         overloads: &[
-            method(&[Text, Text], Int).costs(estimate_traversal),
-            method(&[Text, Text, Int], Int).costs(estimate_traversal),
+            method(&[Text, Text], Int).costs(estimate_list_traversal_cost),
+            method(&[Text, Text, Int], Int).costs(estimate_list_traversal_cost),
         ],
         body: index_of,
     },
     Function {
         name: "lastIndexOf",
         overloads: &[
-            method(&[Text, Text], Int).costs(estimate_traversal),
-            method(&[Text, Text, Int], Int).costs(estimate_traversal),
+            method(&[Text, Text], Int).costs(estimate_list_traversal_cost),
+            method(&[Text, Text, Int], Int).costs(estimate_list_traversal_cost),
         ],
         body: last_index_of,
     },
     Function {
         name: "lowerAscii",
-        overloads: &[method(&[Text], Text).costs(estimate_text_to_text)],
+        overloads: &[method(&[Text], Text).costs(string_transformation_cost)],
         body: |run, args| transform_text(run, args, |text| text.to_ascii_lowercase()),
     },
     Function {
         name: "upperAscii",
-        overloads: &[method(&[Text], Text).costs(estimate_text_to_text)],
+        overloads: &[method(&[Text], Text).costs(string_transformation_cost)],
         body: |run, args| transform_text(run, args, |text| text.to_ascii_uppercase()),
     },
     Function {
         name: "trim",
-        overloads: &[method(&[Text], Text).costs(estimate_text_to_text)],
+        overloads: &[method(&[Text], Text).costs(string_transformation_cost)],
         body: |run, args| transform_text(run, args, |text| text.trim().to_owned()),
     },
     Function {
         name: "substring",
         overloads: &[
-            method(&[Text, Int], Text).costs(estimate_text_to_text),
-            method(&[Text, Int, Int], Text).costs(estimate_text_to_text),
+            method(&[Text, Int], Text).costs(string_transformation_cost),
+            method(&[Text, Int, Int], Text).costs(string_transformation_cost),
         ],
         body: substring,
     },
     Function {
         name: "replace",
         overloads: &[
-            method(&[Text, Text, Text], Text).costs(estimate_replace),
-            method(&[Text, Text, Text, Int], Text).costs(estimate_replace),
+            method(&[Text, Text, Text], Text).costs(estimate_string_replace_cost),
+            method(&[Text, Text, Text, Int], Text).costs(estimate_string_replace_cost),
         ],
         body: replace_text,
     },
     Function {
         name: "split",
         overloads: &[
-            method(&[Text, Text], TEXTS).costs(estimate_split),
-            method(&[Text, Text, Int], TEXTS).costs(estimate_split),
+            method(&[Text, Text], TEXTS).costs(estimate_string_split_cost),
+            method(&[Text, Text, Int], TEXTS).costs(estimate_string_split_cost),
         ],
         body: split_text,
     },
@@ -94,7 +94,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
     Function {
         name: "format",
-        overloads: &[method(&[Text, Sig::List(&Dyn)], Text).costs(estimate_reading_receiver)],
+        overloads: &[method(&[Text, Sig::List(&Dyn)], Text).costs(cost_of_reading_first_argument)],
         body: format::format_template,
     },
     Function { name: "strings.quote", overloads: &[global(&[Text], Text)], body: quote_and_escape },
@@ -151,7 +151,7 @@ fn char_at<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
 
 /// Charges for searching `part` in `text`. As in Kubernetes, the cost depends on the number of
 /// bytes instead of characters, and is rounded down.
-fn charge_search(run: &mut Run, text: &str, part: &str) -> Result<(), Fault> {
+fn add_substring_search_cost(run: &mut Run, text: &str, part: &str) -> Result<(), Fault> {
     run.charge((text.len() as f64 * CHARACTER_COST) as u64)?;
     run.work((text.len() + part.len()) * 2)
 }
@@ -168,7 +168,7 @@ fn index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
         [Value::Text(text), Value::Text(part), Value::Int(start)] => (text, part, *start),
         _ => return Err(Fault::NoSuchOverload),
     };
-    charge_search(run, text, part)?;
+    add_substring_search_cost(run, text, part)?;
     let start = byte_offset_of_character(text, checked_index(start, text.len())?)
         .ok_or_else(|| Fault::new(format!("index out of range: {start}")))?;
     Ok(character_position_of_match(text, text[start..].find(&**part).map(|found| start + found)))
@@ -180,7 +180,7 @@ fn last_index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fau
         [Value::Text(text), Value::Text(part), Value::Int(last)] => (text, part, Some(*last)),
         _ => return Err(Fault::NoSuchOverload),
     };
-    charge_search(run, text, part)?;
+    add_substring_search_cost(run, text, part)?;
     let end = match last {
         None => text.len(),
         Some(last) => {
@@ -222,7 +222,7 @@ fn substring<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
 
 /// Converts a function's argument into a maximum count. A negative number means that there is no
 /// limit.
-fn count_limit(number: i64) -> usize {
+fn max_count_from_argument(number: i64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
@@ -230,7 +230,7 @@ fn replace_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Faul
     let (text, old, new, max_replacements) = match args {
         [Value::Text(text), Value::Text(old), Value::Text(new)] => (text, old, new, usize::MAX),
         [Value::Text(text), Value::Text(old), Value::Text(new), Value::Int(max_replacements)] => {
-            (text, old, new, count_limit(*max_replacements))
+            (text, old, new, max_count_from_argument(*max_replacements))
         }
         _ => return Err(Fault::NoSuchOverload),
     };
@@ -245,7 +245,7 @@ fn split_text<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault>
     let (text, separator, max_parts) = match args {
         [Value::Text(text), Value::Text(separator)] => (text, separator, usize::MAX),
         [Value::Text(text), Value::Text(separator), Value::Int(max_parts)] => {
-            (text, separator, count_limit(*max_parts))
+            (text, separator, max_count_from_argument(*max_parts))
         }
         _ => return Err(Fault::NoSuchOverload),
     };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Sig::{Bool, Text};
 use super::{Function, Overload, Sig, global, method};
-use crate::estimate::estimate_text_to_text;
+use crate::estimate::string_transformation_cost;
 use crate::run::{Fault, Run};
 use crate::url::{Url, check_request_uri, percent_decode};
 use crate::value::{Key, List, Map, Opaque, Shared, Value};
@@ -15,7 +15,7 @@ const URL_PART_OVERLOADS: &[Overload] = &[method(&[URL], Text)];
 pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "url",
-        overloads: &[global(&[Text], URL).costs(estimate_text_to_text)],
+        overloads: &[global(&[Text], URL).costs(string_transformation_cost)],
         body: |run, args| {
             let [Value::Text(text)] = args else { return Err(Fault::NoSuchOverload) };
             run.read(text, 1.0)?;
@@ -83,7 +83,7 @@ impl Opaque for Url {
     }
 }
 
-fn charge_and_get_url<'v>(run: &mut Run, args: &'v [Value<'_>]) -> Result<&'v Url, Fault> {
+fn get_url_and_add_call_cost<'v>(run: &mut Run, args: &'v [Value<'_>]) -> Result<&'v Url, Fault> {
     run.charge(1)?;
     args.first().and_then(Value::downcast).ok_or(Fault::NoSuchOverload)
 }
@@ -93,12 +93,12 @@ fn get_url_part<'a>(
     args: &[Value<'a>],
     part: fn(&Url) -> String,
 ) -> Result<Value<'a>, Fault> {
-    let text = part(charge_and_get_url(run, args)?);
+    let text = part(get_url_and_add_call_cost(run, args)?);
     Value::new_text(run, &text)
 }
 
 fn get_query_parameters<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
-    let url = charge_and_get_url(run, args)?;
+    let url = get_url_and_add_call_cost(run, args)?;
     run.allocate(url.query.len() * 40)?;
     let mut values: BTreeMap<String, Vec<Value<'a>>> = BTreeMap::new();
     for pair in url.query.split('&').filter(|pair| !pair.is_empty()) {

@@ -49,7 +49,7 @@ impl DepthAndBytes {
 
     /// Sets the number of bytes to 0 if other references to `owner` exist. The memory of such
     /// shared contents was already counted when they were created.
-    fn without_bytes_if_shared<T: ?Sized>(self, owner: &Rc<T>) -> DepthAndBytes {
+    fn exclude_already_counted_memory<T: ?Sized>(self, owner: &Rc<T>) -> DepthAndBytes {
         if Rc::strong_count(owner) == 1 { self } else { DepthAndBytes { bytes: 0, ..self } }
     }
 }
@@ -71,7 +71,7 @@ impl<T> Deref for Built<T> {
 impl Value<'_> {
     /// Checks the result of an evaluation step. Fails if the value is nested too deeply, and counts
     /// the memory of its new byte sequences.
-    pub(crate) fn check_depth_and_charge(&self, run: &mut Run) -> Result<(), Fault> {
+    pub(crate) fn check_depth_and_count_memory(&self, run: &mut Run) -> Result<(), Fault> {
         match self.depth_and_bytes() {
             DepthAndBytes { depth, .. } if depth > MAX_DEPTH => Err(nesting_limit_error()),
             DepthAndBytes { depth, bytes: 0 } => run.work(depth),
@@ -82,15 +82,19 @@ impl Value<'_> {
     fn depth_and_bytes(&self) -> DepthAndBytes {
         match self {
             Value::Bytes(Shared::Owned(bytes)) => {
-                DepthAndBytes { depth: 0, bytes: bytes.len() }.without_bytes_if_shared(bytes)
+                DepthAndBytes { depth: 0, bytes: bytes.len() }.exclude_already_counted_memory(bytes)
             }
             Value::List(List::Built(built, _)) => {
-                built.depth_and_bytes.without_bytes_if_shared(built)
+                built.depth_and_bytes.exclude_already_counted_memory(built)
             }
-            Value::Map(Map::Built(built)) => built.depth_and_bytes.without_bytes_if_shared(built),
-            Value::Map(Map::Message(built)) => built.depth_and_bytes.without_bytes_if_shared(built),
+            Value::Map(Map::Built(built)) => {
+                built.depth_and_bytes.exclude_already_counted_memory(built)
+            }
+            Value::Map(Map::Message(built)) => {
+                built.depth_and_bytes.exclude_already_counted_memory(built)
+            }
             Value::Optional(Some(inner)) => {
-                let inner_size = inner.depth_and_bytes().without_bytes_if_shared(inner);
+                let inner_size = inner.depth_and_bytes().exclude_already_counted_memory(inner);
                 DepthAndBytes { depth: inner_size.depth + 1, ..inner_size }
             }
             _ => DepthAndBytes::default(),

@@ -46,10 +46,10 @@ fn lists_equal<'a>(run: &mut Run, a: &List<'a>, b: &List<'a>) -> Result<bool, Fa
         }
         let index_in_b = match (a.order(), &mut lookup) {
             (ListOrder::Atomic, _) => None,
-            (order, None) => {
-                lookup.insert(ListItemIndex::new(run, b, order)?).find_position(run, &item)?
-            }
-            (_, Some(lookup)) => lookup.find_position(run, &item)?,
+            (order, None) => lookup
+                .insert(ListItemIndex::new(run, b, order)?)
+                .position_of_matching_item(run, &item)?,
+            (_, Some(lookup)) => lookup.position_of_matching_item(run, &item)?,
         };
         match index_in_b.and_then(|index| b.get(index)) {
             Some(other) if values_equal(run, &item, &other)? => {}
@@ -96,7 +96,7 @@ impl<'a> ListItemIndex<'a> {
     /// Returns the position of the list's item that corresponds to `item`, or `None` if there is
     /// none. In a set, this is an equal item. In a list of the type `map`, it is the item with the
     /// same keys.
-    pub(crate) fn find_position(
+    pub(crate) fn position_of_matching_item(
         &self,
         run: &mut Run,
         item: &Value<'a>,

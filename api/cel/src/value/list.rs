@@ -42,7 +42,9 @@ impl<'a> List<'a> {
 
     pub(crate) fn get(&self, index: usize) -> Option<Value<'a>> {
         match self {
-            List::Json(items, decl) => Some(Value::json(items.get(index)?, item_decl(decl))),
+            List::Json(items, decl) => {
+                Some(Value::json(items.get(index)?, declared_type_of_list_items(decl)))
+            }
             List::Constant(items) => Some(items.get(index)?.as_value()),
             List::Built(items, _) => items.get(index).cloned(),
         }
@@ -63,7 +65,7 @@ impl<'a> List<'a> {
     }
 }
 
-fn item_decl(decl: &Decl) -> &Decl {
+fn declared_type_of_list_items(decl: &Decl) -> &Decl {
     match &decl.kind {
         DeclKind::List(list) => &list.items,
         _ => &ANY,

@@ -102,7 +102,7 @@ impl BalancerState {
     /// Moves a failing master to the end of the list, and closes its connections. Nothing happens
     /// if there is no other master, or if the last failover was too recent.
     fn fail_over_from(&mut self, master: SocketAddr) {
-        if self.servers.try_move_to_end(master, Instant::now()) {
+        if self.servers.try_move_master_to_end_of_list(master, Instant::now()) {
             info!(%master, "the master is failing, so clients are moved to another master");
             self.close_connections_to(|other| other == master);
         }

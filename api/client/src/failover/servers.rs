@@ -63,7 +63,11 @@ impl ServerList {
     /// Moves a failing master to the end of the list. Returns true if the master was moved, in
     /// which case the caller should close its connections. Returns false if the master is unknown
     /// or is the only one, or if the last failover was too recent.
-    pub(super) fn try_move_to_end(&mut self, master: SocketAddr, now: Instant) -> bool {
+    pub(super) fn try_move_master_to_end_of_list(
+        &mut self,
+        master: SocketAddr,
+        now: Instant,
+    ) -> bool {
         let pause = match self.last_failover {
             Some((failover_time, pause)) if now.duration_since(failover_time) < pause => {
                 return false;
@@ -124,14 +128,17 @@ mod tests {
         let [master_1, master_2, master_3] = [1, 2, 3].map(|port| addresses_with_ports(&[port])[0]);
         let now = Instant::now();
         let mut servers = ServerList::new(vec![master_1, master_2, master_3]);
-        assert!(servers.try_move_to_end(master_1, now));
+        assert!(servers.try_move_master_to_end_of_list(master_1, now));
         assert_eq!(servers.in_preferred_order(), [master_2, master_3, master_1]);
         assert!(
-            !servers.try_move_to_end(addresses_with_ports(&[4])[0], now + PAUSE_RESET_AFTER),
+            !servers.try_move_master_to_end_of_list(
+                addresses_with_ports(&[4])[0],
+                now + PAUSE_RESET_AFTER
+            ),
             "an unknown master"
         );
         let mut alone = ServerList::new(vec![master_1]);
-        assert!(!alone.try_move_to_end(master_1, now), "there is no other");
+        assert!(!alone.try_move_master_to_end_of_list(master_1, now), "there is no other");
     }
 
     #[test]
@@ -141,7 +148,7 @@ mod tests {
         let moves = |servers: &mut ServerList, seconds: std::ops::Range<u64>| {
             // Once per second, the master at the front of the list reports that it has no quorum.
             let moved = |second: &u64| {
-                servers.try_move_to_end(
+                servers.try_move_master_to_end_of_list(
                     servers.in_preferred_order()[0],
                     start + Duration::from_secs(*second),
                 )

@@ -13,7 +13,7 @@ use skiff_cel::{Env, Type};
 
 use crate::expressions::admission::Options;
 use crate::expressions::{self, admission};
-use crate::field::{Errors, Path, SPEC, fill, json, list, text};
+use crate::field::{Errors, Path, SPEC, json, list, set_default_if_none, text};
 use crate::meta::split_api_version;
 use crate::validation::lists::{
     reject_duplicate_keys, reject_values_beside_wildcard, validate_each,
@@ -38,12 +38,12 @@ pub(super) fn validate_cel_expression(
 }
 
 pub(super) fn default_match_resources(resources: &mut MatchResources) {
-    fill(&mut resources.match_policy, "Equivalent".to_owned());
-    fill(&mut resources.namespace_selector, Default::default());
-    fill(&mut resources.object_selector, Default::default());
+    set_default_if_none(&mut resources.match_policy, "Equivalent".to_owned());
+    set_default_if_none(&mut resources.namespace_selector, Default::default());
+    set_default_if_none(&mut resources.object_selector, Default::default());
     let rules = resources.resource_rules.iter_mut().flatten();
     for rule in rules.chain(resources.exclude_resource_rules.iter_mut().flatten()) {
-        fill(&mut rule.scope, "*".to_owned());
+        set_default_if_none(&mut rule.scope, "*".to_owned());
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) fn validate_rule(errors: &mut Errors, rule: &NamedRuleWithOperations,
     let resource_names = list(&rule.resource_names);
     let names_path = path.child("resourceNames");
     validate_each(errors, resource_names, &names_path, |errors, name, path| {
-        errors.format(path, name, names::path_segment);
+        errors.check_format(path, name, names::path_segment);
     });
     reject_duplicate_keys(errors, resource_names, &names_path, None);
     for (field, values, noun) in [
@@ -103,7 +103,7 @@ pub(super) fn validate_rule(errors: &mut Errors, rule: &NamedRuleWithOperations,
         list(&rule.api_versions),
         &path.child("apiVersions"),
         |errors, version, path| {
-            errors.non_empty(version, path);
+            errors.check_not_empty(version, path);
         },
     );
     validate_rule_resources(errors, list(&rule.resources), &path.child("resources"));
@@ -118,7 +118,7 @@ fn validate_rule_resources(errors: &mut Errors, resources: &[String], path: &Pat
     }
     let mut listed = HashSet::new();
     validate_each(errors, resources, path, |errors, name, path| {
-        errors.non_empty(name, path);
+        errors.check_not_empty(name, path);
         if let Some((resource, subresource)) = name.split_once('/') {
             for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
                 if listed.contains(wildcard.as_str()) {
@@ -160,7 +160,7 @@ pub(super) fn validate_mutating_match_resources(
 /// parameters.
 pub(super) fn validate_param_kind(errors: &mut Errors, kind: &ParamKind) {
     let path = SPEC.child("paramKind");
-    errors.required_format(&path.child("apiVersion"), text(&kind.api_version), |value| {
+    errors.check_required_format(&path.child("apiVersion"), text(&kind.api_version), |value| {
         match split_api_version(value) {
             ("", version) => names::dns1035_label(version),
             (group, version) => {
@@ -168,7 +168,7 @@ pub(super) fn validate_param_kind(errors: &mut Errors, kind: &ParamKind) {
             }
         }
     });
-    errors.required_format(&path.child("kind"), text(&kind.kind), |value| {
+    errors.check_required_format(&path.child("kind"), text(&kind.kind), |value| {
         names::dns1035_label(&value.to_lowercase())
     });
 }
@@ -219,7 +219,7 @@ pub(super) fn validate_match_conditions(
     let options = Options { params: has_params, authorizer: true, ..Options::default() };
     let env = LazyCell::new(|| admission::env(&options));
     let mut listed = HashSet::new();
-    errors.max_items(path, conditions.len(), 64);
+    errors.check_max_items(path, conditions.len(), 64);
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
         if condition.expression.trim().is_empty() {
@@ -227,7 +227,7 @@ pub(super) fn validate_match_conditions(
         } else {
             validate_cel_expression(errors, &env, &condition.expression, &[Type::Bool], &path);
         }
-        errors.required_format(&path.child("name"), &condition.name, names::qualified_name);
+        errors.check_required_format(&path.child("name"), &condition.name, names::qualified_name);
         if !condition.name.is_empty() && !listed.insert(&condition.name) {
             errors.duplicate(&path.child("name"), condition.name.as_str());
         }

@@ -9,7 +9,7 @@ use super::ADMISSION;
 use crate::catalogue::{Resource, Rules, Typed, Validate};
 use crate::expressions::admission;
 use crate::expressions::admission::Options;
-use crate::field::{Errors, Path, SPEC, fill, json, list, or_default, text};
+use crate::field::{Errors, Path, SPEC, json, list, or_default, set_default_if_none, text};
 use crate::kinds::admissionregistration::matching::{
     default_match_resources, validate_and_declare_variables, validate_cel_expression,
     validate_match_conditions, validate_mutating_match_resources, validate_param_kind,
@@ -40,7 +40,7 @@ pub(super) fn convert_via_json<T: DeserializeOwned + Default>(part: &impl Serial
 
 fn set_defaults(policy: &mut MutatingAdmissionPolicy) {
     if let Some(spec) = &mut policy.spec {
-        fill(&mut spec.failure_policy, "Fail".to_owned());
+        set_default_if_none(&mut spec.failure_policy, "Fail".to_owned());
         if let Some(constraints) = &mut spec.match_constraints {
             let mut filled = convert_via_json(constraints);
             default_match_resources(&mut filled);

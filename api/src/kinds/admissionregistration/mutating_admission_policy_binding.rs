@@ -43,7 +43,7 @@ impl Validate for MutatingAdmissionPolicyBinding {
         let spec = or_default(&binding.spec);
         let name = text(&spec.policy_name);
         let path = SPEC.child("policyName");
-        errors.required_format(&path, name, names::dns1123_subdomain);
+        errors.check_required_format(&path, name, names::dns1123_subdomain);
         if let Some(parameters) = &spec.param_ref {
             validate_param_ref(errors, &convert_via_json(parameters), &SPEC.child("paramRef"));
         }

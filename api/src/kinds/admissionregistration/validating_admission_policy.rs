@@ -11,7 +11,7 @@ use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
 use crate::expressions::admission::Options;
 use crate::expressions::{self, admission};
-use crate::field::{Errors, SPEC, STATUS, fill, list, or_default, text};
+use crate::field::{Errors, SPEC, STATUS, list, or_default, set_default_if_none, text};
 use crate::kinds::admissionregistration::matching::{
     default_match_resources, validate_and_declare_variables, validate_cel_expression,
     validate_match_conditions, validate_match_resources, validate_param_kind,
@@ -44,7 +44,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn set_defaults(policy: &mut ValidatingAdmissionPolicy) {
     if let Some(spec) = &mut policy.spec {
-        fill(&mut spec.failure_policy, "Fail".to_owned());
+        set_default_if_none(&mut spec.failure_policy, "Fail".to_owned());
         if let Some(constraints) = &mut spec.match_constraints {
             default_match_resources(constraints);
         }
@@ -140,8 +140,8 @@ impl Validate for ValidatingAdmissionPolicy {
             list(&type_checking.expression_warnings),
             &path,
             |errors, warning, path| {
-                errors.non_empty(&warning.warning, &path.child("warning"));
-                errors.non_empty(warning.field_ref.trim(), &path.child("fieldRef"));
+                errors.check_not_empty(&warning.warning, &path.child("warning"));
+                errors.check_not_empty(warning.field_ref.trim(), &path.child("fieldRef"));
             },
         );
     }

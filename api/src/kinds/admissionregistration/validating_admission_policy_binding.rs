@@ -44,7 +44,7 @@ impl Validate for ValidatingAdmissionPolicyBinding {
         let spec = or_default(&binding.spec);
         let name = text(&spec.policy_name);
         let path = SPEC.child("policyName");
-        errors.required_format(&path, name, names::dns1123_subdomain);
+        errors.check_required_format(&path, name, names::dns1123_subdomain);
         if let Some(parameters) = &spec.param_ref {
             validate_param_ref(errors, parameters, &SPEC.child("paramRef"));
         }
@@ -83,7 +83,7 @@ pub(super) fn validate_param_ref(errors: &mut Errors, parameters: &ParamRef, pat
             errors.forbidden(&path.child("name"), detail);
             errors.forbidden(&path.child("selector"), detail);
         }
-        (name, None) => errors.format(&path.child("name"), name, names::path_segment),
+        (name, None) => errors.check_format(&path.child("name"), name, names::path_segment),
     }
     let action = parameters.parameter_not_found_action.as_deref();
     let path = path.child("parameterNotFoundAction");

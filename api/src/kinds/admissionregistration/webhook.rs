@@ -10,7 +10,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::mutating_admission_policy::convert_via_json;
-use crate::field::{Errors, Path, fill, list};
+use crate::field::{Errors, Path, list, set_default_if_none};
 use crate::kinds::admissionregistration::matching::{validate_match_conditions, validate_rule};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
@@ -31,11 +31,11 @@ const ANY_SIDE_EFFECTS: &[&str] = &["None", "NoneOnDryRun", "Some", "Unknown"];
 /// types have the same field names but no common trait.
 macro_rules! default_webhook {
     ($webhook:expr) => {
-        fill(&mut $webhook.failure_policy, "Fail".to_owned());
-        fill(&mut $webhook.match_policy, "Equivalent".to_owned());
-        fill(&mut $webhook.namespace_selector, Default::default());
-        fill(&mut $webhook.object_selector, Default::default());
-        fill(&mut $webhook.timeout_seconds, 10);
+        set_default_if_none(&mut $webhook.failure_policy, "Fail".to_owned());
+        set_default_if_none(&mut $webhook.match_policy, "Equivalent".to_owned());
+        set_default_if_none(&mut $webhook.namespace_selector, Default::default());
+        set_default_if_none(&mut $webhook.object_selector, Default::default());
+        set_default_if_none(&mut $webhook.timeout_seconds, 10);
         set_client_and_rule_defaults(&mut $webhook.client_config, &mut $webhook.rules);
     };
 }
@@ -51,7 +51,7 @@ pub(super) fn set_validating_webhook_defaults(configuration: &mut ValidatingWebh
 pub(super) fn set_mutating_webhook_defaults(configuration: &mut MutatingWebhookConfiguration) {
     for webhook in configuration.webhooks.iter_mut().flatten() {
         default_webhook!(webhook);
-        fill(&mut webhook.reinvocation_policy, "Never".to_owned());
+        set_default_if_none(&mut webhook.reinvocation_policy, "Never".to_owned());
     }
 }
 
@@ -60,10 +60,10 @@ fn set_client_and_rule_defaults(
     rules: &mut Option<Vec<RuleWithOperations>>,
 ) {
     if let Some(service) = &mut client.service {
-        fill(&mut service.port, 443);
+        set_default_if_none(&mut service.port, 443);
     }
     for rule in rules.iter_mut().flatten() {
-        fill(&mut rule.scope, "*".to_owned());
+        set_default_if_none(&mut rule.scope, "*".to_owned());
     }
 }
 
@@ -152,7 +152,7 @@ fn validate_webhook<'a>(
     if hook.name.is_empty() {
         errors.required(&name_path, "");
     } else {
-        errors.format(&name_path, hook.name, names::dns1123_subdomain);
+        errors.check_format(&name_path, hook.name, names::dns1123_subdomain);
         if hook.name.split('.').count() < 3 {
             let detail = "should be a domain with at least three segments separated by dots";
             errors.invalid(&name_path, hook.name, detail);

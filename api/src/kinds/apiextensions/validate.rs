@@ -96,7 +96,7 @@ fn errors_on_create_or_update(object: &Value, old: Option<&Value>) -> Vec<FieldE
 
     let name_path = SPEC.child("names");
     for name in ["plural", "singular", "kind", "listKind"] {
-        errors.non_empty(text(&spec["names"][name]), &name_path.child(name));
+        errors.check_not_empty(text(&spec["names"][name]), &name_path.child(name));
     }
     validate_crd_names(&spec["names"], &name_path, &mut errors);
     let mut all_errors = errors.into_vec();
@@ -320,7 +320,7 @@ fn validate_printer_column(column: &Value, path: &Path<'_>, errors: &mut Errors)
     const TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
     const FORMATS: [&str; 8] =
         ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
-    errors.non_empty(text(&column["name"]), &path.child("name"));
+    errors.check_not_empty(text(&column["name"]), &path.child("name"));
     let column_type = text(&column["type"]);
     let detail = format!("must be one of {}", TYPES.join(","));
     if column_type.is_empty() {
@@ -378,7 +378,7 @@ fn validate_selectable_fields(version: &Value, path: &Path<'_>, errors: &mut Err
             errors.duplicate(&path, value);
         }
     }
-    errors.max_items(path, seen.len(), MAX_SELECTABLE_FIELDS);
+    errors.check_max_items(path, seen.len(), MAX_SELECTABLE_FIELDS);
 }
 
 fn validate_stored_versions(object: &Value, errors: &mut Errors) {

@@ -78,11 +78,11 @@ impl Validate for APIService {
             errors.invalid(&Path::root("metadata.name"), name, detail);
         }
         if !group.is_empty() {
-            errors.format(&SPEC.child("group"), group, names::dns1123_subdomain);
+            errors.check_format(&SPEC.child("group"), group, names::dns1123_subdomain);
         } else if version != "v1" {
             errors.required(&SPEC.child("group"), "only v1 may have an empty group");
         }
-        errors.format(&SPEC.child("version"), version, names::dns1035_label);
+        errors.check_format(&SPEC.child("version"), version, names::dns1035_label);
         let priorities = [
             ("groupPriorityMinimum", spec.group_priority_minimum, 20_000),
             ("versionPriority", spec.version_priority, 1000),
@@ -131,7 +131,7 @@ fn validate_service_and_tls(errors: &mut Errors, spec: &APIServiceSpec) {
     };
     let path = SPEC.child("service");
     for (field, value) in [("namespace", &service.namespace), ("name", &service.name)] {
-        errors.non_empty(text(value), &path.child(field));
+        errors.check_not_empty(text(value), &path.child(field));
     }
     if let Some(port) = service.port.filter(|port| !(1..=65_535).contains(port)) {
         errors.invalid(

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{APPS, validate_generation_and_hash_collision_count, validate_selector_and_template};
 use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
+use crate::field::{Errors, Path, SPEC, STATUS, fill_text, json, or_default, set_default_if_none};
 use crate::kinds::core::pod::defaults;
 use crate::meta::annotation;
 use crate::shape::{self, Shape, Struct};
@@ -38,17 +38,17 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn set_defaults(daemon_set: &mut DaemonSet) {
     let spec = daemon_set.spec.get_or_insert_default();
-    fill(&mut spec.revision_history_limit, 10);
+    set_default_if_none(&mut spec.revision_history_limit, 10);
     let strategy = spec.update_strategy.get_or_insert_default();
     fill_text(&mut strategy.type_, "RollingUpdate");
     if strategy.type_.as_deref() == Some("RollingUpdate") {
         let rolling = strategy.rolling_update.get_or_insert_default();
-        fill(&mut rolling.max_unavailable, IntOrString::Int(1));
-        fill(&mut rolling.max_surge, IntOrString::Int(0));
+        set_default_if_none(&mut rolling.max_unavailable, IntOrString::Int(1));
+        set_default_if_none(&mut rolling.max_surge, IntOrString::Int(0));
     }
     if let Some(rolling) = &mut strategy.rolling_update {
-        fill(&mut rolling.max_unavailable, IntOrString::Int(0));
-        fill(&mut rolling.max_surge, IntOrString::Int(0));
+        set_default_if_none(&mut rolling.max_unavailable, IntOrString::Int(0));
+        set_default_if_none(&mut rolling.max_surge, IntOrString::Int(0));
     }
     defaults::fill_pod_template_defaults(&mut spec.template);
 }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, STATUS, fill, fill_text, json, or_default};
+use crate::field::{Errors, Path, SPEC, STATUS, fill_text, json, or_default, set_default_if_none};
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{append_template_cells, templated};
 use crate::table::{self, Column, Printer};
@@ -39,15 +39,15 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn set_defaults(deployment: &mut Deployment) {
     let spec = deployment.spec.get_or_insert_default();
-    fill(&mut spec.replicas, 1);
-    fill(&mut spec.revision_history_limit, 10);
-    fill(&mut spec.progress_deadline_seconds, 600);
+    set_default_if_none(&mut spec.replicas, 1);
+    set_default_if_none(&mut spec.revision_history_limit, 10);
+    set_default_if_none(&mut spec.progress_deadline_seconds, 600);
     let strategy = spec.strategy.get_or_insert_default();
     fill_text(&mut strategy.type_, "RollingUpdate");
     if strategy.type_.as_deref() == Some("RollingUpdate") {
         let rolling = strategy.rolling_update.get_or_insert_default();
-        fill(&mut rolling.max_unavailable, IntOrString::String("25%".to_owned()));
-        fill(&mut rolling.max_surge, IntOrString::String("25%".to_owned()));
+        set_default_if_none(&mut rolling.max_unavailable, IntOrString::String("25%".to_owned()));
+        set_default_if_none(&mut rolling.max_surge, IntOrString::String("25%".to_owned()));
     }
     defaults::fill_pod_template_defaults(&mut spec.template);
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, SPEC, STATUS, fill, or_default};
+use crate::field::{Errors, SPEC, STATUS, or_default, set_default_if_none};
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{append_template_cells_with_selector, templated};
 use crate::table::{self, Column, Printer};
@@ -39,7 +39,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn set_defaults(replica_set: &mut ReplicaSet) {
     let spec = replica_set.spec.get_or_insert_default();
-    fill(&mut spec.replicas, 1);
+    set_default_if_none(&mut spec.replicas, 1);
     defaults::fill_pod_template_defaults(spec.template.get_or_insert_default());
 }
 

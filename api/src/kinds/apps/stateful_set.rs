@@ -12,7 +12,9 @@ use super::{
 };
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, fill_text, json, list, or_default, text};
+use crate::field::{
+    Errors, Path, SPEC, fill_text, json, list, or_default, set_default_if_none, text,
+};
 use crate::kinds::core::persistent_volume_claim;
 use crate::kinds::core::pod::defaults;
 use crate::table::template::{CONTAINERS, IMAGES, container_names_and_images};
@@ -43,8 +45,8 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn set_defaults(stateful_set: &mut StatefulSet) {
     let spec = stateful_set.spec.get_or_insert_default();
-    fill(&mut spec.replicas, 1);
-    fill(&mut spec.revision_history_limit, 10);
+    set_default_if_none(&mut spec.replicas, 1);
+    set_default_if_none(&mut spec.revision_history_limit, 10);
     fill_text(&mut spec.pod_management_policy, "OrderedReady");
     let strategy = spec.update_strategy.get_or_insert_default();
     if text(&strategy.type_).is_empty() {
@@ -53,8 +55,8 @@ fn set_defaults(stateful_set: &mut StatefulSet) {
     }
     if let ("RollingUpdate", Some(rolling)) = (text(&strategy.type_), &mut strategy.rolling_update)
     {
-        fill(&mut rolling.partition, 0);
-        fill(&mut rolling.max_unavailable, IntOrString::Int(1));
+        set_default_if_none(&mut rolling.partition, 0);
+        set_default_if_none(&mut rolling.max_unavailable, IntOrString::Int(1));
     }
     let retention = spec.persistent_volume_claim_retention_policy.get_or_insert_default();
     fill_text(&mut retention.when_deleted, "Retain");
@@ -74,7 +76,7 @@ impl Validate for StatefulSet {
         let spec = or_default(&stateful_set.spec);
         validate_spec(errors, &spec);
         let service = text(&spec.service_name);
-        errors.optional_format(&SPEC.child("serviceName"), service, names::dns1123_label);
+        errors.check_format_unless_empty(&SPEC.child("serviceName"), service, names::dns1123_label);
         let path = SPEC.child("volumeClaimTemplates");
         for (index, claim) in list(&spec.volume_claim_templates).iter().enumerate() {
             let path = path.index(index);

@@ -122,12 +122,12 @@ fn validate_selector(
             _ => {}
         }
         if !is_label_selector {
-            errors.non_empty(key, &path.child("key"));
+            errors.check_not_empty(key, &path.child("key"));
             continue;
         }
         meta::label_key(errors, key, &path.child("key"));
         for (index, value) in values.iter().map(untyped::text).enumerate() {
-            errors.format(&values_path.index(index), value, names::label_value);
+            errors.check_format(&values_path.index(index), value, names::label_value);
         }
     }
 }

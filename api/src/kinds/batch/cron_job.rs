@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::BATCH;
 use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, fill_text, json, or_default, text};
+use crate::field::{Errors, Path, SPEC, fill_text, json, or_default, set_default_if_none, text};
 use crate::kinds::batch::job::spec;
 use crate::table::template::{append_template_cells, templated};
 use crate::table::{self, Column, NONE, Printer};
@@ -36,9 +36,9 @@ pub(crate) const ENTRY: Resource = Resource {
 fn set_defaults(cron_job: &mut CronJob) {
     let spec = cron_job.spec.get_or_insert_default();
     fill_text(&mut spec.concurrency_policy, "Allow");
-    fill(&mut spec.suspend, false);
-    fill(&mut spec.successful_jobs_history_limit, 3);
-    fill(&mut spec.failed_jobs_history_limit, 1);
+    set_default_if_none(&mut spec.suspend, false);
+    set_default_if_none(&mut spec.successful_jobs_history_limit, 3);
+    set_default_if_none(&mut spec.failed_jobs_history_limit, 1);
     spec::set_job_and_cron_job_defaults(spec.job_template.spec.get_or_insert_default());
 }
 

@@ -170,7 +170,7 @@ fn validate_signer_name(errors: &mut Errors, signer: &str, path: &Path<'_>) {
             errors.invalid(path, signer, detail);
         }
         Some((domain, name)) => {
-            errors.max_bytes(path, domain.len(), 253);
+            errors.check_max_bytes(path, domain.len(), 253);
             let domain_problems = domain.split('.').flat_map(names::dns1123_label);
             let problems =
                 domain_problems.chain(name.split('.').flat_map(names::dns1123_subdomain));
@@ -217,7 +217,7 @@ fn validate_conditions(errors: &mut Errors, conditions: &[CertificateSigningRequ
     let mut seen = HashSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
-        errors.non_empty(&condition.type_, &path.child("type"));
+        errors.check_not_empty(&condition.type_, &path.child("type"));
         let status = condition.status.as_str();
         let is_final = matches!(condition.type_.as_str(), "Approved" | "Denied" | "Failed");
         let supported: &[&str] = if is_final { &["True"] } else { condition::STATUSES };

@@ -22,6 +22,6 @@ fn validate(binding: &Binding) -> Vec<FieldError> {
     if !kind.is_empty() && kind != "Node" {
         errors.not_supported(&target.child("kind"), kind, &["Node", "<empty>"]);
     }
-    errors.non_empty(text(&binding.target.name), &target.child("name"));
+    errors.check_not_empty(text(&binding.target.name), &target.child("name"));
     errors.into_vec()
 }

@@ -28,7 +28,7 @@ impl Validate for ConfigMap {
         let binary_data_path = Path::root("binaryData");
         let mut total_bytes = 0;
         for (key, value) in map.data.iter().flatten() {
-            errors.format(&data_path.key(key), key, names::config_key);
+            errors.check_format(&data_path.key(key), key, names::config_key);
             if map.binary_data.as_ref().is_some_and(|binary| binary.contains_key(key)) {
                 let detail = "duplicate of key present in binaryData";
                 errors.invalid(&data_path.key(key), key.as_str(), detail);
@@ -36,12 +36,12 @@ impl Validate for ConfigMap {
             total_bytes += value.len();
         }
         for (key, value) in map.binary_data.iter().flatten() {
-            errors.format(&binary_data_path.key(key), key, names::config_key);
+            errors.check_format(&binary_data_path.key(key), key, names::config_key);
             total_bytes += value.0.len();
         }
         // The limit applies to the total size and not to one field, so Kubernetes reports an empty
         // field path.
-        errors.max_bytes(&Path::root(""), total_bytes, MAX_BYTES);
+        errors.check_max_bytes(&Path::root(""), total_bytes, MAX_BYTES);
     }
 
     /// Checks an update of a ConfigMap. If the stored ConfigMap sets `immutable`, its data cannot

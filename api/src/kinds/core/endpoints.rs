@@ -65,9 +65,9 @@ fn validate_endpoint_subsets(errors: &mut Errors, subsets: &[EndpointSubset]) {
 fn validate_endpoint_address(errors: &mut Errors, address: &EndpointAddress, path: &Path<'_>) {
     validate_endpoint_ip(errors, &address.ip, &path.child("ip"));
     let hostname = text(&address.hostname);
-    errors.optional_format(&path.child("hostname"), hostname, names::dns1123_label);
+    errors.check_format_unless_empty(&path.child("hostname"), hostname, names::dns1123_label);
     if let Some(node) = &address.node_name {
-        errors.format(&path.child("nodeName"), node, names::dns1123_subdomain);
+        errors.check_format(&path.child("nodeName"), node, names::dns1123_subdomain);
     }
 }
 
@@ -79,7 +79,7 @@ fn validate_endpoint_port(
 ) {
     let name = text(&port.name);
     if !name.is_empty() {
-        errors.format(&path.child("name"), name, names::dns1123_label);
+        errors.check_format(&path.child("name"), name, names::dns1123_label);
     } else if needs_name {
         errors.required(&path.child("name"), "");
     }
@@ -87,7 +87,7 @@ fn validate_endpoint_port(
     let protocol = port.protocol.as_deref();
     errors.required_one_of(&path.child("protocol"), protocol, &["SCTP", "TCP", "UDP"]);
     if let Some(name) = port.app_protocol.as_deref() {
-        errors.format(&path.child("appProtocol"), name, names::qualified_name);
+        errors.check_format(&path.child("appProtocol"), name, names::qualified_name);
     }
 }
 

@@ -63,7 +63,7 @@ impl Validate for Event {
         if !is_new_format {
             return;
         }
-        errors.required_format(
+        errors.check_required_format(
             &Path::root("reportingComponent"),
             text(&event.reporting_component),
             names::qualified_name,
@@ -75,7 +75,7 @@ impl Validate for Event {
             ("message", &event.message, 1024),
         ] {
             if field != "message" {
-                errors.non_empty(text(value), &Path::root(field));
+                errors.check_not_empty(text(value), &Path::root(field));
             }
             if text(value).len() > max {
                 errors.invalid(

@@ -85,7 +85,7 @@ impl Validate for LimitRange {
 /// default request ≤ default limit ≤ maximum.
 fn validate_limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'_>) {
     let kind = item.type_.as_str();
-    errors.format(&path.child("type"), kind, names::qualified_name);
+    errors.check_format(&path.child("type"), kind, names::qualified_name);
     if !kind.contains('/') && !matches!(kind, "Pod" | "Container" | "PersistentVolumeClaim") {
         errors.invalid(
             &path.child("type"),
@@ -167,7 +167,7 @@ fn validate_resource_name(errors: &mut Errors, kind: &str, name: &str, path: &Pa
     if matches!(kind, "Pod" | "Container") {
         return resources::validate_container_resource_name(errors, name, path);
     }
-    errors.format(path, name, names::qualified_name);
+    errors.check_format(path, name, names::qualified_name);
     if !name.contains('/') && name != "storage" && !is_standard_quota_resource(name) {
         errors.invalid(path, name, "must be a standard resource type or fully qualified");
     }

@@ -87,7 +87,7 @@ impl Validate for Node {
             validate_taints(errors, list(&spec.taints), &path.child("taints"));
             let cidrs_path = path.child("podCIDRs");
             for (index, cidr) in list(&spec.pod_cidrs).iter().enumerate() {
-                errors.format(&cidrs_path.index(index), cidr, names::cidr);
+                errors.check_format(&cidrs_path.index(index), cidr, names::cidr);
             }
             if !names::has_at_most_one_per_ip_family(list(&spec.pod_cidrs)) {
                 let detail = "may specify no more than one CIDR for each IP family";
@@ -174,7 +174,7 @@ fn validate_taints(errors: &mut Errors, taints: &[Taint], path: &Path<'_>) {
         let path = path.index(index);
         meta::label_key(errors, &taint.key, &path.child("key"));
         let value = text(&taint.value);
-        errors.format(&path.child("value"), value, names::label_value);
+        errors.check_format(&path.child("value"), value, names::label_value);
         errors.required_one_of(&path.child("effect"), Some(&taint.effect), &TAINT_EFFECTS);
         if !seen.insert((taint.key.as_str(), taint.effect.as_str())) {
             errors.duplicate(&path, json(taint));

@@ -6,7 +6,9 @@ use serde_json::Value;
 
 use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, list, or_default, text};
+use crate::field::{
+    Errors, IMMUTABLE, Path, SPEC, fill_text, json, list, or_default, set_default_if_none, text,
+};
 use crate::kinds::core::persistent_volume_claim::{
     VOLUME_MODES, abbreviate_access_modes, displayed_phase, storage_class_name,
     validate_access_modes, validate_storage_class_name,
@@ -44,7 +46,7 @@ fn set_defaults(volume: &mut PersistentVolume) {
     fill_text(&mut volume.status.get_or_insert_default().phase, "Pending");
     let Some(spec) = &mut volume.spec else { return };
     fill_text(&mut spec.persistent_volume_reclaim_policy, "Retain");
-    fill(&mut spec.volume_mode, "Filesystem".to_owned());
+    set_default_if_none(&mut spec.volume_mode, "Filesystem".to_owned());
     default_spec(spec);
 }
 
@@ -262,7 +264,7 @@ fn validate_volume_source(
     path: &Path<'_>,
 ) {
     if let Some(class) = &spec.volume_attributes_class_name {
-        errors.required_format(
+        errors.check_required_format(
             &path.child("volumeAttributesClassName"),
             class,
             names::dns1123_subdomain,
@@ -288,20 +290,20 @@ fn validate_volume_source(
         volume::validate_nfs_source(errors, &source.server, &source.path, &path.child("nfs"));
     }
     if let Some(source) = &spec.local {
-        errors.non_empty(&source.path, &path.child("local.path"));
+        errors.check_not_empty(&source.path, &path.child("local.path"));
         // Reject `..` in the path, but only so that manifests also work on Kubernetes. Volumes that
         // Skiff provisions skip this check, because their paths start with a node's data directory,
         // which may contain `..`.
-        errors.portability(|errors| {
+        errors.check_portability_rules(|errors| {
             reject_parent_dir_components(errors, &source.path, &path.child("local.path"))
         });
     }
     if let Some(secret) = spec.iscsi.as_ref().and_then(|source| source.secret_ref.as_ref()) {
-        errors.non_empty(text(&secret.name), &path.child("iscsi.secretRef.name"));
+        errors.check_not_empty(text(&secret.name), &path.child("iscsi.secretRef.name"));
     }
     if let Some(source) = &spec.csi {
         volume::validate_csi_driver_name(errors, &source.driver, &path.child("csi.driver"));
-        errors.non_empty(&source.volume_handle, &path.child("csi.volumeHandle"));
+        errors.check_not_empty(&source.volume_handle, &path.child("csi.volumeHandle"));
     }
 }
 

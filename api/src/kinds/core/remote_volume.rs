@@ -121,7 +121,7 @@ pub(super) fn validate_source(
             }
             Formatted(field, rule) => {
                 if let Some(value) = source[field].as_str() {
-                    errors.format(&path.child(field), value, rule);
+                    errors.check_format(&path.child(field), value, rule);
                 }
             }
             OneOf(field, values) => {
@@ -188,9 +188,9 @@ fn validate_secret_reference_field(
     }
     let value = text(&reference[part]);
     if kind == "csi" {
-        errors.required_format(&path.child(part), value, rule);
+        errors.check_required_format(&path.child(part), value, rule);
     } else {
-        errors.non_empty(value, &path.child(part));
+        errors.check_not_empty(value, &path.child(part));
     }
 }
 
@@ -291,5 +291,5 @@ fn validate_quobyte_source(errors: &mut Errors, source: &Value, path: &Path<'_>)
         let detail = "must be a host:port pair or multiple pairs separated by commas";
         errors.invalid(&path.child("registry"), registry, detail);
     }
-    errors.max_bytes(&path.child("tenant"), text(&source["tenant"]).len(), 64);
+    errors.check_max_bytes(&path.child("tenant"), text(&source["tenant"]).len(), 64);
 }

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::catalogue::subresources::{SCALE, SCALE_PATHS, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, ScalePaths, Typed, Validate};
-use crate::field::{Errors, SPEC, fill, or_default};
+use crate::field::{Errors, SPEC, or_default, set_default_if_none};
 use crate::kinds::apps::replica_set::{
     self, table_row, validate_required_template, validate_status_counts,
 };
@@ -39,7 +39,7 @@ pub(crate) const ENTRY: Resource = Resource {
 /// default to the labels of the pod template.
 fn set_defaults(controller: &mut ReplicationController) {
     let Some(spec) = &mut controller.spec else { return };
-    fill(&mut spec.replicas, 1);
+    set_default_if_none(&mut spec.replicas, 1);
     let Some(template) = &mut spec.template else { return };
     defaults::fill_pod_template_defaults(template);
     let labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone());

@@ -45,9 +45,9 @@ impl Validate for Secret {
         let empty = BTreeMap::new();
         let data = secret.data.as_ref().unwrap_or(&empty);
         for key in data.keys() {
-            errors.format(&path.key(key), key, names::config_key);
+            errors.check_format(&path.key(key), key, names::config_key);
         }
-        errors.max_bytes(&path, data.values().map(|value| value.0.len()).sum(), MAX_BYTES);
+        errors.check_max_bytes(&path, data.values().map(|value| value.0.len()).sum(), MAX_BYTES);
         let require = |errors: &mut Errors, key: &str| {
             let value = data.get(key);
             if value.is_none() {

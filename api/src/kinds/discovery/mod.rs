@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::networking::canonical_ip_errors;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, fill, json, list, text};
+use crate::field::{Errors, Path, json, list, set_default_if_none, text};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
 use crate::untyped::items;
 use crate::validation::lists::{reject_duplicate_keys, validate_bounded_list};
@@ -43,8 +43,8 @@ const ENTRY: Resource = Resource {
 
 fn set_defaults(slice: &mut EndpointSlice) {
     for port in slice.ports.iter_mut().flatten() {
-        fill(&mut port.name, String::new());
-        fill(&mut port.protocol, "TCP".to_owned());
+        set_default_if_none(&mut port.name, String::new());
+        set_default_if_none(&mut port.protocol, "TCP".to_owned());
     }
 }
 
@@ -85,15 +85,15 @@ fn validate_endpoints(errors: &mut Errors, slice: &EndpointSlice, address_type: 
             validate_endpoint_address(errors, address, address_type, &addresses.index(index));
         }
         if let Some(node) = &endpoint.node_name {
-            errors.format(&path.child("nodeName"), node, names::dns1123_subdomain);
+            errors.check_format(&path.child("nodeName"), node, names::dns1123_subdomain);
         }
         let topology = path.child("deprecatedTopology");
         for (key, value) in endpoint.deprecated_topology.iter().flatten() {
             label_key(errors, key, &topology);
-            errors.format(&topology, value, names::label_value);
+            errors.check_format(&topology, value, names::label_value);
         }
         if let Some(hostname) = &endpoint.hostname {
-            errors.format(&path.child("hostname"), hostname, names::dns1123_label);
+            errors.check_format(&path.child("hostname"), hostname, names::dns1123_label);
         }
         if let Some(endpoint_hints) = &endpoint.hints {
             let zones: Vec<_> =
@@ -123,7 +123,7 @@ fn validate_topology_hints(
     format: fn(&str) -> Vec<String>,
 ) {
     validate_bounded_list(errors, MAX_HINTS, hints, path, |errors, name, path| {
-        errors.format(&path.child("name"), name, format);
+        errors.check_format(&path.child("name"), name, format);
     });
     reject_duplicate_keys(errors, hints, path, Some("name"));
 }
@@ -137,12 +137,12 @@ fn validate_endpoint_address(
     match (address_type, value.parse::<IpAddr>()) {
         ("IPv4", Ok(IpAddr::V4(_))) => validate_endpoint_ip(errors, value, path),
         ("IPv6", Ok(IpAddr::V6(_))) => {
-            errors.format(path, value, canonical_ip_errors);
+            errors.check_format(path, value, canonical_ip_errors);
             validate_endpoint_ip(errors, value, path);
         }
         ("IPv4", Ok(_)) => errors.invalid(path, value, "must be an IPv4 address"),
         ("IPv6", Ok(_)) => errors.invalid(path, value, "must be an IPv6 address"),
-        ("IPv4" | "IPv6", Err(_)) => errors.format(path, value, names::ip),
+        ("IPv4" | "IPv6", Err(_)) => errors.check_format(path, value, names::ip),
         ("FQDN", _) => {
             let domain = value.strip_suffix('.').unwrap_or(value);
             errors.invalid_each(path, value, names::dns1123_subdomain(domain));
@@ -169,7 +169,7 @@ fn validate_ports(errors: &mut Errors, slice: &EndpointSlice) {
     for (index, port) in ports.iter().enumerate() {
         let path = path.index(index);
         let name = text(&port.name);
-        errors.optional_format(&path.child("name"), name, names::dns1123_label);
+        errors.check_format_unless_empty(&path.child("name"), name, names::dns1123_label);
         if !seen.insert(name) {
             errors.duplicate(&path.child("name"), json(&port.name));
         }
@@ -177,7 +177,7 @@ fn validate_ports(errors: &mut Errors, slice: &EndpointSlice) {
         let protocol = port.protocol.as_deref();
         errors.one_of(&path.child("protocol"), protocol, &["SCTP", "TCP", "UDP"]);
         if let Some(name) = port.app_protocol.as_deref() {
-            errors.format(&path.child("appProtocol"), name, names::qualified_name);
+            errors.check_format(&path.child("appProtocol"), name, names::qualified_name);
         }
     }
 }
@@ -187,7 +187,7 @@ fn validate_ports(errors: &mut Errors, slice: &EndpointSlice) {
 /// local ports.
 pub(crate) fn validate_endpoint_ip(errors: &mut Errors, value: &str, path: &Path<'_>) {
     let Ok(address) = value.parse::<IpAddr>() else {
-        errors.format(path, value, names::ip);
+        errors.check_format(path, value, names::ip);
         return;
     };
     if address.is_unspecified() {

@@ -51,7 +51,7 @@ impl Validate for FlowSchema {
         if level.is_empty() {
             errors.required(&path, "must reference a priority level");
         } else {
-            errors.format(&path, level, names::dns1123_subdomain);
+            errors.check_format(&path, level, names::dns1123_subdomain);
         }
         if let Some(method) = &spec.distinguisher_method {
             let path = SPEC.child("distinguisherMethod.type");
@@ -127,18 +127,20 @@ fn validate_subject(errors: &mut Errors, subject: &Subject, path: &Path<'_>) {
         }
     }
     match (kind, &subject.user, &subject.group, &subject.service_account) {
-        ("User", Some(user), ..) => errors.non_empty(&user.name, &path.child("user.name")),
-        ("Group", _, Some(group), _) => errors.non_empty(&group.name, &path.child("group.name")),
+        ("User", Some(user), ..) => errors.check_not_empty(&user.name, &path.child("user.name")),
+        ("Group", _, Some(group), _) => {
+            errors.check_not_empty(&group.name, &path.child("group.name"))
+        }
         ("ServiceAccount", .., Some(account)) => {
             let path = path.child("serviceAccount");
             if account.name != "*" {
-                errors.required_format(
+                errors.check_required_format(
                     &path.child("name"),
                     &account.name,
                     names::dns1123_subdomain,
                 );
             }
-            errors.required_format(
+            errors.check_required_format(
                 &path.child("namespace"),
                 &account.namespace,
                 names::dns1123_label,
@@ -168,7 +170,7 @@ fn validate_resource_rule(errors: &mut Errors, rule: &ResourcePolicyRule, path: 
     let path = path.child("namespaces");
     if !reject_values_beside_wildcard(errors, namespaces, &path, "namespaces") {
         validate_each(errors, namespaces, &path, |errors, name, path| {
-            errors.format(path, name, names::dns1123_label);
+            errors.check_format(path, name, names::dns1123_label);
         });
     }
 }

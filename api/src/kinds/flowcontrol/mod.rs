@@ -26,6 +26,6 @@ fn validate_condition_types<'a>(errors: &mut Errors, types: impl Iterator<Item =
     let path = STATUS.child("conditions");
     reject_duplicate_keys(errors, &types, &path, Some("type"));
     validate_each(errors, &types, &path, |errors, name, path| {
-        errors.non_empty(name, &path.child("type"))
+        errors.check_not_empty(name, &path.child("type"))
     });
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{EXEMPT, FLOWCONTROL, validate_condition_types};
 use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, list, or_default, text};
+use crate::field::{Errors, Path, SPEC, fill_nonzero, list, or_default, set_default_if_none, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::validation::MetaRules;
 
@@ -36,13 +36,13 @@ pub(crate) const ENTRY: Resource = Resource {
 fn set_defaults(level: &mut PriorityLevelConfiguration) {
     let Some(spec) = &mut level.spec else { return };
     if let Some(exempt) = &mut spec.exempt {
-        fill(&mut exempt.nominal_concurrency_shares, 0);
-        fill(&mut exempt.lendable_percent, 0);
+        set_default_if_none(&mut exempt.nominal_concurrency_shares, 0);
+        set_default_if_none(&mut exempt.lendable_percent, 0);
     }
     if let Some(limited) = &mut spec.limited {
         // Zero is a valid number of shares, so the default applies only if the field is missing.
-        fill(&mut limited.nominal_concurrency_shares, 30);
-        fill(&mut limited.lendable_percent, 0);
+        set_default_if_none(&mut limited.nominal_concurrency_shares, 30);
+        set_default_if_none(&mut limited.lendable_percent, 0);
         let response = limited.limit_response.as_mut();
         if let Some(queuing) = response.and_then(|response| response.queuing.as_mut()) {
             fill_nonzero(&mut queuing.hand_size, 8);

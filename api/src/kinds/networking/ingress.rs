@@ -57,12 +57,12 @@ impl Validate for Ingress {
         validate_each(errors, list(&balancer.ingress), &path, |errors, address, path| {
             let ip = text(&address.ip);
             let host = text(&address.hostname);
-            errors.optional_format(&path.child("ip"), ip, names::ip);
+            errors.check_format_unless_empty(&path.child("ip"), ip, names::ip);
             let path = path.child("hostname");
             if names::ip(host).is_empty() {
                 errors.invalid(&path, host, "must be a DNS name, not an IP address");
             } else {
-                errors.optional_format(&path, host, names::dns1123_subdomain);
+                errors.check_format_unless_empty(&path, host, names::dns1123_subdomain);
             }
         });
     }
@@ -104,10 +104,14 @@ fn validate_spec(errors: &mut Errors, spec: &IngressSpec) {
             errors.invalid_each(&hosts.index(index), host, messages);
         }
         let secret = text(&tls.secret_name);
-        errors.optional_format(&path.child("secretName"), secret, names::dns1123_subdomain);
+        errors.check_format_unless_empty(
+            &path.child("secretName"),
+            secret,
+            names::dns1123_subdomain,
+        );
     }
     if let Some(class) = &spec.ingress_class_name {
-        errors.format(&SPEC.child("ingressClassName"), class, names::dns1123_subdomain);
+        errors.check_format(&SPEC.child("ingressClassName"), class, names::dns1123_subdomain);
     }
 }
 
@@ -115,9 +119,9 @@ fn validate_rule_host(errors: &mut Errors, host: &str, path: &Path<'_>) {
     if host.parse::<std::net::IpAddr>().is_ok() {
         errors.invalid(path, host, "must be a DNS name, not an IP address");
     } else if host.contains('*') {
-        errors.format(path, host, names::wildcard_subdomain);
+        errors.check_format(path, host, names::wildcard_subdomain);
     } else {
-        errors.format(path, host, names::dns1123_subdomain);
+        errors.check_format(path, host, names::dns1123_subdomain);
     }
 }
 
@@ -173,7 +177,7 @@ fn validate_backend(errors: &mut Errors, backend: &IngressBackend, path: &Path<'
             );
         }
         (None, Some(service)) => {
-            errors.required_format(
+            errors.check_required_format(
                 &path.child("service.name"),
                 &service.name,
                 names::dns1035_label,
@@ -185,7 +189,7 @@ fn validate_backend(errors: &mut Errors, backend: &IngressBackend, path: &Path<'
             if !name.is_empty() && number != 0 {
                 errors.invalid(path, "", "cannot set both port name & port number");
             } else if !name.is_empty() {
-                errors.format(&path.child("service.port.name"), name, names::port_name);
+                errors.check_format(&path.child("service.port.name"), name, names::port_name);
             } else if number != 0 {
                 errors.in_range(&path.child("service.port.number"), number, 1, 65535);
             } else {

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{NETWORKING, validate_typed_reference};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, SPEC, fill, or_default, text};
+use crate::field::{Errors, SPEC, or_default, set_default_if_none, text};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::validation::{MetaRules, names};
 
@@ -25,7 +25,7 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn set_defaults(class: &mut IngressClass) {
     if let Some(parameters) = class.spec.as_mut().and_then(|spec| spec.parameters.as_mut()) {
-        fill(&mut parameters.scope, "Cluster".to_owned());
+        set_default_if_none(&mut parameters.scope, "Cluster".to_owned());
     }
 }
 
@@ -36,8 +36,8 @@ impl Validate for IngressClass {
         let spec = or_default(&class.spec);
         let controller = text(&spec.controller);
         let path = SPEC.child("controller");
-        errors.max_bytes(&path, controller.len(), 250);
-        errors.required_format(&path, controller, names::domain_prefixed);
+        errors.check_max_bytes(&path, controller.len(), 250);
+        errors.check_required_format(&path, controller, names::domain_prefixed);
         let Some(parameters) = &spec.parameters else { return };
         let path = SPEC.child("parameters");
         validate_typed_reference(
@@ -52,7 +52,9 @@ impl Validate for IngressClass {
 
         let path = path.child("namespace");
         match (scope, &parameters.namespace) {
-            (Some("Namespace"), Some(name)) => errors.format(&path, name, names::dns1123_label),
+            (Some("Namespace"), Some(name)) => {
+                errors.check_format(&path, name, names::dns1123_label)
+            }
             (Some("Namespace"), None) => {
                 errors.required(&path, "`parameters.scope` is set to 'Namespace'");
             }

@@ -33,10 +33,14 @@ impl Validate for IPAddress {
         let parent = &spec.parent_ref;
         let group = text(&parent.group);
         let namespace = text(&parent.namespace);
-        errors.optional_format(&path.child("group"), group, names::dns1123_subdomain);
-        errors.required_format(&path.child("resource"), &parent.resource, names::path_segment);
-        errors.required_format(&path.child("name"), &parent.name, names::path_segment);
-        errors.format(&path.child("namespace"), namespace, names::path_segment);
+        errors.check_format_unless_empty(&path.child("group"), group, names::dns1123_subdomain);
+        errors.check_required_format(
+            &path.child("resource"),
+            &parent.resource,
+            names::path_segment,
+        );
+        errors.check_required_format(&path.child("name"), &parent.name, names::path_segment);
+        errors.check_format(&path.child("namespace"), namespace, names::path_segment);
     }
 
     /// Validates an update of an IPAddress. The field `spec.parentRef`, which refers to the object

@@ -35,10 +35,10 @@ fn validate_typed_reference(
     path: &Path<'_>,
 ) {
     if let Some(group) = group {
-        errors.format(&path.child("apiGroup"), group, names::dns1123_subdomain);
+        errors.check_format(&path.child("apiGroup"), group, names::dns1123_subdomain);
     }
-    errors.required_format(&path.child("kind"), kind, names::path_segment);
-    errors.required_format(&path.child("name"), name, names::path_segment);
+    errors.check_required_format(&path.child("kind"), kind, names::path_segment);
+    errors.check_required_format(&path.child("name"), name, names::path_segment);
 }
 
 /// Checks that `value` is an IP address in canonical form, as the newer API fields require. Returns

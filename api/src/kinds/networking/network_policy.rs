@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::NETWORKING;
 use crate::catalogue::{Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, json, list, or_default};
+use crate::field::{Errors, Path, SPEC, json, list, or_default, set_default_if_none};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::meta::label_selector;
 use crate::validation::names;
@@ -49,7 +49,7 @@ fn set_defaults(policy: &mut NetworkPolicy) {
     let ingress = spec.ingress.iter_mut().flatten().filter_map(|rule| rule.ports.as_mut());
     let egress = spec.egress.iter_mut().flatten().filter_map(|rule| rule.ports.as_mut());
     for port in ingress.chain(egress).flatten() {
-        fill(&mut port.protocol, "TCP".to_owned());
+        set_default_if_none(&mut port.protocol, "TCP".to_owned());
     }
 }
 
@@ -115,7 +115,7 @@ fn validate_ports(errors: &mut Errors, ports: &[NetworkPolicyPort], path: &Path<
                 errors.invalid(&end_path, end, "may not be specified when `port` is not specified");
             }
             (Some(IntOrString::String(name)), end) => {
-                errors.format(&path.child("port"), name, names::port_name);
+                errors.check_format(&path.child("port"), name, names::port_name);
                 if let Some(end) = end {
                     let detail = "may not be specified when `port` is non-numeric";
                     errors.invalid(&end_path, end, detail);
@@ -160,13 +160,13 @@ fn validate_ip_block(errors: &mut Errors, block: &IPBlock, path: &Path<'_>) {
         errors.required(&cidr_path, "");
         return;
     }
-    errors.format(&cidr_path, &block.cidr, names::cidr);
+    errors.check_format(&cidr_path, &block.cidr, names::cidr);
     let Some(network) = names::parse_cidr(&block.cidr) else { return };
     let (_, prefix_length) = network;
     let path = path.child("except");
     for (index, except) in list(&block.except).iter().enumerate() {
         let path = path.index(index);
-        errors.format(&path, except, names::cidr);
+        errors.check_format(&path, except, names::cidr);
         let Some((except_address, except_prefix_length)) = names::parse_cidr(except) else {
             continue;
         };

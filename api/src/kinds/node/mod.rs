@@ -29,7 +29,7 @@ impl Validate for RuntimeClass {
     const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 
     fn validate(errors: &mut Errors, class: &Self) {
-        errors.format(&Path::root("handler"), &class.handler, names::dns1123_label);
+        errors.check_format(&Path::root("handler"), &class.handler, names::dns1123_label);
         if let Some(overhead) =
             class.overhead.as_ref().and_then(|overhead| overhead.pod_fixed.as_ref())
         {

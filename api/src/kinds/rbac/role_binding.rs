@@ -60,7 +60,7 @@ pub(super) fn validate_role_ref(errors: &mut Errors, role: &RoleRef, kinds: &[&s
     let path = Path::root("roleRef");
     errors.one_of(&path.child("apiGroup"), Some(&role.api_group), &[GROUP]);
     errors.one_of(&path.child("kind"), Some(&role.kind), kinds);
-    errors.required_format(&path.child("name"), &role.name, names::path_segment);
+    errors.check_required_format(&path.child("name"), &role.name, names::path_segment);
 }
 
 pub(super) fn validate_role_ref_unchanged(errors: &mut Errors, new: &RoleRef, old: &RoleRef) {
@@ -75,12 +75,16 @@ pub(super) fn validate_subjects(errors: &mut Errors, subjects: &[Subject], names
     let path = Path::root("subjects");
     for (index, subject) in subjects.iter().enumerate() {
         let path = path.index(index);
-        errors.non_empty(&subject.name, &path.child("name"));
+        errors.check_not_empty(&subject.name, &path.child("name"));
         let group = text(&subject.api_group);
         match subject.kind.as_str() {
             "ServiceAccount" => {
                 let name = subject.name.as_str();
-                errors.optional_format(&path.child("name"), name, names::dns1123_subdomain);
+                errors.check_format_unless_empty(
+                    &path.child("name"),
+                    name,
+                    names::dns1123_subdomain,
+                );
                 if !group.is_empty() {
                     errors.not_supported(&path.child("apiGroup"), group, &[""]);
                 }

@@ -37,7 +37,7 @@ pub(super) fn validate_status_update(
         for (field, value) in
             [("resource", &consumer.resource), ("name", &consumer.name), ("uid", &consumer.uid)]
         {
-            errors.non_empty(value, &path.child(field));
+            errors.check_not_empty(value, &path.child(field));
         }
     });
     reject_duplicate_keys(errors, consumers.iter().map(|consumer| &consumer.uid), &path, None);
@@ -144,7 +144,7 @@ fn validate_allocation(
 fn validate_device_status(errors: &mut Errors, device: &AllocatedDeviceStatus, path: &Path<'_>) {
     let conditions = list(&device.conditions);
     let conditions_path = path.child("conditions");
-    errors.max_items(&conditions_path, conditions.len(), 8);
+    errors.check_max_items(&conditions_path, conditions.len(), 8);
     condition::validate_standard_conditions(errors, conditions, &conditions_path);
     if let Some(data) = &device.data {
         validate_driver_data(errors, &data.0, &path.child("data"));
@@ -155,7 +155,7 @@ fn validate_device_status(errors: &mut Errors, device: &AllocatedDeviceStatus, p
         ("interfaceName", &network.interface_name, 256),
         ("hardwareAddress", &network.hardware_address, 128),
     ] {
-        errors.max_bytes(&path.child(field), text(value).len(), max);
+        errors.check_max_bytes(&path.child(field), text(value).len(), max);
     }
     validate_bounded_list(
         errors,
@@ -163,7 +163,7 @@ fn validate_device_status(errors: &mut Errors, device: &AllocatedDeviceStatus, p
         list(&network.ips),
         &path.child("ips"),
         |errors, address, path| {
-            errors.format(path, address, names::cidr);
+            errors.check_format(path, address, names::cidr);
         },
     );
     reject_duplicate_keys(errors, list(&network.ips), &path.child("ips"), None);

@@ -40,14 +40,14 @@ pub(crate) const ENTRIES: &[Resource] = &[
 
 /// Checks that the name of a device or of a device request is a DNS label.
 fn validate_dns_label(errors: &mut Errors, name: &str, path: &Path<'_>) {
-    errors.format(path, name, names::dns1123_label);
+    errors.check_format(path, name, names::dns1123_label);
 }
 
 fn validate_pool_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     if name.len() > 253 {
         return errors.too_long(path, 253);
     }
-    errors.required_format(path, name, |name| {
+    errors.check_required_format(path, name, |name| {
         name.split('/').flat_map(names::dns1123_subdomain).collect()
     });
 }
@@ -65,7 +65,7 @@ fn validate_attribute_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
             id
         }
     };
-    errors.max_bytes(path, id.len(), 32);
+    errors.check_max_bytes(path, id.len(), 32);
     if id.bytes().next().is_none_or(|first| first.is_ascii_digit())
         || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     {

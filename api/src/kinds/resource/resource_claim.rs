@@ -205,7 +205,7 @@ fn validate_device_request(errors: &mut Errors, request: &DeviceRequest, path: &
 }
 
 fn validate_device_class_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
-    errors.required_format(&path.child("deviceClassName"), name, names::dns1123_subdomain);
+    errors.check_required_format(&path.child("deviceClassName"), name, names::dns1123_subdomain);
 }
 
 fn validate_allocation_mode_and_count(

@@ -66,7 +66,7 @@ impl Validate for ResourceSlice {
 /// these fields must be set.
 fn validate_node_selection(errors: &mut Errors, spec: &ResourceSliceSpec) {
     if let Some(name) = &spec.node_name {
-        errors.format(&SPEC.child("nodeName"), name, names::dns1123_subdomain);
+        errors.check_format(&SPEC.child("nodeName"), name, names::dns1123_subdomain);
     }
     if let Some(selector) = &spec.node_selector {
         let terms = &selector.node_selector_terms;
@@ -122,7 +122,7 @@ fn validate_device(errors: &mut Errors, device: &Device, path: &Path<'_>) {
             errors.invalid(&path, json(value), "exactly one value must be specified");
         }
         for (field, value) in [("string", &value.string), ("version", &value.version)] {
-            errors.max_bytes(&path.child(field), text(value).len(), 64);
+            errors.check_max_bytes(&path.child(field), text(value).len(), 64);
         }
         if let Some(version) = value.version.as_deref()
             && semver::Version::parse(version).is_err()

@@ -3,7 +3,7 @@
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
 use crate::catalogue::{Part, Resource, Typed, Validate};
-use crate::field::{Errors, Path, fill};
+use crate::field::{Errors, Path, set_default_if_none};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::{MetaRules, names};
 
@@ -25,7 +25,7 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn set_defaults(class: &mut PriorityClass) {
-    fill(&mut class.preemption_policy, "PreemptLowerPriority".to_owned());
+    set_default_if_none(&mut class.preemption_policy, "PreemptLowerPriority".to_owned());
 }
 
 /// The highest priority that a user's PriorityClass may have. Only the built-in `system-` classes

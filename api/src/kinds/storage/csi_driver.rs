@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::STORAGE;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, SPEC, fill, list};
+use crate::field::{Errors, SPEC, list, set_default_if_none};
 use crate::kinds::core::pod::volume::validate_token_expiration;
 use crate::table::{self, AGE, Column, NAME, NONE, Printer, UNSET};
 use crate::untyped::items;
@@ -33,12 +33,12 @@ pub(crate) const ENTRY: Resource = Resource {
 
 fn set_defaults(driver: &mut CSIDriver) {
     let spec = &mut driver.spec;
-    fill(&mut spec.attach_required, true);
-    fill(&mut spec.pod_info_on_mount, false);
-    fill(&mut spec.storage_capacity, false);
-    fill(&mut spec.fs_group_policy, "ReadWriteOnceWithFSType".to_owned());
-    fill(&mut spec.requires_republish, false);
-    fill(&mut spec.se_linux_mount, false);
+    set_default_if_none(&mut spec.attach_required, true);
+    set_default_if_none(&mut spec.pod_info_on_mount, false);
+    set_default_if_none(&mut spec.storage_capacity, false);
+    set_default_if_none(&mut spec.fs_group_policy, "ReadWriteOnceWithFSType".to_owned());
+    set_default_if_none(&mut spec.requires_republish, false);
+    set_default_if_none(&mut spec.se_linux_mount, false);
     if spec.volume_lifecycle_modes.as_ref().is_none_or(Vec::is_empty) {
         spec.volume_lifecycle_modes = Some(vec!["Persistent".to_owned()]);
     }

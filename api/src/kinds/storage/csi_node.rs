@@ -71,7 +71,7 @@ fn validate_drivers(errors: &mut Errors, node: &CSINode) {
         let keys_path = path.child("topologyKeys");
         let mut seen = HashSet::new();
         for (index, key) in list(&driver.topology_keys).iter().enumerate() {
-            errors.format(&keys_path.index(index), key, names::qualified_name);
+            errors.check_format(&keys_path.index(index), key, names::qualified_name);
             if !seen.insert(key) {
                 errors.duplicate(&keys_path.index(index), key.as_str());
             }

@@ -26,7 +26,7 @@ impl Validate for CSIStorageCapacity {
     fn validate(errors: &mut Errors, capacity: &Self) {
         let class = capacity.storage_class_name.as_str();
         let path = Path::root("storageClassName");
-        errors.format(&path, class, names::dns1123_subdomain);
+        errors.check_format(&path, class, names::dns1123_subdomain);
         label_selector(errors, capacity.node_topology.as_ref(), &Path::root("nodeTopology"));
         if let Some(size) = &capacity.capacity {
             resources::validate_non_negative_quantity(errors, size, &Path::root("capacity"));

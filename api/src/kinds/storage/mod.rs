@@ -39,7 +39,7 @@ fn validate_driver_and_parameters(
     parameters: &BTreeMap<String, String>,
 ) {
     const MAX_PARAMETERS: usize = 512;
-    errors.required_format(&Path::root(field), &driver.to_lowercase(), names::qualified_name);
+    errors.check_required_format(&Path::root(field), &driver.to_lowercase(), names::qualified_name);
     let path = Path::root("parameters");
     if parameters.len() > MAX_PARAMETERS {
         errors.too_long(&path, MAX_PARAMETERS);
@@ -52,7 +52,11 @@ fn validate_driver_and_parameters(
 
 fn validate_map_size(errors: &mut Errors, map: &BTreeMap<String, String>, path: &Path<'_>) {
     const MAX_BYTES: usize = 256 << 10;
-    errors.max_bytes(path, map.iter().map(|(key, value)| key.len() + value.len()).sum(), MAX_BYTES);
+    errors.check_max_bytes(
+        path,
+        map.iter().map(|(key, value)| key.len() + value.len()).sum(),
+        MAX_BYTES,
+    );
 }
 
 /// Reports a `Forbidden` error if an update changes the given field of a StorageClass or

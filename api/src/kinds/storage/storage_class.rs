@@ -7,7 +7,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::{STORAGE, forbid_field_change, validate_driver_and_parameters};
 use crate::catalogue::{Part, Resource, Typed, Validate};
-use crate::field::{Errors, Path, fill, list, or_default};
+use crate::field::{Errors, Path, list, or_default, set_default_if_none};
 use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::validation::MetaRules;
 use crate::validation::lists::{reject_duplicate_keys, validate_each};
@@ -30,8 +30,8 @@ pub(crate) const ENTRY: Resource = Resource {
 };
 
 fn set_defaults(class: &mut StorageClass) {
-    fill(&mut class.reclaim_policy, "Delete".to_owned());
-    fill(&mut class.volume_binding_mode, "Immediate".to_owned());
+    set_default_if_none(&mut class.reclaim_policy, "Delete".to_owned());
+    set_default_if_none(&mut class.volume_binding_mode, "Immediate".to_owned());
 }
 
 impl Validate for StorageClass {

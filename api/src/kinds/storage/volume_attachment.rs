@@ -44,13 +44,13 @@ impl Validate for VolumeAttachment {
     fn validate(errors: &mut Errors, attachment: &Self) {
         let spec = &attachment.spec;
         volume::validate_csi_driver_name(errors, &spec.attacher, &SPEC.child("attacher"));
-        errors.format(&SPEC.child("nodeName"), &spec.node_name, names::dns1123_subdomain);
+        errors.check_format(&SPEC.child("nodeName"), &spec.node_name, names::dns1123_subdomain);
         let path = SPEC.child("source");
         let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
         match (&spec.source.persistent_volume_name, &spec.source.inline_volume_spec) {
             (None, None) => errors.required(&path, detail),
             (Some(_), Some(_)) => errors.forbidden(&path, detail),
-            (Some(name), None) => errors.required_format(
+            (Some(name), None) => errors.check_required_format(
                 &path.child("persistentVolumeName"),
                 name,
                 names::dns1123_subdomain,
@@ -77,7 +77,7 @@ impl Validate for VolumeAttachment {
         {
             let error = or_default(error);
             let path = STATUS.child(field);
-            errors.max_bytes(&path.child("message"), text(&error.message).len(), 1024);
+            errors.check_max_bytes(&path.child("message"), text(&error.message).len(), 1024);
             errors.counts(&path, &[("errorCode", error.error_code)]);
         }
     }

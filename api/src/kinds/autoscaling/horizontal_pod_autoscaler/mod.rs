@@ -13,7 +13,7 @@ use k8s_openapi::api::autoscaling::v2::{
 
 use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{Legacy, Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, list, or_default, text};
+use crate::field::{Errors, Path, SPEC, list, or_default, set_default_if_none, text};
 use crate::kinds::core::pod::resources;
 use crate::meta::split_api_version;
 use crate::validation::lists::validate_each;
@@ -61,7 +61,7 @@ pub(super) const V1: Resource = Resource {
 /// of 80% of the requested CPU.
 fn set_defaults(autoscaler: &mut HorizontalPodAutoscaler) {
     let spec = autoscaler.spec.get_or_insert_default();
-    fill(&mut spec.min_replicas, 1);
+    set_default_if_none(&mut spec.min_replicas, 1);
     if spec.metrics.as_ref().is_none_or(Vec::is_empty) {
         spec.metrics = Some(vec![cpu_utilization_metric(80)]);
     }
@@ -91,16 +91,19 @@ fn scaling_policy(kind: &str, value: i32) -> HPAScalingPolicy {
 }
 
 fn set_scale_up_defaults(rules: &mut HPAScalingRules) {
-    fill(&mut rules.stabilization_window_seconds, 0);
-    fill(&mut rules.select_policy, "Max".to_owned());
-    fill(&mut rules.policies, vec![scaling_policy("Pods", 4), scaling_policy("Percent", 100)]);
+    set_default_if_none(&mut rules.stabilization_window_seconds, 0);
+    set_default_if_none(&mut rules.select_policy, "Max".to_owned());
+    set_default_if_none(
+        &mut rules.policies,
+        vec![scaling_policy("Pods", 4), scaling_policy("Percent", 100)],
+    );
 }
 
 /// Sets the defaults of the rules for scaling down. The stabilization window is left unset, because
 /// the autoscaler's controller has a default for it.
 fn set_scale_down_defaults(rules: &mut HPAScalingRules) {
-    fill(&mut rules.select_policy, "Max".to_owned());
-    fill(&mut rules.policies, vec![scaling_policy("Percent", 100)]);
+    set_default_if_none(&mut rules.select_policy, "Max".to_owned());
+    set_default_if_none(&mut rules.policies, vec![scaling_policy("Percent", 100)]);
 }
 
 impl Validate for HorizontalPodAutoscaler {
@@ -162,8 +165,8 @@ fn validate_object_reference(
     object: &CrossVersionObjectReference,
     path: &Path<'_>,
 ) {
-    errors.required_format(&path.child("kind"), &object.kind, names::path_segment);
-    errors.required_format(&path.child("name"), &object.name, names::path_segment);
+    errors.check_required_format(&path.child("kind"), &object.kind, names::path_segment);
+    errors.check_required_format(&path.child("name"), &object.name, names::path_segment);
     let version = text(&object.api_version);
     if version.matches('/').count() > 1 {
         let detail = format!("unexpected GroupVersion string: {version}");
@@ -219,13 +222,17 @@ fn validate_first_metric_source(errors: &mut Errors, metric: &MetricSpec, path: 
     } else if let Some(source) = &metric.pods {
         validate_metric_name(errors, &source.metric, path);
     } else if let Some(source) = &metric.resource {
-        errors.non_empty(&source.name, &path.child("name"));
+        errors.check_not_empty(&source.name, &path.child("name"));
     } else if let Some(source) = &metric.container_resource {
         match source.name.as_str() {
             "" => errors.required(&path.child("name"), "must specify a resource name"),
             name => resources::validate_container_resource_name(errors, name, &path.child("name")),
         }
-        errors.required_format(&path.child("container"), &source.container, names::dns1123_label);
+        errors.check_required_format(
+            &path.child("container"),
+            &source.container,
+            names::dns1123_label,
+        );
     }
 }
 
@@ -236,7 +243,7 @@ fn validate_metric_name(errors: &mut Errors, metric: &MetricIdentifier, path: &P
     if metric.name.is_empty() {
         errors.required(&path, "must specify a metric name");
     } else {
-        errors.format(&path, &metric.name, names::path_segment);
+        errors.check_format(&path, &metric.name, names::path_segment);
     }
 }
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::BATCH;
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate, subresources};
-use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, json, or_default, text};
+use crate::field::{Errors, IMMUTABLE, Path, SPEC, json, or_default, set_default_if_none, text};
 use crate::meta::{is_deleting, parse_time};
 use crate::table::template::{append_template_cells, templated};
 use crate::table::{self, Column, Printer};
@@ -47,15 +47,15 @@ fn set_defaults(job: &mut Job) {
     if spec.completions.is_none() && spec.parallelism.is_none() {
         spec.completions = Some(1);
     }
-    fill(&mut spec.parallelism, 1);
+    set_default_if_none(&mut spec.parallelism, 1);
     let retries = if spec.backoff_limit_per_index.is_some() { i32::MAX } else { 6 };
-    fill(&mut spec.backoff_limit, retries);
-    fill(&mut spec.completion_mode, "NonIndexed".to_owned());
-    fill(&mut spec.suspend, false);
-    fill(&mut spec.manual_selector, false);
+    set_default_if_none(&mut spec.backoff_limit, retries);
+    set_default_if_none(&mut spec.completion_mode, "NonIndexed".to_owned());
+    set_default_if_none(&mut spec.suspend, false);
+    set_default_if_none(&mut spec.manual_selector, false);
     let replacement_policy =
         if spec.pod_failure_policy.is_some() { "Failed" } else { "TerminatingOrFailed" };
-    fill(&mut spec.pod_replacement_policy, replacement_policy.to_owned());
+    set_default_if_none(&mut spec.pod_replacement_policy, replacement_policy.to_owned());
     spec::set_job_and_cron_job_defaults(spec);
     let labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone());
     if job.metadata.labels.as_ref().is_none_or(|labels| labels.is_empty()) && labels.is_some() {
@@ -92,7 +92,8 @@ impl Validate for Job {
         spec::validate_job_spec(errors, &spec, &SPEC);
         validate_selector(errors, &spec);
         if spec.manual_selector != Some(true) {
-            errors.portability(|errors| validate_generated_selector(errors, job, &spec));
+            errors
+                .check_portability_rules(|errors| validate_generated_selector(errors, job, &spec));
         }
         if spec.completion_mode.as_deref() == Some("Indexed")
             && let Some(completions @ 1..) = spec.completions
@@ -103,7 +104,7 @@ impl Validate for Job {
             let name_path = Path::root("metadata.name");
             if !names::dns1123_label(&host).is_empty() {
                 let detail = format!("will not able to create pod with invalid DNS label: {host}");
-                errors.portability(|errors| {
+                errors.check_portability_rules(|errors| {
                     errors.invalid(&name_path, text(&job.metadata.name), detail);
                 });
             }

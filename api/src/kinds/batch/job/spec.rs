@@ -59,8 +59,8 @@ pub(crate) fn validate_job_spec(errors: &mut Errors, spec: &JobSpec, path: &Path
     }
     if let Some(controller) = &spec.managed_by {
         let path = path.child("managedBy");
-        errors.max_bytes(&path, controller.len(), 63);
-        errors.required_format(&path, controller, names::domain_prefixed);
+        errors.check_max_bytes(&path, controller.len(), 63);
+        errors.check_required_format(&path, controller, names::domain_prefixed);
     }
     let template_path = path.child("template");
     spec::validate_template(errors, &spec.template, &template_path);
@@ -154,7 +154,7 @@ fn validate_pod_failure_policy(
 ) {
     const MAX_RULES: usize = 20;
     let path = path.child("rules");
-    errors.max_items(&path, policy.rules.len(), MAX_RULES);
+    errors.check_max_items(&path, policy.rules.len(), MAX_RULES);
     for (index, rule) in policy.rules.iter().enumerate() {
         validate_pod_failure_rule(errors, spec, rule, &path.index(index));
     }
@@ -195,7 +195,7 @@ fn validate_pod_failure_rule(
         if codes.values.is_empty() {
             errors.invalid(&values_path, json(&codes.values), "at least one value is required");
         }
-        errors.max_items(&values_path, codes.values.len(), 255);
+        errors.check_max_items(&values_path, codes.values.len(), 255);
         if !codes.values.is_sorted() {
             errors.invalid(&values_path, json(&codes.values), "must be ordered");
         }
@@ -220,11 +220,11 @@ fn validate_pod_failure_rule(
         }
     }
     let path = path.child("onPodConditions");
-    errors.max_items(&path, conditions.len(), MAX_CONDITION_PATTERNS);
+    errors.check_max_items(&path, conditions.len(), MAX_CONDITION_PATTERNS);
     for (index, pattern) in conditions.iter().enumerate() {
         let path = path.index(index);
         let kind = pattern.type_.as_str();
-        errors.format(&path.child("type"), kind, names::qualified_name);
+        errors.check_format(&path.child("type"), kind, names::qualified_name);
         let status = pattern.status.as_deref();
         errors.required_one_of(&path.child("status"), status, &["False", "True", "Unknown"]);
     }
@@ -244,7 +244,7 @@ fn validate_success_policy(
         let detail = "at least one rules must be specified when the successPolicy is specified";
         errors.required(&path, detail);
     }
-    errors.max_items(&path, policy.rules.len(), MAX_RULES);
+    errors.check_max_items(&path, policy.rules.len(), MAX_RULES);
     for (index, rule) in policy.rules.iter().enumerate() {
         let path = path.index(index);
         if rule.succeeded_count.is_none() && rule.succeeded_indexes.is_none() {
@@ -255,7 +255,7 @@ fn validate_success_policy(
         let mut max_count_origin = "the number of specified completions";
         if let Some(text) = &rule.succeeded_indexes {
             let path = path.child("succeededIndexes");
-            errors.max_bytes(&path, text.len(), MAX_INDEXES_TEXT);
+            errors.check_max_bytes(&path, text.len(), MAX_INDEXES_TEXT);
             match indexes::check(text, completions) {
                 Ok(count) => {
                     max_count = count;

@@ -73,9 +73,9 @@ pub(super) fn validate_data_source(
         let Some(source) = source else { continue };
         let path = path.child(field);
         let group = text(&source.api_group);
-        errors.non_empty(&source.name, &path.child("name"));
-        errors.non_empty(&source.kind, &path.child("kind"));
-        errors.optional_format(&path.child("apiGroup"), group, names::dns1123_subdomain);
+        errors.check_not_empty(&source.name, &path.child("name"));
+        errors.check_not_empty(&source.kind, &path.child("kind"));
+        errors.check_format_unless_empty(&path.child("apiGroup"), group, names::dns1123_subdomain);
         if group.is_empty() && source.kind != "PersistentVolumeClaim" {
             let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
             errors.invalid(&path, source.kind.as_str(), detail);
@@ -83,7 +83,11 @@ pub(super) fn validate_data_source(
     }
     let Some(source) = &spec.data_source_ref else { return };
     let namespace = text(&source.namespace);
-    errors.optional_format(&path.child("dataSourceRef.namespace"), namespace, names::dns1123_label);
+    errors.check_format_unless_empty(
+        &path.child("dataSourceRef.namespace"),
+        namespace,
+        names::dns1123_label,
+    );
     if spec.data_source.is_some()
         && (spec.data_source != source_ref_as_local || !namespace.is_empty())
     {

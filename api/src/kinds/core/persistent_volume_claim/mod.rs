@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::catalogue::subresources::status_subresource;
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, fill_text, list, or_default, text};
+use crate::field::{Errors, Path, SPEC, fill_text, list, or_default, set_default_if_none, text};
 use crate::kinds::core::pod::resources::{self, ResourceList};
 use crate::meta::{annotation, is_deleting};
 use crate::table::{self, AGE, Column, NAME, Printer, UNSET};
@@ -46,7 +46,7 @@ pub(crate) fn set_defaults(claim: &mut PersistentVolumeClaim) {
 
 /// Fills in the defaults of the spec of a PersistentVolumeClaim or of a claim template.
 pub(super) fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
-    fill(&mut spec.volume_mode, "Filesystem".to_owned());
+    set_default_if_none(&mut spec.volume_mode, "Filesystem".to_owned());
     if let Some(amounts) = &mut spec.resources {
         resources::round_up_to_millis([&mut amounts.limits, &mut amounts.requests]);
     }
@@ -96,10 +96,10 @@ pub(crate) fn validate_claim_spec(
     }
     validate_storage_class_name(errors, spec.storage_class_name.as_deref(), path);
     errors.one_of(&path.child("volumeMode"), spec.volume_mode.as_deref(), &VOLUME_MODES);
-    errors.portability(|errors| {
+    errors.check_portability_rules(|errors| {
         data_source::validate_data_source(errors, spec, path);
         let class = text(&spec.volume_attributes_class_name);
-        errors.optional_format(
+        errors.check_format_unless_empty(
             &path.child("volumeAttributesClassName"),
             class,
             names::dns1123_subdomain,
@@ -128,7 +128,11 @@ pub(super) fn validate_storage_class_name(
     path: &Path<'_>,
 ) {
     let name = name.unwrap_or_default();
-    errors.optional_format(&path.child("storageClassName"), name, names::dns1123_subdomain);
+    errors.check_format_unless_empty(
+        &path.child("storageClassName"),
+        name,
+        names::dns1123_subdomain,
+    );
 }
 
 static PRINTER: Printer = Printer {

@@ -103,7 +103,7 @@ pub(super) fn validate_status(errors: &mut Errors, status: &PersistentVolumeClai
         "NodeResizePending",
     ];
     let validate_resource_name = |errors: &mut Errors, name: &str, path: &Path<'_>| {
-        errors.format(path, name, names::qualified_name);
+        errors.check_format(path, name, names::qualified_name);
         errors.one_of(path, is_native_resource(name).then_some(name), &["storage"]);
     };
     for (name, amount) in status.capacity.iter().flatten() {

@@ -44,7 +44,7 @@ pub(super) fn validate(errors: &mut Errors, meta: &ObjectMeta, spec: &PodSpec, p
     for_each_container(spec, path, |container, _| {
         _ = container_names.insert(container.name.clone())
     });
-    errors.portability(|errors| {
+    errors.check_portability_rules(|errors| {
         for (key, value) in annotations {
             validate_annotation(errors, key, value, &container_names, path);
         }

@@ -77,7 +77,7 @@ pub(super) fn validate_init_containers(errors: &mut Errors, spec: &PodSpec, path
             if !list(&container.restart_policy_rules).is_empty() {
                 let detail = "restartPolicyRules are not allowed for init containers with restart \
                               policy Always";
-                errors.portability(|errors| {
+                errors.check_portability_rules(|errors| {
                     errors.forbidden(&path.child("restartPolicyRules"), detail)
                 });
             }
@@ -230,8 +230,8 @@ fn validate_common_fields(
     pod: &PodContext<'_>,
     path: &Path<'_>,
 ) {
-    errors.required_format(&path.child("name"), &container.name, names::dns1123_label);
-    errors.non_empty(text(&container.image), &path.child("image"));
+    errors.check_required_format(&path.child("name"), &container.name, names::dns1123_label);
+    errors.check_not_empty(text(&container.image), &path.child("image"));
     errors.required_one_of(
         &path.child("terminationMessagePolicy"),
         container.termination_message_policy.as_deref(),
@@ -350,7 +350,7 @@ fn validate_resize_policies(
         }
         if text(&spec.restart_policy) == "Never" && restart != "NotRequired" {
             let detail = "must be 'NotRequired' when `restartPolicy` is 'Never'";
-            errors.portability(|errors| errors.invalid(path, restart, detail));
+            errors.check_portability_rules(|errors| errors.invalid(path, restart, detail));
         }
     }
 }
@@ -364,7 +364,7 @@ fn validate_restart_policy(errors: &mut Errors, container: &Container, path: &Pa
         errors.required(&policy_path, "must specify restartPolicy when restart rules are used");
     }
     let path = path.child("restartPolicyRules");
-    errors.max_items(&path, rules.len(), 20);
+    errors.check_max_items(&path, rules.len(), 20);
     validate_each(errors, rules, &path, validate_restart_rule);
 }
 
@@ -377,5 +377,5 @@ fn validate_restart_rule(errors: &mut Errors, rule: &ContainerRestartRule, path:
     };
     errors.one_of(&path.child("operator"), Some(&codes.operator), &["In", "NotIn"]);
     let values = list(&codes.values);
-    errors.max_items(&path.child("values"), values.len(), 255);
+    errors.check_max_items(&path.child("values"), values.len(), 255);
 }

@@ -75,7 +75,7 @@ pub(super) enum ExposedAs {
 pub(super) fn validate_variables(errors: &mut Errors, vars: &[EnvVar], path: &Path<'_>) {
     for (index, var) in vars.iter().enumerate() {
         let path = path.index(index);
-        errors.required_format(&path.child("name"), &var.name, names::env_var_name);
+        errors.check_required_format(&path.child("name"), &var.name, names::env_var_name);
         if let Some(source) = &var.value_from {
             validate_value_from(
                 errors,
@@ -117,10 +117,10 @@ fn validate_value_from(
         for (field, value) in
             [("key", &file.key), ("path", &file.path), ("volumeName", &file.volume_name)]
         {
-            errors.non_empty(value, &path.child(field));
+            errors.check_not_empty(value, &path.child(field));
         }
-        errors.portability(|errors| {
-            errors.optional_format(&path.child("key"), &file.key, names::env_var_name)
+        errors.check_portability_rules(|errors| {
+            errors.check_format_unless_empty(&path.child("key"), &file.key, names::env_var_name)
         });
         validate_relative_path(errors, &file.path, &path.child("path"));
     }
@@ -137,7 +137,7 @@ fn validate_value_from(
 
 fn validate_key_reference(errors: &mut Errors, name: &str, key: &str, path: &Path<'_>) {
     validate_referenced_name(errors, name, names::dns1123_subdomain, &path.child("name"));
-    errors.required_format(&path.child("key"), key, names::config_key);
+    errors.check_required_format(&path.child("key"), key, names::config_key);
 }
 
 /// Checks the name in a reference to a ConfigMap or Secret. The name must not be empty.
@@ -145,8 +145,8 @@ fn validate_key_reference(errors: &mut Errors, name: &str, key: &str, path: &Pat
 /// The name's format is checked only for compatibility with Kubernetes. Skiff does not depend on
 /// that check, because an optional reference with a malformed name simply finds no object.
 fn validate_referenced_name(errors: &mut Errors, name: &str, rule: Format, path: &Path<'_>) {
-    errors.non_empty(name, path);
-    errors.portability(|errors| errors.optional_format(path, name, rule));
+    errors.check_not_empty(name, path);
+    errors.check_portability_rules(|errors| errors.check_format_unless_empty(path, name, rule));
 }
 
 /// Checks `envFrom`, which turns all keys of a ConfigMap or Secret into environment variables.
@@ -154,7 +154,7 @@ pub(super) fn validate_env_from(errors: &mut Errors, sources: &[EnvFromSource], 
     for (index, source) in sources.iter().enumerate() {
         let item_path = path.index(index);
         let prefix = text(&source.prefix);
-        errors.optional_format(&item_path.child("prefix"), prefix, names::env_var_name);
+        errors.check_format_unless_empty(&item_path.child("prefix"), prefix, names::env_var_name);
         let references = [
             ("configMapRef", source.config_map_ref.as_ref().map(|reference| &reference.name)),
             ("secretRef", source.secret_ref.as_ref().map(|reference| &reference.name)),
@@ -200,14 +200,14 @@ pub(super) fn validate_field_ref(
     let version = text(&reference.api_version);
     if version != "v1" {
         let detail = format!("error converting fieldPath: unsupported pod version: {version}");
-        errors.portability(|errors| errors.invalid(&path, field, detail));
+        errors.check_portability_rules(|errors| errors.invalid(&path, field, detail));
     }
     if let Some((map, key)) = split_map_and_key(field) {
         match map {
             "metadata.annotations" => {
                 errors.invalid_each(&path, key, names::qualified_name(&key.to_lowercase()));
             }
-            "metadata.labels" => errors.format(&path, key, names::qualified_name),
+            "metadata.labels" => errors.check_format(&path, key, names::qualified_name),
             _ => errors.invalid(&path, map, "does not support subscript"),
         }
         return;
@@ -275,7 +275,7 @@ fn validate_divisor(errors: &mut Errors, divisor: &str, resource: &str, path: &P
     }
     if kind.starts_with("hugepages-") && !BYTE_DIVISORS.contains(&divisor) {
         let detail = format!("must be one of {}", BYTE_DIVISORS.join(", "));
-        errors.portability(|errors| errors.invalid(path, divisor, detail));
+        errors.check_portability_rules(|errors| errors.invalid(path, divisor, detail));
     }
     if matches!(kind, "memory" | "ephemeral-storage") && !BYTE_DIVISORS.contains(&divisor) {
         errors.invalid(

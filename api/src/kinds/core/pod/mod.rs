@@ -32,7 +32,9 @@ use crate::catalogue::subresources::{
     PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, new_subresource, status_subresource,
 };
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, Path, SPEC, fill, fill_nonzero, json, list, or_default, text};
+use crate::field::{
+    Errors, Path, SPEC, fill_nonzero, json, list, or_default, set_default_if_none, text,
+};
 use crate::warnings;
 
 pub(crate) const ENTRY: Resource = Resource {
@@ -110,7 +112,7 @@ fn set_defaults(pod: &mut Pod) {
     // Kubernetes replaces a negative grace period with one second.
     spec.termination_grace_period_seconds =
         spec.termination_grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
-    fill(&mut spec.enable_service_links, true);
+    set_default_if_none(&mut spec.enable_service_links, true);
     let host_network = spec.host_network == Some(true);
     let init_containers = spec.init_containers.iter_mut().flatten();
     for container in spec.containers.iter_mut().chain(init_containers) {
@@ -146,7 +148,7 @@ impl Validate for Pod {
         let spec = &*or_default(&pod.spec);
         let path = Path::root("spec");
         validate_pod_spec_and_annotations(errors, pod, spec);
-        errors.portability(|errors| {
+        errors.check_portability_rules(|errors| {
             annotations::validate_annotations_match_security_context(
                 errors,
                 &pod.metadata,
@@ -227,7 +229,7 @@ fn validate_pod_spec_and_annotations(errors: &mut Errors, pod: &Pod, spec: &PodS
     });
     if annotations::is_mirror_pod(&pod.metadata) && !list(&spec.resource_claims).is_empty() {
         let detail = "static pods do not support resource claims";
-        errors.portability(|errors| errors.forbidden(&Path::root(""), detail));
+        errors.check_portability_rules(|errors| errors.forbidden(&Path::root(""), detail));
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) fn validate_volume_mounts(
             errors.not_found(&path.child("name"), mount.name.as_str());
         }
         let mount_path = mount.mount_path.as_str();
-        errors.non_empty(mount_path, &path.child("mountPath"));
+        errors.check_not_empty(mount_path, &path.child("mountPath"));
         if !seen.insert(mount_path) {
             errors.invalid(&path.child("mountPath"), mount_path, "must be unique");
         }
@@ -104,8 +104,9 @@ pub(super) fn validate_volume_devices(
             errors.required(&device_path_field, "");
             continue;
         }
-        errors
-            .portability(|errors| reject_parent_dir_components(errors, target, &device_path_field));
+        errors.check_portability_rules(|errors| {
+            reject_parent_dir_components(errors, target, &device_path_field)
+        });
         if !paths.insert(target) {
             errors.invalid(&device_path_field, target, "must be unique");
         }

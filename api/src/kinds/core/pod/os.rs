@@ -99,7 +99,7 @@ fn validate_windows_account(
 ) {
     let Some(options) = options else { return };
     if let Some(name) = &options.gmsa_credential_spec_name {
-        errors.format(&path.child("gmsaCredentialSpecName"), name, names::dns1123_subdomain);
+        errors.check_format(&path.child("gmsaCredentialSpecName"), name, names::dns1123_subdomain);
     }
     if let Some(spec) = options.gmsa_credential_spec.as_deref()
         && !(1..=64 * 1024).contains(&spec.len())
@@ -111,7 +111,7 @@ fn validate_windows_account(
         );
     }
     if let Some(name) = &options.run_as_user_name {
-        errors.format(&path.child("runAsUserName"), name, windows_user_name_errors);
+        errors.check_format(&path.child("runAsUserName"), name, windows_user_name_errors);
     }
 }
 

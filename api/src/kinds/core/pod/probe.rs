@@ -164,12 +164,12 @@ impl ProbeOrLifecycleActions<'_> {
 }
 
 fn validate_http_get(errors: &mut Errors, action: &HTTPGetAction, path: &Path<'_>) {
-    errors.non_empty(text(&action.path), &path.child("path"));
+    errors.check_not_empty(text(&action.path), &path.child("path"));
     validate_port_number_or_name(errors, &action.port, &path.child("port"));
     let scheme = action.scheme.as_deref().unwrap_or_default();
     errors.one_of(&path.child("scheme"), Some(scheme), &["HTTP", "HTTPS"]);
     for header in list(&action.http_headers) {
-        errors.format(&path.child("httpHeaders"), &header.name, names::http_header_name);
+        errors.check_format(&path.child("httpHeaders"), &header.name, names::http_header_name);
     }
 }
 
@@ -177,6 +177,6 @@ fn validate_http_get(errors: &mut Errors, action: &HTTPGetAction, path: &Path<'_
 fn validate_port_number_or_name(errors: &mut Errors, port: &IntOrString, path: &Path<'_>) {
     match port {
         IntOrString::Int(number) => errors.in_range(path, *number, 1, 65535),
-        IntOrString::String(name) => errors.format(path, name, names::port_name),
+        IntOrString::String(name) => errors.check_format(path, name, names::port_name),
     }
 }

@@ -132,7 +132,7 @@ pub(crate) fn validate_container_resource_name(errors: &mut Errors, name: &str, 
     };
     if well_formed && !is_native_resource(name) && !is_usable_in_quotas() {
         let detail = "doesn't follow extended resource name standard";
-        errors.portability(|errors| errors.invalid(path, name, detail));
+        errors.check_portability_rules(|errors| errors.invalid(path, name, detail));
     }
 }
 
@@ -154,14 +154,14 @@ pub(super) fn validate_container_resources(
     let mut seen = HashMap::<&str, HashSet<&str>>::new();
     for (index, claim) in list(&requirements.claims).iter().enumerate() {
         let path = claims_path.index(index);
-        errors.portability(|errors| {
+        errors.check_portability_rules(|errors| {
             // Report duplicates in the container's `resources.claims`. Each item of that list names
             // a ResourceClaim, and its field `request` can select one of the claim's device
             // requests. An item without `request` selects all of them, so no other item may name
             // the same claim.
             let request = text(&claim.request);
             let seen_requests = seen.entry(&claim.name).or_default();
-            errors.optional_format(&path.child("request"), request, names::dns1123_label);
+            errors.check_format_unless_empty(&path.child("request"), request, names::dns1123_label);
             if !seen_requests.insert(request)
                 || (seen_requests.len() > 1 && seen_requests.contains(""))
             {
@@ -195,7 +195,9 @@ pub(super) fn validate_pod_level_resources(
         errors.forbidden(&path.child("claims"), "claims may not be set for Resources at pod-level");
     }
     validate_names_and_quantities(errors, requirements, path);
-    errors.portability(|errors| validate_requests_against_limits(errors, requirements, path));
+    errors.check_portability_rules(|errors| {
+        validate_requests_against_limits(errors, requirements, path)
+    });
 }
 
 fn validate_names_and_quantities(
@@ -210,7 +212,9 @@ fn validate_names_and_quantities(
             let path = path.key(name);
             validate_container_resource_name(errors, name, &path);
             validate_resource_quantity(errors, name, quantity, &path);
-            errors.portability(|errors| validate_huge_page_multiple(errors, name, quantity, &path));
+            errors.check_portability_rules(|errors| {
+                validate_huge_page_multiple(errors, name, quantity, &path)
+            });
         }
     }
 }
@@ -279,7 +283,8 @@ fn validate_huge_page_multiple(
 pub(crate) fn validate_pod_overhead(errors: &mut Errors, overhead: &ResourceList, path: &Path<'_>) {
     let limits = ResourceRequirements { limits: Some(overhead.clone()), ..Default::default() };
     validate_names_and_quantities(errors, &limits, path);
-    errors.portability(|errors| validate_requests_against_limits(errors, &limits, path));
+    errors
+        .check_portability_rules(|errors| validate_requests_against_limits(errors, &limits, path));
 }
 
 /// Returns the quality of service (QoS) class of a pod, which depends on CPU and memory:

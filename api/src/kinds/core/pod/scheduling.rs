@@ -77,7 +77,7 @@ pub(crate) fn validate_node_selector(
         let path = path.child("matchExpressions");
         for (index, requirement) in list(&term.match_expressions).iter().enumerate() {
             for (value_index, value) in list(&requirement.values).iter().enumerate() {
-                errors.format(
+                errors.check_format(
                     &path.index(index).child("values").index(value_index),
                     value,
                     names::label_value,
@@ -146,7 +146,7 @@ fn validate_node_field_requirement(
         return;
     }
     for (index, value) in values.iter().enumerate() {
-        errors.format(&values_path.index(index), value, names::dns1123_subdomain);
+        errors.check_format(&values_path.index(index), value, names::dns1123_subdomain);
     }
 }
 
@@ -171,11 +171,11 @@ fn validate_pod_affinity_term(errors: &mut Errors, term: &PodAffinityTerm, path:
     let namespace_selector_path = path.child("namespaceSelector");
     meta::label_selector(errors, term.namespace_selector.as_ref(), &namespace_selector_path);
     for name in list(&term.namespaces) {
-        errors.format(&path.child("namespace"), name, names::dns1123_label);
+        errors.check_format(&path.child("namespace"), name, names::dns1123_label);
     }
     let match_keys = list(&term.match_label_keys);
     let mismatch_keys = list(&term.mismatch_label_keys);
-    errors.portability(|errors| {
+    errors.check_portability_rules(|errors| {
         validate_match_label_keys(
             errors,
             match_keys,
@@ -217,7 +217,7 @@ fn validate_toleration(errors: &mut Errors, toleration: &Toleration, path: &Path
     }
     let operator_path = path.child("operator");
     match operator {
-        "" | "Equal" => errors.format(&operator_path, value, names::label_value),
+        "" | "Equal" => errors.check_format(&operator_path, value, names::label_value),
         "Exists" if !value.is_empty() => {
             let detail = "value must be empty when `operator` is 'Exists'";
             errors.invalid(&operator_path, json(toleration), detail);
@@ -268,7 +268,9 @@ pub(super) fn validate_topology_spread(
         let selector = constraint.label_selector.as_ref();
         meta::label_selector(errors, selector, &path.child("labelSelector"));
         let keys = list(&constraint.match_label_keys);
-        errors.portability(|errors| validate_match_label_keys(errors, keys, &[], selector, &path));
+        errors.check_portability_rules(|errors| {
+            validate_match_label_keys(errors, keys, &[], selector, &path)
+        });
     }
 }
 

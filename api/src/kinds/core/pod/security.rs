@@ -42,7 +42,7 @@ pub(super) fn validate_pod_security_context(errors: &mut Errors, spec: &PodSpec,
         &["Merge", "Strict"],
     );
     let policy = context.se_linux_change_policy.as_deref();
-    errors.portability(|errors| {
+    errors.check_portability_rules(|errors| {
         errors.one_of(&path.child("seLinuxChangePolicy"), policy, &["Recursive"])
     });
     validate_seccomp_profile(
@@ -229,7 +229,7 @@ fn validate_app_armor_profile(
             errors.invalid(&path, name, "must not be padded with whitespace");
         }
         "Localhost" if name.len() > 4095 => {
-            errors.portability(|errors| errors.too_long(&path, 4095))
+            errors.check_portability_rules(|errors| errors.too_long(&path, 4095))
         }
         "Localhost" => {}
         _ if profile.localhost_profile.is_some() => {

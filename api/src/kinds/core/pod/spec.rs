@@ -22,7 +22,7 @@ pub(crate) fn validate_template(errors: &mut Errors, template: &PodTemplateSpec,
     let path = path.child("spec");
     let spec = &*or_default(&template.spec);
     validate(errors, spec, &path);
-    errors.portability(|errors| {
+    errors.check_portability_rules(|errors| {
         let meta = or_default(&template.metadata);
         annotations::validate(errors, &meta, spec, &annotations_path);
         annotations::validate_annotations_match_security_context(errors, &meta, spec, &path);
@@ -66,12 +66,12 @@ pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     if let Some(overhead) = &spec.overhead {
         resources::validate_pod_overhead(errors, overhead, &path.child("overhead"));
     }
-    errors.portability(|errors| {
+    errors.check_portability_rules(|errors| {
         os::validate(errors, spec, path);
         security::validate_user_namespace(errors, spec, path);
         pod_level::validate(errors, spec, &path.child("resources"));
         if spec.runtime_class_name.as_deref() == Some("") {
-            errors.format(&path.child("runtimeClassName"), "", names::dns1123_subdomain);
+            errors.check_format(&path.child("runtimeClassName"), "", names::dns1123_subdomain);
         }
     });
 }
@@ -105,15 +105,15 @@ fn validate_names_and_hostname(errors: &mut Errors, spec: &PodSpec, path: &Path<
         ("priorityClassName", &spec.priority_class_name),
         ("runtimeClassName", &spec.runtime_class_name),
     ] {
-        errors.optional_format(&path.child(field), text(name), names::dns1123_subdomain);
+        errors.check_format_unless_empty(&path.child(field), text(name), names::dns1123_subdomain);
     }
     for (field, name) in [("hostname", &spec.hostname), ("subdomain", &spec.subdomain)] {
-        errors.optional_format(&path.child(field), text(name), names::dns1123_label);
+        errors.check_format_unless_empty(&path.child(field), text(name), names::dns1123_label);
     }
     if let Some(name) = &spec.hostname_override {
         let path = path.child("hostnameOverride");
-        errors.max_bytes(&path, name.len(), 64);
-        errors.format(&path, name, names::dns1123_subdomain);
+        errors.check_max_bytes(&path, name.len(), 64);
+        errors.check_format(&path, name, names::dns1123_subdomain);
         // These two fields also determine the hostname, so they conflict with `hostnameOverride`.
         // `setHostnameAsFQDN` uses the pod's fully qualified name, and `hostNetwork` uses the
         // node's hostname.
@@ -158,7 +158,7 @@ fn validate_nameservers(errors: &mut Errors, config: &PodDNSConfig, path: &Path<
         errors.invalid(path, json(servers), "must not have more than 3 nameservers");
     }
     for (index, server) in servers.iter().enumerate() {
-        errors.format(&path.index(index), server, names::ip);
+        errors.check_format(&path.index(index), server, names::ip);
     }
 }
 
@@ -190,8 +190,9 @@ fn validate_search_domains(errors: &mut Errors, config: &PodDNSConfig, path: &Pa
         if search.split('.').any(has_misplaced_underscore) {
             let detail =
                 "each label must start and end with a letter or digit, after an optional '_'";
-            errors
-                .portability(|errors| errors.invalid(&path.index(index), search.as_str(), detail));
+            errors.check_portability_rules(|errors| {
+                errors.invalid(&path.index(index), search.as_str(), detail)
+            });
         }
     }
 }
@@ -199,10 +200,10 @@ fn validate_search_domains(errors: &mut Errors, config: &PodDNSConfig, path: &Pa
 fn validate_host_aliases(errors: &mut Errors, aliases: &[HostAlias], path: &Path<'_>) {
     for (index, alias) in aliases.iter().enumerate() {
         let path = path.index(index);
-        errors.format(&path.child("ip"), &alias.ip, names::ip);
+        errors.check_format(&path.child("ip"), &alias.ip, names::ip);
         let hostnames_path = path.child("hostnames");
         for (index, name) in list(&alias.hostnames).iter().enumerate() {
-            errors.format(&hostnames_path.index(index), name, names::dns1123_subdomain);
+            errors.check_format(&hostnames_path.index(index), name, names::dns1123_subdomain);
         }
     }
 }
@@ -211,7 +212,7 @@ fn validate_readiness_gates(errors: &mut Errors, gates: &[PodReadinessGate], pat
     for (index, gate) in gates.iter().enumerate() {
         let path = path.index(index);
         let kind = gate.condition_type.as_str();
-        errors.format(&path.child("conditionType"), kind, names::qualified_name);
+        errors.check_format(&path.child("conditionType"), kind, names::qualified_name);
     }
 }
 
@@ -219,7 +220,7 @@ fn validate_scheduling_gates(errors: &mut Errors, gates: &[PodSchedulingGate], p
     let mut seen = HashSet::new();
     for (index, gate) in gates.iter().enumerate() {
         let path = path.index(index);
-        errors.format(&path, &gate.name, names::qualified_name);
+        errors.check_format(&path, &gate.name, names::qualified_name);
         if !seen.insert(gate.name.as_str()) {
             errors.duplicate(&path, gate.name.as_str());
         }
@@ -230,14 +231,14 @@ fn validate_resource_claims(errors: &mut Errors, claims: &[PodResourceClaim], pa
     let mut seen = HashSet::new();
     for (index, claim) in claims.iter().enumerate() {
         let path = path.index(index);
-        errors.required_format(&path.child("name"), &claim.name, names::dns1123_label);
+        errors.check_required_format(&path.child("name"), &claim.name, names::dns1123_label);
         for (field, name) in [
             ("resourceClaimName", &claim.resource_claim_name),
             ("resourceClaimTemplateName", &claim.resource_claim_template_name),
         ] {
             let Some(name) = name else { continue };
-            errors.portability(|errors| {
-                errors.format(&path.child(field), name, names::dns1123_subdomain)
+            errors.check_portability_rules(|errors| {
+                errors.check_format(&path.child(field), name, names::dns1123_subdomain)
             });
         }
         if !seen.insert(claim.name.as_str()) {

@@ -65,7 +65,7 @@ pub(super) fn validate(errors: &mut Errors, new: &PodStatus, old: &PodStatus, sp
     let conditions_path = STATUS.child("conditions");
     for (index, condition) in list(&new.conditions).iter().enumerate() {
         let path = conditions_path.index(index);
-        errors.format(&path.child("Type"), &condition.type_, names::qualified_name);
+        errors.check_format(&path.child("Type"), &condition.type_, names::qualified_name);
         errors.non_negative(
             &path.child("observedGeneration"),
             condition.observed_generation.unwrap_or(0),
@@ -74,7 +74,7 @@ pub(super) fn validate(errors: &mut Errors, new: &PodStatus, old: &PodStatus, sp
     let nominated = text(&new.nominated_node_name);
     if !nominated.is_empty() && nominated != text(&old.nominated_node_name) {
         let path = STATUS.child("nominatedNodeName");
-        errors.format(&path, nominated, names::dns1123_subdomain);
+        errors.check_format(&path, nominated, names::dns1123_subdomain);
         if !text(&spec.node_name).is_empty() {
             errors.forbidden(&path, "may not be set on pods that are already bound to a node");
         }
@@ -130,7 +130,7 @@ fn validate_ip_addresses(errors: &mut Errors, status: &PodStatus) {
     for (field, ips) in [("podIPs", pod_ips), ("hostIPs", host_ips)] {
         let path = STATUS.child(field);
         for (index, ip) in ips.iter().enumerate() {
-            errors.format(&path.index(index), ip, names::ip);
+            errors.check_format(&path.index(index), ip, names::ip);
         }
         if !names::has_at_most_one_per_ip_family(&ips) {
             errors.invalid(&path, json(&ips), "may specify no more than one IP for each IP family");
@@ -154,7 +154,7 @@ fn validate_resource_claim_statuses(errors: &mut Errors, status: &PodStatus, spe
             errors.duplicate(&path, claim.name.as_str());
         }
         if let Some(name) = &claim.resource_claim_name {
-            errors.format(&path, name, names::dns1123_subdomain);
+            errors.check_format(&path, name, names::dns1123_subdomain);
         }
     }
 }

@@ -19,14 +19,14 @@ pub(super) fn validate_volumes(errors: &mut Errors, volumes: &[Volume], path: &P
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
         let name_path = path.child("name");
-        errors.required_format(&name_path, &volume.name, names::dns1123_label);
+        errors.check_required_format(&name_path, &volume.name, names::dns1123_label);
         if !volume.name.is_empty() && !seen.insert(volume.name.as_str()) {
             errors.duplicate(&name_path, volume.name.as_str());
         }
         let Some(kind) = validate_volume_has_one_source(errors, volume, &path) else { continue };
         validate_mountable_sources(errors, volume, &path);
         if remote_volume::is_remote_volume_source(kind) {
-            errors.portability(|errors| {
+            errors.check_portability_rules(|errors| {
                 remote_volume::validate_source(
                     errors,
                     kind,
@@ -50,9 +50,9 @@ pub(super) fn validate_volumes_of_pod(errors: &mut Errors, pod_name: &str, spec:
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
         if let Some(image) = &volume.image {
-            errors.non_empty(text(&image.reference), &path.child("image.reference"));
+            errors.check_not_empty(text(&image.reference), &path.child("image.reference"));
         }
-        errors.portability(|errors| {
+        errors.check_portability_rules(|errors| {
             if let Some(claim) = ephemeral_claim_name(volume) {
                 for message in names::dns1123_subdomain(&claim) {
                     errors.invalid(
@@ -164,13 +164,13 @@ fn validate_mountable_sources(errors: &mut Errors, volume: &Volume, path: &Path<
     }
     if let Some(source) = &volume.secret {
         let path = path.child("secret");
-        errors.non_empty(text(&source.secret_name), &path.child("secretName"));
+        errors.check_not_empty(text(&source.secret_name), &path.child("secretName"));
         validate_file_mode(errors, source.default_mode, &path.child("defaultMode"));
         validate_key_to_path_items(errors, list(&source.items), &path.child("items"));
     }
     if let Some(source) = &volume.config_map {
         let path = path.child("configMap");
-        errors.non_empty(&source.name, &path.child("name"));
+        errors.check_not_empty(&source.name, &path.child("name"));
         validate_file_mode(errors, source.default_mode, &path.child("defaultMode"));
         validate_key_to_path_items(errors, list(&source.items), &path.child("items"));
     }
@@ -190,14 +190,14 @@ fn validate_mountable_sources(errors: &mut Errors, volume: &Volume, path: &Path<
     }
     if let Some(source) = &volume.persistent_volume_claim {
         let path = path.child("persistentVolumeClaim");
-        errors.non_empty(&source.claim_name, &path.child("claimName"));
+        errors.check_not_empty(&source.claim_name, &path.child("claimName"));
     }
     if let Some(source) = &volume.ephemeral {
         let path = path.child("ephemeral.volumeClaimTemplate");
         match &source.volume_claim_template {
             None => errors.required(&path, ""),
             Some(template) => {
-                errors.portability(|errors| {
+                errors.check_portability_rules(|errors| {
                     meta::validate_claim_template_metadata(
                         errors,
                         template.metadata.as_ref(),
@@ -234,7 +234,7 @@ pub(crate) fn validate_host_path(
     source: &HostPathVolumeSource,
     path: &Path<'_>,
 ) {
-    errors.non_empty(&source.path, &path.child("path"));
+    errors.check_not_empty(&source.path, &path.child("path"));
     reject_parent_dir_components(errors, &source.path, &path.child("path"));
     let kinds = [
         "",
@@ -256,8 +256,8 @@ pub(crate) fn validate_nfs_source(
     export: &str,
     path: &Path<'_>,
 ) {
-    errors.non_empty(server, &path.child("server"));
-    errors.non_empty(export, &path.child("path"));
+    errors.check_not_empty(server, &path.child("server"));
+    errors.check_not_empty(export, &path.child("path"));
     if !export.starts_with('/') {
         errors.invalid(&path.child("path"), export, "must be an absolute path");
     }
@@ -268,7 +268,7 @@ pub(crate) fn validate_csi_driver_name(errors: &mut Errors, driver: &str, path: 
         errors.required(path, "");
         return;
     }
-    errors.max_bytes(path, driver.len(), 63);
+    errors.check_max_bytes(path, driver.len(), 63);
     errors.invalid_each(path, driver, names::dns1123_subdomain(&driver.to_lowercase()));
 }
 
@@ -284,7 +284,7 @@ fn validate_file_mode(errors: &mut Errors, mode: Option<i32>, path: &Path<'_>) {
 fn validate_key_to_path_items(errors: &mut Errors, items: &[KeyToPath], path: &Path<'_>) {
     for (index, item) in items.iter().enumerate() {
         let path = path.index(index);
-        errors.non_empty(&item.key, &path.child("key"));
+        errors.check_not_empty(&item.key, &path.child("key"));
         validate_file_path(errors, &item.path, &path.child("path"));
         validate_file_mode(errors, item.mode, &path.child("mode"));
     }
@@ -293,7 +293,7 @@ fn validate_key_to_path_items(errors: &mut Errors, items: &[KeyToPath], path: &P
 /// Checks the relative path of a file in a volume. The path may not start with `..`, because such
 /// names are reserved for atomic updates of the volume's files.
 fn validate_file_path(errors: &mut Errors, value: &str, path: &Path<'_>) {
-    errors.non_empty(value, path);
+    errors.check_not_empty(value, path);
     validate_relative_path(errors, value, path);
     if value.starts_with("..") && !value.starts_with("../") && value != ".." {
         errors.invalid(path, value, "must not start with '..'");
@@ -330,14 +330,14 @@ fn validate_projected_sources(errors: &mut Errors, sources: &[VolumeProjection],
         if let Some(secret) = &source.secret {
             source_count += 1;
             let path = path.child("secret");
-            errors.non_empty(&secret.name, &path.child("name"));
+            errors.check_not_empty(&secret.name, &path.child("name"));
             validate_key_to_path_items(errors, list(&secret.items), &path.child("items"));
             file_paths.extend(list(&secret.items).iter().map(|item| item.path.as_str()));
         }
         if let Some(map) = &source.config_map {
             source_count += 1;
             let path = path.child("configMap");
-            errors.non_empty(&map.name, &path.child("name"));
+            errors.check_not_empty(&map.name, &path.child("name"));
             validate_key_to_path_items(errors, list(&map.items), &path.child("items"));
             file_paths.extend(list(&map.items).iter().map(|item| item.path.as_str()));
         }

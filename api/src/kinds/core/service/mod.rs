@@ -13,7 +13,9 @@ use serde_json::Value;
 
 use crate::catalogue::subresources::{PROXY_VERBS, new_subresource, status_subresource};
 use crate::catalogue::{Part, Resource, Rules, Typed, Validate};
-use crate::field::{Errors, IMMUTABLE, Path, SPEC, fill, fill_text, json, list, or_default, text};
+use crate::field::{
+    Errors, IMMUTABLE, Path, SPEC, fill_text, json, list, or_default, set_default_if_none, text,
+};
 use crate::table::{self, AGE, Column, NAME, NONE, Printer};
 use crate::untyped::items;
 use crate::validation::{MetaRules, names};
@@ -70,20 +72,20 @@ fn set_defaults(service: &mut Service) {
         fill_text(&mut spec.external_traffic_policy, "Cluster");
     }
     if service_type != "ExternalName" {
-        fill(&mut spec.internal_traffic_policy, "Cluster".to_owned());
+        set_default_if_none(&mut spec.internal_traffic_policy, "Cluster".to_owned());
     } else {
         spec.internal_traffic_policy
             .take_if(|policy| matches!(policy.as_str(), "Cluster" | "Local"));
     }
     if service_type == "LoadBalancer" {
-        fill(&mut spec.allocate_load_balancer_node_ports, true);
+        set_default_if_none(&mut spec.allocate_load_balancer_node_ports, true);
         let load_balancer = service
             .status
             .iter_mut()
             .filter_map(|load_balancer| load_balancer.load_balancer.as_mut());
         for ingress in load_balancer.flat_map(|balancer| balancer.ingress.iter_mut().flatten()) {
             if ingress.ip.as_ref().is_some_and(|ip| !ip.is_empty()) {
-                fill(&mut ingress.ip_mode, "VIP".to_owned());
+                set_default_if_none(&mut ingress.ip_mode, "VIP".to_owned());
             }
         }
     }
@@ -97,7 +99,7 @@ fn default_session_affinity(spec: &mut ServiceSpec) {
             let config =
                 spec.session_affinity_config.get_or_insert_with(SessionAffinityConfig::default);
             let client = config.client_ip.get_or_insert_with(ClientIPConfig::default);
-            fill(&mut client.timeout_seconds, DEFAULT_AFFINITY_TIMEOUT_SECONDS);
+            set_default_if_none(&mut client.timeout_seconds, DEFAULT_AFFINITY_TIMEOUT_SECONDS);
         }
         _ => {}
     }
@@ -121,7 +123,7 @@ fn fill_family_policy_and_cluster_ips(service: &mut Service) {
     let has_selector = spec.selector.as_ref().is_some_and(|selector| !selector.is_empty());
     let needs_both_families = is_headless_service && !has_selector;
     let policy = if needs_both_families { "RequireDualStack" } else { "SingleStack" };
-    fill(&mut spec.ip_family_policy, policy.to_owned());
+    set_default_if_none(&mut spec.ip_family_policy, policy.to_owned());
 }
 
 /// Prepares an updated Service for storage. As for a new Service, `ipFamilyPolicy` and `clusterIPs`
@@ -229,7 +231,7 @@ fn validate_legacy_annotations(errors: &mut Errors, service: &Service) {
         }
         if !ranges.trim().is_empty() {
             for range in ranges.split(',') {
-                errors.format(&path.key(SOURCE_RANGES), range.trim(), names::cidr);
+                errors.check_format(&path.key(SOURCE_RANGES), range.trim(), names::cidr);
             }
         }
     }
@@ -247,14 +249,14 @@ fn validate_load_balancer_status(errors: &mut Errors, service: &Service) {
     for (index, ingress) in ingresses.iter().enumerate() {
         let path = path.index(index);
         let ip = text(&ingress.ip);
-        errors.optional_format(&path.child("ip"), ip, names::ip);
+        errors.check_format_unless_empty(&path.child("ip"), ip, names::ip);
         if ip.is_empty() && ingress.ip_mode.is_some() {
             errors.forbidden(&path.child("ipMode"), "may not be specified when `ip` is not set");
         } else {
             errors.one_of(&path.child("ipMode"), ingress.ip_mode.as_deref(), &["Proxy", "VIP"]);
         }
         let name = text(&ingress.hostname);
-        errors.optional_format(&path.child("hostname"), name, names::dns1123_subdomain);
+        errors.check_format_unless_empty(&path.child("hostname"), name, names::dns1123_subdomain);
         if names::ip(name).is_empty() {
             errors.invalid(&path.child("hostname"), name, "must be a DNS name, not an IP address");
         }

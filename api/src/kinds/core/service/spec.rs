@@ -104,7 +104,7 @@ fn validate_port<'a>(
             errors.required(&name_path, "");
         }
     } else {
-        errors.format(&name_path, name, names::dns1123_label);
+        errors.check_format(&name_path, name, names::dns1123_label);
         if !port_names.insert(name) {
             errors.duplicate(&name_path, name);
         }
@@ -116,12 +116,12 @@ fn validate_port<'a>(
     match &port.target_port {
         Some(IntOrString::Int(number)) => errors.in_range(&target_path, *number, 1, 65535),
         Some(IntOrString::String(name)) => {
-            errors.format(&target_path, name, names::port_name);
+            errors.check_format(&target_path, name, names::port_name);
         }
         None => errors.in_range(&target_path, 0, 1, 65535),
     }
     if let Some(name) = port.app_protocol.as_deref() {
-        errors.format(&path.child("appProtocol"), name, names::qualified_name);
+        errors.check_format(&path.child("appProtocol"), name, names::qualified_name);
     }
     let node_port = port.node_port.unwrap_or_default();
     if node_port != 0 && text(&spec.type_) != "ExternalName" {
@@ -185,7 +185,7 @@ fn validate_cluster_ips_and_families(errors: &mut Errors, spec: &ServiceSpec) {
     }
     for (index, ip) in ips.iter().enumerate() {
         if ip != "None" {
-            errors.format(&path.index(index), ip, names::ip);
+            errors.check_format(&path.index(index), ip, names::ip);
         }
     }
     let families = list(&spec.ip_families);
@@ -250,7 +250,7 @@ fn validate_load_balancer_fields(errors: &mut Errors, spec: &ServiceSpec) {
         if !is_load_balancer {
             errors.forbidden(&path, "may only be used when `type` is 'LoadBalancer'");
         } else {
-            errors.format(&path, class, names::qualified_name);
+            errors.check_format(&path, class, names::qualified_name);
         }
     }
 }

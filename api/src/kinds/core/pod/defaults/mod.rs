@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::resources::round_up_to_millis;
-use crate::field::{fill, fill_nonzero, fill_text};
+use crate::field::{fill_nonzero, fill_text, set_default_if_none};
 use crate::shape::equal;
 
 /// Fills in the defaults of a workload's pod template.
@@ -38,8 +38,8 @@ pub fn same_spec(first: &PodSpec, second: &PodSpec) -> bool {
 pub(super) fn fill_pod_spec(spec: &mut PodSpec) {
     fill_text(&mut spec.dns_policy, "ClusterFirst");
     fill_text(&mut spec.restart_policy, "Always");
-    fill(&mut spec.security_context, Default::default());
-    fill(&mut spec.termination_grace_period_seconds, 30);
+    set_default_if_none(&mut spec.security_context, Default::default());
+    set_default_if_none(&mut spec.termination_grace_period_seconds, 30);
     fill_text(&mut spec.scheduler_name, "default-scheduler");
     sync_service_account_fields(spec);
     round_up_to_millis([&mut spec.overhead]);
@@ -97,7 +97,7 @@ fn fill_ephemeral_container_defaults(container: &mut EphemeralContainer) {
     fill_text(&mut container.image_pull_policy, image::default_pull_policy(image));
     fill_text(&mut container.termination_message_path, "/dev/termination-log");
     fill_text(&mut container.termination_message_policy, "File");
-    fill(&mut container.resources, Default::default());
+    set_default_if_none(&mut container.resources, Default::default());
     fill_env_var_defaults(&mut container.env);
 }
 
@@ -107,10 +107,10 @@ fn fill_env_var_defaults(vars: &mut Option<Vec<EnvVar>>) {
             fill_text(&mut field.api_version, "v1");
         }
         if let Some(resource) = &mut source.resource_field_ref {
-            fill(&mut resource.divisor, Quantity("0".to_owned()));
+            set_default_if_none(&mut resource.divisor, Quantity("0".to_owned()));
         }
         if let Some(file) = &mut source.file_key_ref {
-            fill(&mut file.optional, false);
+            set_default_if_none(&mut file.optional, false);
         }
     }
 }
@@ -124,7 +124,7 @@ fn fill_probe_defaults(probe: &mut Probe) {
         fill_http_get_defaults(action);
     }
     if let Some(action) = &mut probe.grpc {
-        fill(&mut action.service, String::new());
+        set_default_if_none(&mut action.service, String::new());
     }
 }
 

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, Volume, VolumeProjection
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::image;
-use crate::field::{fill, fill_text};
+use crate::field::{fill_text, set_default_if_none};
 use crate::kinds::core::persistent_volume_claim;
 
 /// The default permissions of the files in a volume. JSON shows this mode in decimal, as 420.
@@ -15,7 +15,7 @@ const DEFAULT_FILE_MODE: i32 = 0o644;
 macro_rules! shared_source_defaults {
     ($volume:ident) => {
         if let Some(source) = &mut $volume.host_path {
-            fill(&mut source.type_, String::new());
+            set_default_if_none(&mut source.type_, String::new());
         }
         if let Some(source) = &mut $volume.iscsi {
             fill_text(&mut source.iscsi_interface, "default");
@@ -26,10 +26,10 @@ macro_rules! shared_source_defaults {
             fill_text(&mut source.keyring, "/etc/ceph/keyring");
         }
         if let Some(source) = &mut $volume.azure_disk {
-            fill(&mut source.caching_mode, "ReadWrite".to_owned());
-            fill(&mut source.kind, "Shared".to_owned());
-            fill(&mut source.fs_type, "ext4".to_owned());
-            fill(&mut source.read_only, false);
+            set_default_if_none(&mut source.caching_mode, "ReadWrite".to_owned());
+            set_default_if_none(&mut source.kind, "Shared".to_owned());
+            set_default_if_none(&mut source.fs_type, "ext4".to_owned());
+            set_default_if_none(&mut source.read_only, false);
         }
         if let Some(source) = &mut $volume.scale_io {
             fill_text(&mut source.storage_mode, "ThinProvisioned");
@@ -46,17 +46,17 @@ pub(super) fn fill_volume_defaults(volume: &mut Volume) {
         volume.empty_dir = Some(Default::default());
     }
     if let Some(source) = &mut volume.config_map {
-        fill(&mut source.default_mode, DEFAULT_FILE_MODE);
+        set_default_if_none(&mut source.default_mode, DEFAULT_FILE_MODE);
     }
     if let Some(source) = &mut volume.secret {
-        fill(&mut source.default_mode, DEFAULT_FILE_MODE);
+        set_default_if_none(&mut source.default_mode, DEFAULT_FILE_MODE);
     }
     if let Some(source) = &mut volume.downward_api {
-        fill(&mut source.default_mode, DEFAULT_FILE_MODE);
+        set_default_if_none(&mut source.default_mode, DEFAULT_FILE_MODE);
         source.items.iter_mut().flatten().for_each(fill_downward_api_file_defaults);
     }
     if let Some(source) = &mut volume.projected {
-        fill(&mut source.default_mode, DEFAULT_FILE_MODE);
+        set_default_if_none(&mut source.default_mode, DEFAULT_FILE_MODE);
         source.sources.iter_mut().flatten().for_each(fill_projection_defaults);
     }
     shared_source_defaults!(volume);
@@ -73,7 +73,7 @@ pub(super) fn fill_volume_defaults(volume: &mut Volume) {
 
 fn fill_projection_defaults(source: &mut VolumeProjection) {
     if let Some(token) = &mut source.service_account_token {
-        fill(&mut token.expiration_seconds, 3600);
+        set_default_if_none(&mut token.expiration_seconds, 3600);
     }
     if let Some(downward) = &mut source.downward_api {
         downward.items.iter_mut().flatten().for_each(fill_downward_api_file_defaults);
@@ -85,6 +85,6 @@ fn fill_downward_api_file_defaults(file: &mut DownwardAPIVolumeFile) {
         fill_text(&mut field.api_version, "v1");
     }
     if let Some(resource) = &mut file.resource_field_ref {
-        fill(&mut resource.divisor, Quantity("0".to_owned()));
+        set_default_if_none(&mut resource.divisor, Quantity("0".to_owned()));
     }
 }
