@@ -12,8 +12,8 @@ use skiff_ip::Cidrs;
 
 /// The namespace of the ConfigMap that contains the cluster settings.
 pub const NAMESPACE: &str = "kube-public";
-/// The name of the ConfigMap that contains the cluster settings. The Role and the RoleBinding that
-/// allow nodes to read the ConfigMap have the same name.
+/// The name of the ConfigMap that contains the cluster settings. A Role and a RoleBinding allow
+/// nodes to read this ConfigMap, and they use this name too.
 pub const NAME: &str = "skiff-cluster";
 /// The key under which the ConfigMap stores the cluster settings as JSON.
 pub const KEY: &str = "cluster.json";

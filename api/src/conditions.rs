@@ -30,7 +30,8 @@ pub fn find<'a, C: Condition>(all: impl IntoIterator<Item = &'a C>, type_: &str)
     all.into_iter().find(|condition| condition.type_() == type_)
 }
 
-/// Whether the list has a condition with the given type and the given status.
+/// Whether the list of status conditions `all` has a condition with this type and status, such as
+/// `Ready` and `False`.
 pub fn has<'a, C: Condition + 'a>(
     all: impl IntoIterator<Item = &'a C>,
     type_: &str,
@@ -44,19 +45,20 @@ pub fn is_true<'a, C: Condition + 'a>(all: impl IntoIterator<Item = &'a C>, type
     has(all, type_, "True")
 }
 
-/// Converts a `bool` into the status of a condition, `True` or `False`.
+/// Returns the text for the `status` field of a Kubernetes condition: `"True"` if `holds` is true,
+/// and otherwise `"False"`.
 pub fn status(holds: bool) -> &'static str {
     if holds { "True" } else { "False" }
 }
 
-/// Returns the list `conditions` of an object's `status` in JSON. The result is empty if the list
-/// is missing.
+/// Returns the conditions of an object, given the object's `status` as JSON. The result is empty if
+/// `status.conditions` is missing.
 pub fn of(status: &Value) -> &[Value] {
     status["conditions"].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Returns the list `conditions` of an object's `status` in JSON, so that the caller can change it.
-/// If the field is missing or is not a list, it first becomes an empty list.
+/// Returns the conditions of an object as a mutable list, given the object's `status` as JSON. If
+/// `status.conditions` is missing or is not a list, it is first set to an empty list.
 pub fn of_mut(status: &mut Value) -> &mut Vec<Value> {
     let all = status.place(&["conditions"]);
     if !all.is_array() {

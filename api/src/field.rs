@@ -10,7 +10,8 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::Value;
 
-/// The message of the validation error for a change to an immutable field.
+/// The validation message for an update that changes any field that must stay the same after the
+/// object was created.
 pub const IMMUTABLE: &str = "field is immutable";
 
 /// Path of a value in its object, such as `spec.containers[0].name`.
@@ -68,7 +69,7 @@ impl fmt::Display for Path<'_> {
 /// A validation error in one field of an object. It corresponds to `field.Error` in Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldError {
-    /// Path of the field, such as `spec.containers[0].name`.
+    /// The path of the invalid field within its object, such as `spec.containers[0].name`.
     pub field: String,
     /// Kind of the error.
     pub reason: FieldReason,
@@ -119,13 +120,16 @@ impl Errors {
         Self::default()
     }
 
-    /// Creates a collector that skips the rules that are passed to [`Errors::portability`].
+    /// Creates an empty list of validation errors, for a less strict validation. It skips the rules
+    /// that Kubernetes has but that Skiff does not need in order to work. See
+    /// [`Errors::check_portability_rules`].
     pub(crate) fn without_kubernetes_only_rules() -> Self {
         Self { skips_portability: true, ..Self::default() }
     }
 
-    /// Runs portability rules, unless this collector skips them. A portability rule is a validation
-    /// rule that Kubernetes has, but that Skiff does not need in order to work.
+    /// Runs validation rules that Kubernetes has, but that Skiff does not need in order to work.
+    /// They are called *portability rules*. They are skipped if `self` was created by
+    /// `without_kubernetes_only_rules`.
     ///
     /// A stored template or a static pod may break such a rule, and its pods must still keep
     /// running. So every new rule for pods, claims, ReplicaSets and Jobs must be run through this
@@ -187,8 +191,8 @@ impl Errors {
         }
     }
 
-    /// Checks a string with one of the format rules in [`crate::validation::names`], and records an
-    /// error for each violation.
+    /// Checks that a string has a required format, such as that of a DNS label, and records an
+    /// error for each violation. `rule` is one of the functions in [`crate::validation::names`].
     pub(crate) fn check_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         self.invalid_each(path, value, rule(value));
     }

@@ -12,7 +12,8 @@ use crate::untyped::{Place as _, items};
 pub struct List {
     /// The name of the top-level field that contains the list, such as `clusters`.
     pub name: &'static str,
-    /// The name of the field that contains each entry's settings, such as `cluster`.
+    /// Each item of a kubeconfig list has a `name` and one field with its settings. This is the
+    /// name of that field, such as `cluster` in the list `clusters`.
     pub kind: &'static str,
 }
 
@@ -47,8 +48,9 @@ impl List {
         self.get(file, context[self.kind].as_str()?)
     }
 
-    /// Returns all entries with the given name, and first adds an empty entry if there is none.
-    /// Returns `None` if the list in the kubeconfig is malformed.
+    /// Makes sure that this list of the kubeconfig has a cluster, user or context called `name`, by
+    /// adding an empty one if necessary. Then returns all list items with that name, so that the
+    /// caller can edit them. Returns `None` if the list is malformed.
     pub fn ensure<'a>(
         self,
         file: &'a mut Value,

@@ -23,8 +23,8 @@ pub const FROM_NODES: &str = "NodeAddresses";
 /// `LoadBalancer` Services, separated by commas. An entry ends with `unavailable` if the
 /// reservation has failed.
 pub const RESERVED: &str = "skiff.dev/load-balancer-ports";
-/// The suffix of an entry in the Node annotation [`RESERVED`] if the node could not reserve that
-/// address and port.
+/// Marks an address and port that a node could not reserve for a `LoadBalancer` Service. The node
+/// appends this suffix to the address and port in its annotation [`RESERVED`].
 pub const UNAVAILABLE: &str = " unavailable";
 
 const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -44,7 +44,8 @@ impl std::fmt::Display for Frontend {
     }
 }
 
-/// Returns one frontend on `address` for each port of the Service.
+/// Returns where clients can reach the Service on the IP `address`. For each port of the Service,
+/// the result has the address, the port number and the protocol.
 pub fn frontends(service: &Service, address: IpAddr) -> Vec<Frontend> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     let frontends = ports.filter_map(|port| {
@@ -59,7 +60,8 @@ pub fn condition(service: &Service) -> Option<&Condition> {
     conditions::find(service.status.as_ref()?.conditions.as_ref()?, CONDITION)
 }
 
-/// Returns the load balancer IP addresses in the Service's `status.loadBalancer.ingress`.
+/// Returns the IP addresses that have been assigned to a `LoadBalancer` Service. They are read from
+/// `status.loadBalancer.ingress`.
 pub fn assigned(service: &Service) -> Vec<IpAddr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let entries = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
@@ -80,7 +82,8 @@ pub fn accepts(service: &Service, address: IpAddr) -> bool {
         Some(families) => families.iter().any(|listed| listed == family),
         None => address.is_ipv4(),
     };
-    // A requested address restricts only the addresses of the same IP family.
+    // If the Service requests an IP in `spec.loadBalancerIP`, `address` must be that IP. This does
+    // not apply if one is IPv4 and the other is IPv6.
     has_family
         && requested(service).is_none_or(|ip| ip == address || ip.is_ipv4() != address.is_ipv4())
 }

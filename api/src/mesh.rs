@@ -30,8 +30,8 @@ pub const LEAVING: &str = "Leaving";
 /// each Service that the policy targets. The policy uses the recorded selector if the Service is
 /// deleted or no longer has a selector.
 pub const LAST_SELECTORS: &str = "skiff.dev/LastSelectors";
-/// Annotation that the namespace [`NAMESPACE`] has while the cluster may contain mesh members. The
-/// annotation tells the gateway to look for mesh members.
+/// Annotation that `kube-system` has while any pod may be part of the service mesh. It tells the
+/// gateway to look for such pods.
 pub const RUNNING: &str = "skiff.dev/mesh-running";
 /// The SPIFFE ID of the API server. This ID does not belong to any ServiceAccount, so no node can
 /// obtain it.

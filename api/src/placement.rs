@@ -36,7 +36,8 @@ impl NodeView<'_> {
         selected && required_node_affinity(pod).is_none_or(|required| self.matches(required))
     }
 
-    /// Whether the node matches at least one term of the selector.
+    /// Whether this node satisfies a `NodeSelector`, such as a pod's required node affinity. It is
+    /// enough that one of the `nodeSelectorTerms` matches.
     pub fn matches(self, selector: &NodeSelector) -> bool {
         selector.node_selector_terms.iter().any(|term| self.matches_term(term))
     }
@@ -158,8 +159,9 @@ fn host_ports(spec: &PodSpec) -> Vec<(i32, &str, &str)> {
         .collect()
 }
 
-/// Returns the name of the pod's first container if the pod belongs to Skiff's gateway or mesh, and
-/// `None` otherwise.
+/// Identifies which of Skiff's built-in daemons (the gateway or the mesh proxy) a pod runs. Returns
+/// the daemon's name, which is the name of the pod's first container. Returns `None` for all other
+/// pods.
 ///
 /// During an update, such a pod starts while the old pod is still running, and takes over the old
 /// pod's work. If both pods have equal resource requests, they share one reservation on the node,

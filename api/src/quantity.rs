@@ -83,7 +83,8 @@ impl Quantity {
         Quantity { nanos: i128::from(bytes) * NANOS_PER_UNIT, format: Format::BinarySi }
     }
 
-    /// The value as a whole number, rounded away from zero.
+    /// Returns the quantity in whole units, such as CPU cores or bytes. A fraction is rounded away
+    /// from zero, so `1500m` becomes 2.
     pub fn units(self) -> i64 {
         clamp_to_i64(divide_away_from_zero(self.nanos, NANOS_PER_UNIT))
     }
@@ -172,9 +173,10 @@ fn parse_suffix(suffix: &str) -> Result<(SuffixMultiplier, Format), ParseError> 
 /// Multiplies the decimal number `integer.fraction` by `power`, and returns the result in
 /// billionths. The result is rounded up, and is at most `MAX_NANOS`.
 fn decimal_to_nanos(integer: &str, fraction: &str, power: SuffixMultiplier) -> i128 {
-    // The largest quantity has 28 digits in billionths, so the mantissa needs no more than that.
-    // Further digits only decide whether to round up. This keeps the parsing time linear in the
-    // length of the text.
+    // Read at most 28 significant digits into `mantissa`. A quantity is stored as a whole number of
+    // billionths, and even the largest quantity has only 28 digits in that form. Further digits
+    // only decide whether to round up. This keeps the parsing time linear in the length of the
+    // text.
     const MANTISSA_LIMIT: i128 = 10_i128.pow(28);
     let mut mantissa = 0_i128;
     let mut exponent = 9_i32;
@@ -197,8 +199,9 @@ fn decimal_to_nanos(integer: &str, fraction: &str, power: SuffixMultiplier) -> i
         SuffixMultiplier::Two(two) => match mantissa.checked_mul(1_i128 << two) {
             Some(product) => mantissa = product,
             None => {
-                // The product would overflow, so divide the mantissa first. The digits that this
-                // drops are a tiny fraction of the value.
+                // Multiplying the parsed digits (`mantissa`) by the factor of a suffix such as `Gi`
+                // would overflow. So first drop the digits after the decimal point, which are a
+                // tiny fraction of the value.
                 let shift = 10_i128.pow(u32::try_from((-exponent).clamp(0, 28)).unwrap_or(0));
                 exponent += (-exponent).clamp(0, 28);
                 round_up |= mantissa % shift != 0;
@@ -265,8 +268,9 @@ impl fmt::Display for Quantity {
     }
 }
 
-/// Converts billionths into a number and a decimal exponent. Divides by 1000 as often as possible
-/// without a remainder, but stops when the exponent reaches `limit`.
+/// Rewrites a quantity for printing, as `number * 10^exponent`. `nanos` is the quantity's value
+/// multiplied by 10^9. The exponent is the highest multiple of 3, up to `limit`, for which the
+/// number is still whole. For example, the value 1.5 becomes `(1500, -3)`.
 fn split_into_number_and_exponent(nanos: i128, limit: i32) -> (i128, i32) {
     let mut value = nanos;
     let mut exponent = -9;

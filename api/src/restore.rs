@@ -12,19 +12,22 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
 use crate::volume::volume_annotation;
 
-/// Annotation that prevents pods from starting on a volume after a restore. It lists the nodes on
-/// which a pod that the restore removed may still be using the volume.
+/// Annotation that prevents pods from starting on a volume after a restore. A pod that the restore
+/// removed may still be using the volume. The annotation lists the nodes where that is possible.
 pub const HELD_BY: &str = "skiff.dev/held-by";
 
-/// Whether the volume must get the annotation [`HELD_BY`] after a restore, because pods on several
-/// nodes may be able to reach it. This includes `hostPath` volumes, because the path may be a
-/// network mount.
+/// Whether new pods must be kept from using this volume after a backup was restored. The annotation
+/// [`HELD_BY`] does this until no pod from before the restore can still write to the volume.
+///
+/// It is needed for every volume that pods on several nodes may be able to reach. This includes
+/// `hostPath` volumes, because the path may be a network mount.
 pub fn needs_hold(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().is_some_and(|spec| spec.local.is_none())
 }
 
-/// Whether the claim has the annotation [`HELD_BY`]. A claim that was unbound in the backup gets
-/// this annotation, because it had no volume that could get it.
+/// Whether the claim has the annotation [`HELD_BY`], which keeps pods from starting on a volume
+/// after a restore. Usually the PersistentVolume gets this annotation. If the claim was not yet
+/// bound to a volume in the backup, the claim gets it instead.
 pub fn is_marked(claim: &PersistentVolumeClaim) -> bool {
     claim.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(HELD_BY))
 }
@@ -32,15 +35,16 @@ pub fn is_marked(claim: &PersistentVolumeClaim) -> bool {
 /// Returns the reason why no pod may start on the claim's volume after a restore. Returns `None` if
 /// pods may start.
 pub fn obstacle(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<String> {
-    // If only the claim has the annotation, the volume inherits the hold from the claim.
+    // The annotation `HELD_BY` keeps pods from starting on a volume. If only the claim has it,
+    // treat the volume as if it had the annotation too, with an empty list of nodes.
     let inherited = (is_marked(claim) && needs_hold(volume)).then(Holders::default);
     let holders = Holders::of(volume).or(inherited)?;
     let volume_name = volume.metadata.name.as_deref()?;
     Some(holders.explain(volume_name))
 }
 
-/// Whether the store's revision has grown by so many `revisions` within `time` that only a restore
-/// or a recovery can explain it.
+/// Whether a jump of the store's revision shows that the store was restored or recovered.
+/// `revisions` is how much the revision has grown, and `time` is how long that took.
 ///
 /// After a restore or a recovery, the revision continues at the number of microseconds since 1970.
 /// The first such jump skips at least a billion revisions. Normal writes cannot cause such a jump,

@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The first words of a suggested change for which the scheduler knows no fix. Such a suggestion
-/// only repeats the problem.
+/// The scheduler suggests changes that would let an unschedulable pod run. If it knows no specific
+/// fix for a problem, its suggestion consists of these words, followed by the problem.
 pub const SOLVE_THIS: &str = "solve this";
 
 /// Explains why the scheduler chose a pod's node, or why the pod has no node.
@@ -75,7 +75,8 @@ pub struct Points {
     pub plugin: String,
     /// The factor by which the rule's points are multiplied in the node's score.
     pub weight: i64,
-    /// The points from 0 to 100, before the weight is applied.
+    /// The points, from 0 to 100, that one of the scheduler's scoring rules gave to a node, before
+    /// they are multiplied by the rule's weight.
     pub points: i64,
 }
 
@@ -93,8 +94,8 @@ pub struct RefusedNode {
 pub struct Reason {
     /// The name of the Kubernetes scheduler plug-in that corresponds to the filter.
     pub plugin: String,
-    /// The filter's message, in the same words as in Events.
+    /// Why the pod cannot run on the node, in the same words as in the scheduler's Events.
     pub message: String,
-    /// A suggested change after which the filter would accept the node.
+    /// A suggested change that would remove this reason why the pod cannot run on the node.
     pub change: String,
 }

@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 pub const NFS_PORT: u16 = 2049;
 /// The file that lists a node's NFS exports. The file exists only while the node exports a volume.
 pub const EXPORTS_FILE: &str = "/etc/exports.d/skiff.exports";
-/// Annotation of a Node that contains the random ID of the controller from which the node accepts
-/// an [`Assignment`].
+/// Annotation of a Node with the random ID of a controller. Only that controller may tell the node
+/// which shared volumes to serve and mount (an [`Assignment`]).
 ///
-/// Keys alone cannot identify the sender, because a master that was restored on another machine
-/// also has the cluster's keys. But such a master writes its ID to a different store, so the node
-/// never sees that ID.
+/// The cluster's keys are not enough to identify the controller, because a master that was restored
+/// on another machine has them too. That master writes its ID to its own store, so the node never
+/// sees it.
 pub const SENDER: &str = "skiff.dev/assignments-from";
 /// Annotation of a Node that contains the real path of the node's volume directory, as it appears
 /// in NFS exports. The annotation is set only if the configured path goes through a symbolic link.
@@ -38,11 +38,12 @@ pub struct Assignment {
     /// The shared volumes that this node stores and that pods currently use, by volume name.
     pub held: BTreeMap<String, Held>,
     /// The shared volumes that this node's pods use, by volume name. A volume is listed only after
-    /// its home node has responded.
+    /// the node that stores its files has said how to reach it.
     pub used: BTreeMap<String, Used>,
 }
 
-/// The information that a home node needs to serve one shared volume.
+/// A shared volume whose files a node stores (holds), with the information that this node needs to
+/// serve the volume to other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Held {
     /// The PersistentVolume object of the shared volume.
@@ -51,11 +52,12 @@ pub struct Held {
     pub clients: BTreeMap<String, Client>,
 }
 
-/// A node that runs a pod which uses a shared volume.
+/// A client of a shared volume, which is a node that runs a pod that uses the volume. The variant
+/// says whether this node may reach the volume's files directly or over NFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Client {
-    /// The client has the volume on its own disk, because it is the home node or a node of the same
-    /// lab.
+    /// The client node finds the volume's files on its own disk. Either it is the node that stores
+    /// the volume, or both nodes are simulated on the same computer.
     SameDisk,
     /// The client is another machine. It has confirmed that it blocks its pods from connecting
     /// directly to the NFS server.
@@ -65,12 +67,12 @@ pub enum Client {
     Unconfirmed(IpAddr),
 }
 
-/// The information that a node needs to mount one shared volume for its pods.
+/// A shared volume that a node's pods use, with the information that the node needs to mount it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Used {
     /// The name of the home node, which stores the volume's files.
     pub home: String,
-    /// The home node's response, which says how this node can reach the volume.
+    /// How this node can reach the volume, as reported by the node that stores the volume's files.
     pub access: Access,
 }
 
@@ -85,8 +87,9 @@ pub enum Access {
     Refused(String),
 }
 
-/// A home node's response to an [`Assignment`], which says how each client can reach each volume.
-/// The outer key is the volume's name, and the inner key is the client node's name.
+/// The response to an [`Assignment`] from a node that stores shared volumes. For each volume, it
+/// says how each node whose pods use the volume can reach it. The outer key is the volume's name,
+/// and the inner key is the name of that node.
 pub type Report = BTreeMap<String, BTreeMap<String, Access>>;
 
 /// The desired state of a volume's directory on a NAS.

@@ -40,8 +40,9 @@ impl Env {
         self
     }
 
-    /// Makes the environment estimate costs from the maximum sizes that `root` declares for the
-    /// input data.
+    /// Sets the declared type of the data that CEL expressions read. This declaration gives the
+    /// maximum length of each string, list and map. The compiler needs these lengths to estimate
+    /// how expensive an expression can become.
     pub fn with_sizes_of(mut self, root: &Arc<Decl>) -> Env {
         self.root_decl = Some(Arc::clone(root));
         self

@@ -11,14 +11,16 @@ use crate::types::{Decl, Type};
 pub(crate) const SELECT_COST: u64 = 1;
 /// The cost of creating a list that is not a constant.
 pub(crate) const LIST_COST: u64 = 10;
-/// The cost of creating a map that is not a constant.
+/// The cost of creating a map that is not a constant, in a CEL expression. Kubernetes limits
+/// expressions by their cost, which is an abstract number: reading one variable costs 1.
 pub(crate) const MAP_COST: u64 = 30;
 /// The cost of constructing a typed object such as `Object{}`, which CEL calls a message.
 pub(crate) const MESSAGE_COST: u64 = 40;
 /// The cost of reading one character of a string.
 pub(crate) const CHARACTER_COST: f64 = 0.1;
-/// The cost of one character of a regular expression. For a search, the cost of all these
-/// characters is multiplied by the cost of reading the searched string.
+/// The cost that is counted for each character of a regular expression. To get the cost of a
+/// search, multiply the cost of the whole regular expression by the cost of reading the searched
+/// string.
 pub(crate) const PATTERN_CHARACTER_COST: f64 = 0.25;
 
 /// The lower and upper bound of an estimated cost or size.
@@ -106,8 +108,9 @@ pub struct CallEstimate {
 }
 
 impl CallEstimate {
-    /// Combines two estimates into one that covers both. This is needed if the type checker cannot
-    /// tell which of two overloads will be called.
+    /// Combines the cost and result size estimates of two CEL function calls into ranges that cover
+    /// both calls. This is needed if the type checker cannot tell which of two overloads will be
+    /// called.
     pub(crate) fn union_with(self, other: CallEstimate) -> CallEstimate {
         let size = match (self.size, other.size) {
             (Some(a), Some(b)) => Some(a.union_with(b)),
@@ -136,8 +139,8 @@ pub fn authorization_check(_: &[Operand]) -> CallEstimate {
     cost_with_unknown_result_size(Range::exactly(350_000))
 }
 
-/// Estimates a function that reads a string once, and whose result is at most as long as that
-/// string.
+/// Estimates the cost of calling a CEL function that reads a string once and returns a string. The
+/// result is at most as long as the input.
 pub(crate) fn string_transformation_cost(args: &[Operand]) -> CallEstimate {
     CallEstimate {
         cost: args[0].estimated_size().scaled_by(CHARACTER_COST),
@@ -145,7 +148,8 @@ pub(crate) fn string_transformation_cost(args: &[Operand]) -> CallEstimate {
     }
 }
 
-/// Estimates a method that reads its receiver string once, and whose result has an unknown size.
+/// Estimates the cost of a CEL call `text.method()` that reads the string `text` once. The size of
+/// the call's result is unknown.
 pub(crate) fn cost_of_reading_first_argument(args: &[Operand]) -> CallEstimate {
     cost_with_unknown_result_size(args[0].estimated_size().scaled_by(CHARACTER_COST))
 }
@@ -202,8 +206,8 @@ pub fn selector(args: &[Operand]) -> CallEstimate {
     )
 }
 
-/// Estimates a method that looks at each element of a list. If the receiver is a string instead,
-/// the estimate is the cost of reading that string.
+/// Estimates the cost of a CEL call `list.method()` that looks at each element of the list. If the
+/// method is called on a string, the estimate is the cost of reading that string.
 pub(crate) fn estimate_list_traversal_cost(args: &[Operand]) -> CallEstimate {
     let Some((ty, size)) = args[0].list_item_type_and_size() else {
         return cost_of_reading_first_argument(args);
@@ -220,8 +224,9 @@ pub(crate) fn estimate_string_replace_cost(args: &[Operand]) -> CallEstimate {
     let text = args[0].estimated_size();
     let old = args[1].estimated_size();
     let new = args[2].estimated_size();
-    // If `old` is empty, `new` is inserted before and after each character. Otherwise, the result
-    // is longest if the shortest possible `old` is replaced by the longest possible `new`.
+    // Compute the length of the result of `text.replace(old, new)` from the lengths of these three
+    // strings. An empty `old` matches before and after each character. Otherwise, the result is
+    // longest when `old` is as short as possible and `new` is as long as possible.
     let result_size = |text: u64, old: u64, new: u64, shrinks: bool| {
         if old == 0 {
             text.saturating_add(1).saturating_mul(new).saturating_add(text)
@@ -267,7 +272,8 @@ pub(crate) fn estimate_text_to_bytes_cost(args: &[Operand]) -> CallEstimate {
     CallEstimate { cost: size.scaled_by(CHARACTER_COST), size: Some(bytes) }
 }
 
-/// Estimates the conversion `string(bytes)`. Up to four bytes become one character.
+/// Estimates the cost of the CEL conversion `string(bytes)`, and the length of the resulting
+/// string. Up to four bytes become one character.
 pub(crate) fn estimate_bytes_to_text_cost(args: &[Operand]) -> CallEstimate {
     let size = args[0].estimated_size();
     CallEstimate {

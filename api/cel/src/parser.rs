@@ -68,7 +68,7 @@ pub(crate) fn parse_expression(source: &str) -> Result<Expr<'_>, SyntaxError> {
 
 struct Parser<'s> {
     lexer: Lexer<'s>,
-    /// The next token, which the parser has not consumed yet.
+    /// The next token to parse.
     token: Token<'s>,
     /// The byte offset of `token` in the source.
     token_offset: usize,

@@ -22,7 +22,8 @@ use crate::pattern_effort::RegexCompileCost;
 /// every character of the text.
 const MAX_STATES: usize = 20_000;
 
-/// The number of automaton states that is counted for a Unicode class such as `\pL`.
+/// A regular expression is compiled to a state machine, whose size is limited. When Skiff estimates
+/// that size, a Unicode class such as `\pL` counts as this many states.
 const UNICODE_CLASS_STATES: usize = 300;
 
 /// The maximum length of a pattern in bytes, after its translation to Rust's syntax. The pattern's
@@ -64,8 +65,11 @@ impl Pattern {
         Ok(pattern)
     }
 
-    /// Determines the size of a regular expression without compiling it. This finds only some
-    /// errors. A pattern with an error that is not found here never matches.
+    /// Creates a `Pattern` from a regular expression and estimates its size, but does not compile
+    /// it.
+    ///
+    /// Some errors can be found only by compiling. If the regular expression has such an error,
+    /// this function succeeds, but the returned pattern never matches.
     pub fn sized(source: &str) -> Result<Pattern, String> {
         Ok(Pattern::translate_and_parse_go_regex(source)?.0)
     }
@@ -83,8 +87,10 @@ impl Pattern {
         })
     }
 
-    /// Translates a pattern to Rust's syntax and parses it. If the translation fails, the result is
-    /// `Err`. If only the parsing fails, the pattern is returned together with the error message.
+    /// Translates a regular expression from Go's syntax to Rust's, and then parses the translation.
+    /// Each of the two steps can fail:
+    /// - If the translation fails, the result is `Err(message)`.
+    /// - If the parsing fails, the result is `Ok((pattern, Some(message)))`.
     fn translate_and_parse_go_regex(source: &str) -> Result<(Pattern, Option<String>), String> {
         let (translated, states) = GoSyntaxTranslator::new(source)
             .translate()
@@ -142,8 +148,9 @@ impl Pattern {
         self.states
     }
 
-    /// Estimates how often a search of `text` visits a state of the automaton in the worst case. A
-    /// short text can reach only a few of the states.
+    /// Estimates the highest number of steps that a search of `text` can take. A regular expression
+    /// runs as a state machine, and each step visits one of its states. A short text can reach only
+    /// a few of the states.
     pub fn visits(&self, text: &str) -> usize {
         text.len().saturating_mul(self.states.min(text.len()))
     }
@@ -166,8 +173,9 @@ impl Pattern {
         }
     }
 
-    /// Whether the process has enough room left to keep this pattern compiled. A large pattern is
-    /// kept only while less than half of the room is used, so that room remains for small patterns.
+    /// Whether this regular expression may stay in memory after it is compiled. All compiled
+    /// regular expressions of the process share one memory limit. A large one is kept only while
+    /// less than half of that limit is used, so that memory remains for small ones.
     fn fits_in_compiled_regex_cache(&self) -> bool {
         let is_large = self.effort.weight > MAX_KEPT_WEIGHT / 200;
         let limit = if is_large { MAX_KEPT_WEIGHT / 2 } else { MAX_KEPT_WEIGHT };
@@ -227,9 +235,12 @@ enum SyntaxError {
 struct GoSyntaxTranslator<'s> {
     unread: &'s str,
     translated: String,
-    /// One entry for the whole pattern and for each open group. An entry has two counts of states:
-    /// the total before the last element, and the count of the last element, which a repetition may
-    /// still multiply.
+    /// A stack that is used to estimate the size of the compiled regular expression, counted in
+    /// states of its state machine. It has one entry for the whole expression, and one for each `(`
+    /// that is not closed yet.
+    ///
+    /// An entry is `(size of the earlier items, size of the last item)`. The last item is counted
+    /// separately, because a following repetition such as `{3}` multiplies its size.
     groups: Vec<(usize, usize)>,
 }
 
@@ -242,7 +253,8 @@ impl<'s> GoSyntaxTranslator<'s> {
         }
     }
 
-    /// Returns the pattern in Rust's syntax, and the number of states that it needs.
+    /// Returns the regular expression in Rust's syntax, and the estimated number of states in the
+    /// state machine to which it will be compiled.
     fn translate(mut self) -> Result<(String, usize), SyntaxError> {
         while let Some(next) = self.next_char() {
             match next {
@@ -300,8 +312,12 @@ impl<'s> GoSyntaxTranslator<'s> {
         Some(next)
     }
 
-    /// Adds an element with this number of `states` to the current group. After a repetition, the
-    /// caller passes 0, which only adds the repeated element to the group's total.
+    /// Adds one item of the regular expression, such as a character, to the estimated size of the
+    /// enclosing `(...)` group. `states` is the item's size in the compiled state machine. Fails if
+    /// the group becomes too large.
+    ///
+    /// After a repetition such as `{3}`, the caller passes 0. This adds no new item, but moves the
+    /// size of the repeated item into the group's total.
     fn add_to_regex_size_estimate(&mut self, states: usize) -> Result<(), SyntaxError> {
         if let Some((sum, last)) = self.groups.last_mut() {
             *sum = sum.saturating_add(std::mem::replace(last, states));
@@ -316,7 +332,8 @@ impl<'s> GoSyntaxTranslator<'s> {
     fn copy_regex_group_flags_or_name(&mut self) {
         if self.unread.starts_with('?') {
             let end = self.unread.find([':', ')', '>']).unwrap_or(self.unread.len());
-            // If the group contains only flags, as in `(?i)`, leave its `)` for the caller.
+            // Parentheses in a regular expression may contain only flags, as in `(?i)`. In that
+            // case, do not copy the `)`, because the caller handles it.
             let end = if self.unread[end..].starts_with(')') { end } else { end + 1 };
             let (header, rest) = self.unread.split_at(end.min(self.unread.len()));
             self.translated.push_str(header);

@@ -9,15 +9,17 @@ use regex_syntax::ast::{
     RepetitionKind, RepetitionRange,
 };
 
-/// The weight (estimated memory) of an empty pattern.
+/// The estimated memory of an empty regular expression after it is compiled, in units of about 80
+/// bytes.
 const BASE_WEIGHT: usize = 100;
-/// The weight (estimated memory) of `.`, or of a character range that includes non-ASCII
-/// characters.
+/// The estimated memory, in units of about 80 bytes, that a compiled regular expression needs for
+/// the wildcard `.`, or for a range with non-ASCII characters such as `[a-ü]`.
 const NON_ASCII_WEIGHT: usize = 16;
 /// The weight (estimated memory) of a Unicode class such as `\pL`.
 const UNICODE_CLASS_WEIGHT: usize = 600;
-/// The highest weight (estimated memory) that is counted. The regex compiler gives up before a
-/// pattern gets larger than this.
+/// The upper limit for the memory estimate of a compiled regular expression, in units of about 80
+/// bytes. Higher estimates are not needed, because the regex compiler rejects an expression before
+/// it becomes this large.
 const MAX_WEIGHT: usize = 100_000;
 /// The number of all Unicode code points.
 const ALL_CODE_POINTS: usize = 0x11_0000;
@@ -45,17 +47,18 @@ impl RegexCompileCost {
 struct EffortEstimator {
     /// Whether any flag in the pattern so far has turned on case-insensitive matching.
     ignores_case: bool,
-    /// The estimated nanoseconds for parsing the pattern and preparing its character classes. A
-    /// repetition does not multiply this time.
+    /// The estimated nanoseconds for parsing the regular expression and preparing its character
+    /// classes. A class is prepared only once, even if it is repeated as in `[a-z]{100}`.
     work: usize,
 }
 
 /// The size of a character class.
 #[derive(Clone, Copy)]
 struct CharacterClassSize {
-    /// The estimated memory of the compiled class, in units of about 80 bytes.
+    /// The estimated memory that a character class such as `[a-z]` needs in a compiled regular
+    /// expression, in units of about 80 bytes.
     weight: usize,
-    /// The approximate number of characters that the class matches.
+    /// The approximate number of characters that a character class matches, such as 26 for `[a-z]`.
     characters: usize,
 }
 impl EffortEstimator {
@@ -94,8 +97,9 @@ impl EffortEstimator {
         trees.iter().map(|tree| self.tree_weight(tree)).fold(0, usize::saturating_add)
     }
 
-    /// Records whether the flags turn on case-insensitive matching, and returns the weight of the
-    /// flags.
+    /// Records whether the flags of a regular expression, such as `(?i)`, turn on case-insensitive
+    /// matching. Returns the estimated memory that the flags need when compiled, which is always 1
+    /// unit.
     fn visit_flags(&mut self, flags: &Flags) -> usize {
         self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
         1
@@ -103,8 +107,10 @@ impl EffortEstimator {
 
     fn unicode_class_size(&mut self, class: &ClassUnicode) -> CharacterClassSize {
         self.work = self.work.saturating_add(100_000);
-        // Case folding skips ranges that contain no letters with upper and lower case. A Unicode
-        // category such as `\pL` has no other long ranges, so it counts as fewer characters.
+        // To ignore case, the regex compiler visits the characters of a class, but skips ranges
+        // that have no upper-case or lower-case letters. In a Unicode category such as `\pL`, it
+        // can skip all long ranges. So a category counts as fewer characters in the estimate of the
+        // compile time.
         let characters = match &class.kind {
             ClassUnicodeKind::OneLetter(_) => ALL_CODE_POINTS / 16,
             ClassUnicodeKind::Named(name) if name.len() <= 2 => ALL_CODE_POINTS / 16,
@@ -157,9 +163,12 @@ impl EffortEstimator {
         }
     }
 
-    /// Counts the time for case folding if the pattern ignores case, and returns the size of the
-    /// class after its negation, if it is `negated`. The regex compiler also folds case before it
-    /// negates a class, so a class such as `[^a]` compiles quickly.
+    /// Updates the estimates for one character class of a regular expression. If the expression
+    /// ignores case, this adds the time for finding the other case of each character to
+    /// `self.work`. Returns the size of the class, which grows if the class is `negated`.
+    ///
+    /// The regex compiler also handles case first and negates afterwards, so a class such as `[^a]`
+    /// compiles quickly.
     fn fold_case_and_negate(
         &mut self,
         size: CharacterClassSize,

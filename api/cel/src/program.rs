@@ -34,7 +34,8 @@ impl Program {
         self.cost
     }
 
-    /// Whether the expression reads the environment's variable with this index.
+    /// Whether the CEL expression reads a given variable. `variable` is an index into the variables
+    /// that were declared with `Env::with_variable`.
     pub fn reads(&self, variable: usize) -> bool {
         self.is_variable_read.get(variable).copied().unwrap_or(false)
     }
@@ -115,8 +116,10 @@ pub(crate) struct MapEntry {
 #[derive(Debug)]
 pub(crate) struct MessageNode {
     pub(crate) name: Arc<str>,
-    /// Each field's name, its value, and whether it is written as `?name: value`. In that form the
-    /// value is an optional, and the field is set only if the optional has a value.
+    /// The fields of an object literal such as `Object{name: value}`. Each tuple has the field's
+    /// name, its value, and whether the name has a leading `?`. With `?name: value`, the value has
+    /// CEL's `optional` type, which is like Rust's `Option`. The field is then set only if the
+    /// value is present.
     pub(crate) fields: Box<[(Box<str>, ExpressionNode, bool)]>,
 }
 
@@ -155,8 +158,9 @@ pub(crate) struct OptionalMapMacro {
 }
 
 impl ExpressionNode {
-    /// Whether the node only reads variables, fields and elements. Kubernetes charges no cost for
-    /// such a node if it is the key in `a[key]`, or a branch of `condition ? a : b`.
+    /// Whether this part of a CEL expression only reads variables, fields and elements, and
+    /// computes nothing. Kubernetes limits the cost of running an expression. It counts such a read
+    /// as free if the read is the key in `a[key]`, or a branch of `condition ? a : b`.
     pub(crate) fn only_reads_data(&self) -> bool {
         match self {
             ExpressionNode::Variable(_) | ExpressionNode::Local(_) => true,

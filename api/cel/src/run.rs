@@ -24,33 +24,40 @@ pub const MATCH_CONDITIONS_LIMIT: u64 = 2_500_000;
 
 /// The maximum work of one evaluation. Work is the estimated CPU time in nanoseconds.
 const WORK_LIMIT: u64 = 50_000_000;
-/// The maximum time that one evaluation may spend on compiling regular expressions, in estimated
-/// nanoseconds. Usually only the first evaluation compiles them. This limit is separate, so that
-/// the first evaluation can do as much other work as later evaluations.
+/// The maximum CPU time, in nanoseconds, that one evaluation of a CEL expression may spend on
+/// compiling regular expressions. The time is estimated, not measured.
+///
+/// Usually only the first evaluation has to compile them. This time does not count towards
+/// `WORK_LIMIT`, so that the first evaluation has as much time for everything else as later ones.
 const PATTERN_COMPILE_LIMIT: u64 = 250_000_000;
 /// The maximum memory of one evaluation, in bytes.
 const MEMORY_LIMIT: usize = 8 << 20;
-/// The nanoseconds of work that a budget allows for each unit of cost. For the budget of an object
-/// or a policy, this adds up to one second.
+/// Converts a limit in Kubernetes' abstract CEL cost units into a limit of CPU time: each unit
+/// allows this many nanoseconds. With this factor, all expressions of one object or policy together
+/// get one second.
 const WORK_PER_COST: u64 = 100;
-/// The maximum memory for the results of all expressions that share one budget, in bytes. Results
-/// count because a policy keeps the values of its variables.
+/// The maximum total memory, in bytes, for the results of all CEL expressions of one object or
+/// policy. The limit is needed because an admission policy stores results in its variables, so they
+/// stay in memory.
 const RESULTS_MEMORY_LIMIT: usize = 32 << 20;
 /// The maximum length of an error message, in bytes. A message may quote large input data, and it
 /// is copied for each expression that reads a failed variable.
 const MAX_MESSAGE_BYTES: usize = 1024;
-/// The number of regular expressions that one evaluation keeps compiled, apart from those that are
-/// written as literals.
+/// A CEL expression can build regular expressions at run time. One evaluation caches at most this
+/// many of them in compiled form. Regular expressions that are written as string literals do not
+/// use this cache.
 const MAX_CACHED_PATTERNS: usize = 4;
 
 thread_local! {
-    /// The nanoseconds of work that the evaluation on this thread has done, but has not counted
-    /// yet.
+    /// The estimated CPU time, in nanoseconds, that the CEL evaluation on this thread has used but
+    /// not yet added to its total. The next call of `Run::work` adds this time and checks the time
+    /// limit.
     static UNCOUNTED_WORK: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Records work from code that has no access to the [`Run`], such as an iterator. The next step of
-/// the evaluation counts this work against its limit.
+/// Records CPU time that the current CEL evaluation has used. This is for code that cannot reach
+/// the evaluation's counters (the [`Run`]), such as an iterator. The next step of the evaluation
+/// adds this time to its total, and checks the time limit.
 pub(crate) fn record_uncounted_work(nanoseconds: usize) {
     UNCOUNTED_WORK.set(UNCOUNTED_WORK.get().saturating_add(nanoseconds));
 }
@@ -115,41 +122,46 @@ impl Budget {
         Budget { cost_left: cost, work_left: work, memory_left: RESULTS_MEMORY_LIMIT }
     }
 
-    /// Returns the cost that may still be spent.
+    /// Returns how many of Kubernetes' CEL cost units the remaining expressions of the object or
+    /// policy may still use.
     pub fn left(&self) -> u64 {
         self.cost_left
     }
 
-    /// Counts nanoseconds of work that is done outside of expressions. Fails if the budget has no
-    /// work or no memory left.
+    /// Subtracts CPU time from the allowance that all CEL expressions of one object or policy
+    /// share. This is for time that the caller spends before or after it evaluates an expression.
+    /// Fails if no time or no memory is left.
     pub fn work(&mut self, nanoseconds: usize) -> Result<(), Fault> {
         self.work_left = self.work_left.saturating_sub(nanoseconds as u64);
         if self.work_left == 0 || self.memory_left == 0 { Err(Fault::OutOfBudget) } else { Ok(()) }
     }
 
-    /// Starts an evaluation, whose cost may exceed neither the limit for one expression nor the
-    /// rest of this budget.
+    /// Starts the evaluation of one CEL expression, and returns its counters. The evaluation's cost
+    /// limit is `CALL_LIMIT`, or the cost that is left in this budget if that is lower.
     pub(crate) fn start_evaluation(&mut self) -> Result<Run, Fault> {
         self.work(50)?;
         Ok(Run::new(self.cost_left.min(CALL_LIMIT)))
     }
 
-    /// Subtracts the cost, work and memory of a finished evaluation from the budget. Returns the
-    /// evaluation's `result`, or `Fault::OutOfBudget` if the budget has run out.
+    /// Subtracts from this budget what a finished CEL evaluation has used: Kubernetes' abstract
+    /// cost units, CPU time and memory. Returns the evaluation's `result`, or `Fault::OutOfBudget`
+    /// if the budget has run out.
     pub(crate) fn subtract_evaluation_usage<T>(
         &mut self,
         run: &Run,
         result: Result<T, Fault>,
     ) -> Result<T, Fault> {
         self.spend(run.cost);
-        // A step that exceeds `WORK_LIMIT` is counted but never executed, so charge at most that
-        // limit.
+        // Subtract the CPU time that the evaluation has used. `run.work` can exceed `WORK_LIMIT`,
+        // because a step adds its estimated time before it starts. The step that exceeds the limit
+        // never starts, so use at most `WORK_LIMIT` of this time.
         self.work_left =
             self.work_left.saturating_sub(run.work.min(WORK_LIMIT) + run.pattern_compile_work);
         match result {
             Ok(_) => self.memory_left = self.memory_left.saturating_sub(run.memory),
-            // The evaluation hit a lower cost limit than usual, because little of the shared budget
-            // was left. So report that the budget has run out.
+            // All expressions of one object or policy share a cost budget. So little of it was left
+            // that this expression got a lower cost limit than usual. Report that the shared budget
+            // has run out, not that this expression is too expensive.
             Err(Fault::CostLimit) if run.cost_limit < CALL_LIMIT && self.cost_left == 0 => {
                 return Err(Fault::OutOfBudget);
             }
@@ -158,14 +170,16 @@ impl Budget {
         self.work(0).and(result)
     }
 
-    /// Subtracts a cost from the budget.
+    /// Subtracts `cost` from the total cost that the CEL expressions of one object or policy may
+    /// still use.
     pub fn spend(&mut self, cost: u64) {
         self.cost_left = self.cost_left.saturating_sub(cost);
     }
 }
 
-/// The counters of one evaluation: the cost, work and memory that it has used. A CEL function must
-/// add to these counters before it does its work.
+/// Counts what one evaluation (one *run*) of a CEL expression has used. `cost` is in the abstract
+/// units that Kubernetes defines, `work` is the estimated CPU time in nanoseconds, and `memory` is
+/// in bytes. A CEL function must add to these counters before it computes its result.
 #[derive(Debug)]
 pub struct Run {
     cost: u64,
@@ -236,14 +250,17 @@ impl Run {
         Ok(text.chars().count() as u64)
     }
 
-    /// Charges the cost of reading `text` as often as `times` specifies.
+    /// Records that a CEL function reads `text` the given number of `times`. Each character that is
+    /// read adds to the cost of the evaluation, which Kubernetes limits. Fails if a limit is
+    /// exceeded.
     pub fn read(&mut self, text: &str, times: f64) -> Result<(), Fault> {
         let characters = self.characters(text)?;
         self.charge(scale_rounding_up(characters, CHARACTER_COST * times))
     }
 
-    /// Compiles a regular expression that is known only at run time, and counts the work. The last
-    /// few patterns are cached for the rest of the evaluation.
+    /// Compiles a regular expression that is known only at run time. The estimated CPU time for
+    /// compiling counts towards the time limits of the CEL evaluation. The last few compiled
+    /// patterns are cached for the rest of the evaluation.
     pub(crate) fn compile_dynamic_pattern(&mut self, source: &str) -> Result<Arc<Pattern>, Fault> {
         self.work(source.len() / 16)?;
         if let Some((_, pattern)) =

@@ -1,13 +1,17 @@
-//! Evaluates the `variables` of a policy, which are expressions that can read each other.
+//! Evaluates the `variables` of an admission policy. Each variable is a named CEL expression, and
+//! it can read other variables.
 //!
-//! A variable is evaluated when it is first read, inside the evaluation that reads it. A long chain
-//! of variables would overflow the stack, so the scope adds up the depths of all running
-//! expressions.
+//! A variable is evaluated only when an expression first reads it. This is a recursive call, so a
+//! long chain of variables could overflow the stack. To prevent that, this module adds up the
+//! nesting depths of all expressions that are running.
 //!
-//! If reading a variable would exceed the depth limit, the scope abandons the running expressions
-//! and evaluates that variable on an empty stack. Then the abandoned expressions start again, and
-//! find the variable's stored value. This is safe because expressions have no side effects. The
-//! only drawback is the repeated work, which the budget limits.
+//! If reading a variable would make this sum too large, the module takes three steps:
+//! 1. It cancels the running expressions.
+//! 2. It evaluates the variable on an empty stack, and stores the value.
+//! 3. It starts the cancelled expressions again. They now find the stored value.
+//!
+//! This is safe because expressions have no side effects. The only drawback is the repeated work,
+//! and the policy's limit of CPU time also applies to that work.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
@@ -18,11 +22,14 @@ use crate::program::Program;
 use crate::run::{Budget, Fault};
 use crate::value::{Record, Value};
 
-/// The limit for the total depth of all expressions that are running inside each other.
+/// A recursion limit that prevents a stack overflow. When a CEL expression reads a policy variable,
+/// the variable's own expression runs in a nested call. The depths of the syntax trees of all these
+/// nested expressions may add up to at most this number.
 const MAX_DEPTH: usize = 128;
 
-/// The extra depth that is counted for each running expression. It stands for the stack space of
-/// the calls that lead from one expression into the evaluation of a variable.
+/// The stack space that the function calls between two nested CEL expressions use, measured in
+/// levels of a syntax tree. It is added to the depth of each running expression, for the check
+/// against `MAX_DEPTH`.
 const ENTRY_DEPTH: usize = 4;
 
 /// The inputs, variables and budget that several expressions share.
@@ -36,15 +43,16 @@ pub struct Scope<'a> {
     budget: RefCell<Budget>,
     /// The total depth of the expressions that are currently running.
     depth: Cell<usize>,
-    /// The index of a variable that could not be read, because the stack was too deep. While this
-    /// is set, the running expressions are being abandoned, so that the variable can be evaluated
-    /// first.
+    /// The index of a policy variable whose evaluation was postponed, because it could have
+    /// overflowed the stack. If this is set, all running expressions are cancelled. Then the
+    /// variable is evaluated on an empty stack, and the expressions start again.
     postponed_variable: Cell<Option<usize>>,
 }
 
 impl<'a> Scope<'a> {
-    /// Creates a scope. A program that runs in the scope gets the `inputs`, followed by one more
-    /// input: an object whose fields are the `variables`.
+    /// Creates the state that the CEL expressions of one policy share. `inputs` are the values that
+    /// the expressions can read, such as `object`. The policy's `variables` are added as one more
+    /// input, which is an object with one field for each variable.
     pub fn new(
         mut inputs: Vec<Value<'a>>,
         variables: &'a [(String, Result<Program, String>)],
@@ -64,15 +72,16 @@ impl<'a> Scope<'a> {
         })
     }
 
-    /// Returns the part of the budget that has not been spent yet.
+    /// Returns how much cost, CPU time and memory the CEL expressions of the policy may still use.
     pub fn budget(&self) -> Budget {
         *self.budget.borrow()
     }
 
     /// Evaluates an expression and the variables that it reads.
     pub fn evaluate(&self, program: &'a Program) -> Result<Value<'a>, Fault> {
-        // A stack of postponed variables. Each variable needs the value of the variable above it,
-        // so the top one is evaluated first.
+        // If evaluating a policy variable could overflow the call stack, the variable is added to
+        // this list and is evaluated from here instead. Each variable in the list needs the value
+        // of the next one, so the last variable is evaluated first.
         let mut waiting = Vec::new();
         loop {
             let result = match waiting.last() {
@@ -103,8 +112,9 @@ impl<'a> Scope<'a> {
         let depth = self.variables[index].1.as_ref().map_or(0, |program| program.depth);
         if self.depth.get() + depth > MAX_DEPTH {
             self.postponed_variable.set(Some(index));
-            // Return a limit error, because no operator ignores such an error. It therefore stops
-            // all running expressions.
+            // Stop all running expressions by returning the error for an exceeded limit. Other
+            // errors would not always stop them, because CEL's `||` and `&&` can ignore those
+            // errors.
             return Some(Err(Fault::OutOfBudget));
         }
         let result = self.evaluate_variable(index);
@@ -135,8 +145,9 @@ impl<'a> Scope<'a> {
         let result = evaluator.eval(&program.node);
         self.depth.set(outer_depth);
         if self.postponed_variable.get().is_some() {
-            // This evaluation was abandoned and will be repeated. Kubernetes evaluates each
-            // expression only once, so do not count the cost twice.
+            // The expression was cancelled to avoid a stack overflow, and it will run again from
+            // the start. Kubernetes runs each expression only once, so do not count the cost of the
+            // cancelled run.
             evaluator.run.reset_cost_to(0);
         }
         self.budget.borrow_mut().subtract_evaluation_usage(&evaluator.run, result)

@@ -92,8 +92,9 @@ impl Type {
         }
     }
 
-    /// Whether the type consists of at most `parts_left` parts. For example, `list(int)` has two
-    /// parts. The counted parts are subtracted from `parts_left`.
+    /// Whether this type is built from at most `parts_left` types, including itself and all nested
+    /// types. For example, `list(int)` counts as two: `list` and `int`. The count is subtracted
+    /// from `parts_left`.
     pub(crate) fn is_within_type_size_limit(&self, parts_left: &mut usize) -> bool {
         let parts = if let Type::Message(name) = self { 1 + name.len() / 16 } else { 1 };
         let Some(remaining) = parts_left.checked_sub(parts) else { return false };
@@ -152,14 +153,16 @@ impl fmt::Display for Type {
 pub struct Decl {
     /// The kind of the data, such as a string or a list.
     pub kind: DeclKind,
-    /// The maximum number of characters, bytes, items or entries that the data can have. It is 0
-    /// for scalars and objects.
+    /// The maximum length of a JSON value of this type: the number of its characters, bytes, list
+    /// items or map entries. Other types, such as numbers and objects with fixed fields, have no
+    /// length and use 0.
     pub max_size: u64,
-    /// The minimum number of bytes that the data takes when it is written as JSON.
+    /// The size in bytes of the shortest JSON text for a value of this type, such as 2 for a string
+    /// (`""`).
     pub min_bytes: u64,
 }
 
-/// The kinds of JSON data that can be declared.
+/// The types that a schema can specify for a JSON value that CEL expressions read.
 #[derive(Debug)]
 pub enum DeclKind {
     /// Any JSON value. Its CEL type depends on the actual value.
@@ -207,7 +210,7 @@ pub enum ListOrder {
     Map(Vec<String>),
 }
 
-/// Fields of a declared object.
+/// The type of a JSON object whose fields are listed in a schema: the type's name and its fields.
 #[derive(Debug, Default)]
 pub struct ObjectDecl {
     /// The name of the object's type, as error messages show it.
@@ -226,12 +229,14 @@ pub struct FieldDecl {
     pub decl: Arc<Decl>,
 }
 
-/// The declaration for JSON data whose type and size are unknown.
+/// The type description for a JSON value that no schema describes, so that its type and size are
+/// unknown.
 pub static ANY: LazyLock<Arc<Decl>> =
     LazyLock::new(|| Arc::new(Decl { kind: DeclKind::Any, max_size: 0, min_bytes: 1 }));
 
-/// The declaration for the keys of maps. Kubernetes assumes that a key has the size 0, so the
-/// estimated cost of comparing keys is 0.
+/// The type description for the keys of JSON maps, which are strings. When Kubernetes estimates the
+/// cost of a CEL expression, it assumes that every key has the length 0. Skiff does the same, so
+/// the estimated cost of comparing keys is 0.
 pub(crate) static MAP_KEY_DECL: LazyLock<Arc<Decl>> =
     LazyLock::new(|| Arc::new(Decl { kind: DeclKind::Text, max_size: 0, min_bytes: 2 }));
 
@@ -267,7 +272,9 @@ impl Decl {
         if let Some(field) = fields.get(name) {
             return Some(field);
         }
-        // After a dot, a reserved word such as `namespace` may be written without its escape.
+        // A field whose name is a reserved word of CEL is stored under an escaped name, such as
+        // `__namespace__`. An expression may still write `self.namespace`, so also try the escaped
+        // name.
         fields.get(&format!("__{name}__")).filter(|field| field.json_name == name)
     }
 

@@ -14,7 +14,8 @@ use skiff_codec::{decode, encode};
 
 use crate::target::{BuiltRequest, ResourceNameFunctions, UntypedResourceClient};
 
-/// A typed API client for the objects of one kind, either in one namespace or in all namespaces.
+/// A client that reads and writes Kubernetes objects of the Rust type `K`, such as `Pod`. It works
+/// either in one namespace or in all namespaces.
 pub struct Api<K> {
     pub(crate) target: Arc<UntypedResourceClient>,
     object_type: PhantomData<fn() -> K>,

@@ -19,10 +19,11 @@ use crate::Change;
 /// the cache stores.
 #[derive(Debug)]
 pub struct Cache<V> {
-    /// The projections that readers see, by the namespace and name of their object.
+    /// The data that the cache keeps for each object, by the object's namespace and name. Readers
+    /// of the cache see this map.
     objects: BTreeMap<Key, V>,
-    /// The projections from the list that is in progress, if there is such a list. They replace
-    /// `objects` when the list is complete.
+    /// While the objects are being listed from the API server, their data is collected here. When
+    /// the list is complete, this map replaces `objects`. It is `None` if no list is in progress.
     listing: Option<BTreeMap<Key, V>>,
     /// Whether the first list is complete.
     is_synced: bool,
@@ -66,8 +67,8 @@ impl<V: PartialEq> Cache<V> {
         }
     }
 
-    /// Stores the projection for `key`, or removes the key if `projection` is `None`. Returns
-    /// whether readers can see a difference.
+    /// Stores `projection`, the part of an object that the cache keeps, under `key`. Removes the
+    /// key if `projection` is `None`. Returns whether readers of the cache can see a difference.
     fn insert_or_remove_object(&mut self, key: Key, projection: Option<V>) -> bool {
         let is_listing = self.listing.is_some();
         let objects = match &mut self.listing {

@@ -55,7 +55,7 @@ pub enum Severity {
 pub struct Event {
     /// The reporting component, such as `kubelet`.
     pub component: &'static str,
-    /// The object that the event is about.
+    /// The Kubernetes object that the event is about, such as the pod that failed to start.
     pub regarding: ObjectReference,
     /// Whether the event is normal or a warning.
     pub severity: Severity,
@@ -78,7 +78,8 @@ pub struct RecorderOptions {
     /// Whether a rate limit applies to the events of each object and reason, so that a fast loop
     /// cannot flood the store.
     pub is_rate_limited: bool,
-    /// Whether a failed write is logged as a warning.
+    /// Whether to log a warning if an Event cannot be written to the API server. If this is false,
+    /// the failure is logged only at the debug level.
     pub warns: bool,
 }
 
@@ -110,7 +111,8 @@ impl Recorder {
                 writer.write_unless_rate_limited(&event, time).await;
             }
         };
-        // Box the future, because otherwise each crate that runs it would compile its code again.
+        // Box the future to save build time. Rust compiles the code of an unboxed future again in
+        // each crate that runs it, but a boxed future is compiled only here.
         (Self(events_tx), write.boxed())
     }
 
@@ -119,7 +121,8 @@ impl Recorder {
         Self(mpsc::channel(1).0)
     }
 
-    /// Records an event without an action.
+    /// Records a Kubernetes Event about the object `regarding`. The Event's optional field `action`
+    /// stays empty; use `send` to set it.
     pub fn record(
         &self,
         component: &'static str,

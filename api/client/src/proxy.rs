@@ -8,8 +8,8 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::{BoxError, ServiceExt as _};
 
-/// Connects to `server`, through the proxy if there is one. Error messages never contain the
-/// proxy's password.
+/// Opens a TCP connection to `server`. If `proxy` is set, the connection goes through that HTTP or
+/// SOCKS5 proxy. Error messages never contain the proxy's password.
 pub(crate) async fn connect_via_optional_proxy(
     tcp: HttpConnector,
     proxy: Option<Intercept>,

@@ -48,9 +48,9 @@ pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 
 fn is_server_specific_failure(code: u16, body: &[u8]) -> bool {
     match code {
         504 => reports_lost_quorum(body),
-        // Even a 401 can be the server's fault, because a server with a wrong clock rejects valid
-        // credentials. But a failing webhook affects all servers, so changing the server would not
-        // help.
+        // A cluster can have several API servers, and another server may succeed where this one
+        // failed. That is true even for a 401, because a server with a wrong clock rejects valid
+        // credentials. The exception is a failing webhook, which affects all API servers.
         _ => !String::from_utf8_lossy(body).contains("webhook"),
     }
 }

@@ -75,15 +75,18 @@ struct ListProgress<Id> {
 
 /// A buffer that delays listed objects until their list is complete.
 struct ListBuffer<K> {
-    /// The delayed objects. `None` unless [`Reflector::whole_lists`] has turned buffering on.
+    /// The objects that have arrived from a list request, but were not passed to the caller yet.
+    /// `None` unless [`Reflector::whole_lists`] has turned buffering on.
     objects: Option<VecDeque<K>>,
-    /// Whether the whole list has arrived, and the reflector is now passing it to the caller.
+    /// Whether all objects of a list request to the API server have arrived, and the reflector is
+    /// now passing them from this buffer to its caller.
     is_draining: bool,
 }
 
 /// The back-off between a failed list and the next attempt.
 struct ListRetry {
-    /// The lengths of the pauses. `None` unless [`Reflector::list_delays`] was called.
+    /// How long to wait after each failed list request before trying again. `None` unless
+    /// [`Reflector::list_delays`] was called.
     delays: Option<Delays>,
     /// The time at which the current pause ends. `None` if the reflector is not pausing.
     paused_until: Option<Instant>,
@@ -104,13 +107,15 @@ impl<K> Reflector<K> {
         Reflector::with_key_function(kind, events, |_| ())
     }
 
-    /// Sets the function that computes the key of an object. [`Change::Listed`] then contains the
-    /// keys of all listed objects.
+    /// Returns a reflector that identifies each object by a key, such as its name. The function
+    /// `key` computes this key. After all objects were listed, [`Change::Listed`] contains their
+    /// keys.
     pub fn keyed<Id: Ord>(
         self,
         key: impl Fn(&K) -> Id + Send + Sync + 'static,
     ) -> Reflector<K, Id> {
-        // The key's type changes, so create a new reflector and carry the settings over.
+        // The new key function changes the type parameter `Id`, so a new reflector is needed. Copy
+        // the old reflector's settings for logging, buffering and retries into it.
         let mut reflector: Reflector<K, Id> =
             Reflector::with_key_function(&self.kind, self.events, key);
         reflector.log_error = self.log_error;
@@ -154,10 +159,11 @@ impl<K, Id: Ord> Reflector<K, Id> {
         self
     }
 
-    /// Makes the reflector pause for the next of the `delays` after each failed list.
+    /// Makes the reflector wait before it retries a failed list request. `delays` says how long it
+    /// waits after each failure.
     ///
-    /// The watch has a back-off too, but that back-off does not grow while lists fail, because
-    /// every attempt to list resets it.
+    /// The underlying watch has its own back-off, but that is not enough. Every new list request
+    /// resets that back-off, so it does not grow while list requests fail.
     pub fn list_delays(mut self, delays: Delays) -> Self {
         self.retry.delays = Some(delays);
         self
@@ -169,7 +175,8 @@ impl<K, Id: Ord> Reflector<K, Id> {
         self.progress.is_synced
     }
 
-    /// Returns whether a list has begun and is not complete yet.
+    /// Returns whether the reflector is listing all objects from the API server, and has not yet
+    /// passed all of them to its caller.
     pub fn is_listing(&self) -> bool {
         self.progress.listed_keys.is_some()
     }
@@ -184,7 +191,8 @@ impl<K, Id: Ord> Reflector<K, Id> {
     /// dropped.
     pub async fn next(&mut self) -> Change<K, Id> {
         loop {
-            // Deliver the rest of a complete list before reading any newer event.
+            // If all objects of a list request have arrived, return the buffered ones before
+            // reading any newer event from the watch.
             if self.buffer.is_draining {
                 return self.next_from_buffer();
             }
@@ -279,7 +287,8 @@ impl<K, Id: Ord> Reflector<K, Id> {
         Change::Listing
     }
 
-    /// Records the key of a listed object, and returns the change that stores the object.
+    /// Handles one object from a list request. Remembers the object's key, and returns
+    /// `Change::Put`, which tells the caller to store the object in its cache.
     fn report_listed_object(&mut self, object: K) -> Change<K, Id> {
         let listed_keys = self.progress.listed_keys.get_or_insert_default();
         let key = (self.key_of)(&object);
@@ -287,7 +296,8 @@ impl<K, Id: Ord> Reflector<K, Id> {
         Change::Put(object)
     }
 
-    /// Records that the list has succeeded, and returns the change that contains the list's keys.
+    /// Records that all objects were listed successfully. Returns `Change::Listed` with the keys of
+    /// these objects, so that the caller can remove all other objects from its cache.
     fn end_list(&mut self) -> Change<K, Id> {
         self.progress.is_synced = true;
         self.progress.last_error = None;
@@ -324,7 +334,7 @@ macro_rules! warnings {
 pub struct Delays {
     /// The delay after the first failure.
     first: Duration,
-    /// The upper limit of the delay.
+    /// The longest delay between two attempts. The delay stops doubling when it reaches this value.
     longest: Duration,
     /// The delay that the next failure will cause.
     next: Duration,

@@ -106,13 +106,16 @@ pub fn watch_any_version<K>(
 where
     K: DeserializeOwned + Send + 'static,
 {
-    // One round tries each version once. When a round ends, the next round begins.
+    // Try to watch each API version of the kind in turn. After the last version, start again with
+    // the first.
     let start_round =
         move || watch_api_versions_in_turn(versions.clone(), config.clone(), backoff.clone());
     futures::stream::repeat_with(start_round).flatten().boxed()
 }
 
-/// Runs one round of [`watch_any_version`]. The stream ends when the last version is not served.
+/// Watches a kind through each of its API `versions` in turn, for [`watch_any_version`]. When the
+/// API server responds with 404 for a version, the watch moves on to the next one. The stream ends
+/// after the 404 for the last version.
 fn watch_api_versions_in_turn<K>(
     versions: Vec<Api<K>>,
     config: Config,
@@ -121,16 +124,19 @@ fn watch_api_versions_in_turn<K>(
 where
     K: DeserializeOwned + Send + 'static,
 {
-    // Watch each version for as long as the server serves it, then go on to the next version.
+    // Watch the objects through one API version, such as `v1`, until the API server responds
+    // with 404. Then go on to the next API version.
     let served_events = futures::stream::iter(versions).flat_map(move |api| {
         let events = watch_with(api, config.clone(), backoff.clone());
         events.take_while(|event| ready(!is_not_served(event)))
     });
 
-    // Wrap each event in `Some`, so that a final `None` can signal the end of the round.
+    // Wrap each event in `Some`, and add a final `None`, which signals that all API versions have
+    // been tried.
     let round = served_events.map(Some).chain(futures::stream::iter([None]));
 
-    // The kind counts as missing only if no version could be listed during the whole round.
+    // Track whether a list request has succeeded for any API version. If none has, the kind counts
+    // as not installed, and an empty list is reported.
     let mut has_listed = false;
     round.flat_map(move |event| {
         if matches!(event, Some(Ok(Event::InitDone))) {
@@ -158,11 +164,13 @@ fn is_not_served<K>(event: &Result<Event<K>>) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
 }
 
-/// Returns the events of an empty list, followed by a pause. The pause is necessary because every
-/// new list resets the watch's back-off.
+/// Returns the watch events for a kind that the API server does not serve, for example because its
+/// CRD is missing. The events report that there are no objects. Then the stream waits for
+/// `NOT_SERVED_PAUSE`, so that the next attempt does not follow too soon. The watch's own back-off
+/// cannot ensure this, because every new list request resets it.
 fn events_for_missing_kind<K: Send + 'static>() -> EventStream<K> {
     let sleep = futures::stream::once(tokio::time::sleep(NOT_SERVED_PAUSE));
-    // The pause is a stream that yields nothing, and ends when the sleep is over.
+    // Turn the sleep into a stream that yields no events, and that ends when the sleep is over.
     let pause = sleep.filter_map(|()| ready(None));
     let empty_list = futures::stream::iter([Ok(Event::Init), Ok(Event::InitDone)]);
     empty_list.chain(pause).boxed()

@@ -19,14 +19,15 @@ pub fn parse_metadata(text: &str) -> serde_json::Result<ObjectMeta> {
     serde_json::from_str(text).map(|Head { metadata }| metadata)
 }
 
-/// The metadata of an object. All other top-level fields are ignored during parsing.
+/// An object of any kind, of which only `metadata` is parsed. All other top-level fields are
+/// ignored.
 #[derive(Deserialize)]
 struct Head {
     #[serde(default, deserialize_with = "metadata")]
     metadata: ObjectMeta,
 }
 
-/// The top-level fields of a pod, for parsing the pod without its managed fields.
+/// A pod as it is parsed from JSON, without `metadata.managedFields`.
 #[derive(Deserialize)]
 struct Parts {
     #[serde(deserialize_with = "metadata")]

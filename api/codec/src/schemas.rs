@@ -9,7 +9,8 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
-/// The text that precedes a type's name wherever one schema refers to another schema.
+/// A JSON schema refers to another type with `"$ref": "#/$defs/NAME"`. This is the start of that
+/// string, up to the type's name.
 const REFERENCE_PREFIX: &str = "\"#/$defs/";
 
 static SCHEMA_TEXTS: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {

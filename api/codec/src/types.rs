@@ -8,8 +8,10 @@ use serde_json::{Result, Value};
 
 /// One entry of [`TYPES`], which stands for one Kubernetes type of the crate `k8s-openapi`.
 pub struct Type {
-    /// Decodes JSON into this type and encodes it again. The field forces the compiler to put the
-    /// type's decoder and encoder into this crate.
+    /// A function that decodes JSON into this Kubernetes type and encodes it again.
+    ///
+    /// Rust compiles a generic function in the crate that uses it. Because this function uses the
+    /// type's decoder and encoder, they are compiled in this crate.
     pub round_trip: fn(&Value) -> Result<Value>,
     #[cfg(all(test, feature = "compare-schemas"))]
     pub(crate) schema: fn() -> schemars::Schema,

@@ -169,10 +169,11 @@ impl TypeChecker<'_> {
         )
     }
 
-    /// Processes the literal arguments of a call at compile time, so that their errors are found
-    /// before any object is validated. A literal regular expression is parsed and replaced in
-    /// `nodes`. A conversion of a literal is computed, and only in that case is a constant
-    /// returned.
+    /// Processes the literal arguments of a function call at compile time, so that their errors are
+    /// found before any object is validated.
+    /// - A regular expression, as in `text.matches('a+')`, is parsed, and the parsed form replaces
+    ///   it in `nodes`. The result is `None`.
+    /// - A type conversion, such as `duration('1h')`, is computed. Its value is returned.
     fn precompute_literal_arguments(
         &mut self,
         name: &str,
@@ -201,8 +202,9 @@ impl TypeChecker<'_> {
             return None;
         }
         let function = self.env.functions_named(name).next()?;
-        // Use a low cost limit here. If a long string exceeds it, the conversion is left for run
-        // time, where it counts against the expression's cost.
+        // Compute a type conversion such as `int('42')` now, at compile time, but with a low cost
+        // limit. If the string is too long for this limit, it is converted at run time instead,
+        // where that counts towards the expression's cost.
         match (function.body)(&mut Run::new(1_000), &[constant.as_value()]) {
             Ok(value) => Constant::from_value(&value),
             Err(err) if matches!(name, "duration" | "timestamp") && !err.is_limit() => {
@@ -232,7 +234,8 @@ impl TypeChecker<'_> {
         let ty = match (true_type, false_type) {
             (Type::Dyn, _) | (_, Type::Dyn) => Type::Dyn,
             (Type::Null, other) => other.clone(),
-            // An empty list has no item type, so it takes the type of the other branch.
+            // In `condition ? [] : other`, the empty list has no item type. So the result gets the
+            // type of `other`.
             (Type::List(item), other) if matches!(**item, Type::Dyn) => other.clone(),
             (ty, _) => ty.clone(),
         };

@@ -163,8 +163,9 @@ impl TypeChecker<'_> {
         collection: &Operand,
         has_two_variables: bool,
     ) -> [LocalVariable; 2] {
-        // If the collection has no declaration, Kubernetes estimates the variable's size as if the
-        // variable were the root of the declared data.
+        // The estimated size of a loop variable comes from the schema of the list or map. If the
+        // list or map has no schema, Kubernetes uses the schema of the whole input data instead,
+        // and so does Skiff.
         let root = self.env.root_decl.clone();
         let item = collection.decl.as_ref().map_or(root.clone(), |decl| decl.element().cloned());
         let local = |ty, decl| LocalVariable { name: String::new(), ty, decl };
@@ -228,8 +229,9 @@ impl TypeChecker<'_> {
             return self.report_error(body_offset, message);
         }
         let ty = if flat { body.operand.ty } else { Type::optional(body.operand.ty) };
-        // Kubernetes expands this macro so that the target is read twice, and is assigned to the
-        // variable in a loop with no iterations. The estimate follows that expansion.
+        // Estimate the cost of `target.optMap(name, body)` as Kubernetes does. Kubernetes rewrites
+        // this macro into a longer expression, which reads `target` twice. That expression also has
+        // a loop with no iterations, which only assigns the value to `name`.
         let read_cost = optional.operand.cost.plus(Range::exactly(1));
         let cost_if_present = read_cost.plus(body.operand.cost).plus(Range::exactly(LIST_COST + 1));
         let cost = read_cost.plus(Range { min: 1, max: cost_if_present.max });
@@ -248,8 +250,8 @@ fn estimate_loop_cost_and_size(
 ) -> (Range, Range) {
     let count = collection.estimated_size();
     let accumulator = Range::exactly(SELECT_COST);
-    // Determine the cost for each element, including the body, and the fixed cost of starting and
-    // finishing the loop.
+    // A macro such as `list.all(x, body)` is a loop. Determine the cost of one iteration, which
+    // includes evaluating `body`, and the fixed cost of starting and finishing the loop.
     let (cost_per_element, fixed_cost) = match kind {
         LoopKind::All => (Range { min: 3, max: body.cost.max.saturating_add(3) }, 1),
         LoopKind::Exists => (Range { min: 4, max: body.cost.max.saturating_add(4) }, 1),

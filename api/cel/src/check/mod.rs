@@ -20,8 +20,8 @@ pub(crate) struct TypeChecker<'e> {
     env: &'e Env,
     /// The variables that the enclosing macros have declared, such as `x` in `list.all(x, x > 0)`.
     locals: Vec<LocalVariable>,
-    /// Whether the current node is inside an argument of `format`. Only there may the items of a
-    /// list literal have different types.
+    /// Whether the type checker is now inside an argument of CEL's `format` function. Only there
+    /// may the items of a list literal have different types.
     allows_mixed_types: bool,
     /// The errors found so far. Each error has a byte offset in the source, and a message.
     pub(crate) errors: Vec<(usize, String)>,
@@ -36,7 +36,8 @@ struct LocalVariable {
     decl: Option<Arc<Decl>>,
 }
 
-/// The result of checking an expression: its program node, and its type, cost and size.
+/// The result of type-checking a CEL expression: the compiled tree that the evaluator can run,
+/// together with the expression's type, estimated cost and estimated result size.
 pub(crate) struct CheckedExpr {
     pub(crate) node: ExpressionNode,
     pub(crate) operand: Operand,
@@ -118,8 +119,8 @@ impl<'e> TypeChecker<'e> {
     /// Resolves `name` as a variable of the environment or as the name of a type. Returns `None` if
     /// it is neither.
     fn resolve_global_name(&mut self, name: &str) -> Option<CheckedExpr> {
-        // When Kubernetes estimates a size, it treats every name as the root of the declared data.
-        // Skiff does the same to get the same estimates.
+        // Estimate the size of the named value from the schema of the input data, whatever the name
+        // refers to. Kubernetes does this for every name, and Skiff must get the same estimates.
         let root = self.env.root_decl.clone();
         if let Some(index) =
             self.env.variables.iter().position(|(declared_name, _)| *declared_name == name)
@@ -240,8 +241,8 @@ impl<'e> TypeChecker<'e> {
                     format!("found no matching overload for '{function}' applied to '({types})'"),
                 );
             }
-            // Evaluation may stop after the first term, so only that term counts for the minimum
-            // cost.
+            // In `a && b` or `a || b`, evaluation may stop after the first operand. So only the
+            // first operand counts for the minimum cost.
             let min_cost = if index == 0 { term.operand.cost.min } else { 0 };
             cost = cost.plus(Range { min: min_cost, max: term.operand.cost.max });
         }
@@ -428,8 +429,8 @@ fn check_literal(constant: &Constant) -> CheckedExpr {
     literal
 }
 
-/// Creates the checked form of an expression whose value is computed, and therefore has no
-/// declaration.
+/// Builds the type checker's result for an expression that computes a new value, such as `a + b`.
+/// Such a value is not read from the input data, so no schema gives its maximum size.
 fn computed_expr(node: ExpressionNode, ty: Type, cost: Range) -> CheckedExpr {
     expr_with_estimated_size(node, ty, cost, None)
 }
@@ -438,8 +439,9 @@ fn new_expr_for_variable(node: ExpressionNode, ty: Type, decl: Option<Arc<Decl>>
     expr_with_estimated_size(node, ty, Range::exactly(SELECT_COST), decl)
 }
 
-/// Creates the checked form of an expression. The estimated size of its value comes from `decl`.
-/// Without a declaration, the size is 1 for a scalar type and unknown for other types.
+/// Builds the type checker's result for an expression, and estimates the size of the expression's
+/// value. If a schema describes the value (`decl`), the maximum size comes from there. Otherwise,
+/// the size is 1 for a scalar type and unknown for other types.
 fn expr_with_estimated_size(
     node: ExpressionNode,
     ty: Type,

@@ -33,8 +33,9 @@ impl<'a, 'i> Evaluator<'a, 'i> {
 
     pub(crate) fn eval(&mut self, node: &'a ExpressionNode) -> EvalResult<'a> {
         let memory_before = self.run.memory;
-        // A literal has no cost, but a loop can evaluate thousands of literals. So every node
-        // counts as a little work.
+        // Count 4 nanoseconds of CPU time for every part of an expression. In Kubernetes' cost
+        // model a literal is free, so the cost limit alone would not stop a loop that evaluates
+        // thousands of literals.
         self.run.work(4)?;
         let value = self.eval_by_node_kind(node)?;
         // If the result is a scalar, such as a number or a boolean, all memory that was used to
@@ -85,8 +86,8 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         value.ok_or_else(|| Fault::new("no such attribute"))
     }
 
-    /// Evaluates a node. If the node only reads variables, fields and elements, its cost is not
-    /// counted.
+    /// Evaluates a part of a CEL expression. If this part only reads variables, fields and
+    /// elements, it does not count towards the cost limit that Kubernetes sets for each expression.
     fn eval_without_counting_plain_reads(&mut self, node: &'a ExpressionNode) -> EvalResult<'a> {
         let cost_before = self.run.cost();
         let value = self.eval(node);
@@ -168,8 +169,8 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         }
     }
 
-    /// Evaluates the terms of `&&` or `||`. `short_circuit_value` is the value with which one term decides the
-    /// whole result: false for `&&`, and true for `||`.
+    /// Evaluates the terms of `&&` or `||`. If one term has the `short_circuit_value`, that value
+    /// is the whole result. It is false for `&&`, and true for `||`.
     fn eval_logical_terms(
         &mut self,
         terms: &'a [ExpressionNode],
@@ -303,8 +304,9 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         let Value::Optional(inner) = self.eval(&map.optional)? else {
             return Err(Fault::NoSuchOverload);
         };
-        // Kubernetes expands this macro into calls of `hasValue()`, `value()` and `optional.of()`,
-        // and each call costs 1.
+        // Kubernetes rewrites the macro `optMap` into calls of `hasValue()`, `value()` and
+        // `optional.of()`. Each of these calls adds 1 to the expression's cost, so add the same
+        // amounts here.
         self.run.charge(1)?;
         let Some(inner) = inner else { return Ok(Value::Optional(None)) };
         self.run.charge(2)?;

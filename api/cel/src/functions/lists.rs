@@ -129,8 +129,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// Returns the list that is the first argument, and charges the cost of visiting each of its
-/// elements.
+/// Returns the list that is the first argument of a CEL call. It also adds the cost of visiting
+/// each list element to the expression's total cost, and fails if that total exceeds its limit.
 fn get_list_and_add_traversal_cost<'l, 'a>(
     run: &mut Run,
     args: &'l [Value<'a>],
@@ -277,8 +277,8 @@ fn reverse<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     Value::list(run, (0..list.len()).rev().filter_map(|index| list.get(index)).collect())
 }
 
-/// Charges the cost of comparing every pair among `count` values. The cost is higher if the `first`
-/// value is a string or a byte sequence.
+/// Adds the cost of comparing every pair among `count` values to the total cost of the running CEL
+/// expression. The cost is higher if the `first` value is a string or a byte sequence.
 fn add_pairwise_comparison_cost(
     run: &mut Run,
     count: usize,
@@ -311,8 +311,9 @@ pub(crate) fn sort_list_by_keys<'a>(
 ) -> Result<Value<'a>, Fault> {
     add_pairwise_comparison_cost(run, keys.len(), keys.first())?;
     run.allocate(keys.len() * 2 * size_of::<Value<'_>>())?;
-    // The comparison function of a sort cannot return an error. So check the keys and count the
-    // work before sorting.
+    // The comparison function of a sort cannot return an error. So check before sorting that the
+    // keys can be compared, and that the estimated time for sorting stays within the expression's
+    // CPU time limit.
     if let Some(first) = keys.first() {
         if !matches!(first, Value::Double(_)) && value::compare_values(run, first, first)?.is_none()
         {

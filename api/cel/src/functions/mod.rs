@@ -2,8 +2,11 @@
 //! estimates.
 //!
 //! To add a function, add an entry to the table `FUNCTIONS` of its library. The function's body
-//! must charge the [`Run`] before it does its work. Dynamic data can have any type, so the body
-//! must return [`Fault::NoSuchOverload`] for arguments of unexpected types.
+//! must follow two rules:
+//! - The cost, CPU time and memory of each evaluation are limited, and a [`Run`] counts them.
+//!   Before the body computes anything, it must add what it will use to these counters.
+//! - Dynamic data can have any type, so the body must return [`Fault::NoSuchOverload`] for
+//!   arguments of unexpected types.
 
 mod conversions;
 mod format;
@@ -60,11 +63,12 @@ pub type Body = for<'a> fn(&mut Run, &[Value<'a>]) -> Result<Value<'a>, Fault>;
 /// estimate.
 #[derive(Debug, Clone, Copy)]
 pub struct Overload {
-    /// Whether the function is called as a method, in the form `receiver.name(args)`.
+    /// Whether the CEL function is called as a method, such as `text.size()`, and not as a global
+    /// function, such as `size(text)`.
     pub method: bool,
     /// The types of the arguments. For a method, the first argument is the receiver.
     pub args: &'static [Sig],
-    /// Type of the result.
+    /// The type of the value that the CEL function returns.
     pub result: Sig,
     /// Estimates the cost of a call.
     pub estimate: Estimate,
@@ -119,7 +123,8 @@ pub const fn method(args: &'static [Sig], result: Sig) -> Overload {
 }
 
 impl Overload {
-    /// Sets the function that estimates the cost of a call. By default, the estimated cost is 1.
+    /// Returns this signature of a CEL function with `estimate` as its cost estimator, which
+    /// predicts how expensive a call is. Without an estimator, each call is estimated to cost 1.
     pub const fn costs(self, estimate: Estimate) -> Overload {
         Overload { estimate, ..self }
     }
@@ -145,8 +150,9 @@ impl Overload {
 type TypeBindings = [Option<Type>; 2];
 
 impl Sig {
-    /// Whether an argument of type `ty` matches this part of the signature. The actual types of
-    /// type parameters are recorded in `bindings`.
+    /// Whether an argument of type `ty` can be passed to a function parameter of type `self`. The
+    /// parameter may be generic, such as `list(A)`. In that case, the actual types of the
+    /// placeholders `A` and `B` are recorded in `bindings`.
     fn match_and_bind(&self, ty: &Type, bindings: &mut TypeBindings) -> bool {
         let slot = match self {
             Sig::Dyn => return true,
@@ -176,8 +182,9 @@ impl Sig {
         };
         match slot {
             Some(known) if !known.accepts(ty) => false,
-            // Keep the type that was bound first. But replace `null`, because an object type is
-            // more precise.
+            // An earlier argument has already determined the actual type of this generic parameter,
+            // so keep that type. The exception is the type `null`, which is replaced, because an
+            // object type is more precise.
             Some(known) if !matches!(known, Type::Null) => true,
             _ => {
                 *slot = Some(ty.clone());

@@ -277,8 +277,9 @@ fn is_link_local_multicast(ip: &IpAddr) -> bool {
     }
 }
 
-/// Returns the string that is the first argument, and charges the cost of reading it as often as
-/// `times` specifies.
+/// Returns the string that is the first argument of a CEL call. The caller will read this string
+/// the given number of `times`, so the cost of that reading is added to the expression's total
+/// cost, which is limited.
 fn read_address_argument<'v>(
     run: &mut Run,
     args: &'v [Value<'_>],

@@ -161,8 +161,9 @@ fn test_ordering<'a>(
 fn test_membership<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     match args {
         [wanted, Value::List(list)] => {
-            // Searching a list literal has no cost, because Kubernetes converts such a list into a
-            // set.
+            // `x in list` adds the list's length to the cost of the expression. A constant list
+            // such as `[1, 2]` is an exception and adds nothing, because Kubernetes converts it
+            // into a set.
             if !matches!(list, List::Constant(_)) {
                 run.charge(list.len() as u64)?;
             }

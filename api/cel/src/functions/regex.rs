@@ -49,8 +49,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// Charges for searching `text` with `pattern`, and then calls `search` with the compiled regular
-/// expression and the text.
+/// Adds the cost of searching `text` with `pattern` to the total cost of the running CEL
+/// expression. If no limit is exceeded, it then calls `search` with the compiled regular expression
+/// and the text.
 fn search_regex_within_limits<'a, T>(
     run: &mut Run,
     text: &Value<'a>,
@@ -71,8 +72,9 @@ fn search_regex_within_limits<'a, T>(
         }
     };
     run.record_regex_compile_time(pattern)?;
-    // A search usually takes about one nanosecond per byte. In the worst case, it visits every
-    // state of the automaton for every byte.
+    // Estimate the CPU time of the regex search, so that it can be checked against the time limit.
+    // A search usually takes about one nanosecond per byte of text. In the worst case, it visits
+    // every state of the regex's state machine for every byte.
     let usual_work = text.len().saturating_mul(pattern.states().clamp(4, 400) / 4);
     run.work(usual_work.max(pattern.visits(text) / 16))?;
     let too_large = || Fault::new("error parsing regexp: expression too large");
@@ -91,8 +93,9 @@ fn find_all<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     search_regex_within_limits(run, text, pattern, |run, pattern, text| {
         let mut items = Vec::new();
         for found in pattern.find_iter(text).take(max_matches) {
-            // With a pattern such as `a*b|a`, the search for each match may read all the remaining
-            // text. Few patterns do this, so only a fraction of that work is counted.
+            // Add the estimated time for finding this match to the expression's CPU time, which is
+            // limited. With a pattern such as `a*b|a`, finding one match may read all the remaining
+            // text. Few patterns do this, so only a fraction of that time is added.
             run.work((text.len() - found.end()) / 64)?;
             run.allocate(found.len() + 64)?;
             items.push(Value::Text(Shared::Owned(found.as_str().into())));

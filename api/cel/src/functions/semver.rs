@@ -114,8 +114,8 @@ fn normalize_version(text: &str) -> String {
             }
         })
         .collect();
-    // A version with fewer than three numbers must not have a suffix such as `-alpha`. Such a
-    // version is not completed, so that the parser rejects it.
+    // Fill in missing numbers, so that `1.2` becomes `1.2.0`. A short version with a suffix, such
+    // as `1.2-alpha`, is invalid. It is left as it is, so that the parser rejects it.
     if !parts.last().is_some_and(|last| last.contains(['+', '-'])) {
         while parts.len() < 3 {
             parts.push("0".to_owned());

@@ -40,8 +40,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// Returns the two lists in `args`. It first charges the cost of comparing each item of one list
-/// with each item of the other list, as often as `times` specifies.
+/// Returns the two lists in `args`, and adds the cost of comparing them to the total cost of the
+/// running CEL expression. This cost is the number of item pairs, multiplied by `times`, plus 1.
 fn get_lists_and_add_comparison_cost<'l, 'a>(
     run: &mut Run,
     args: &'l [Value<'a>],

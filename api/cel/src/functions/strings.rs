@@ -149,8 +149,8 @@ fn char_at<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     Value::new_text(run, &text[start..start + length])
 }
 
-/// Charges for searching `part` in `text`. As in Kubernetes, the cost depends on the number of
-/// bytes instead of characters, and is rounded down.
+/// Adds the cost of searching for `part` in `text` to the total cost of the running CEL expression.
+/// As in Kubernetes, the cost depends on the number of bytes, not characters, and is rounded down.
 fn add_substring_search_cost(run: &mut Run, text: &str, part: &str) -> Result<(), Fault> {
     run.charge((text.len() as f64 * CHARACTER_COST) as u64)?;
     run.work((text.len() + part.len()) * 2)
@@ -186,8 +186,8 @@ fn last_index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fau
         Some(last) => {
             let last = byte_offset_of_character(text, checked_index(last, text.len())?)
                 .ok_or_else(|| Fault::new(format!("index out of range: {last}")))?;
-            // A match may begin at the position `last`, so the search must include the text that
-            // such a match would cover.
+            // In `text.lastIndexOf(part, last)`, `last` is the highest position at which `part` may
+            // start. So the searched text must extend beyond that position by the length of `part`.
             let end = (last + part.len()).min(text.len());
             (end..=text.len()).find(|end| text.is_char_boundary(*end)).unwrap_or(text.len())
         }

@@ -90,7 +90,8 @@ fn get_time_part<'a>(
         ([Value::Duration(value)], Some(unit_nanos)) => return Ok(Value::Int(value / unit_nanos)),
         ([Value::Timestamp(timestamp)], _) => (*timestamp, TimeZone::UTC),
         ([Value::Timestamp(timestamp), Value::Text(name)], _) => {
-            // Count extra work, because looking up a time zone by its name may have to read a file.
+            // Looking up a time zone by its name may have to read a file. So add 5 microseconds to
+            // the expression's estimated CPU time, which is limited.
             run.work(5_000)?;
             let zone =
                 Some(&**name).filter(|name| name.len() < 100).and_then(time::parse_time_zone);

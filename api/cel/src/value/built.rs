@@ -24,16 +24,20 @@ pub struct Built<T> {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct DepthAndBytes {
-    /// The nesting depth of the value. Levels inside borrowed input data are not counted.
+    /// How deeply lists and maps are nested in this value. Only the levels that a CEL expression
+    /// has built count, not the levels inside JSON objects that the expression got as input.
     depth: usize,
-    /// The total length of the byte sequences directly inside the value. Input data is decoded from
-    /// base64 at each access, by code that has no access to the [`Run`]. This field lets the
-    /// evaluator count that memory afterwards.
+    /// The total length of the values of CEL's type `bytes` that are directly inside this value.
+    ///
+    /// Such values are base64 strings in the input JSON, and each access decodes them into new
+    /// memory. The decoding code cannot reach the evaluation's memory counter in [`Run`], so the
+    /// evaluator adds this length to the counter afterwards.
     bytes: usize,
 }
 
 impl DepthAndBytes {
-    /// Computes the depth and the bytes of a list or map that contains these values.
+    /// Measures a list or map that contains these values. The result has the nesting depth of the
+    /// list or map, and the total length of those values that are allocated byte strings.
     pub(super) fn of_container<'v, 'a: 'v>(
         values: impl Iterator<Item = &'v Value<'a>>,
     ) -> DepthAndBytes {
@@ -47,8 +51,9 @@ impl DepthAndBytes {
         container
     }
 
-    /// Sets the number of bytes to 0 if other references to `owner` exist. The memory of such
-    /// shared contents was already counted when they were created.
+    /// Returns a copy in which `bytes`, the memory that must still be counted, is 0 if the value's
+    /// `Rc` (`owner`) has other references. Such a value is not new, so its memory was already
+    /// counted when it was created.
     fn exclude_already_counted_memory<T: ?Sized>(self, owner: &Rc<T>) -> DepthAndBytes {
         if Rc::strong_count(owner) == 1 { self } else { DepthAndBytes { bytes: 0, ..self } }
     }
@@ -69,8 +74,9 @@ impl<T> Deref for Built<T> {
 }
 
 impl Value<'_> {
-    /// Checks the result of an evaluation step. Fails if the value is nested too deeply, and counts
-    /// the memory of its new byte sequences.
+    /// Checks a value that a part of a CEL expression has just produced, and fails if it is nested
+    /// too deeply. If the value contains newly allocated byte strings, their size is added to the
+    /// evaluation's memory usage.
     pub(crate) fn check_depth_and_count_memory(&self, run: &mut Run) -> Result<(), Fault> {
         match self.depth_and_bytes() {
             DepthAndBytes { depth, .. } if depth > MAX_DEPTH => Err(nesting_limit_error()),

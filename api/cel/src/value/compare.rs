@@ -273,7 +273,9 @@ fn compare_double_with_integer(double: f64, integer: i128) -> Option<Ordering> {
     // A huge double is clamped to the range of `i128`. The comparison stays correct, because CEL's
     // integers have only 64 bits.
     let whole = double.trunc() as i128;
-    // If the whole part is equal to the integer, the sign of the fraction decides.
+    // If `double` and `integer` are equal before the decimal point, as in 2.5 and 2, the digits
+    // after the point decide. A positive fraction makes `double` greater, and a negative fraction
+    // makes it smaller.
     let by_fraction = || double.fract().partial_cmp(&0.0).unwrap_or(Ordering::Equal);
     Some(whole.cmp(&integer).then_with(by_fraction))
 }

@@ -1,4 +1,5 @@
-//! Conversions between JSON and values.
+//! Converts JSON data into the values that CEL expressions compute with, and converts such values
+//! back into JSON.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -70,7 +71,8 @@ impl<'a> Value<'a> {
             Value::Bool(value) => Json::Bool(*value),
             Value::Int(value) => (*value).into(),
             Value::Uint(value) => (*value).into(),
-            // Write a whole number without a fraction (`2` instead of `2.0`), as Go does.
+            // If a floating-point number is a whole number, write it to JSON as an integer (`2`
+            // instead of `2.0`). Go does the same.
             Value::Double(value) if value.fract() == 0.0 && value.abs() < 1e15 => {
                 (*value as i64).into()
             }

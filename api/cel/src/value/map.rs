@@ -1,4 +1,4 @@
-//! Map values and object values, and the keys of maps.
+//! Defines the types that represent maps, objects and map keys while a CEL expression is evaluated.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use super::{Shared, Value};
 use crate::run::Fault;
 use crate::types::{Decl, DeclKind};
 
-/// A map or an object.
+/// A CEL value that consists of keys and values: either a map, or an object with named fields.
 #[derive(Clone)]
 pub enum Map<'a> {
     /// A JSON object and its declared type.
@@ -176,8 +176,9 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// Returns all keys and values. If an expression has built the map, this copies the entries, so
-    /// the caller must count their memory first.
+    /// Returns all keys and values. If a CEL expression has built the map, its entries are copied.
+    /// The memory of each evaluation is limited, so the caller must first report the size of this
+    /// copy with `Run::allocate`.
     pub(crate) fn entries(&self) -> Box<dyn Iterator<Item = (Value<'a>, Value<'a>)> + 'a> {
         match self {
             Map::Json(map, decl) => {

@@ -73,7 +73,8 @@ pub enum Value<'a> {
 pub enum Shared<'a, T: ?Sized> {
     /// Data that is borrowed from an input object or from the program.
     Borrowed(&'a T),
-    /// Data that an expression has built.
+    /// A string or byte sequence that was created while a CEL expression ran, such as the result of
+    /// `'a' + 'b'`.
     Owned(Rc<T>),
 }
 
@@ -169,7 +170,8 @@ impl<'a> Value<'a> {
         Value::Optional(Some(Rc::new(value)))
     }
 
-    /// Creates a list of these items, and counts its memory in `run`.
+    /// Creates a list of these items. The list's memory is added to `run`, which counts what the
+    /// current evaluation of an expression has used. Fails if that exceeds a limit.
     pub fn list(run: &mut Run, items: Vec<Value<'a>>) -> Result<Value<'a>, Fault> {
         run.allocate(items.len() * size_of::<Value<'_>>())?;
         Ok(Value::List(List::new(items)))

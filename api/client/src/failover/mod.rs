@@ -47,7 +47,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of unanswered keep-alive probes after which the connection to a master is closed.
 const KEEPALIVE_PROBES: u32 = 3;
 
-/// The minimum interval between the health checks that open connections cause for one master.
+/// While clients send requests to a master, the load balancer checks that master's health. This is
+/// the minimum time between two such checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// On a node, new connections reuse the result of a master's health check for this long, counted
@@ -59,8 +60,9 @@ const CHECK_REUSE_PERIOD: Duration = Duration::from_secs(5);
 /// the client waits for its TLS handshake.
 const CHECK_ALL_AFTER: Duration = Duration::from_millis(500);
 
-/// After all masters have failed their health checks, a node connects without checks for this long.
-/// If the store is slow, a check would use up much of the time that the node has for a heartbeat.
+/// If all masters have failed their health checks, a node's load balancer skips these checks for
+/// new connections for this long. The checks may have failed because the store is slow. Waiting for
+/// more slow checks would then leave the node too little time to send its heartbeat.
 const SKIP_CHECKS_PERIOD: Duration = Duration::from_secs(20);
 
 /// A function that checks a master's health, and yields true if the master is healthy. The function
@@ -77,8 +79,9 @@ type SharedHealthCheck = Shared<BoxFuture<'static, bool>>;
 pub struct LoadBalancer {
     state: Arc<Mutex<BalancerState>>,
     health_check: Option<HealthCheckFn>,
-    /// Whether the clients call `lost_quorum` when they get a bad response. If they do, requests
-    /// that get a response need no health check.
+    /// Whether the load balancer's clients report a master's error responses themselves, by calling
+    /// `lost_quorum`. If they do, a request triggers a health check of the master only when the
+    /// master does not respond at all.
     gets_reports: bool,
 }
 
@@ -138,14 +141,16 @@ impl LoadBalancer {
         Self { health_check: Some(Arc::new(ready)), ..Self::new(given) }
     }
 
-    /// Makes the load balancer rely on its clients to report bad responses with
-    /// [`Self::lost_quorum`], as a node does. The load balancer then needs fewer health checks.
+    /// Tells the load balancer that its clients will call [`Self::lost_quorum`] when a master
+    /// returns an error response. A node's agent does this. The load balancer then learns of
+    /// failing masters from these reports, and runs fewer health checks of its own.
     pub fn with_reports(self) -> Self {
         Self { gets_reports: true, ..self }
     }
 
-    /// Updates the list of masters to the addresses that the cluster publishes. Connections to
-    /// other masters are closed, unless their address was given on the command line.
+    /// Makes the load balancer follow changes in the cluster's set of masters. `published` contains
+    /// their current addresses. Connections to any address that is not in `published` are closed,
+    /// unless that address was given on the command line.
     pub fn follow(&self, published: &[SocketAddr]) {
         let mut state = self.state.lock();
         state.servers.update_published_masters(published);
@@ -214,7 +219,8 @@ impl LoadBalancer {
             client_sent_data.notified().await;
             tokio::time::sleep(CHECK_INTERVAL).await;
             let is_unanswered = awaits_response.load(Ordering::Relaxed);
-            // A client that reports bad responses has judged the response itself.
+            // Skip the health check if the master has responded and the client reports errors
+            // itself. If the response was an error, the client calls `lost_quorum`.
             if self.gets_reports && !is_unanswered {
                 continue;
             }
@@ -225,8 +231,8 @@ impl LoadBalancer {
                 self.state.lock().fail_over_from(master);
             }
             if is_unanswered {
-                // The request still has no response, so check again. Another master may become
-                // healthy later.
+                // The master has still not responded to the client, so run the health checks again
+                // in the next iteration. Another master may be healthy by then, and can take over.
                 client_sent_data.notify_one();
             }
         }
@@ -255,8 +261,10 @@ impl LoadBalancer {
         check.clone()
     }
 
-    /// Whether `master` is healthy enough for a new connection that has been waiting since `began`.
-    /// If the master's health check is slow, this also starts the checks of the other masters.
+    /// Whether `master` passes its health check, so that a new client connection can be forwarded
+    /// to it. `began` is the time at which that connection arrived; a check that has started since
+    /// then is reused. If this master's check is slow, the checks of the other masters are started
+    /// too.
     async fn is_healthy_for_new_connection(&self, master: SocketAddr, began: Instant) -> bool {
         let reuse_period = if self.gets_reports { CHECK_REUSE_PERIOD } else { Duration::ZERO };
         let check_master = |master| {
@@ -267,7 +275,8 @@ impl LoadBalancer {
         if timeout(CHECK_ALL_AFTER, check.clone()).await.is_err() {
             let all_masters = self.state.lock().servers.in_preferred_order().to_vec();
             for other in all_masters {
-                // The check runs in its own task, so it continues although nobody waits for it.
+                // Start the other master's health check, but do not wait for the result. The health
+                // check runs in its own task, so dropping this future does not stop it.
                 drop(check_master(other));
             }
         }

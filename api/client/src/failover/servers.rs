@@ -16,7 +16,9 @@ const INITIAL_PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause that is enforced between two failovers.
 const MAX_PAUSE: Duration = Duration::from_secs(20);
 
-/// After this time without a failover, the pause between failovers returns to its initial value.
+/// The load balancer enforces a minimum time between two failovers (switches to another master),
+/// and doubles it with each failover. After this long without a failover, that minimum time returns
+/// to `INITIAL_PAUSE`.
 const PAUSE_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// Known masters, in the order in which they are tried.
@@ -35,7 +37,8 @@ impl ServerList {
         Self { order: given.clone(), given, last_failover: None }
     }
 
-    /// Returns the masters in the order in which they are tried.
+    /// Returns the addresses of all known masters, in the order in which the load balancer tries to
+    /// connect to them.
     pub(super) fn in_preferred_order(&self) -> &[SocketAddr] {
         &self.order
     }
