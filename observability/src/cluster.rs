@@ -107,7 +107,7 @@ impl Cluster {
         }
         // A milestone that an earlier version has already reached keeps its revision and time.
         let mut earlier_milestones = std::mem::take(&mut marks.milestones);
-        for milestone in reached_milestones(&object) {
+        for milestone in reached_lifecycle_milestones(&object) {
             let this_write = || can_date_milestones.then(|| modified.clone());
             let mark = earlier_milestones.remove(&milestone).unwrap_or_else(this_write);
             marks.milestones.entry(milestone).or_insert(mark);
@@ -143,7 +143,11 @@ impl Cluster {
     pub fn affected(&self, key: &Key) -> Vec<Key> {
         let Some(object) = self.get(key) else { return Vec::new() };
         let find_referenced = |reference: &Reference| {
-            self.find(Kind::named(&reference.kind)?, &key.namespace, &reference.name)
+            self.get_by_kind_and_name(
+                Kind::named(&reference.kind)?,
+                &key.namespace,
+                &reference.name,
+            )
         };
         let subjects = match key.kind {
             Kind::Event => Vec::from_iter(find_referenced(&object.involved_object)),
@@ -170,7 +174,12 @@ impl Cluster {
         self.objects.get(key).map(AsRef::as_ref)
     }
 
-    pub(crate) fn find(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Object> {
+    pub(crate) fn get_by_kind_and_name(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        name: &str,
+    ) -> Option<&Object> {
         self.get(&Key::new(kind, namespace, name))
     }
 
@@ -190,7 +199,11 @@ impl Cluster {
     /// Returns the owner that is the controller of `object`, if that owner is known.
     pub(crate) fn controlling_owner(&self, object: &Object) -> Option<&Object> {
         let owner = object.controller_reference()?;
-        self.find(Kind::named(&owner.kind)?, &object.metadata.namespace, &owner.name)
+        self.get_by_kind_and_name(
+            Kind::named(&owner.kind)?,
+            &object.metadata.namespace,
+            &owner.name,
+        )
     }
 
     /// Follows the owners of `object` up to its top-level workload, such as a pod's Deployment.
@@ -242,7 +255,7 @@ impl Cluster {
 }
 
 /// Lists the milestones that this version of the object has reached.
-fn reached_milestones(object: &Object) -> Vec<Milestone> {
+fn reached_lifecycle_milestones(object: &Object) -> Vec<Milestone> {
     let endpoints = object
         .ready_endpoints()
         .map(|endpoint| Milestone::Endpoint(endpoint.target_ref.uid.clone()));

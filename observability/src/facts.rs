@@ -209,7 +209,8 @@ impl Sockets {
 
     /// Returns the listening ports that other pods can reach, in ascending order.
     pub fn ports(&self, protocol: &str) -> Vec<u16> {
-        let open = self.listable_sockets(protocol).filter(|socket| !socket.ip().is_loopback());
+        let open =
+            self.sockets_visible_to_users(protocol).filter(|socket| !socket.ip().is_loopback());
         BTreeSet::from_iter(open.map(SocketAddr::port)).into_iter().collect()
     }
 
@@ -221,7 +222,8 @@ impl Sockets {
     /// Describes the result of [`Self::reach`] in words, such as "listens on 5000, not on 80".
     pub fn describe(&self, protocol: &str, port: i64, reach: Reach) -> String {
         let open = self.ports(protocol).into_iter().map(|port| port.to_string());
-        let loopback = self.listable_sockets(protocol).filter(|socket| socket.ip().is_loopback());
+        let loopback =
+            self.sockets_visible_to_users(protocol).filter(|socket| socket.ip().is_loopback());
         let mut listed_ports = Vec::from_iter(open.chain(loopback.map(SocketAddr::to_string)));
         if listed_ports.len() > MAX_LISTED_SOCKETS {
             listed_ports.splice(MAX_LISTED_SOCKETS.., ["…".into()]);
@@ -243,7 +245,7 @@ impl Sockets {
     }
 
     /// Returns the sockets of a protocol that a message may list. A node's own sockets are private.
-    fn listable_sockets(&self, protocol: &str) -> impl Iterator<Item = &SocketAddr> {
+    fn sockets_visible_to_users(&self, protocol: &str) -> impl Iterator<Item = &SocketAddr> {
         self.partition_by_protocol(protocol).0.iter().filter(|_| !self.of_node)
     }
 

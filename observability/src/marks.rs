@@ -55,7 +55,7 @@ pub(crate) struct ObjectHistory {
 impl ObjectHistory {
     /// Returns the write at which the object reached `milestone`. Returns `None` if the object has
     /// not reached it, or if that write is unknown.
-    pub(crate) fn when_reached(&self, milestone: &Milestone) -> Option<&Mark> {
+    pub(crate) fn write_that_reached_milestone(&self, milestone: &Milestone) -> Option<&Mark> {
         self.milestones.get(milestone)?.as_ref()
     }
 }

@@ -516,7 +516,9 @@ impl Container {
     /// Returns the references to ConfigMaps and Secrets in the container's `env` and `envFrom`.
     pub(crate) fn config_map_and_secret_refs(&self) -> impl Iterator<Item = (Kind, &Source)> {
         let references = self.env.iter().map(|variable| &variable.value_from).chain(&self.env_from);
-        references.filter_map(|sources| config_map_or_secret(&sources.config_map, &sources.secret))
+        references.filter_map(|sources| {
+            pick_config_map_or_secret_reference(&sources.config_map, &sources.secret)
+        })
     }
 }
 
@@ -524,8 +526,10 @@ impl Volume {
     pub(crate) fn config_map_and_secret_refs(&self) -> impl Iterator<Item = (Kind, &Source)> {
         let projected = self.projected.sources.iter();
         projected
-            .filter_map(|sources| config_map_or_secret(&sources.config_map, &sources.secret))
-            .chain(config_map_or_secret(&self.config_map, &self.secret))
+            .filter_map(|sources| {
+                pick_config_map_or_secret_reference(&sources.config_map, &sources.secret)
+            })
+            .chain(pick_config_map_or_secret_reference(&self.config_map, &self.secret))
     }
 }
 
@@ -538,7 +542,7 @@ impl ContainerStatus {
 }
 
 /// Returns whichever of the two references is set, together with its kind.
-fn config_map_or_secret<'a>(
+fn pick_config_map_or_secret_reference<'a>(
     config_map: &'a Option<Box<Source>>,
     secret: &'a Option<Box<Source>>,
 ) -> Option<(Kind, &'a Source)> {

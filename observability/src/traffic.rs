@@ -116,23 +116,23 @@ impl Report {
             // The oldest reported pass is new enough, so the rules may have been loaded even
             // earlier.
             Some(0) => RuleLoadState::Applied(None),
-            Some(index) => RuleLoadState::Applied(self.time_of_pass(&self.passes[index])),
+            Some(index) => RuleLoadState::Applied(self.time_of_rule_load(&self.passes[index])),
         }
     }
 
     /// Copies the times of the proxy's passes from an `earlier` report of the same node. Each
     /// report arrives with a different delay, so a recomputed time would change with every report.
-    pub(crate) fn keep_pass_times_from(&mut self, earlier: &Self) {
+    pub(crate) fn copy_rule_load_times_from(&mut self, earlier: &Self) {
         let known: HashMap<_, _> =
             earlier.passes.iter().map(|pass| ((pass.services, pass.slices), pass)).collect();
         for pass in &mut self.passes {
             pass.time = known
                 .get(&(pass.services, pass.slices))
-                .and_then(|earlier_pass| earlier.time_of_pass(earlier_pass));
+                .and_then(|earlier_pass| earlier.time_of_rule_load(earlier_pass));
         }
     }
 
-    fn time_of_pass(&self, pass: &Pass) -> Option<Timestamp> {
+    fn time_of_rule_load(&self, pass: &Pass) -> Option<Timestamp> {
         pass.time.or(self.received.checked_sub(SignedDuration::from_micros(pass.age_micros)).ok())
     }
 }

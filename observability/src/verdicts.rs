@@ -46,9 +46,9 @@ pub fn verdict(cluster: &Cluster, key: &Key, answers: &Answers) -> Option<Verdic
 /// verdict applies.
 pub fn of_trace(cluster: &Cluster, key: &Key, answers: &Answers) -> Vec<(Key, Verdict)> {
     let Some(scope) = Scope::of(cluster, key, DEFAULT_PODS) else { return Vec::new() };
-    let trace = scope.trace_for_card(answers);
+    let trace = scope.trace_for_dashboard(answers);
     let undrawn_object_of =
-        |step: &Step| scope.object_of_step(step).filter(|object| !object.kind.is_drawn());
+        |step: &Step| scope.object_of_trace_step(step).filter(|object| !object.kind.is_drawn());
     let mut verdicts = Vec::new();
     for step in trace.steps.iter().filter(|step| step.state >= State::Warning) {
         if let Some(object) = undrawn_object_of(step) {

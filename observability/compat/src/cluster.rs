@@ -18,7 +18,7 @@ impl Key {
     }
 
     /// Converts this key into the key type of `skiff-observability`.
-    pub(crate) fn current(&self) -> current::Key {
+    pub(crate) fn to_current_key(&self) -> current::Key {
         current::Key::new(self.kind.current(), &self.namespace, &self.name)
     }
 }
@@ -35,11 +35,11 @@ impl Default for Cluster {
 
 impl Cluster {
     pub fn revision(&self, key: &Key) -> Option<u64> {
-        self.0.revision(&key.current())
+        self.0.revision(&key.to_current_key())
     }
 
     pub fn put(&mut self, key: &Key, version: Version<'_>) -> serde_json::Result<()> {
-        self.0.put(&key.current(), version)
+        self.0.put(&key.to_current_key(), version)
     }
 
     pub fn size(&self) -> usize {
@@ -47,7 +47,7 @@ impl Cluster {
     }
 
     pub fn remove(&mut self, key: &Key) {
-        self.0.remove(&key.current());
+        self.0.remove(&key.to_current_key());
     }
 
     pub fn agents(&self) -> impl Iterator<Item = &str> {
@@ -58,6 +58,6 @@ impl Cluster {
         let to_released_key = |current::Key { kind, namespace, name }| {
             Some(Key { kind: Kind::named(kind.name())?, namespace, name })
         };
-        self.0.affected(&key.current()).into_iter().filter_map(to_released_key).collect()
+        self.0.affected(&key.to_current_key()).into_iter().filter_map(to_released_key).collect()
     }
 }

@@ -43,11 +43,11 @@ pub mod picture {
     use crate::traffic::Reports;
 
     pub fn id(key: &Key) -> String {
-        current::id(&key.current())
+        current::id(&key.to_current_key())
     }
 
     pub fn item(cluster: &Cluster, key: &Key) -> Option<Item> {
-        current::item(&cluster.0, &key.current())
+        current::item(&cluster.0, &key.to_current_key())
     }
 
     pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {

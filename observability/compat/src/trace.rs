@@ -93,13 +93,13 @@ impl Answers {
 
 impl Trace {
     pub fn absent(key: &Key) -> Self {
-        convert_via_json(&current::Trace::absent(&key.current()))
+        convert_via_json(&current::Trace::absent(&key.to_current_key()))
     }
 }
 
 impl<'a> Scope<'a> {
     pub fn of(cluster: &'a Cluster, key: &Key, max_pods: usize) -> Option<Self> {
-        current::Scope::of(&cluster.0, &key.current(), max_pods).map(Self)
+        current::Scope::of(&cluster.0, &key.to_current_key(), max_pods).map(Self)
     }
 
     pub fn questions(&self) -> Questions {

@@ -18,7 +18,7 @@ pub fn decided_by(actor: &str, action: &str) -> Step {
                 .split(' ')
                 .all(|word| action.split(' ').any(|action_word| action_word == word))
     };
-    let mut rows = table_section_of(actor).skip(1).map(split_into_columns);
+    let mut rows = source_table_lines_for_component(actor).skip(1).map(split_into_columns);
     let row = rows.find(|[pattern, ..]| applies(pattern)).unwrap_or_default();
     let [_, file, function, rule] = row.map(str::to_owned);
     Step { file, function, rule, ..Step::default() }
@@ -30,15 +30,16 @@ pub fn decided_by(actor: &str, action: &str) -> Step {
 pub fn subjects<'a>(controller: &str, key: &'a str) -> Vec<[&'a str; 4]> {
     let key = key.split_once('(').map_or(key, |(_, inner)| inner).trim_matches([')', '"']);
     let (namespace, name) = key.split_once('/').unwrap_or(("", key));
-    let resources =
-        table_section_of(controller).take(1).flat_map(|heading| heading.split(' ').skip(1));
+    let resources = source_table_lines_for_component(controller)
+        .take(1)
+        .flat_map(|heading| heading.split(' ').skip(1));
     let resources = resources.map(|resource| resource.split_once('/').unwrap_or(("", resource)));
     resources.map(|(group, resource)| [group, resource, namespace, name]).collect()
 }
 
 /// Returns the lines of `sources.txt` that belong to the component `actor`: first its heading, and
 /// then its rows.
-fn table_section_of(actor: &str) -> impl Iterator<Item = &'static str> {
+fn source_table_lines_for_component(actor: &str) -> impl Iterator<Item = &'static str> {
     let names =
         |text: &'static str| text.split_whitespace().take(1).flat_map(|actors| actors.split(','));
     let section = TABLE.split("\n= ").skip(1).find(|text| names(text).any(|name| name == actor));

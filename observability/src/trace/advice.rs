@@ -32,7 +32,7 @@ impl Finding {
 
     /// Marks `step` as failed. The step's message is the `symptom` followed by this finding's
     /// cause, and its advice is this finding's remedy.
-    pub(super) fn into_failed_step(self, step: Step, symptom: &str) -> Step {
+    pub(super) fn into_failed_trace_step(self, step: Step, symptom: &str) -> Step {
         step.failed(&format!("{symptom}. {}", self.cause), &self.remedy)
     }
 }
@@ -44,7 +44,7 @@ pub(super) fn contains_any_phrase(text: &str, parts: &[&str]) -> bool {
 }
 
 /// Joins the first few items with `separator`. If there are more items, the list ends with "more".
-pub(super) fn join_first_items(
+pub(super) fn join_as_truncated_list(
     items: impl IntoIterator<Item: ToString>,
     separator: &str,
 ) -> String {
@@ -126,7 +126,7 @@ pub(super) fn rejected_pod_remedy(message: &str, lookup: ReferenceLookup<'_>) ->
              limitrange -n {namespace}"
         )
     } else {
-        lookup.remedy_for_error(message).unwrap_or_default()
+        lookup.advice_for_missing_object_or_key(message).unwrap_or_default()
     }
 }
 
@@ -139,16 +139,17 @@ pub(super) fn unschedulable_pod_remedy(
     // a volume provisioner. Use the message only if the scheduler has no specific fix.
     let has_no_specific_fix =
         explanation.changes.iter().all(|change| change.starts_with(SOLVE_THIS));
-    lookup.remedy_for_error(&explanation.message).filter(|_| has_no_specific_fix).unwrap_or_else(
-        || {
+    lookup
+        .advice_for_missing_object_or_key(&explanation.message)
+        .filter(|_| has_no_specific_fix)
+        .unwrap_or_else(|| {
             let mut changes = explanation.changes.join(". Or ") + ".";
             if let Some(first) = changes.get_mut(..1) {
                 first.make_ascii_uppercase();
             }
             missing_cpu_unit_hint(lookup.referrer, &explanation.message).unwrap_or_default()
                 + &changes
-        },
-    )
+        })
 }
 
 /// Returns a hint if a pod does not fit because its CPU request lacks the unit, as in `cpu: 500`
@@ -197,7 +198,7 @@ pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>)
             "Check that the CSI driver's attacher and the driver's pod on node {node} are \
              running, and read their logs: skiffctl get pods -A -o wide"
         )
-    } else if let Some(advice) = lookup.remedy_for_error(&event.message) {
+    } else if let Some(advice) = lookup.advice_for_missing_object_or_key(&event.message) {
         advice
     } else if error_has(&[messages::UNSUPPORTED_VOLUME]) {
         "Use another kind of volume, such as a PersistentVolumeClaim with a file system.".into()

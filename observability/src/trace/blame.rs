@@ -15,10 +15,10 @@ use crate::object::Object;
 
 impl<'a> Scope<'a> {
     /// Returns the object that a step is about, if that object exists in the trace's namespace.
-    pub(crate) fn object_of_step(&self, step: &Step) -> Option<&'a Object> {
+    pub(crate) fn object_of_trace_step(&self, step: &Step) -> Option<&'a Object> {
         let (kind_name, name) = step.object.split_once('/')?;
         let kind = Kind::ALL.iter().find(|kind| kind.name().eq_ignore_ascii_case(kind_name))?;
-        self.cluster.find(*kind, &self.root.metadata.namespace, name)
+        self.cluster.get_by_kind_and_name(*kind, &self.root.metadata.namespace, name)
     }
 
     /// Returns whether a step reports a fault of a neighbour. A neighbour is another object that
@@ -28,7 +28,7 @@ impl<'a> Scope<'a> {
         if step.state < State::Warning {
             return false;
         }
-        let Some(object) = self.object_of_step(step) else { return false };
+        let Some(object) = self.object_of_trace_step(step) else { return false };
         let root_kind = self.root.kind;
         let is_service_or_route = root_kind == Kind::Service || root_kind.is_route();
         match object.kind {
@@ -50,7 +50,7 @@ impl<'a> Scope<'a> {
     /// Service does not count if another Service in front of the object works.
     pub(super) fn blocks_requests(&self, step: &Step, has_working_service: bool) -> bool {
         let is_service =
-            self.object_of_step(step).is_some_and(|object| object.kind == Kind::Service);
+            self.object_of_trace_step(step).is_some_and(|object| object.kind == Kind::Service);
         step.state == State::Failed && !(is_service && has_working_service)
     }
 
@@ -65,7 +65,8 @@ impl<'a> Scope<'a> {
 
     /// Returns whether the trace shows at least one pod of the top-level `workload`.
     pub(super) fn follows_pods_of(&self, workload: &Object) -> bool {
-        self.followed_pods().any(|pod| std::ptr::eq(self.cluster.top_level_owner(pod), workload))
+        self.pods_shown_in_trace()
+            .any(|pod| std::ptr::eq(self.cluster.top_level_owner(pod), workload))
     }
 
     /// Puts the name of the object that must be changed in front of a step's advice, as in
@@ -73,7 +74,7 @@ impl<'a> Scope<'a> {
     /// because the workload contains the pod template.
     pub(super) fn prefix_advice_with_object(&self, step: &mut Step) {
         let Some(advice) = &step.advice else { return };
-        let Some(object) = self.object_of_step(step) else { return };
+        let Some(object) = self.object_of_trace_step(step) else { return };
         let object_to_change =
             if object.kind == Kind::Pod { self.cluster.top_level_owner(object) } else { object };
         let needs_name = match step.stage {

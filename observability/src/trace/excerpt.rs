@@ -60,7 +60,7 @@ pub(super) fn most_relevant_lines(log: &str) -> Vec<String> {
     let lines = log.split(['\n', '\r']).map(sanitize_for_terminal);
     let lines = Vec::from_iter(lines.filter(|line| !line.is_empty()));
     let mut chosen: Vec<usize> = Vec::new();
-    for index in indexes_by_relevance(&lines) {
+    for index in rank_lines_that_explain_failure(&lines) {
         if chosen.len() < MAX_LINES && chosen.iter().all(|&other| lines[other] != lines[index]) {
             chosen.push(index);
         }
@@ -78,7 +78,7 @@ pub(super) fn most_relevant_lines(log: &str) -> Vec<String> {
 }
 
 /// Returns the indexes of the log lines that are worth showing, with the most relevant line first.
-fn indexes_by_relevance(lines: &[String]) -> Vec<usize> {
+fn rank_lines_that_explain_failure(lines: &[String]) -> Vec<usize> {
     let Some(last) = lines.len().checked_sub(1) else { return Vec::new() };
     let rated = lines.iter().enumerate().map(|(index, line)| (error_severity(line), index));
     let mut errors = Vec::from_iter(rated.filter(|(severity, _)| *severity > 0));

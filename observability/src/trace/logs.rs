@@ -55,7 +55,9 @@ impl<'a> Scope<'a> {
         let mut logs = BTreeMap::new();
         for (pod, status) in self.followed_containers() {
             let Some(log) = container_log(answers, pod, &status.name) else { continue };
-            let Some(step) = step_explained_by_log(&trace, pod, status) else { continue };
+            let Some(step) = find_trace_step_for_container_log(&trace, pod, status) else {
+                continue;
+            };
             let lines = excerpt::most_relevant_lines(log);
             if !lines.is_empty() {
                 let container = status.name.clone();
@@ -104,7 +106,7 @@ impl<'a> Scope<'a> {
     }
 
     fn followed_containers(&self) -> impl Iterator<Item = (&'a Object, &'a ContainerStatus)> {
-        self.followed_pods()
+        self.pods_shown_in_trace()
             .flat_map(|pod| pod.all_container_statuses().map(move |status| (pod, status)))
     }
 }
@@ -135,7 +137,7 @@ fn is_regular_init_container(pod: &Object, status: &ContainerStatus) -> bool {
 
 /// Finds the step to which a container's log excerpt belongs. This step reports a problem of the
 /// container run whose log was read.
-fn step_explained_by_log<'a>(
+fn find_trace_step_for_container_log<'a>(
     trace: &'a Trace,
     pod: &Object,
     status: &ContainerStatus,

@@ -147,7 +147,9 @@ impl<'a> Scope<'a> {
                     && !list(Kind::Pod).any(|pod| service.selects_pod(pod))
             };
             services.extend(
-                cluster.find(Kind::Service, &key.namespace, &key.name).filter(selects_nothing),
+                cluster
+                    .get_by_kind_and_name(Kind::Service, &key.namespace, &key.name)
+                    .filter(selects_nothing),
             );
         }
         Some(Self { cluster, root, intermediate, pods, max_pods, services })
@@ -159,19 +161,23 @@ impl<'a> Scope<'a> {
         let failure = self.intermediate.unwrap_or(self.root).condition("ReplicaFailure");
         let missing_at_creation =
             failure.and_then(|condition| references::missing_object_in(&condition.message));
-        let pod_references =
-            self.followed_pods().flat_map(|pod| references::objects_needed_by(self.cluster, pod));
+        let pod_references = self
+            .pods_shown_in_trace()
+            .flat_map(|pod| references::objects_needed_by(self.cluster, pod));
         let referenced = BTreeSet::from_iter(pod_references.chain(missing_at_creation));
         let missing = referenced.into_iter().filter(|(kind, name)| {
             self.cluster.may_read(*kind)
-                && self.cluster.find(*kind, &self.root.metadata.namespace, name).is_none()
+                && self
+                    .cluster
+                    .get_by_kind_and_name(*kind, &self.root.metadata.namespace, name)
+                    .is_none()
         });
         missing.map(|(kind, name)| (kind, name.to_owned())).take(MAX_LOOKUPS).collect()
     }
 
     /// Computes the trace from the objects in this scope and the facts in `answers`.
     pub fn trace(&self, answers: &Answers) -> Trace {
-        let steps = self.collect_steps(answers);
+        let steps = self.collect_sorted_trace_steps(answers);
         let has_working_service = self.has_working_service(&steps);
         self.build_trace(steps, |step| {
             self.is_fault_of_neighbour(step) && !self.blocks_requests(step, has_working_service)
@@ -180,19 +186,21 @@ impl<'a> Scope<'a> {
 
     /// Computes the trace for the object's card in the dashboard. A fault of a neighbouring object,
     /// such as a Service in front of a Deployment, never changes the state of this trace.
-    pub(crate) fn trace_for_card(&self, answers: &Answers) -> Trace {
-        self.build_trace(self.collect_steps(answers), |step| self.is_fault_of_neighbour(step))
+    pub(crate) fn trace_for_dashboard(&self, answers: &Answers) -> Trace {
+        self.build_trace(self.collect_sorted_trace_steps(answers), |step| {
+            self.is_fault_of_neighbour(step)
+        })
     }
 
-    fn collect_steps(&self, answers: &Answers) -> Vec<Step> {
+    fn collect_sorted_trace_steps(&self, answers: &Answers) -> Vec<Step> {
         let mut steps = workload::steps(self, answers);
         steps.extend(progress::steps(self, answers));
         steps.extend(related::steps(self, answers));
-        for pod in self.followed_pods() {
-            steps.extend(pod::steps(self, pod, answers));
+        for pod in self.pods_shown_in_trace() {
+            steps.extend(pod::build_pod_trace_steps(self, pod, answers));
         }
-        steps.extend(pod::terminating_pod_step(self, answers));
-        steps.extend(network::steps(self, answers));
+        steps.extend(pod::diagnose_terminating_pod(self, answers));
+        steps.extend(network::build_network_trace_steps(self, answers));
         sort_and_time_steps(&mut steps);
         steps.iter_mut().for_each(|step| self.prefix_advice_with_object(step));
         steps
@@ -222,7 +230,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Returns the pods whose steps the trace shows.
-    fn followed_pods(&self) -> impl Iterator<Item = &'a Object> {
+    fn pods_shown_in_trace(&self) -> impl Iterator<Item = &'a Object> {
         self.pods.iter().copied().take(self.max_pods)
     }
 

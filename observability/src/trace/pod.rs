@@ -25,9 +25,13 @@ const VOLUME_FAILURE_REASONS: &[&str] =
     &[reasons::FAILED_MOUNT, kubelet::FILESYSTEM_MISMATCH, kubelet::FAILED_MAP_VOLUME];
 
 /// Returns all steps of one pod, followed by the warnings about it.
-pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<Step> {
+pub(super) fn build_pod_trace_steps(
+    scope: &Scope<'_>,
+    pod: &Object,
+    answers: &Answers,
+) -> Vec<Step> {
     let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: pod };
-    let mut steps = startup_steps(scope, lookup);
+    let mut steps = diagnose_pod_startup(scope, lookup);
     if scope
         .cluster
         .controlling_owner(pod)
@@ -48,7 +52,7 @@ pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<S
             [
                 unmounted_volume_warning(pod),
                 lingering_sidecar_warning(pod, answers),
-                resize_or_event_warning(lookup),
+                warn_about_pending_resize_or_node_event(lookup),
             ]
             .into_iter()
             .flatten(),
@@ -61,7 +65,7 @@ pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<S
 ///
 /// Only a StatefulSet waits for such a pod. For other workloads that still have pods, only a
 /// failure is reported, and only as a warning.
-pub(super) fn terminating_pod_step(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
+pub(super) fn diagnose_terminating_pod(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let is_awaited = scope.root.kind == Kind::StatefulSet;
     let owners = scope.cluster.owned_objects(scope.root, Kind::ReplicaSet).chain([scope.root]);
     let pods = owners.flat_map(|owner| scope.cluster.owned_objects(owner, Kind::Pod));
@@ -69,7 +73,8 @@ pub(super) fn terminating_pod_step(scope: &Scope<'_>, answers: &Answers) -> Opti
         .filter(|pod| pod.is_terminating())
         .min_by_key(|pod| pod.metadata.deletion_timestamp)?;
     let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: pod };
-    let step = node_problem_step(lookup, &[]).or_else(|| progress::deletion_step(pod, answers))?;
+    let step =
+        diagnose_node_problem(lookup, &[]).or_else(|| progress::deletion_step(pod, answers))?;
     if is_awaited || scope.pods.is_empty() {
         return Some(step);
     }
@@ -77,18 +82,19 @@ pub(super) fn terminating_pod_step(scope: &Scope<'_>, answers: &Answers) -> Opti
 }
 
 /// Returns the steps of a pod's start, up to the first step that is waiting or has failed.
-fn startup_steps(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
+fn diagnose_pod_startup(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
     let pod = lookup.referrer;
     let explanation = lookup.answers.explanations.get(&pod.metadata.uid);
-    let mut steps =
-        Vec::from_iter((scope.root.kind != Kind::Pod).then(|| workload::creation_step(pod)));
+    let mut steps = Vec::from_iter(
+        (scope.root.kind != Kind::Pod).then(|| workload::describe_object_creation(pod)),
+    );
     if pod.spec.node_name.is_empty() {
-        steps.push(unscheduled_step(lookup, explanation));
+        steps.push(diagnose_unscheduled_pod(lookup, explanation));
         return steps;
     }
-    steps.push(scheduled_step(pod, explanation));
+    steps.push(describe_node_assignment(pod, explanation));
     let events = scope.cluster.events_about(pod);
-    steps.extend(node_problem_step(lookup, &events));
+    steps.extend(diagnose_node_problem(lookup, &events));
     if pod.is_terminating() {
         return steps;
     }
@@ -96,13 +102,18 @@ fn startup_steps(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
     for (index, spec) in pod.all_containers().enumerate().take(MAX_CONTAINERS) {
         // Each init container waits for the steps before it. The regular containers then start
         // together, so they do not wait for each other.
-        if index <= init_count && steps.iter().any(Step::blocks_later_steps) {
+        if index <= init_count && steps.iter().any(Step::is_waiting_or_failed) {
             break;
         }
         let is_regular_init = index < init_count && spec.restart_policy != "Always";
-        steps.extend(container::steps(lookup, spec, is_regular_init, &events));
+        steps.extend(container::build_container_trace_steps(
+            lookup,
+            spec,
+            is_regular_init,
+            &events,
+        ));
     }
-    if !steps.iter().any(Step::blocks_later_steps) && pod.status.phase != "Succeeded" {
+    if !steps.iter().any(Step::is_waiting_or_failed) && pod.status.phase != "Succeeded" {
         steps.push(readiness_step(pod));
     }
     // Timestamps in objects are rounded to seconds, so a step could appear earlier than its cause.
@@ -117,7 +128,7 @@ fn startup_steps(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
     steps
 }
 
-fn scheduled_step(pod: &Object, explanation: Option<&Explanation>) -> Step {
+fn describe_node_assignment(pod: &Object, explanation: Option<&Explanation>) -> Step {
     let mut message = format!("Assigned to {}", pod.spec.node_name);
     match explanation.map(|explanation| (explanation, &explanation.ranking[..])) {
         Some((explanation, [first, second, ..])) => {
@@ -136,12 +147,15 @@ fn scheduled_step(pod: &Object, explanation: Option<&Explanation>) -> Step {
     let rounded_time =
         pod.condition("PodScheduled").and_then(|condition| condition.last_transition_time);
     Step::new(Stage::Scheduler, pod, "")
-        .with_time(pod.marks.when_reached(&Milestone::Scheduled), rounded_time)
-        .done(&message)
+        .with_time(pod.marks.write_that_reached_milestone(&Milestone::Scheduled), rounded_time)
+        .done_with_message(&message)
 }
 
 /// Returns the scheduler's step for a pod that has no node yet.
-fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanation>) -> Step {
+fn diagnose_unscheduled_pod(
+    lookup: ReferenceLookup<'_>,
+    explanation: Option<&Explanation>,
+) -> Step {
     let pod = lookup.referrer;
     let step = Step::new(Stage::Scheduler, pod, "");
     match (
@@ -166,12 +180,12 @@ fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanatio
         // Another scheduler is responsible for the pod, so only the pod's condition contains the
         // reason.
         (Some((Verdict::Ignored, _)), Some(refusal)) => step.failed(&refusal.message, ""),
-        (Some((Verdict::Ignored, explanation)), None) => step.waiting(&explanation.message),
+        (Some((Verdict::Ignored, explanation)), None) => step.mark_as_waiting(&explanation.message),
         (Some((Verdict::Preempting, _)), _) => {
-            step.waiting("Other pods are being terminated to make room for this pod")
+            step.mark_as_waiting("Other pods are being terminated to make room for this pod")
         }
         (Some((Verdict::Schedulable, explanation)), _) if explanation.node.is_some() => {
-            step.waiting(&explanation.message)
+            step.mark_as_waiting(&explanation.message)
         }
         (None, Some(condition)) => step.failed(
             &condition.message,
@@ -180,13 +194,13 @@ fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanatio
                 advice::command_arguments_for(pod)
             ),
         ),
-        _ => step.waiting("Waiting for a node"),
+        _ => step.mark_as_waiting("Waiting for a node"),
     }
 }
 
 /// Returns a failed step if the pod's node cannot run the pod's containers, for example because the
 /// node is not ready or cannot mount a volume.
-fn node_problem_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
+fn diagnose_node_problem(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
     let ReferenceLookup { cluster, referrer: pod, .. } = lookup;
     let step = Step::new(Stage::Node, pod, "");
     let status = &pod.status;
@@ -200,7 +214,7 @@ fn node_problem_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<
     if skiff_api::pod::is_terminal_phase(&status.phase) {
         return None;
     }
-    match cluster.find(Kind::Node, "", name) {
+    match cluster.get_by_kind_and_name(Kind::Node, "", name) {
         Some(node) if !node.has_true_condition("Ready") => {
             return Some(
                 step.failed(
@@ -229,12 +243,15 @@ fn node_problem_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<
     if is_prepared {
         return None;
     }
-    setup_failure_step(lookup, events)
+    diagnose_volume_or_sandbox_failure(lookup, events)
 }
 
 /// Returns a failed step if the node could not set up the pod's volumes or its sandbox. The pod's
 /// `events` must be sorted newest first.
-fn setup_failure_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
+fn diagnose_volume_or_sandbox_failure(
+    lookup: ReferenceLookup<'_>,
+    events: &[&Object],
+) -> Option<Step> {
     let pod = lookup.referrer;
     // Ignore the Events before the newest Event about a container. That Event proves that the
     // earlier setup failures are resolved.
@@ -277,7 +294,10 @@ fn setup_failure_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option
                  automatically."
             )
         };
-        (Stage::Node, lookup.remedy_for_error(&failure.message).unwrap_or(fallback_advice))
+        (
+            Stage::Node,
+            lookup.advice_for_missing_object_or_key(&failure.message).unwrap_or(fallback_advice),
+        )
     } else {
         (Stage::Volume, advice::volume_failure_remedy(failure, lookup))
     };
@@ -295,14 +315,17 @@ fn readiness_step(pod: &Object) -> Step {
             } else {
                 "Ready: the pod has no readiness probe"
             };
-            step.with_time(pod.marks.when_reached(&Milestone::Ready), ready.last_transition_time)
-                .done(message)
+            step.with_time(
+                pod.marks.write_that_reached_milestone(&Milestone::Ready),
+                ready.last_transition_time,
+            )
+            .done_with_message(message)
         }
         Some(ready) if ready.reason == reasons::READINESS_GATES_NOT_READY => step.failed(
             &ready.message,
             "Run the controller that sets this condition, or remove spec.readinessGates.",
         ),
-        _ => step.waiting("The pod is not ready yet"),
+        _ => step.mark_as_waiting("The pod is not ready yet"),
     }
 }
 
@@ -347,7 +370,7 @@ fn lingering_sidecar_warning(pod: &Object, answers: &Answers) -> Option<Step> {
 
 /// Warns about a pending resize, or about a recent Event of the node that the pod's status does not
 /// show.
-fn resize_or_event_warning(
+fn warn_about_pending_resize_or_node_event(
     ReferenceLookup { cluster, answers, referrer: pod }: ReferenceLookup<'_>,
 ) -> Option<Step> {
     let step = Step::new(Stage::Node, pod, "warning");

@@ -3,7 +3,7 @@
 
 use skiff_api::reasons;
 
-use super::advice::{self, join_first_items};
+use super::advice::{self, join_as_truncated_list};
 use super::{
     Answers, NORMAL_DELAY_SECONDS, Scope, Stage, State, Step, count_with_noun, pod_status,
 };
@@ -17,11 +17,13 @@ const TOO_MANY_ACTIVE_JOBS: usize = 3;
 /// Returns the steps that describe the traced object as a whole, such as its rollout.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let kind_specific_steps = match scope.root.kind {
-        Kind::Deployment => [deployment_rollout_step(scope), None],
+        Kind::Deployment => [diagnose_deployment_rollout(scope), None],
         Kind::StatefulSet => {
-            [pending_update_step(scope), governing_service_warning(scope, scope.root)]
+            [diagnose_pods_with_old_template(scope), governing_service_warning(scope, scope.root)]
         }
-        Kind::DaemonSet => [pending_update_step(scope), excluded_nodes_step(scope)],
+        Kind::DaemonSet => {
+            [diagnose_pods_with_old_template(scope), describe_nodes_excluded_by_daemon_set(scope)]
+        }
         Kind::CronJob => [cron_job_warning(scope, answers), None],
         Kind::Service => [
             stateful_set_of_service(scope)
@@ -49,9 +51,9 @@ pub(super) fn deletion_step(object: &Object, answers: &Answers) -> Option<Step> 
         !name.contains("kubernetes.io/")
             && !["foregroundDeletion", "orphan"].contains(&name.as_str())
     };
-    let custom_finalizers = join_first_items(finalizers.iter().filter(is_third_party), ", ");
+    let custom_finalizers = join_as_truncated_list(finalizers.iter().filter(is_third_party), ", ");
     Some(match seconds_overdue {
-        Some(seconds) if seconds < -NORMAL_DELAY_SECONDS => step.waiting(
+        Some(seconds) if seconds < -NORMAL_DELAY_SECONDS => step.mark_as_waiting(
             "The pod is being deleted. If a container ignores SIGTERM or has a slow preStop \
              hook, this can take all of terminationGracePeriodSeconds",
         ),
@@ -63,10 +65,10 @@ pub(super) fn deletion_step(object: &Object, answers: &Answers) -> Option<Step> 
                 advice::command_arguments_for(object)
             ),
         ),
-        _ if finalizers.is_empty() => step.waiting("The object is being deleted"),
-        _ => step.waiting(&format!(
+        _ if finalizers.is_empty() => step.mark_as_waiting("The object is being deleted"),
+        _ => step.mark_as_waiting(&format!(
             "The object is being deleted, and waits for the finalizer {}",
-            join_first_items(finalizers, ", ")
+            join_as_truncated_list(finalizers, ", ")
         )),
     })
 }
@@ -80,7 +82,7 @@ pub(super) fn has_outdated_template(pod: &Object, owner: &Object) -> bool {
 }
 
 /// Returns a step for a Deployment's rollout that is in progress or stuck.
-fn deployment_rollout_step(scope: &Scope<'_>) -> Option<Step> {
+fn diagnose_deployment_rollout(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let revision = &scope.intermediate?.metadata.annotations.revision;
     let step = Step::new(Stage::Controller, root, "rollout");
@@ -104,7 +106,7 @@ fn deployment_rollout_step(scope: &Scope<'_>) -> Option<Step> {
         ));
     }
     (!old_pods.is_empty()).then(|| {
-        step.waiting(&format!(
+        step.mark_as_waiting(&format!(
             "Rolling out revision {revision}: {} to replace",
             count_with_noun(old_pods.len(), "pod")
         ))
@@ -113,7 +115,7 @@ fn deployment_rollout_step(scope: &Scope<'_>) -> Option<Step> {
 
 /// Returns a step if some pods of a StatefulSet or DaemonSet still use an old template. The step is
 /// a warning if the update strategy keeps these pods from being updated.
-fn pending_update_step(scope: &Scope<'_>) -> Option<Step> {
+fn diagnose_pods_with_old_template(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let strategy = &scope.root.spec.update_strategy;
     let outdated_pods = match root.kind {
@@ -138,7 +140,7 @@ fn pending_update_step(scope: &Scope<'_>) -> Option<Step> {
             &format!("{message}, because the rolling update stops at partition {partition}"),
             "To update all pods, set updateStrategy.rollingUpdate.partition to 0.",
         ),
-        _ => step.waiting(&message),
+        _ => step.mark_as_waiting(&message),
     })
 }
 
@@ -153,7 +155,8 @@ fn stateful_set_of_service<'a>(scope: &Scope<'a>) -> Option<&'a Object> {
 fn governing_service_warning(scope: &Scope<'_>, stateful_set: &Object) -> Option<Step> {
     let cluster = scope.cluster;
     let name = &stateful_set.spec.service_name;
-    let service = cluster.find(Kind::Service, &stateful_set.metadata.namespace, name);
+    let service =
+        cluster.get_by_kind_and_name(Kind::Service, &stateful_set.metadata.namespace, name);
     let (fault, remedy) = match service {
         _ if name.is_empty() || !cluster.may_read(Kind::Service) => return None,
         None => (
@@ -185,7 +188,7 @@ fn governing_service_warning(scope: &Scope<'_>, stateful_set: &Object) -> Option
 
 /// Returns a step that lists the nodes on which a DaemonSet does not run a pod, because its
 /// template excludes them.
-fn excluded_nodes_step(scope: &Scope<'_>) -> Option<Step> {
+fn describe_nodes_excluded_by_daemon_set(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let has_all_pods =
         usize::try_from(root.status.desired_number_scheduled) == Ok(scope.pods.len());
@@ -199,7 +202,7 @@ fn excluded_nodes_step(scope: &Scope<'_>) -> Option<Step> {
         Some(taint) => format!("{} (it has the taint {taint})", node.name()),
         None => node.name().to_owned(),
     };
-    let nodes = join_first_items(omitted.map(with_reason), ", ");
+    let nodes = join_as_truncated_list(omitted.map(with_reason), ", ");
     (has_all_pods
         && !nodes_with_pod.is_empty()
         && !nodes_with_pod.contains("")
@@ -207,7 +210,7 @@ fn excluded_nodes_step(scope: &Scope<'_>) -> Option<Step> {
     .then(|| {
         let message =
             format!("The DaemonSet's nodeSelector, affinity and tolerations leave out {nodes}");
-        Step::new(Stage::Controller, root, "nodes").done(&message)
+        Step::new(Stage::Controller, root, "nodes").done_with_message(&message)
     })
 }
 
@@ -271,7 +274,7 @@ fn evicted_pod_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let evicted = pods
         .filter(|pod| pod.status.reason == reasons::EVICTED && answers.was_written_recently(pod));
     let pod = evicted.max_by_key(|pod| pod.marks.created.revision)?;
-    (!scope.followed_pods().any(|shown| shown.status.reason == reasons::EVICTED)).then(|| {
+    (!scope.pods_shown_in_trace().any(|shown| shown.status.reason == reasons::EVICTED)).then(|| {
         let message = format!("Evicted: {}", pod.status.message);
         Step::new(Stage::Node, pod, "").warning(&message, &advice::terminated_by_node_remedy(pod))
     })

@@ -79,7 +79,7 @@ impl Answers {
             if let Ok(report) = report
                 && let Some(Ok(earlier)) = self.reports.get(node)
             {
-                report.keep_pass_times_from(earlier);
+                report.copy_rule_load_times_from(earlier);
             }
         }
         *self = Self { explanations: std::mem::take(&mut self.explanations), ..new };
@@ -90,12 +90,12 @@ impl Scope<'_> {
     /// Lists the facts that the trace needs in addition to the objects, such as logs and the
     /// reports of nodes.
     pub fn questions(&self) -> Questions {
-        let pods = self.followed_pods().map(|pod| PodQuestion {
+        let pods = self.pods_shown_in_trace().map(|pod| PodQuestion {
             name: pod.name().to_owned(),
             uid: pod.metadata.uid.clone(),
             pending_at: pod.spec.node_name.is_empty().then_some(pod.marks.modified.revision),
         });
-        let facts = network::pods_needing_facts(self);
+        let facts = network::pods_to_query_for_sockets_and_images(self);
         let mut questions = Questions { pods: pods.collect(), facts, ..Questions::default() };
         questions.missing =
             [network::missing_network_objects(self), self.missing_referenced_objects()].concat();
@@ -109,7 +109,7 @@ impl Scope<'_> {
             };
         }
         if questions.revisions != Revisions::default() || self.root.kind.is_route() {
-            let hosts = self.followed_pods().map(|pod| pod.spec.node_name.as_str());
+            let hosts = self.pods_shown_in_trace().map(|pod| pod.spec.node_name.as_str());
             let hosts: BTreeSet<&str> = hosts.filter(|node| !node.is_empty()).collect();
             // The number of nodes is limited, so the nodes of the followed pods come first.
             let (mut nodes, others): (Vec<_>, Vec<_>) =

@@ -4,7 +4,7 @@
 use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE, NO_KEY_FOR_VOLUME};
 
 use super::Answers;
-use super::advice::join_first_items;
+use super::advice::join_as_truncated_list;
 use crate::cluster::Cluster;
 use crate::kind::Kind;
 use crate::names::nearest;
@@ -22,7 +22,7 @@ pub(super) struct ReferenceLookup<'a> {
 impl ReferenceLookup<'_> {
     /// Returns advice for an error about a missing object or key, such as
     /// `configmap "settings" not found`. Returns `None` for any other error.
-    pub(super) fn remedy_for_error(self, message: &str) -> Option<String> {
+    pub(super) fn advice_for_missing_object_or_key(self, message: &str) -> Option<String> {
         if message.contains(NO_KEY_FOR_VARIABLE) || message.contains(NO_KEY_FOR_VOLUME) {
             let hint = self.missing_key_hint(message).unwrap_or_default();
             return Some(format!(
@@ -109,7 +109,7 @@ impl ReferenceLookup<'_> {
                     format!(
                         "{} has the keys {}. ",
                         object.kind_and_name(),
-                        join_first_items(object.data_keys(), ", ")
+                        join_as_truncated_list(object.data_keys(), ", ")
                     )
                 }
             })
@@ -117,7 +117,7 @@ impl ReferenceLookup<'_> {
     }
 
     fn find_in_namespace(&self, kind: Kind, name: &str) -> Option<&Object> {
-        self.cluster.find(kind, &self.referrer.metadata.namespace, name)
+        self.cluster.get_by_kind_and_name(kind, &self.referrer.metadata.namespace, name)
     }
 }
 

@@ -5,7 +5,7 @@ use skiff_api::messages::BLOCKING_CLAIM;
 use skiff_api::reasons;
 use skiff_api::selector::LabelSelector;
 
-use super::advice::{self, join_first_items};
+use super::advice::{self, join_as_truncated_list};
 use super::references::ReferenceLookup;
 use super::workload::is_scaled_to_zero_by_policy;
 use super::{Answers, Scope, Stage, Step, count_with_noun};
@@ -24,7 +24,7 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let list = |kind| cluster.list(kind, &root.metadata.namespace);
     let is_root = |object: &Object| std::ptr::eq(object, root);
     let concerns_trace = |object: &&Object| {
-        is_root(object) || scope.followed_pods().any(|pod| applies_to_pod(object, pod))
+        is_root(object) || scope.pods_shown_in_trace().any(|pod| applies_to_pod(object, pod))
     };
     let scales_root = |autoscaler: &&Object| {
         let target = &autoscaler.spec.scale_target_ref;
@@ -45,10 +45,10 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
         .filter_map(|claim| claim_step(scope, answers, claim));
     let budgets = list(Kind::PodDisruptionBudget)
         .filter(concerns_trace)
-        .map(|budget| disruption_budget_step(scope, budget));
+        .map(|budget| diagnose_disruption_budget(scope, budget));
     let autoscalers = list(Kind::HorizontalPodAutoscaler)
         .filter(scales_root)
-        .map(|autoscaler| autoscaler_step(scope, answers, autoscaler));
+        .map(|autoscaler| diagnose_autoscaler(scope, answers, autoscaler));
     claims.chain(budgets).chain(autoscalers).collect()
 }
 
@@ -58,7 +58,7 @@ pub(super) fn pods_related_to<'a>(cluster: &'a Cluster, root: &'a Object) -> Vec
     let namespace = &root.metadata.namespace;
     let target_ref = &root.spec.scale_target_ref;
     let target = Kind::named(&target_ref.kind)
-        .and_then(|kind| cluster.find(kind, namespace, &target_ref.name));
+        .and_then(|kind| cluster.get_by_kind_and_name(kind, namespace, &target_ref.name));
     cluster
         .list(Kind::Pod, namespace)
         .filter(|pod| applies_to_pod(target.unwrap_or(root), pod))
@@ -82,8 +82,10 @@ fn applies_to_pod(object: &Object, pod: &Object) -> bool {
 fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<Step> {
     let step = Step::new(Stage::Volume, claim, "");
     let pods = scope.cluster.list(Kind::Pod, &claim.metadata.namespace);
-    let users =
-        join_first_items(pods.filter(|pod| applies_to_pod(claim, pod)).map(Object::name), ", ");
+    let users = join_as_truncated_list(
+        pods.filter(|pod| applies_to_pod(claim, pod)).map(Object::name),
+        ", ",
+    );
     if claim.is_terminating() && !users.is_empty() {
         return Some(step.warning(
             &format!("The claim was deleted, and is kept only while pods use it: {users}"),
@@ -99,7 +101,7 @@ fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<St
     // If a pod waits for the claim, the scheduler's step already reports the problem. That step is
     // more helpful, because the scheduler knows the StorageClasses and volumes.
     let is_explained_by_scheduler = || {
-        scope.followed_pods().any(|pod| {
+        scope.pods_shown_in_trace().any(|pod| {
             let explanation = answers.explanations.get(&pod.metadata.uid);
             explanation.is_some_and(|explanation| explanation.message.contains(BLOCKING_CLAIM))
         })
@@ -113,7 +115,7 @@ fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<St
         }
         ("Bound", _) => step
             .with_creation_time_of(claim)
-            .done(&format!("Bound to volume {}", claim.spec.volume_name)),
+            .done_with_message(&format!("Bound to volume {}", claim.spec.volume_name)),
         ("Lost", _) => step.failed(
             "The claim's PersistentVolume no longer exists",
             "Create the PersistentVolume again, or replace the claim.",
@@ -127,14 +129,18 @@ fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<St
                  enough capacity, or create the claim again with another StorageClass.",
             ),
             Some(event) if event.reason == reasons::WAIT_FOR_FIRST_CONSUMER && users.is_empty() => {
-                step.waiting("The claim gets its volume when a pod uses it, and no pod uses it yet")
+                step.mark_as_waiting(
+                    "The claim gets its volume when a pod uses it, and no pod uses it yet",
+                )
             }
-            _ => step.waiting(newest_event.map_or("Waiting for a volume", |event| &event.message)),
+            _ => step.mark_as_waiting(
+                newest_event.map_or("Waiting for a volume", |event| &event.message),
+            ),
         },
     })
 }
 
-fn disruption_budget_step(scope: &Scope<'_>, budget: &Object) -> Step {
+fn diagnose_disruption_budget(scope: &Scope<'_>, budget: &Object) -> Step {
     let step = Step::new(Stage::Controller, budget, "");
     let status = &budget.status;
     let requirement = format!(
@@ -145,7 +151,7 @@ fn disruption_budget_step(scope: &Scope<'_>, budget: &Object) -> Step {
     let overlaps = |other: &&Object| {
         other.name() != budget.name()
             && scope
-                .followed_pods()
+                .pods_shown_in_trace()
                 .any(|pod| applies_to_pod(budget, pod) && applies_to_pod(other, pod))
     };
     if let Some(other) = scope.cluster.list(budget.kind, &budget.metadata.namespace).find(overlaps)
@@ -166,36 +172,44 @@ fn disruption_budget_step(scope: &Scope<'_>, budget: &Object) -> Step {
         Some(condition) if condition.reason == reasons::SYNC_FAILED => {
             step.warning(&condition.message, "")
         }
-        _ if status.expected_pods == 0 => step.waiting("The budget has counted no pods yet"),
+        _ if status.expected_pods == 0 => {
+            step.mark_as_waiting("The budget has counted no pods yet")
+        }
         _ if status.desired_healthy >= status.expected_pods => step.warning(
             &format!(
                 "The budget allows no eviction, so a node drain can never finish: {requirement}"
             ),
             "Run more replicas than minAvailable, or set maxUnavailable: 1 instead.",
         ),
-        _ => {
-            step.with_creation_time_of(budget).done(&format!("During a node drain, {requirement}"))
-        }
+        _ => step
+            .with_creation_time_of(budget)
+            .done_with_message(&format!("During a node drain, {requirement}")),
     }
 }
 
-fn autoscaler_step(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) -> Step {
+fn diagnose_autoscaler(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) -> Step {
     let step = Step::new(Stage::Controller, autoscaler, "");
     let target_ref = &autoscaler.spec.scale_target_ref;
     let false_condition =
         |name| autoscaler.condition(name).filter(|condition| condition.status == "False");
-    let target =
-        scope.cluster.find(Kind::Deployment, &autoscaler.metadata.namespace, &target_ref.name);
+    let target = scope.cluster.get_by_kind_and_name(
+        Kind::Deployment,
+        &autoscaler.metadata.namespace,
+        &target_ref.name,
+    );
     if target_ref.kind == "Deployment"
         && target.is_some_and(|target| is_scaled_to_zero_by_policy(scope.cluster, target))
     {
-        return step.unchecked(
+        return step.mark_as_unchecked(
             "The autoscaler is inactive while a TrafficPolicy keeps its target scaled to zero",
         );
     }
     if let Some(condition) = false_condition("AbleToScale") {
         let is_absent = |kind: &Kind| {
-            scope.cluster.find(*kind, &autoscaler.metadata.namespace, &target_ref.name).is_none()
+            scope
+                .cluster
+                .get_by_kind_and_name(*kind, &autoscaler.metadata.namespace, &target_ref.name)
+                .is_none()
         };
         let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: autoscaler };
         let hint = Kind::named(&target_ref.kind)
@@ -208,7 +222,7 @@ fn autoscaler_step(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) ->
         return step.warning(&condition.message, &remedy);
     }
     let missing_request = scope
-        .followed_pods()
+        .pods_shown_in_trace()
         .find_map(|pod| Some((pod, find_missing_resource_request(autoscaler, pod)?)));
     if let Some((pod, (container, resource))) = missing_request {
         let workload = scope.cluster.top_level_owner(pod);
@@ -230,9 +244,9 @@ fn autoscaler_step(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) ->
     if let Some(condition) = false_condition("ScalingActive") {
         let remedy = match condition.reason.as_str() {
             reasons::FAILED_GET_RESOURCE_METRIC | reasons::FAILED_GET_CONTAINER_RESOURCE_METRIC
-                if scope.followed_pods().any(is_young) =>
+                if scope.pods_shown_in_trace().any(is_young) =>
             {
-                return step.waiting("Waiting for the first metrics of new pods");
+                return step.mark_as_waiting("Waiting for the first metrics of new pods");
             }
             reasons::AMBIGUOUS_SELECTOR => {
                 "Use only one autoscaler for these pods. One autoscaler can have several metrics."
@@ -257,11 +271,11 @@ fn autoscaler_step(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) ->
             "The load needs more replicas than the autoscaler's maximum allows",
             "Raise maxReplicas.",
         ),
-        Some(_) => step.with_creation_time_of(autoscaler).done(
+        Some(_) => step.with_creation_time_of(autoscaler).done_with_message(
             "The autoscaler sets the number of replicas, and overrides any other change of \
              that number",
         ),
-        None => step.waiting("The autoscaler has not measured the load yet"),
+        None => step.mark_as_waiting("The autoscaler has not measured the load yet"),
     }
 }
 

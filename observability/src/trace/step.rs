@@ -143,18 +143,18 @@ impl Step {
     }
 
     /// Sets the message of a step that has finished successfully.
-    pub(super) fn done(self, message: &str) -> Self {
+    pub(super) fn done_with_message(self, message: &str) -> Self {
         Self { message: truncate_long_text(message), ..self }
     }
 
     /// Marks the step as not checked, and sets its message.
-    pub(super) fn unchecked(self, message: &str) -> Self {
-        Self { state: State::Unchecked, ..self.done(message) }
+    pub(super) fn mark_as_unchecked(self, message: &str) -> Self {
+        Self { state: State::Unchecked, ..self.done_with_message(message) }
     }
 
     /// Marks the step as still in progress, and sets its message.
-    pub(super) fn waiting(self, message: &str) -> Self {
-        Self { state: State::Waiting, ..self.done(message) }
+    pub(super) fn mark_as_waiting(self, message: &str) -> Self {
+        Self { state: State::Waiting, ..self.done_with_message(message) }
     }
 
     /// Marks the step as a warning, and sets its message and advice.
@@ -166,11 +166,11 @@ impl Step {
     /// is known.
     pub(super) fn failed(self, message: &str, advice: &str) -> Self {
         let advice = (!advice.is_empty()).then(|| truncate_long_text(advice));
-        Self { state: State::Failed, advice, ..self.done(message) }
+        Self { state: State::Failed, advice, ..self.done_with_message(message) }
     }
 
     /// Returns whether later steps must wait, because this step is in progress or has failed.
-    pub(super) fn blocks_later_steps(&self) -> bool {
+    pub(super) fn is_waiting_or_failed(&self) -> bool {
         matches!(self.state, State::Waiting | State::Failed)
     }
 }

@@ -13,20 +13,22 @@ use crate::object::Object;
 
 /// Returns the steps of the API requests and of the controllers for the traced object.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
-    let mut steps = api_request_steps(scope.root);
+    let mut steps = describe_create_and_update_requests(scope.root);
     if let Some(child) = scope.intermediate {
-        steps.push(creation_step(child));
+        steps.push(describe_object_creation(child));
         for change in &child.marks.spec_changes {
             let step = Step::new(Stage::Controller, child, &change.mark.revision.to_string());
-            steps
-                .push(step.with_time(Some(&change.mark), None).done(&describe_spec_change(change)));
+            steps.push(
+                step.with_time(Some(&change.mark), None)
+                    .done_with_message(&describe_spec_change(change)),
+            );
         }
     }
     // A failure explains more than a controller that has not read the spec yet.
     let controller_step = match pod_creation_problem(scope, answers) {
         Some(step) if step.state == State::Failed => Some(step),
-        other => unobserved_spec_warning(scope.root, answers)
-            .or_else(|| unobserved_spec_warning(scope.intermediate?, answers))
+        other => warn_if_controller_has_not_processed_spec(scope.root, answers)
+            .or_else(|| warn_if_controller_has_not_processed_spec(scope.intermediate?, answers))
             .or(other),
     };
     steps.extend(controller_step);
@@ -35,7 +37,7 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
 
 /// Returns one step for the API request that created an object, and one for each request that
 /// changed its spec.
-pub(super) fn api_request_steps(object: &Object) -> Vec<Step> {
+pub(super) fn describe_create_and_update_requests(object: &Object) -> Vec<Step> {
     let request = |mark: &Mark, action: &str| {
         let revision = mark.revision;
         let message = match &mark.request {
@@ -46,7 +48,7 @@ pub(super) fn api_request_steps(object: &Object) -> Vec<Step> {
         };
         Step::new(Stage::Request, object, &revision.to_string())
             .with_time(Some(mark), None)
-            .done(&message)
+            .done_with_message(&message)
     };
     let created = request(&object.marks.created, "Created").with_creation_time_of(object);
     let changes = object
@@ -58,13 +60,12 @@ pub(super) fn api_request_steps(object: &Object) -> Vec<Step> {
 }
 
 /// Returns the step in which an object was created, usually by its controller.
-pub(super) fn creation_step(object: &Object) -> Step {
+pub(super) fn describe_object_creation(object: &Object) -> Step {
     let step = |stage| Step::new(stage, object, "created").with_creation_time_of(object);
     match object.controller_reference() {
-        Some(owner) => {
-            step(Stage::Controller).done(&format!("Created for {} {}", owner.kind, owner.name))
-        }
-        None => step(Stage::Request).done("Created"),
+        Some(owner) => step(Stage::Controller)
+            .done_with_message(&format!("Created for {} {}", owner.kind, owner.name)),
+        None => step(Stage::Request).done_with_message("Created"),
     }
 }
 
@@ -76,7 +77,7 @@ fn describe_spec_change(change: &SpecChange) -> String {
 
 /// Warns if the object's controller has still not processed the object's current spec after a
 /// normal delay.
-fn unobserved_spec_warning(object: &Object, answers: &Answers) -> Option<Step> {
+fn warn_if_controller_has_not_processed_spec(object: &Object, answers: &Answers) -> Option<Step> {
     let is_unread = match object.kind {
         // A Job has no `observedGeneration`. However, its controller writes a status immediately,
         // so a Job that was never updated has not been processed.
@@ -151,9 +152,9 @@ fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
         ));
     }
     if is_scaled_to_zero_by_policy(scope.cluster, root) {
-        return Some(
-            step.unchecked("The Deployment is scaled to zero until the gateway receives a request"),
-        );
+        return Some(step.mark_as_unchecked(
+            "The Deployment is scaled to zero until the gateway receives a request",
+        ));
     }
     if root.spec.replicas == Some(0) {
         return Some(step.warning(
@@ -193,14 +194,15 @@ fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
         None if owner.spec.suspend && owner.kind == Kind::CronJob => return None,
         None if owner.kind == Kind::CronJob => {
             let zone = if root.spec.time_zone.is_empty() { "UTC" } else { &root.spec.time_zone };
-            step.waiting(&format!(
+            step.mark_as_waiting(&format!(
                 "Waiting for the schedule {}, in the time zone {zone}",
                 root.spec.schedule
             ))
         }
         // `progress.rs` already adds a step for a rollout that is in progress.
         None if !scope.pods_of_old_revisions().is_empty() => return None,
-        None => step.waiting(&format!("{existing} of {} created", count_with_noun(desired, "pod"))),
+        None => step
+            .mark_as_waiting(&format!("{existing} of {} created", count_with_noun(desired, "pod"))),
     })
 }
 

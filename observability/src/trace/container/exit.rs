@@ -16,11 +16,11 @@ pub(super) const EXEC_FORMAT_ERROR_REMEDY: &str = "Build the image for the node'
 
 impl TracedContainer<'_> {
     /// Returns the failed step of a container that has exited, with the most likely cause.
-    pub(super) fn exit_step(&self, ended: &StateDetails) -> Step {
-        let step = self.new_step(Stage::Container);
+    pub(super) fn diagnose_container_exit(&self, ended: &StateDetails) -> Step {
+        let step = self.new_trace_step_for_container(Stage::Container);
         let name = &self.spec.name;
         if ended.reason == reasons::START_ERROR {
-            return self.start_failure_step(&ended.message);
+            return self.diagnose_container_start_failure(&ended.message);
         }
         if ended.reason == reasons::OOM_KILLED {
             return step.failed(
@@ -28,7 +28,7 @@ impl TracedContainer<'_> {
                 &self.out_of_memory_remedy(),
             );
         }
-        if let Some(probe) = self.probe_that_stopped_container() {
+        if let Some(probe) = self.diagnose_container_killed_by_probe() {
             return probe;
         }
         if self.newest_event(reasons::FAILED_POST_START_HOOK, "").is_some() {
@@ -46,14 +46,16 @@ impl TracedContainer<'_> {
             .or_else(|| self.find_unexpanded_variable())
             .or_else(|| self.find_undefined_variable());
         match finding {
-            Some(finding) => self.append_log_command(finding).into_failed_step(step, &message),
+            Some(finding) => {
+                self.append_log_command(finding).into_failed_trace_step(step, &message)
+            }
             None => step.failed(&message, &self.exit_code_remedy(ended.exit_code)),
         }
     }
 
     /// Returns the failed step of a container that the node could not create or start because of
     /// the error `message`.
-    pub(super) fn start_failure_step(&self, message: &str) -> Step {
+    pub(super) fn diagnose_container_start_failure(&self, message: &str) -> Step {
         // Each layer of the container runtime adds its own prefix to the error. Keep only the
         // original cause.
         let message = message
@@ -63,7 +65,9 @@ impl TracedContainer<'_> {
             .trim_end_matches(runtime::AFTER_CAUSE);
         let message_has = |parts: &[&str]| contains_any_phrase(message, parts);
         let mut shown_message = message.to_owned();
-        let remedy = if let Some(remedy) = self.reference_lookup().remedy_for_error(message) {
+        let remedy = if let Some(remedy) =
+            self.reference_lookup().advice_for_missing_object_or_key(message)
+        {
             remedy
         } else if message_has(&[messages::RUN_AS_NON_ROOT, messages::NON_ROOT]) {
             "Set securityContext.runAsUser to a number other than 0, or remove runAsNonRoot.".into()
@@ -91,7 +95,7 @@ impl TracedContainer<'_> {
         } else {
             String::new()
         };
-        self.new_step(Stage::Container).failed(&shown_message, &remedy)
+        self.new_trace_step_for_container(Stage::Container).failed(&shown_message, &remedy)
     }
 
     /// Returns advice for a container whose executable `program` could not be run because of

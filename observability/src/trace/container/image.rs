@@ -20,8 +20,8 @@ const IMAGE_FAILURE_REASONS: &[&str] = &[
 ];
 
 impl TracedContainer<'_> {
-    pub(super) fn image_step(&self) -> Step {
-        let step = self.new_step(Stage::Image);
+    pub(super) fn diagnose_container_image(&self) -> Step {
+        let step = self.new_trace_step_for_container(Stage::Image);
         let image = &self.spec.image;
         let state = &self.status.state;
         let image_failure = self
@@ -32,7 +32,9 @@ impl TracedContainer<'_> {
             let message = event.map_or(&waiting.message, |event| &event.message);
             return step.failed(message, &self.image_failure_remedy(&waiting.reason, message));
         }
-        if state.running.is_some() && self.image_facts().is_some_and(ImageFacts::is_rebuilt) {
+        if state.running.is_some()
+            && self.image_info_reported_by_node().is_some_and(ImageFacts::is_rebuilt)
+        {
             return step.warning(
                 &format!(
                     "Container {} runs an earlier build: the tag {image} now refers to a \
@@ -57,21 +59,23 @@ impl TracedContainer<'_> {
             let is_local = pulled.message.contains(messages::ALREADY_PRESENT);
             let message =
                 if is_local { &format!("{image} is on the node") } else { &pulled.message };
-            return step.with_creation_time_of(pulled).done(message);
+            return step.with_creation_time_of(pulled).done_with_message(message);
         }
         if state.running.is_some()
             || state.terminated.is_some()
             || self.abnormal_waiting_state().is_some()
         {
-            return step.done(&format!("{image} is on the node"));
+            return step.done_with_message(&format!("{image} is on the node"));
         }
         match self.newest_event(reasons::PULLING, "") {
-            Some(pulling) => step.with_creation_time_of(pulling).waiting(&pulling.message),
-            None => self.new_step(Stage::Node).waiting("Preparing the pod's volumes and network"),
+            Some(pulling) => step.with_creation_time_of(pulling).mark_as_waiting(&pulling.message),
+            None => self
+                .new_trace_step_for_container(Stage::Node)
+                .mark_as_waiting("Preparing the pod's volumes and network"),
         }
     }
 
-    fn image_facts(&self) -> Option<&ImageFacts> {
+    fn image_info_reported_by_node(&self) -> Option<&ImageFacts> {
         self.answers.facts.current_facts_of(self.pod)?.images.get(&self.spec.name)
     }
 
@@ -81,7 +85,8 @@ impl TracedContainer<'_> {
     fn image_failure_remedy(&self, reason: &str, message: &str) -> String {
         let image = &self.spec.image;
         let load_command = format!("docker save {image} | skiffctl image load -");
-        let other_tags = self.image_facts().map_or(&[][..], |facts| &facts.other_tags);
+        let other_tags =
+            self.image_info_reported_by_node().map_or(&[][..], |facts| &facts.other_tags);
         // Remove the image's name from the error, because the name could contain one of the phrases
         // by chance.
         let pull_error = message.replace(&format!("\"{image}\""), "");

@@ -183,7 +183,7 @@ impl TracedContainer<'_> {
             self.pod.metadata.namespace
         );
         let connection_finding = |error| {
-            self.find_unreachable_peer(true).or_else(|| log_says(error, &connection_remedy))
+            self.find_unreachable_host(true).or_else(|| log_says(error, &connection_remedy))
         };
         if line_has(&["address already in use", "address in use", "eaddrinuse"]) {
             let remedy = match self.pod.all_containers().count() {
@@ -230,7 +230,7 @@ impl TracedContainer<'_> {
         } else if unresolved_host_in(line).is_some()
             || line_has(&["service not known", "failure in name resolution"])
         {
-            self.find_unreachable_peer(true).or(Some(Finding::new(
+            self.find_unreachable_host(true).or(Some(Finding::new(
                 "The container's log says that a name does not resolve in DNS",
                 &connection_remedy,
             )))

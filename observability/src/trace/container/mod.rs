@@ -33,7 +33,7 @@ const LONG_INIT_SECONDS: i64 = 60;
 
 /// Returns the steps of one container. `is_regular_init` is true for an init container that must
 /// exit before the pod continues, and false for a sidecar or an application container.
-pub(super) fn steps(
+pub(super) fn build_container_trace_steps(
     lookup: ReferenceLookup<'_>,
     spec: &Container,
     is_regular_init: bool,
@@ -61,11 +61,11 @@ pub(super) fn steps(
         is_previous_log,
         events: events.collect(),
     };
-    let mut image = container.image_step();
-    if image.blocks_later_steps() {
+    let mut image = container.diagnose_container_image();
+    if image.is_waiting_or_failed() {
         return vec![image];
     }
-    let start = container.start_step(is_regular_init);
+    let start = container.diagnose_container_start(is_regular_init);
     // The agent writes Events in the background, so the Event of the image pull may arrive after
     // the status. The image step must still not appear later than the container's start.
     if start.exact && image.time.is_none_or(|time| Some(time) > start.time) {
@@ -75,7 +75,7 @@ pub(super) fn steps(
     let mut steps = vec![image, start];
     if status.state.running.is_some() {
         steps.extend(container.recent_restart_warning());
-        steps.extend(container.probe_step().filter(|_| !is_regular_init));
+        steps.extend(container.diagnose_container_probes().filter(|_| !is_regular_init));
     }
     if !has_completed {
         steps.extend(container.additional_warnings(&steps));
@@ -100,16 +100,17 @@ struct TracedContainer<'a> {
 
 impl TracedContainer<'_> {
     /// Returns the step that says whether the container has started, has exited or cannot start.
-    fn start_step(&self, is_regular_init: bool) -> Step {
-        let step = self.new_step(Stage::Container);
+    fn diagnose_container_start(&self, is_regular_init: bool) -> Step {
+        let step = self.new_trace_step_for_container(Stage::Container);
         let name = &self.spec.name;
         let status = self.status;
         if let Some(running) = &status.state.running {
-            let step = step.with_time(self.first_write_showing_start(), running.started_at);
+            let step =
+                step.with_time(self.earliest_record_of_container_start(), running.started_at);
             return match status.restart_count {
                 _ if is_regular_init => self.running_init_container_step(step),
-                0 => step.done(&format!("Container {name} started")),
-                restarts => step.done(&format!(
+                0 => step.done_with_message(&format!("Container {name} started")),
+                restarts => step.done_with_message(&format!(
                     "Container {name} started, after {}",
                     count_with_noun(restarts, "restart")
                 )),
@@ -124,15 +125,15 @@ impl TracedContainer<'_> {
             (Some(ended), ..)
                 if may_exit && ended.exit_code == 0 || self.pod.status.phase == "Succeeded" =>
             {
-                step.with_time(self.first_write_showing_start(), ended.started_at)
-                    .done(&format!("Container {name} ran and completed"))
+                step.with_time(self.earliest_record_of_container_start(), ended.started_at)
+                    .done_with_message(&format!("Container {name} ran and completed"))
             }
-            (Some(ended), ..) => self.exit_step(ended),
+            (Some(ended), ..) => self.diagnose_container_exit(ended),
             (_, Some(waiting), Some(ended)) if waiting.reason == reasons::CRASH_LOOP_BACK_OFF => {
-                self.exit_step(ended)
+                self.diagnose_container_exit(ended)
             }
-            (_, Some(waiting), _) => self.start_failure_step(&waiting.message),
-            _ => step.waiting(&format!("Creating container {name}")),
+            (_, Some(waiting), _) => self.diagnose_container_start_failure(&waiting.message),
+            _ => step.mark_as_waiting(&format!("Creating container {name}")),
         }
     }
 
@@ -161,11 +162,13 @@ impl TracedContainer<'_> {
         let suspicion =
             || self.find_error_in_log().or_else(listening_finding).filter(|_| has_run_long);
         match self
-            .find_unreachable_peer(has_run_long)
+            .find_unreachable_host(has_run_long)
             .or_else(|| self.find_current_configuration_error())
             .or_else(suspicion)
         {
-            Some(finding) => self.append_log_command(finding).into_failed_step(step, &message),
+            Some(finding) => {
+                self.append_log_command(finding).into_failed_trace_step(step, &message)
+            }
             None => Step {
                 state: if self.uptime_seconds() < Some(LONG_INIT_SECONDS) {
                     State::Waiting
@@ -173,7 +176,7 @@ impl TracedContainer<'_> {
                     State::Warning
                 },
                 advice: Some(format!("See what the container is doing: {}", self.log_command())),
-                ..step.waiting(&message)
+                ..step.mark_as_waiting(&message)
             },
         }
     }
@@ -187,7 +190,8 @@ impl TracedContainer<'_> {
         let log = self.log.filter(|_| self.is_previous_log);
         let events = self.events.clone();
         let previous_run = TracedContainer { log, is_previous_log: true, events, ..*self };
-        let step = previous_run.exit_step(self.status.last_state.terminated.as_ref()?);
+        let step =
+            previous_run.diagnose_container_exit(self.status.last_state.terminated.as_ref()?);
         let id = format!("{}/earlier", step.id);
         let message = format!("Before the restart: {}", step.message);
         Some(Step { id, message, state: State::Warning, ..step })
@@ -200,7 +204,7 @@ impl TracedContainer<'_> {
         let has_failed = steps.iter().any(|step| step.state == State::Failed);
         let peer_finding = (
             "peer",
-            self.find_unreachable_peer(has_failed)
+            self.find_unreachable_host(has_failed)
                 .or_else(|| self.find_current_configuration_error()),
         );
         let is_new = |finding: &Finding| {
@@ -215,10 +219,12 @@ impl TracedContainer<'_> {
     }
 
     /// Returns the earliest write that shows the start of the container's current run.
-    fn first_write_showing_start(&self) -> Option<&Mark> {
+    fn earliest_record_of_container_start(&self) -> Option<&Mark> {
         let restarts = self.status.restart_count;
-        let reported =
-            self.pod.marks.when_reached(&Milestone::Started(self.spec.name.clone(), restarts));
+        let reported = self
+            .pod
+            .marks
+            .write_that_reached_milestone(&Milestone::Started(self.spec.name.clone(), restarts));
         // The `Started` Event may be written before the pod's status. Use the Event only for the
         // first run, because its creation time belongs to the first start.
         let event = self.newest_event(reasons::STARTED, "").filter(|_| restarts == 0);
@@ -245,7 +251,7 @@ impl TracedContainer<'_> {
         })
     }
 
-    fn new_step(&self, stage: Stage) -> Step {
+    fn new_trace_step_for_container(&self, stage: Stage) -> Step {
         Step::new(stage, self.pod, &self.spec.name)
     }
 
@@ -267,7 +273,7 @@ impl TracedContainer<'_> {
     }
 
     fn find_in_namespace(&self, kind: Kind, name: &str) -> Option<&Object> {
-        self.cluster.find(kind, &self.pod.metadata.namespace, name)
+        self.cluster.get_by_kind_and_name(kind, &self.pod.metadata.namespace, name)
     }
 
     fn reference_lookup(&self) -> ReferenceLookup<'_> {

@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::facts::Reach;
 use crate::kind::Kind;
 use crate::object::{Container, Object};
-use crate::trace::advice::{self, Finding, join_first_items};
+use crate::trace::advice::{self, Finding, join_as_truncated_list};
 
 /// The URL schemes whose URLs contain a host name, each with its default port.
 const DEFAULT_PORT_BY_SCHEME: &[(&str, i64)] = &[
@@ -27,9 +27,12 @@ type HostAndPort<'a> = (&'a str, Option<i64>);
 
 impl TracedContainer<'_> {
     /// Finds the first host in the container's settings that the container cannot reach. A Service
-    /// without ready endpoints is reported only if `has_problem` says that the container is failing
+    /// without ready endpoints is reported only if `is_container_failing_or_stuck` says that the container is failing
     /// or stuck.
-    pub(super) fn find_unreachable_peer(&self, has_problem: bool) -> Option<Finding> {
+    pub(super) fn find_unreachable_host(
+        &self,
+        is_container_failing_or_stuck: bool,
+    ) -> Option<Finding> {
         peer_addresses(self.cluster, self.pod, self.spec).find_map(|(place, (host, port))| {
             if matches!(host, "localhost" | "127.0.0.1") {
                 return self.find_service_meant_by_localhost(&place, port);
@@ -46,7 +49,7 @@ impl TracedContainer<'_> {
                     format!(
                         "{place} refers to port {port} of Service {name}, which has no such port"
                     ),
-                    format!("Use the Service's port {}.", join_first_items(&ports, " or ")),
+                    format!("Use the Service's port {}.", join_as_truncated_list(&ports, " or ")),
                 ));
             }
             let has_ready_endpoint = service.needs_no_endpoints()
@@ -54,7 +57,7 @@ impl TracedContainer<'_> {
                     .cluster
                     .endpoint_slices_of(service)
                     .any(|slice| slice.ready_endpoints().next().is_some());
-            (has_problem && !has_ready_endpoint).then(|| {
+            (is_container_failing_or_stuck && !has_ready_endpoint).then(|| {
                 Finding::new(
                     format!("{place} refers to Service {name}, which has no ready endpoint"),
                     format!(

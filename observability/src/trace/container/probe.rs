@@ -7,7 +7,7 @@ use skiff_api::reasons;
 use super::{NORMAL_DELAY_SECONDS, TracedContainer};
 use crate::facts::Reach;
 use crate::object::{Probe, ProbeTarget};
-use crate::trace::advice::{Finding, contains_any_phrase, join_first_items};
+use crate::trace::advice::{Finding, contains_any_phrase, join_as_truncated_list};
 use crate::trace::foreign::{runtime, system};
 use crate::trace::{Stage, State, Step};
 
@@ -17,15 +17,15 @@ const LONG_DELAY_SECONDS: i64 = 600;
 impl TracedContainer<'_> {
     /// Returns a step for the probe that keeps a running container from being ready, or that is
     /// going to restart the container. Returns `None` if there is no such probe.
-    pub(super) fn probe_step(&self) -> Option<Step> {
-        let step = self.new_step(Stage::Probe);
+    pub(super) fn diagnose_container_probes(&self) -> Option<Step> {
+        let step = self.new_trace_step_for_container(Stage::Probe);
         let name = &self.spec.name;
         if self.status.ready {
             let probe = self.spec.liveness_probe.as_ref()?;
             let Some(finding) = network_target_of(probe)
                 .and_then(|target| self.find_wrong_probe_target("livenessProbe", target))
             else {
-                return self.failing_liveness_warning(probe);
+                return self.warn_if_liveness_probe_is_failing(probe);
             };
             let message =
                 format!("Liveness probe of container {name} cannot pass. {}", finding.cause);
@@ -40,8 +40,8 @@ impl TracedContainer<'_> {
             .and_then(|target| self.find_wrong_probe_target(&probe_field_name(probe_type), target))
         {
             return self
-                .failed_probe_step(probe_type, probe)
-                .or_else(|| Some(finding.into_failed_step(step, &waiting)));
+                .diagnose_probe_failure(probe_type, probe)
+                .or_else(|| Some(finding.into_failed_trace_step(step, &waiting)));
         }
         let delay = probe.initial_delay_seconds;
         if delay > NORMAL_DELAY_SECONDS
@@ -50,7 +50,7 @@ impl TracedContainer<'_> {
             let message =
                 format!("{waiting}: initialDelaySeconds delays the first check by {delay} s");
             return Some(match delay {
-                ..LONG_DELAY_SECONDS => step.waiting(&message),
+                ..LONG_DELAY_SECONDS => step.mark_as_waiting(&message),
                 _ => step.warning(
                     &message,
                     "Lower initialDelaySeconds. Its unit is seconds, not milliseconds.",
@@ -67,46 +67,49 @@ impl TracedContainer<'_> {
         let is_starting = is_early && self.status.restart_count == 0 && !is_rejected;
         // A refused connection is outdated if the port has been opened since then.
         let has_opened = contains_any_phrase(result, system::REFUSED)
-            && network_target_of(probe).and_then(|target| self.probe_port_reachability(target))
+            && network_target_of(probe)
+                .and_then(|target| self.check_pod_listens_on_probe_port(target))
                 == Some(Reach::Open);
         let failure =
-            self.failed_probe_step(probe_type, probe).filter(|_| !is_starting && !has_opened);
-        failure.or_else(|| Some(step.waiting(&waiting)))
+            self.diagnose_probe_failure(probe_type, probe).filter(|_| !is_starting && !has_opened);
+        failure.or_else(|| Some(step.mark_as_waiting(&waiting)))
     }
 
     /// Returns a warning if the most recent run of the liveness probe has failed, but the container
     /// has not been restarted yet.
-    fn failing_liveness_warning(&self, probe: &Probe) -> Option<Step> {
+    fn warn_if_liveness_probe_is_failing(&self, probe: &Probe) -> Option<Step> {
         let event = self
             .newest_event(reasons::UNHEALTHY, LIVENESS)
             .filter(|_| !self.status.is_restarted())?;
         let age = self.answers.seconds_since(event.last_timestamp)?;
         let is_current = age <= probe.period_seconds + probe.timeout_seconds;
         let has_opened = contains_any_phrase(&event.message, system::REFUSED)
-            && network_target_of(probe).and_then(|target| self.probe_port_reachability(target))
+            && network_target_of(probe)
+                .and_then(|target| self.check_pod_listens_on_probe_port(target))
                 == Some(Reach::Open);
-        let step = self.failed_probe_step(LIVENESS, probe).filter(|_| is_current && !has_opened)?;
+        let step =
+            self.diagnose_probe_failure(LIVENESS, probe).filter(|_| is_current && !has_opened)?;
         Some(Step { state: State::Warning, ..step })
     }
 
     /// Returns the failed step of the liveness or startup probe that made the node stop the
     /// container, if there is such a probe.
-    pub(super) fn probe_that_stopped_container(&self) -> Option<Step> {
+    pub(super) fn diagnose_container_killed_by_probe(&self) -> Option<Step> {
         let probes = [(LIVENESS, &self.spec.liveness_probe), (STARTUP, &self.spec.startup_probe)];
         probes.into_iter().find_map(|(probe_type, probe)| {
             self.newest_event(
                 reasons::KILLING,
                 &messages::stopped_for_probe(&self.spec.name, probe_type),
             )?;
-            self.failed_probe_step(probe_type, probe.as_ref()?)
+            self.diagnose_probe_failure(probe_type, probe.as_ref()?)
         })
     }
 
     /// Returns a failed step with advice if an Event reports that the probe has failed.
     /// `probe_type` is `Liveness`, `Readiness` or `Startup`.
-    fn failed_probe_step(&self, probe_type: &str, probe: &Probe) -> Option<Step> {
+    fn diagnose_probe_failure(&self, probe_type: &str, probe: &Probe) -> Option<Step> {
         let event = self.newest_event(reasons::UNHEALTHY, probe_type)?;
-        let step = self.new_step(Stage::Probe).with_creation_time_of(event);
+        let step = self.new_trace_step_for_container(Stage::Probe).with_creation_time_of(event);
         let field = probe_field_name(probe_type);
         let message_has = |parts: &[&str]| contains_any_phrase(&event.message, parts);
         let timeout_remedy = format!(
@@ -140,7 +143,7 @@ impl TracedContainer<'_> {
         };
         let message = event.message.lines().next().unwrap_or_default();
         if let Some(finding) = self.find_wrong_probe_target(&field, target) {
-            return Some(finding.into_failed_step(step, message));
+            return Some(finding.into_failed_trace_step(step, message));
         }
         let path = &target.path;
         let status = messages::http_status_in(&event.message);
@@ -160,7 +163,7 @@ impl TracedContainer<'_> {
                 self.log_command()
             )
         } else if message_has(system::REFUSED) {
-            self.refused_probe_remedy(probe_type, target)
+            self.advice_for_refused_probe_connection(probe_type, target)
         } else if target.scheme == "HTTPS" {
             format!("Remove {field}.httpGet.scheme unless the program serves TLS on this port.")
         } else if message_has(&[messages::TIMEOUT, messages::DEADLINE]) {
@@ -195,7 +198,7 @@ impl TracedContainer<'_> {
                 ),
             ));
         };
-        let reach = self.probe_port_reachability(target)?;
+        let reach = self.check_pod_listens_on_probe_port(target)?;
         if let Reach::Only(socket) = reach {
             return Some(Finding::new(
                 format!("The pod listens on {socket} only"),
@@ -211,8 +214,11 @@ impl TracedContainer<'_> {
         open.retain(|port| !ports_of_others.contains(&i64::from(*port)));
         (reach != Reach::Open && !open.is_empty() && !self.may_still_open_port(port)).then(|| {
             Finding::new(
-                format!("The pod listens on {}, not on {port}", join_first_items(&open, ", ")),
-                format!("Set the port of {field} to {}.", join_first_items(&open, " or ")),
+                format!(
+                    "The pod listens on {}, not on {port}",
+                    join_as_truncated_list(&open, ", ")
+                ),
+                format!("Set the port of {field} to {}.", join_as_truncated_list(&open, " or ")),
             )
         })
     }
@@ -232,7 +238,11 @@ impl TracedContainer<'_> {
 
     /// Returns advice for a probe whose connection was refused, if the pod's sockets do not suggest
     /// a better port.
-    fn refused_probe_remedy(&self, probe_type: &str, target: &ProbeTarget) -> String {
+    fn advice_for_refused_probe_connection(
+        &self,
+        probe_type: &str,
+        target: &ProbeTarget,
+    ) -> String {
         let port = self.probe_port_number(target).unwrap_or_default();
         let field = probe_field_name(probe_type);
         let declared =
@@ -240,7 +250,7 @@ impl TracedContainer<'_> {
         if !declared.is_empty() && !declared.contains(&port) {
             return format!(
                 "Check the port of {field}: the container declares {}, not {port}.",
-                join_first_items(&declared, ", ")
+                join_as_truncated_list(&declared, ", ")
             );
         }
         let further_advice = match probe_type {
@@ -270,7 +280,7 @@ impl TracedContainer<'_> {
 
     /// Checks whether the pod listens on the probe's port. Returns `None` if this cannot be
     /// checked.
-    fn probe_port_reachability(&self, target: &ProbeTarget) -> Option<Reach> {
+    fn check_pod_listens_on_probe_port(&self, target: &ProbeTarget) -> Option<Reach> {
         self.status.state.running.as_ref().filter(|_| target.host.is_empty())?;
         let sockets = self.answers.facts.current_sockets_of(self.pod).ok()?;
         Some(sockets.reach("TCP", self.probe_port_number(target)?, &self.pod.status.pod_ip))

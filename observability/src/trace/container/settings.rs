@@ -7,7 +7,7 @@ use crate::kind::Kind;
 use crate::marks::Milestone;
 use crate::names::nearest;
 use crate::object::Object;
-use crate::trace::advice::{self, Finding, join_first_items};
+use crate::trace::advice::{self, Finding, join_as_truncated_list};
 
 /// If an amount of memory or disk space is smaller than this, the user has probably forgotten or
 /// mistyped the unit.
@@ -24,7 +24,7 @@ impl TracedContainer<'_> {
             ("mountPath", self.find_file_mounted_as_directory()),
             ("newline", self.find_newline_in_secret()),
             ("optional", self.find_mistyped_optional_key()),
-            ("subPath", self.find_sub_path_without_key()),
+            ("subPath", self.find_mount_of_missing_config_key()),
             ("outdated", self.find_outdated_configuration()),
         ]
     }
@@ -95,7 +95,7 @@ impl TracedContainer<'_> {
         )
     }
 
-    fn find_sub_path_without_key(&self) -> Option<Finding> {
+    fn find_mount_of_missing_config_key(&self) -> Option<Finding> {
         let (object, key) = self
             .sub_path_sources()
             .find(|(object, key)| !object.data_keys().any(|existing| existing == *key))?;
@@ -104,7 +104,7 @@ impl TracedContainer<'_> {
                 "The subPath {key} is not a key of {}, so the mount is an empty directory",
                 object.kind_and_name()
             ),
-            format!("Set subPath to one of: {}.", join_first_items(object.data_keys(), ", ")),
+            format!("Set subPath to one of: {}.", join_as_truncated_list(object.data_keys(), ", ")),
         ))
     }
 
@@ -143,7 +143,7 @@ impl TracedContainer<'_> {
             self.sub_path_sources().map(|(object, key)| (object, key, "files with subPath"));
         let (object, _, copies) = variables
             .chain(files)
-            .find(|(object, key, _)| self.has_key_changed_since_start(object, key))?;
+            .find(|(object, key, _)| self.has_key_changed_since_container_start(object, key))?;
         Some(Finding::new(
             format!(
                 "{} {} has changed since the container started, and {copies} keep their old \
@@ -160,14 +160,19 @@ impl TracedContainer<'_> {
 
     /// Returns whether `key` of the ConfigMap or Secret `object` changed after the container
     /// started. An empty `key` means any key.
-    fn has_key_changed_since_start(&self, object: &Object, key: &str) -> bool {
+    fn has_key_changed_since_container_start(&self, object: &Object, key: &str) -> bool {
         let Some(running) = &self.status.state.running else { return false };
         let is_later = |time: Option<jiff::Timestamp>| {
             time.zip(running.started_at)
                 .is_some_and(|(time, start)| time.as_second() > start.as_second())
         };
         let changes = object.data.iter().filter_map(|(key, value)| {
-            Some((key, object.marks.when_reached(&Milestone::Value(key.clone(), value.hash))?))
+            Some((
+                key,
+                object
+                    .marks
+                    .write_that_reached_milestone(&Milestone::Value(key.clone(), value.hash))?,
+            ))
         });
         if changes.clone().next().is_none() {
             // The writes that set the keys are older than the known history. Fall back to
@@ -178,7 +183,7 @@ impl TracedContainer<'_> {
         }
         let mut relevant_changes =
             changes.filter(|(changed_key, _)| reference_includes_key(key, changed_key));
-        relevant_changes.any(|(_, change)| match self.first_write_showing_start() {
+        relevant_changes.any(|(_, change)| match self.earliest_record_of_container_start() {
             Some(start) => change.revision > start.revision,
             None => is_later(change.time),
         })

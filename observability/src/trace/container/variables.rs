@@ -22,7 +22,11 @@ pub(super) fn environment_variables<'a>(
     spec: &'a Container,
 ) -> BTreeMap<String, &'a str> {
     let data_of = |kind, source: &Option<Box<Source>>| {
-        Some(&cluster.find(kind, &pod.metadata.namespace, &source.as_ref()?.name)?.data)
+        Some(
+            &cluster
+                .get_by_kind_and_name(kind, &pod.metadata.namespace, &source.as_ref()?.name)?
+                .data,
+        )
     };
     let mut values = BTreeMap::new();
     for from in &spec.env_from {

@@ -13,11 +13,12 @@ use crate::object::{Object, array_items};
 
 /// Returns the step of an ExternalName Service. It checks the field `externalName` for common
 /// mistakes.
-pub(super) fn external_name_step(scope: &Scope<'_>, service: &Object) -> Step {
+pub(super) fn diagnose_external_name_service(scope: &Scope<'_>, service: &Object) -> Step {
     let step = Step::new(Stage::Endpoint, service, "");
     let name = service.spec.external_name.trim_end_matches('.');
     let service_namespace = &service.metadata.namespace;
-    let exists = |name| scope.cluster.find(Kind::Service, service_namespace, name).is_some();
+    let exists =
+        |name| scope.cluster.get_by_kind_and_name(Kind::Service, service_namespace, name).is_some();
     let incomplete_message =
         format!("The externalName {name} is incomplete, because DNS adds no search domain to it");
     match Vec::from_iter(name.split('.'))[..] {
@@ -46,7 +47,7 @@ pub(super) fn external_name_step(scope: &Scope<'_>, service: &Object) -> Step {
         [_, namespace, "svc", "cluster", "local"]
             if namespace != service_namespace
                 && scope.cluster.may_read(Kind::Namespace)
-                && scope.cluster.find(Kind::Namespace, "", namespace).is_none() =>
+                && scope.cluster.get_by_kind_and_name(Kind::Namespace, "", namespace).is_none() =>
         {
             step.failed(
                 &format!(
@@ -56,33 +57,37 @@ pub(super) fn external_name_step(scope: &Scope<'_>, service: &Object) -> Step {
                 "Set externalName to SERVICE.NAMESPACE.svc.cluster.local.",
             )
         }
-        [target, namespace, "svc", "cluster", "local"] => step.unchecked(&format!(
+        [target, namespace, "svc", "cluster", "local"] => step.mark_as_unchecked(&format!(
             "The Service is an alias in DNS. Not checked whether {name} responds: `skiffctl -n \
              {namespace} trace service/{target}`"
         )),
         [target, namespace, "svc", _, ..] | [target, namespace, "cluster", "local"]
             if namespace == service_namespace
-                || scope.cluster.find(Kind::Namespace, "", namespace).is_some() =>
+                || scope.cluster.get_by_kind_and_name(Kind::Namespace, "", namespace).is_some() =>
         {
             let message = format!("The externalName {name} does not end in svc.cluster.local");
-            step.warning(&message, &full_name_remedy(target, namespace))
+            step.warning(&message, &advice_to_use_full_service_dns_name(target, namespace))
         }
-        [target] if exists(target) && target != service.name() => {
-            step.warning(&incomplete_message, &full_name_remedy(target, service_namespace))
-        }
+        [target] if exists(target) && target != service.name() => step.warning(
+            &incomplete_message,
+            &advice_to_use_full_service_dns_name(target, service_namespace),
+        ),
         [target, namespace] | [target, namespace, "svc"]
             if namespace == service_namespace
-                || scope.cluster.find(Kind::Namespace, "", namespace).is_some() =>
+                || scope.cluster.get_by_kind_and_name(Kind::Namespace, "", namespace).is_some() =>
         {
-            step.warning(&incomplete_message, &full_name_remedy(target, namespace))
+            step.warning(
+                &incomplete_message,
+                &advice_to_use_full_service_dns_name(target, namespace),
+            )
         }
-        _ => step.unchecked(&format!(
+        _ => step.mark_as_unchecked(&format!(
             "The Service is an alias in DNS. Not checked whether {name} responds"
         )),
     }
 }
 
-fn full_name_remedy(service: &str, namespace: &str) -> String {
+fn advice_to_use_full_service_dns_name(service: &str, namespace: &str) -> String {
     format!("Set externalName to the full name, such as {service}.{namespace}.svc.cluster.local.")
 }
 
@@ -117,9 +122,9 @@ pub(super) fn manual_endpoints_step(
             ),
             "Give the port the same name in the Service and in its EndpointSlice or Endpoints.",
         ),
-        None => {
-            step.unchecked("The Service has no selector. Not checked whether its endpoints listen")
-        }
+        None => step.mark_as_unchecked(
+            "The Service has no selector. Not checked whether its endpoints listen",
+        ),
     }
 }
 
@@ -174,7 +179,7 @@ fn find_endpoint_not_listening(
 
 /// Returns a step that shows the external address of a LoadBalancer Service, or explains why it has
 /// no address. Returns `None` for other types of Service.
-pub(super) fn load_balancer_step(service: &Object) -> Option<Step> {
+pub(super) fn diagnose_load_balancer_address(service: &Object) -> Option<Step> {
     if service.spec.r#type != "LoadBalancer" {
         return None;
     }
@@ -184,9 +189,8 @@ pub(super) fn load_balancer_step(service: &Object) -> Option<Step> {
         entries.filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str())),
     );
     Some(match (service.condition(CONDITION), &*service.spec.load_balancer_class) {
-        _ if !addresses.is_empty() => {
-            step.done(&format!("The Service's load balancer has the address {addresses}"))
-        }
+        _ if !addresses.is_empty() => step
+            .done_with_message(&format!("The Service's load balancer has the address {addresses}")),
         (Some(condition), _) => step.warning(
             &format!(
                 "The Service's external address is pending ({}): {}",
@@ -194,7 +198,7 @@ pub(super) fn load_balancer_step(service: &Object) -> Option<Step> {
             ),
             "",
         ),
-        (None, "") => step.waiting("The Service has no external address yet"),
+        (None, "") => step.mark_as_waiting("The Service has no external address yet"),
         (None, class) => step.warning(
             &format!("No load balancer of class {class} has given the Service an address"),
             "Create the Service again without loadBalancerClass, or install that load balancer.",

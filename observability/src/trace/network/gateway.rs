@@ -27,7 +27,7 @@ pub(super) fn unserved_route_step(
                 &format!("No controller of class {class} has given the Ingress an address"),
                 "Set ingressClassName to skiff, or install the controller of that class.",
             ),
-            None => step.waiting(&format!(
+            None => step.mark_as_waiting(&format!(
                 "The gateway has not given the Ingress an address yet; `skiffctl -n {NAMESPACE} \
                  trace daemonset/{NAME}` shows whether the gateway has started"
             )),
@@ -35,7 +35,8 @@ pub(super) fn unserved_route_step(
     }
     let mut gateways = Vec::new();
     for name in parent_gateway_names(route).filter(|_| scope.cluster.may_read(Kind::Gateway)) {
-        let Some(gateway) = scope.cluster.find(Kind::Gateway, &route.metadata.namespace, name)
+        let Some(gateway) =
+            scope.cluster.get_by_kind_and_name(Kind::Gateway, &route.metadata.namespace, name)
         else {
             let advice =
                 missing_reference_remedy(scope, answers, Kind::Gateway, name, &|other_namespace| {
@@ -45,8 +46,8 @@ pub(super) fn unserved_route_step(
         };
         gateways.push(gateway);
     }
-    let broken = gateways.iter().find_map(|gateway| gateway_fault_step(route, gateway));
-    broken.or_else(|| route_status_problem(step, route, &gateways))
+    let broken = gateways.iter().find_map(|gateway| diagnose_gateway_and_listeners(route, gateway));
+    broken.or_else(|| find_problem_in_route_status(step, route, &gateways))
 }
 
 /// Returns the class of an Ingress if it is not a class that Skiff serves by default.
@@ -76,7 +77,7 @@ pub(super) fn parent_gateway_names(route: &Object) -> impl Iterator<Item = &str>
 
 /// Returns a step that reports a fault of the Gateway, or of one of its listeners that the route
 /// may use.
-fn gateway_fault_step(route: &Object, gateway: &Object) -> Option<Step> {
+fn diagnose_gateway_and_listeners(route: &Object, gateway: &Object) -> Option<Step> {
     let step = Step::new(Stage::Route, gateway, route.name());
     let class = &gateway.spec.gateway_class_name;
     let is_ignored =
@@ -134,7 +135,7 @@ fn format_reason_and_message(condition: &Condition) -> String {
 
 /// Completes `step` with the problem that the route's status reports. Returns `None` if the status
 /// shows no problem.
-fn route_status_problem(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
+fn find_problem_in_route_status(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
     if route.status.parents.is_empty() {
         if array_items(&route.spec.parent_refs).len() == 0 {
             return Some(
@@ -244,12 +245,13 @@ pub(super) fn tls_secret_warnings(
     let check = |name: &str| {
         let step = Step::new(Stage::Route, route, &format!("tls/{name}"));
         if !scope.cluster.may_read(Kind::Secret) {
-            return Some(step.unchecked(&format!(
+            return Some(step.mark_as_unchecked(&format!(
                 "Secret {name} is not checked, because you may not list Secrets"
             )));
         }
         let (fault, advice) =
-            match scope.cluster.find(Kind::Secret, &route.metadata.namespace, name) {
+            match scope.cluster.get_by_kind_and_name(Kind::Secret, &route.metadata.namespace, name)
+            {
                 Some(secret) => {
                     let key = ["tls.crt", "tls.key"]
                         .into_iter()

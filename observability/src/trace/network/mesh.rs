@@ -11,16 +11,18 @@ use crate::kind::Kind;
 use crate::object::{Object, array_items};
 
 pub(in crate::trace) fn steps(scope: &Scope<'_>) -> Vec<Step> {
-    let mut steps = Vec::from_iter(scope.followed_pods().filter_map(mesh_membership_step));
+    let mut steps =
+        Vec::from_iter(scope.pods_shown_in_trace().filter_map(diagnose_mesh_membership));
     // Show the policies for only one mesh member, because the other pods of the trace are similar.
-    let Some(pod) = scope.followed_pods().find(|pod| pod.has_true_condition(CONDITION)) else {
+    let Some(pod) = scope.pods_shown_in_trace().find(|pod| pod.has_true_condition(CONDITION))
+    else {
         return steps;
     };
     let objects =
         Kind::MESH.iter().flat_map(|kind| scope.cluster.list(*kind, &pod.metadata.namespace));
     let objects_with_step = objects.filter_map(|object| match object.kind {
         Kind::VirtualService => Some((object, virtual_service_step(scope, object)?)),
-        _ => Some((object, mesh_policy_step(scope, object, pod)?)),
+        _ => Some((object, describe_mesh_policy_effect(scope, object, pod)?)),
     });
     for (object, step) in objects_with_step.take(MAX_SERVICES) {
         steps.push(step);
@@ -29,14 +31,16 @@ pub(in crate::trace) fn steps(scope: &Scope<'_>) -> Vec<Step> {
     steps
 }
 
-fn mesh_membership_step(pod: &Object) -> Option<Step> {
+fn diagnose_mesh_membership(pod: &Object) -> Option<Step> {
     let has_ended = matches!(&*pod.status.phase, "Succeeded" | "Failed");
     let condition = pod.condition(CONDITION).filter(|_| !has_ended)?;
     let step = Step::new(Stage::Node, pod, "mesh");
     Some(if pod.has_true_condition(CONDITION) {
-        step.done("In the mesh: TCP connections to and from other members use mutual TLS")
+        step.done_with_message(
+            "In the mesh: TCP connections to and from other members use mutual TLS",
+        )
     } else if condition.reason == LEAVING {
-        step.waiting("The pod is leaving the mesh")
+        step.mark_as_waiting("The pod is leaving the mesh")
     } else {
         step.warning(
             &format!("Not in the mesh yet ({}): {}", condition.reason, condition.message),
@@ -66,11 +70,11 @@ fn virtual_service_step(scope: &Scope<'_>, object: &Object) -> Option<Step> {
         "The VirtualService has routes for mesh members that call Service {}",
         service.name()
     );
-    Some(Step::new(Stage::Route, object, "").done(&message))
+    Some(Step::new(Stage::Route, object, "").done_with_message(&message))
 }
 
 /// Returns a step that describes the effect of a mesh policy on `pod`, if the policy has any.
-fn mesh_policy_step(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
+fn describe_mesh_policy_effect(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
     let spec = &policy.spec;
     let mode = spec.mutual_tls.as_str().or(spec.mtls["mode"].as_str());
     let mut effects =
@@ -86,7 +90,7 @@ fn mesh_policy_step(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<
         pod.name()
     );
     (!effects.is_empty() && policy_applies_to_pod(scope, policy, pod))
-        .then(|| Step::new(Stage::Rule, policy, "").unchecked(&message))
+        .then(|| Step::new(Stage::Rule, policy, "").mark_as_unchecked(&message))
 }
 
 fn policy_applies_to_pod(scope: &Scope<'_>, policy: &Object, pod: &Object) -> bool {
@@ -99,7 +103,8 @@ fn policy_applies_to_pod(scope: &Scope<'_>, policy: &Object, pod: &Object) -> bo
     }
     targets.any(|target| {
         let name = target["name"].as_str().unwrap_or_default();
-        let service = scope.cluster.find(Kind::Service, &pod.metadata.namespace, name);
+        let service =
+            scope.cluster.get_by_kind_and_name(Kind::Service, &pod.metadata.namespace, name);
         target["kind"] == "Namespace"
             || (target["kind"] == "Service"
                 && service.is_some_and(|service| service.selects_pod(pod)))

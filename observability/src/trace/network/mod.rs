@@ -30,15 +30,15 @@ const MAX_PODS: usize = 200;
 /// Maximum number of items that one message lists.
 const MAX_LISTED_ITEMS: usize = 6;
 
-pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
+pub(super) fn build_network_trace_steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let mut steps = Vec::new();
     for service in &scope.services {
-        steps.extend(service::steps(scope, service, answers));
+        steps.extend(service::build_service_trace_steps(scope, service, answers));
     }
     steps.extend(omitted_services_step(scope));
     steps.extend(policy::steps(scope, answers));
     steps.extend(mesh::steps(scope));
-    let routes = route::steps(scope, answers, &steps);
+    let routes = route::build_route_trace_steps(scope, answers, &steps);
     steps.extend(routes);
     steps
 }
@@ -48,7 +48,10 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
 fn omitted_services_step(scope: &Scope<'_>) -> Option<Step> {
     let is_left_out = |name: &&str| {
         scope.services.iter().all(|service| service.name() != *name)
-            && scope.cluster.find(Kind::Service, &scope.root.metadata.namespace, name).is_some()
+            && scope
+                .cluster
+                .get_by_kind_and_name(Kind::Service, &scope.root.metadata.namespace, name)
+                .is_some()
     };
     let services = scope.root.backend_services().map(|(name, _)| name).filter(is_left_out);
     let ports = scope.services.iter().flat_map(|service| {
@@ -58,19 +61,19 @@ fn omitted_services_step(scope: &Scope<'_>) -> Option<Step> {
     let omitted = join_sorted(services.map(|name| format!("service/{name}")).chain(ports));
     let step = Step::new(Stage::Endpoint, scope.root, "limits");
     (!omitted.is_empty()).then(|| {
-        step.unchecked(&format!("Too many Services or ports to check; left out: {omitted}"))
+        step.mark_as_unchecked(&format!("Too many Services or ports to check; left out: {omitted}"))
     })
 }
 
 /// Returns the pods whose sockets and images the trace needs: first the pods that the trace shows,
 /// and then all pods behind its Services.
-pub(super) fn pods_needing_facts(scope: &Scope<'_>) -> Wanted {
+pub(super) fn pods_to_query_for_sockets_and_images(scope: &Scope<'_>) -> Wanted {
     let behind_services = scope.services.iter().flat_map(|service| {
         let listed_pods = exposure::pods_in_manual_endpoints(scope, service).map(|(_, pod)| pod);
         live_pods_selected_by(scope, service).chain(listed_pods)
     });
-    let pods = scope.followed_pods().chain(behind_services).filter(|pod| {
-        let node = scope.cluster.find(Kind::Node, "", &pod.spec.node_name);
+    let pods = scope.pods_shown_in_trace().chain(behind_services).filter(|pod| {
+        let node = scope.cluster.get_by_kind_and_name(Kind::Node, "", &pod.spec.node_name);
         !pod.spec.node_name.is_empty() && node.is_none_or(|node| node.has_true_condition("Ready"))
     });
     let mut wanted = Wanted::new();
@@ -97,7 +100,9 @@ pub(super) fn missing_network_objects(scope: &Scope<'_>) -> Vec<(Kind, String)> 
     let workloads = without_pods.flat_map(|service| selector::likely_workload_names(service));
     let needed = backends.chain(secrets).chain(parents);
     (needed.chain(workloads))
-        .filter(|(kind, name)| scope.cluster.find(*kind, &root.metadata.namespace, name).is_none())
+        .filter(|(kind, name)| {
+            scope.cluster.get_by_kind_and_name(*kind, &root.metadata.namespace, name).is_none()
+        })
         .map(|(kind, name)| (kind, name.to_owned()))
         .take(MAX_SERVICES)
         .collect()

@@ -7,7 +7,7 @@ use serde_json::Value;
 use skiff_api::gateway;
 use skiff_policy::Direction::{Egress, Ingress};
 
-use super::policy_rules::{IsolatingPolicies, NAMESPACE_NAME_LABEL, Peer, PeerMatch, Rule};
+use super::policy_rules::{IsolatingPolicies, NAMESPACE_NAME_LABEL, Peer, PolicyRuleMatch, Rule};
 use super::policy_rules::{has_policy_type, read_policy_rules, rules_admit_peer, selector_matches};
 use super::selector::{format_labels, user_defined_labels};
 use super::sockets::{named_port_number, target_port_number};
@@ -28,8 +28,9 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let mut steps = Vec::new();
     if !scope.cluster.may_read(Kind::NetworkPolicy) {
         let message = "NetworkPolicies are not checked, because you may not list them";
-        let step =
-            |service: &&Object| Step::new(Stage::Rule, service, "policies").unchecked(message);
+        let step = |service: &&Object| {
+            Step::new(Stage::Rule, service, "policies").mark_as_unchecked(message)
+        };
         steps.extend(scope.services.first().map(step));
     }
     if list_in_namespace(scope, Kind::NetworkPolicy).next().is_none() {
@@ -47,12 +48,15 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
                 .filter_map(|policy| ineffective_policy_warning(scope, policy, pod)),
         );
         if let Some(isolation) = IsolatingPolicies::for_pod(scope, pod, Ingress) {
-            steps.extend(PolicyCheck { scope, pod, isolation }.ingress_step());
+            steps.extend(PolicyCheck { scope, pod, isolation }.diagnose_ingress_rules());
         }
         if let Some(isolation) = IsolatingPolicies::for_pod(scope, pod, Egress) {
             let check = PolicyCheck { scope, pod, isolation };
             steps.extend(
-                check.dns_egress_step(answers).into_iter().chain(check.wrong_egress_port_warning()),
+                check
+                    .check_egress_rules_allow_dns(answers)
+                    .into_iter()
+                    .chain(check.wrong_egress_port_warning()),
             );
         }
     }
@@ -114,11 +118,16 @@ impl PolicyCheck<'_> {
 
     /// Creates a step about the policy that has a rule for the Service's `port` or for its target
     /// port in the pod `server`, if there is such a policy.
-    fn new_step_for_port(&self, part: &str, server: &Object, port: &Port) -> Step {
+    fn new_trace_step_for_service_port(
+        &self,
+        id_suffix: &str,
+        server: &Object,
+        port: &Port,
+    ) -> Step {
         let numbers = target_port_number(port, server).into_iter().chain([port.port]);
         match numbers.flat_map(|number| self.rules_allowing_port(server, port, number)).next() {
-            Some(rule) => self.new_step(part).attributed_to(rule.policy),
-            None => self.new_step(part),
+            Some(rule) => self.new_step(id_suffix).attributed_to(rule.policy),
+            None => self.new_step(id_suffix),
         }
     }
 
@@ -135,7 +144,7 @@ impl PolicyCheck<'_> {
     }
 
     /// Checks whether the ingress rules let clients reach the ports of the pod's Services.
-    fn ingress_step(&self) -> Option<Step> {
+    fn diagnose_ingress_rules(&self) -> Option<Step> {
         let step = self.new_step("ingress");
         let pod = self.pod.name();
         let names = self.policy_names();
@@ -171,10 +180,10 @@ impl PolicyCheck<'_> {
             ))
         });
         Some(match fault {
-            Some((port, (message, advice))) => {
-                self.new_step_for_port("ingress", self.pod, port).warning(&message, &advice)
-            }
-            None => step.unchecked(&format!(
+            Some((port, (message, advice))) => self
+                .new_trace_step_for_service_port("ingress", self.pod, port)
+                .warning(&message, &advice),
+            None => step.mark_as_unchecked(&format!(
                 "Clients of pod {pod} need a rule in {names}; \
                  `skiffctl why connect POD HOST:PORT` checks a specific client"
             )),
@@ -193,7 +202,7 @@ impl PolicyCheck<'_> {
             let advice = if self.rules_allowing_port(self.pod, port, port.port).is_empty() {
                 format!("Add port {number} with protocol {protocol} to an ingress rule.")
             } else {
-                use_target_port_remedy(port, number)
+                advice_to_use_target_port(port, number)
             };
             let message = format!("No rule in {names} opens port {number}/{protocol} of pod {pod}");
             return Some((message, advice));
@@ -251,7 +260,7 @@ impl PolicyCheck<'_> {
         let peer = Peer { namespace: gateway::NAMESPACE, labels, address: None };
         let admits = |number| {
             rules_admit_peer(scope, &self.rules_allowing_port(pod, port, number), &peer)
-                != PeerMatch::No
+                != PolicyRuleMatch::No
         };
         // NetworkPolicies never block a pod's own node. In a cluster with one node, the gateway can
         // therefore always reach the pod.
@@ -266,7 +275,7 @@ impl PolicyCheck<'_> {
             route.kind_and_name()
         );
         let advice = if admits(port.port) {
-            use_target_port_remedy(port, number)
+            advice_to_use_target_port(port, number)
         } else {
             format!(
                 "Add an ingress rule with one peer that has the namespaceSelector \
@@ -275,11 +284,11 @@ impl PolicyCheck<'_> {
                 format_labels(labels.iter())
             )
         };
-        Some(self.new_step_for_port("ingress", pod, port).warning(&message, &advice))
+        Some(self.new_trace_step_for_service_port("ingress", pod, port).warning(&message, &advice))
     }
 
     /// Checks whether the egress rules let the pod query the cluster's DNS.
-    fn dns_egress_step(&self, answers: &Answers) -> Option<Step> {
+    fn check_egress_rules_allow_dns(&self, answers: &Answers) -> Option<Step> {
         if matches!(&*self.pod.spec.dns_policy, "Default" | "None") {
             return None;
         }
@@ -297,17 +306,18 @@ impl PolicyCheck<'_> {
         let denied =
             format!("Pod {pod} cannot resolve names: no egress rule in {names} allows DNS");
         Some(match allows("UDP", "dns") {
-            PeerMatch::Yes => step.done(&format!(
+            PolicyRuleMatch::Yes => step.done_with_message(&format!(
                 "Pod {pod} may query DNS; its other connections need an egress rule in {names}"
             )),
-            PeerMatch::Unknown => step.unchecked(&format!(
+            PolicyRuleMatch::Unknown => step.mark_as_unchecked(&format!(
                 "Not checked whether pod {pod} may query DNS, because you may not list namespaces"
             )),
-            PeerMatch::No if allows("TCP", "dns-tcp") == PeerMatch::Yes => step.warning(
-                &format!("{denied} over UDP"),
-                "Add port 53 with protocol UDP to the rule; a port without a protocol is TCP.",
-            ),
-            PeerMatch::No => step.warning(&denied, DNS_REMEDY),
+            PolicyRuleMatch::No if allows("TCP", "dns-tcp") == PolicyRuleMatch::Yes => step
+                .warning(
+                    &format!("{denied} over UDP"),
+                    "Add port 53 with protocol UDP to the rule; a port without a protocol is TCP.",
+                ),
+            PolicyRuleMatch::No => step.warning(&denied, DNS_REMEDY),
         })
     }
 
@@ -351,8 +361,8 @@ impl PolicyCheck<'_> {
                 let target_port_rules = self.rules_allowing_port(server, port, number);
                 let admits_server =
                     |rules: &[&Rule<'_>]| rules_admit_peer(self.scope, rules, &peer);
-                let has_wrong_port = admits_server(&target_port_rules) == PeerMatch::No
-                    && admits_server(&suspect_rules) == PeerMatch::Yes;
+                let has_wrong_port = admits_server(&target_port_rules) == PolicyRuleMatch::No
+                    && admits_server(&suspect_rules) == PolicyRuleMatch::Yes;
                 has_wrong_port.then(|| {
                     let message = format!(
                         "Pod {} may not connect to Service {}: no egress rule allows port \
@@ -360,15 +370,15 @@ impl PolicyCheck<'_> {
                         self.pod.name(),
                         service.name()
                     );
-                    self.new_step_for_port("egress", server, port)
-                        .warning(&message, &use_target_port_remedy(port, number))
+                    self.new_trace_step_for_service_port("egress", server, port)
+                        .warning(&message, &advice_to_use_target_port(port, number))
                 })
             })
         })
     }
 }
 
-fn use_target_port_remedy(port: &Port, target: i64) -> String {
+fn advice_to_use_target_port(port: &Port, target: i64) -> String {
     format!(
         "Policies see the pod's port, not the Service's port: replace {} with {target}.",
         port.port

@@ -19,13 +19,13 @@ pub(super) const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 /// Says whether a rule matches a peer. The variants are ordered so that the `max` of several
 /// results is their logical "or".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PeerMatch {
+pub(super) enum PolicyRuleMatch {
     No,
     Unknown,
     Yes,
 }
 
-impl From<bool> for PeerMatch {
+impl From<bool> for PolicyRuleMatch {
     fn from(is_match: bool) -> Self {
         if is_match { Self::Yes } else { Self::No }
     }
@@ -106,27 +106,32 @@ pub(super) fn rules_admit_peer(
     scope: &Scope<'_>,
     rules: &[&Rule<'_>],
     peer: &Peer<'_>,
-) -> PeerMatch {
+) -> PolicyRuleMatch {
     let match_rule = |rule: &&Rule<'_>| {
         rule.peers
             .iter()
-            .map(|entry| entry_matches_peer(scope, entry, peer))
+            .map(|entry| from_or_to_entry_matches_peer(scope, entry, peer))
             .max()
-            .unwrap_or(PeerMatch::Yes)
+            .unwrap_or(PolicyRuleMatch::Yes)
     };
-    rules.iter().map(match_rule).max().unwrap_or(PeerMatch::No)
+    rules.iter().map(match_rule).max().unwrap_or(PolicyRuleMatch::No)
 }
 
-fn entry_matches_peer(scope: &Scope<'_>, entry: &Value, peer: &Peer<'_>) -> PeerMatch {
+fn from_or_to_entry_matches_peer(
+    scope: &Scope<'_>,
+    entry: &Value,
+    peer: &Peer<'_>,
+) -> PolicyRuleMatch {
     let peers = Peers::read(std::slice::from_ref(entry), &scope.root.metadata.namespace);
     if entry.get("ipBlock").is_some() {
         return peer
             .address
-            .map_or(PeerMatch::Unknown, |address| peers.has_address(address).into());
+            .map_or(PolicyRuleMatch::Unknown, |address| peers.has_address(address).into());
     }
     let has_pod =
         |namespace_labels| peers.has_pod(peer.namespace, namespace_labels, peer.labels).into();
-    if let Some(namespace) = scope.cluster.find(Kind::Namespace, "", peer.namespace) {
+    if let Some(namespace) = scope.cluster.get_by_kind_and_name(Kind::Namespace, "", peer.namespace)
+    {
         return has_pod(&namespace.metadata.labels);
     }
     // The user cannot see the peer's namespace, so only the label with the namespace's name is
@@ -141,9 +146,9 @@ fn entry_matches_peer(scope: &Scope<'_>, entry: &Value, peer: &Peer<'_>) -> Peer
         return has_pod(&[(NAMESPACE_NAME_LABEL.into(), peer.namespace.into())].into());
     }
     if selector_matches(&entry["podSelector"], peer.labels) {
-        PeerMatch::Unknown
+        PolicyRuleMatch::Unknown
     } else {
-        PeerMatch::No
+        PolicyRuleMatch::No
     }
 }
 

@@ -18,7 +18,7 @@ const RESPONSES_UNTIL_RECOVERED: usize = 5;
 
 /// Returns the step that summarizes a route's recent responses. If `is_explained` is true, another
 /// step already reports the cause of server errors, so this step gives no advice for them.
-pub(super) fn recent_responses_step(
+pub(super) fn diagnose_recent_route_responses(
     scope: &Scope<'_>,
     route: &Object,
     reports: &Reports,
@@ -33,14 +33,14 @@ pub(super) fn recent_responses_step(
         let has_gateway_reports =
             route::is_served_by_skiff_gateway(route) && reports.values().any(Result::is_ok);
         return has_gateway_reports
-            .then(|| step.unchecked(&unused_route_message(route, reports, since)));
+            .then(|| step.mark_as_unchecked(&unused_route_message(route, reports, since)));
     };
     let totals_message = format!(
         "The gateway has served {}, {failed} with a server error",
         count_with_noun(total_requests, "request")
     );
     if recent.is_empty() {
-        return Some(step.unchecked(&format!(
+        return Some(step.mark_as_unchecked(&format!(
             "{totals_message}; no request is recent enough to show the current health"
         )));
     }
@@ -52,13 +52,15 @@ pub(super) fn recent_responses_step(
         format!("{status}{} ({times}×)", if *by_gateway { " from the gateway" } else { "" })
     });
     let message = format!("{totals_message}. The last responses: {}", join_sorted(shares));
-    Some(match newest_significant_error(&recent) {
+    Some(match newest_error_if_errors_are_frequent(&recent) {
         Some(response) if is_explained && response.status >= 500 => step.warning(&message, ""),
         Some(response) => step.warning(&message, &error_response_remedy(scope, route, response)),
         // All recent requests were rejected. That may be intended, so the step is neither a success
         // nor a warning.
-        None if recent.iter().all(|response| response.status >= 400) => step.unchecked(&message),
-        None => step.done(&message),
+        None if recent.iter().all(|response| response.status >= 400) => {
+            step.mark_as_unchecked(&message)
+        }
+        None => step.done_with_message(&message),
     })
 }
 
@@ -97,7 +99,7 @@ fn unused_route_message(route: &Object, reports: &Reports, since: Option<Timesta
 
 /// Returns the newest error response, if errors are frequent enough to indicate a fault and the
 /// route has not recovered since. The slice `recent` must be sorted newest first.
-fn newest_significant_error(recent: &[Answer]) -> Option<Answer> {
+fn newest_error_if_errors_are_frequent(recent: &[Answer]) -> Option<Answer> {
     let newest = |is_bad: fn(u16) -> bool, more_than: usize| {
         let bad = recent.iter().filter(|response| is_bad(response.status)).count();
         recent

@@ -18,29 +18,44 @@ const MAX_WARNINGS: usize = 3;
 
 /// Returns the steps of the traced route, or of the routes in front of the traced workload.
 /// `earlier_steps` are the steps of the Services and policies behind these routes.
-pub(super) fn steps(scope: &Scope<'_>, answers: &Answers, earlier_steps: &[Step]) -> Vec<Step> {
+pub(super) fn build_route_trace_steps(
+    scope: &Scope<'_>,
+    answers: &Answers,
+    earlier_steps: &[Step],
+) -> Vec<Step> {
     let has_fault = |steps: &[Step]| steps.iter().any(|step| step.state >= State::Warning);
     let is_explained =
         has_fault(earlier_steps) || scope.pods.iter().all(|pod| !pod.has_true_condition("Ready"));
     let root = scope.root;
     if !root.kind.is_route() {
-        return steps_of_routes_in_front(scope, answers, is_explained);
+        return diagnose_routes_to_traced_services(scope, answers, is_explained);
     }
     let mut steps = Vec::from_iter(gateway::unserved_route_step(scope, root, answers));
-    steps.extend(backend_steps(scope, root, answers).map(|(_, step)| step));
+    steps.extend(diagnose_route_backends(scope, root, answers).map(|(_, step)| step));
     let is_explained = is_explained || has_fault(&steps);
     steps.extend(
-        cross_namespace_backend_step(root).into_iter().chain(literal_wildcard_warning(root)),
+        report_backend_in_other_namespace(root)
+            .into_iter()
+            .chain(warn_about_unsupported_path_wildcard(root)),
     );
     steps.extend(gateway::tls_secret_warnings(scope, root, answers));
     steps.extend(warning_event_steps(scope, root));
-    steps.extend(requests::recent_responses_step(scope, root, &answers.reports, is_explained));
+    steps.extend(requests::diagnose_recent_route_responses(
+        scope,
+        root,
+        &answers.reports,
+        is_explained,
+    ));
     steps
 }
 
 /// Returns the steps of the routes that lead to the traced workload's Services. A fault of such a
 /// route does not stop the workload itself.
-fn steps_of_routes_in_front(scope: &Scope<'_>, answers: &Answers, is_explained: bool) -> Vec<Step> {
+fn diagnose_routes_to_traced_services(
+    scope: &Scope<'_>,
+    answers: &Answers,
+    is_explained: bool,
+) -> Vec<Step> {
     let is_traced = |name: &str| scope.services.iter().any(|service| service.name() == name);
     let relevant_routes = routes_in_namespace(scope)
         .filter(|route| route.backend_services().any(|(name, _)| is_traced(name)));
@@ -48,7 +63,7 @@ fn steps_of_routes_in_front(scope: &Scope<'_>, answers: &Answers, is_explained: 
     for route in relevant_routes.take(MAX_SERVICES) {
         let problem = gateway::unserved_route_step(scope, route, answers);
         let traced_backends =
-            backend_steps(scope, route, answers).filter(|(name, _)| is_traced(name));
+            diagnose_route_backends(scope, route, answers).filter(|(name, _)| is_traced(name));
         let traced_steps = Vec::from_iter(traced_backends.map(|(_, step)| step));
         if let Some(fault) =
             traced_steps.iter().chain(&problem).find(|step| step.state == State::Failed)
@@ -59,8 +74,12 @@ fn steps_of_routes_in_front(scope: &Scope<'_>, answers: &Answers, is_explained: 
             // has other backends, errors may come from them, so show only a successful step.
             let has_only_traced_backends =
                 route.backend_services().all(|(name, _)| is_traced(name));
-            let responses_step =
-                requests::recent_responses_step(scope, route, &answers.reports, is_explained);
+            let responses_step = requests::diagnose_recent_route_responses(
+                scope,
+                route,
+                &answers.reports,
+                is_explained,
+            );
             steps.extend(traced_steps);
             steps.extend(
                 responses_step.filter(|step| has_only_traced_backends || step.state == State::Done),
@@ -112,7 +131,7 @@ pub(super) fn is_served_by_skiff_gateway(route: &Object) -> bool {
 
 /// Returns one step for each distinct backend of a route, together with the name of the backend's
 /// Service.
-fn backend_steps<'a>(
+fn diagnose_route_backends<'a>(
     scope: &'a Scope<'_>,
     route: &'a Object,
     answers: &'a Answers,
@@ -123,7 +142,9 @@ fn backend_steps<'a>(
         .collect();
     let steps = distinct.into_iter().map(move |(id, (name, port))| {
         let step = Step::new(Stage::Route, route, &id);
-        if let Some(service) = scope.cluster.find(Kind::Service, &route.metadata.namespace, name) {
+        if let Some(service) =
+            scope.cluster.get_by_kind_and_name(Kind::Service, &route.metadata.namespace, name)
+        {
             return (name, check_backend_port(step, route, service, port));
         }
         let advice = gateway::missing_reference_remedy(
@@ -144,7 +165,7 @@ fn backend_steps<'a>(
     // Show only the first few backends, but also show later backends that are broken.
     steps
         .enumerate()
-        .filter(|(index, (_, step))| *index < MAX_SERVICES || step.blocks_later_steps())
+        .filter(|(index, (_, step))| *index < MAX_SERVICES || step.is_waiting_or_failed())
         .map(|(_, name_and_step)| name_and_step)
         .take(2 * MAX_SERVICES)
 }
@@ -159,7 +180,8 @@ fn check_backend_port(step: Step, route: &Object, service: &Object, wanted: &Val
         Vec::from_iter(ports.iter().filter(|port| refers_to_port(route, service, wanted, port)));
     let is_usable = matching_ports.iter().any(|port| port.protocol() == protocol);
     let Some(first) = ports.first().filter(|_| !is_usable && !service.needs_no_endpoints()) else {
-        return step.done(&format!("The route's backend is port {wanted} of Service {name}"));
+        return step
+            .done_with_message(&format!("The route's backend is port {wanted} of Service {name}"));
     };
     if !matching_ports.is_empty() {
         let advice = format!(
@@ -179,14 +201,14 @@ fn check_backend_port(step: Step, route: &Object, service: &Object, wanted: &Val
 
 /// Returns an unchecked step for the route's first backend in another namespace. A trace reads only
 /// one namespace, so it cannot check that backend.
-fn cross_namespace_backend_step(route: &Object) -> Option<Step> {
+fn report_backend_in_other_namespace(route: &Object) -> Option<Step> {
     let backends =
         array_items(&route.spec.rules).flat_map(|rule| array_items(&rule["backendRefs"]));
     let mut references =
         backends.filter_map(|backend| backend["namespace"].as_str().zip(backend["name"].as_str()));
     let (namespace, name) =
         references.find(|(namespace, _)| *namespace != route.metadata.namespace)?;
-    Some(Step::new(Stage::Route, route, "abroad").unchecked(&format!(
+    Some(Step::new(Stage::Route, route, "abroad").mark_as_unchecked(&format!(
         "Backends in other namespaces are not checked: `skiffctl -n {namespace} trace \
          service/{name}`"
     )))
@@ -205,7 +227,7 @@ pub(super) fn rule_paths(route: &Object) -> impl Iterator<Item = &str> {
 
 /// Warns about a path that looks like a wildcard pattern, although the gateway compares it
 /// literally.
-fn literal_wildcard_warning(route: &Object) -> Option<Step> {
+fn warn_about_unsupported_path_wildcard(route: &Object) -> Option<Step> {
     let is_regex = route.nginx_annotation("use-regex") == Some("true")
         || route.nginx_annotation("rewrite-target").is_some();
     let path = rule_paths(route)
@@ -258,7 +280,7 @@ fn has_port_become_available(scope: &Scope<'_>, route: &Object, event: &Object) 
             .any(|entry| entry["ip"] == node_address["address"])
     };
     let mut nodes = messages::nodes_without_port(&event.message);
-    nodes.any(|name| match scope.cluster.find(Kind::Node, "", name) {
+    nodes.any(|name| match scope.cluster.get_by_kind_and_name(Kind::Node, "", name) {
         Some(node) => array_items(&node.status.addresses).any(is_ingress_address),
         // The Node is unknown, for example because the user may not read Nodes.
         None => false,
@@ -282,7 +304,7 @@ fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> boo
             format!("{} {DOES_NOT_EXIST}", messages::object(kind_name, namespace, name));
         let is_tls = kind == Kind::Secret
             && gateway::tls_secret_names(route).any(|secret_name| secret_name == name);
-        match (kind, scope.cluster.find(kind, namespace, name)) {
+        match (kind, scope.cluster.get_by_kind_and_name(kind, namespace, name)) {
             // The step of the backend already reports the state of this Service.
             (Kind::Service, _)
                 if route.backend_services().any(|(backend_name, _)| backend_name == name) =>

@@ -13,7 +13,7 @@ use crate::trace::workload::is_scaled_to_zero_by_policy;
 const WORKLOAD_KINDS: [Kind; 3] = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet];
 
 /// Returns the step of a Service whose selector matches no live pod.
-pub(super) fn unmatched_selector_step(
+pub(super) fn diagnose_service_without_pods(
     scope: &Scope<'_>,
     service: &Object,
     answers: &Answers,
@@ -23,8 +23,9 @@ pub(super) fn unmatched_selector_step(
         .filter(|deployment| is_scaled_to_zero_by_policy(scope.cluster, deployment));
     let selected = scaled_to_zero.find(|deployment| template_matches_selector(deployment, service));
     if let Some(title) = selected.map(Object::kind_and_name) {
-        return step
-            .unchecked(&format!("{title} is scaled to zero until the gateway receives a request"));
+        return step.mark_as_unchecked(&format!(
+            "{title} is scaled to zero until the gateway receives a request"
+        ));
     }
     let selector =
         Vec::from_iter(service.selector_labels().map(|(key, value)| format!("{key}={value}")));
@@ -150,7 +151,7 @@ pub(super) fn mixed_workloads_warning(
         scope.cluster.top_level_owner(other).kind_and_name(),
         join_sorted(short_image_names(other))
     );
-    let advice = narrow_selector_remedy(scope, &intended, &others);
+    let advice = advice_to_exclude_pods_from_selector(scope, &intended, &others);
     Some(Step::new(Stage::Endpoint, service, "mixed").warning(&message, &advice))
 }
 
@@ -163,7 +164,7 @@ fn short_image_names(pod: &Object) -> BTreeSet<&str> {
 
 /// Returns advice on how to narrow a Service's selector. If possible, it suggests a label that all
 /// pods in `keep` have, and that no pod in `exclude` has.
-pub(super) fn narrow_selector_remedy(
+pub(super) fn advice_to_exclude_pods_from_selector(
     scope: &Scope<'_>,
     keep: &[&Object],
     exclude: &[&Object],

@@ -17,23 +17,28 @@ use crate::traffic::{self, FlowIndex, Report, Reports, Revisions, RuleLoadState}
 /// Maximum number of endpoints whose packet counts one message lists.
 const MAX_LISTED_ENDPOINTS: usize = 4;
 
-pub(super) fn steps(scope: &Scope<'_>, service: &Object, answers: &Answers) -> Vec<Step> {
+pub(super) fn build_service_trace_steps(
+    scope: &Scope<'_>,
+    service: &Object,
+    answers: &Answers,
+) -> Vec<Step> {
     let mut steps = Vec::new();
     let reports = &answers.reports;
     // If the Service was created after its pods became ready, show its creation. This explains why
     // the endpoints appeared late.
     let was_ready_before_service = |pod: &Object| {
         pod.marks
-            .when_reached(&Milestone::Ready)
+            .write_that_reached_milestone(&Milestone::Ready)
             .is_some_and(|ready| ready.revision < service.marks.created.revision)
     };
-    if scope.root.kind != Kind::Service && scope.followed_pods().any(was_ready_before_service) {
-        steps.extend(workload::api_request_steps(service));
+    if scope.root.kind != Kind::Service && scope.pods_shown_in_trace().any(was_ready_before_service)
+    {
+        steps.extend(workload::describe_create_and_update_requests(service));
     }
     if service.needs_no_endpoints() {
         steps.extend(
             (service.spec.r#type == "ExternalName")
-                .then(|| exposure::external_name_step(scope, service)),
+                .then(|| exposure::diagnose_external_name_service(scope, service)),
         );
         return steps;
     }
@@ -54,30 +59,30 @@ pub(super) fn steps(scope: &Scope<'_>, service: &Object, answers: &Answers) -> V
             answers,
         ));
     } else if pods.is_empty() {
-        steps.push(selector::unmatched_selector_step(scope, service, answers));
+        steps.push(selector::diagnose_service_without_pods(scope, service, answers));
     } else {
         steps.extend(sockets::steps(scope, service, &pods, answers));
-        if !steps.iter().any(Step::blocks_later_steps) {
+        if !steps.iter().any(Step::is_waiting_or_failed) {
             steps.extend(selector::mixed_workloads_warning(scope, service, &pods));
         }
     }
-    if steps.iter().any(|step| step.stage == Stage::Endpoint && step.blocks_later_steps()) {
+    if steps.iter().any(|step| step.stage == Stage::Endpoint && step.is_waiting_or_failed()) {
         return steps;
     }
-    steps.extend(exposure::load_balancer_step(service));
+    steps.extend(exposure::diagnose_load_balancer_address(service));
     steps.extend(exposure::local_traffic_policy_warning(scope, service, &pods));
     let ready = scope
-        .followed_pods()
+        .pods_shown_in_trace()
         .filter(|pod| pod.has_true_condition("Ready") && service.selects_pod(pod));
     steps.extend(ready.map(|pod| pod_endpoint_step(service, &slices, pod)));
     if endpoint_count == 0 || service.cluster_ip().is_none() {
         return steps;
     }
     steps.extend(reports.iter().map(|(node, report)| {
-        node_rules_step(scope.cluster, service, endpoint_count, node, report)
+        diagnose_service_rules_on_node(scope.cluster, service, endpoint_count, node, report)
     }));
     if reports.values().flatten().any(|report| report.flows.is_some()) {
-        steps.push(packet_count_step(service, &slices, reports));
+        steps.push(describe_service_packet_counts(service, &slices, reports));
     }
     steps
 }
@@ -100,14 +105,21 @@ fn pod_endpoint_step(service: &Object, slices: &[&Object], pod: &Object) -> Step
         .find(|slice| slice.ready_endpoints().any(|endpoint| endpoint.target_ref.uid == *uid))
     {
         Some(slice) => step
-            .with_time(slice.marks.when_reached(&Milestone::Endpoint(uid.clone())), None)
-            .done(&format!("Added {} of pod {} as an endpoint", pod.status.pod_ip, pod.name())),
-        None => step.waiting(&format!("Pod {} is not an endpoint yet", pod.name())),
+            .with_time(
+                slice.marks.write_that_reached_milestone(&Milestone::Endpoint(uid.clone())),
+                None,
+            )
+            .done_with_message(&format!(
+                "Added {} of pod {} as an endpoint",
+                pod.status.pod_ip,
+                pod.name()
+            )),
+        None => step.mark_as_waiting(&format!("Pod {} is not an endpoint yet", pod.name())),
     }
 }
 
 /// Returns the step that shows whether `node` has loaded the current rules for the Service.
-fn node_rules_step(
+fn diagnose_service_rules_on_node(
     cluster: &Cluster,
     service: &Object,
     endpoint_count: usize,
@@ -121,14 +133,15 @@ fn node_rules_step(
     let report = match report {
         Ok(report) => report,
         Err(error) => {
-            return step.unchecked(&format!("The Service rules of {node} are unknown: {error}"));
+            return step
+                .mark_as_unchecked(&format!("The Service rules of {node} are unknown: {error}"));
         }
     };
     match (report.failed, report.rule_load_state(wanted)) {
         (true, _) => step.failed(&format!("{node} cannot load its Service rules"), &advice),
-        (false, RuleLoadState::Behind) => {
-            step.waiting(&format!("{node} has not loaded the latest change of the Service yet"))
-        }
+        (false, RuleLoadState::Behind) => step.mark_as_waiting(&format!(
+            "{node} has not loaded the latest change of the Service yet"
+        )),
         (false, RuleLoadState::Applied(time)) => {
             // A busy master may record the time of a change only after the node has loaded it. The
             // step must still not appear earlier than that change.
@@ -142,16 +155,16 @@ fn node_rules_step(
                 "{node} loaded the rules for {ip}: {}",
                 count_with_noun(endpoint_count, "ready endpoint")
             );
-            Step { time, exact: time.is_some(), ..step.done(&message) }
+            Step { time, exact: time.is_some(), ..step.done_with_message(&message) }
         }
     }
 }
 
-fn packet_count_step(service: &Object, slices: &[&Object], reports: &Reports) -> Step {
+fn describe_service_packet_counts(service: &Object, slices: &[&Object], reports: &Reports) -> Step {
     let step = Step::new(Stage::Packets, service, "");
     let packets = FlowIndex::new(reports).packets_by_endpoint(service);
     if packets.is_empty() {
-        return step.unchecked(
+        return step.mark_as_unchecked(
             "None yet; nodes count packets only while somebody is watching a trace or the \
              dashboard",
         );
@@ -170,5 +183,5 @@ fn packet_count_step(service: &Object, slices: &[&Object], reports: &Reports) ->
     let shares: Vec<_> = shares.take(MAX_LISTED_ENDPOINTS).collect();
     let more = if packets.len() > MAX_LISTED_ENDPOINTS { ", …" } else { "" };
     let total = count_with_noun(traffic::total_packets(&packets), "packet");
-    step.done(&format!("{total} counted: {}{more}", shares.join(", ")))
+    step.done_with_message(&format!("{total} counted: {}{more}", shares.join(", ")))
 }

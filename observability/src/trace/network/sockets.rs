@@ -38,7 +38,10 @@ pub(super) fn steps(
 ) -> Vec<Step> {
     let ports = service.spec.ports.iter().take(MAX_PORTS);
     ports
-        .filter_map(|port| ServicePortCheck { scope, answers, service, port }.check_pods(pods))
+        .filter_map(|port| {
+            ServicePortCheck { scope, answers, service, port }
+                .check_pods_listen_on_target_port(pods)
+        })
         .collect()
 }
 
@@ -67,12 +70,12 @@ impl ServicePortCheck<'_> {
 
     /// Returns the step that says whether the ready `pods` listen on the target of this Service
     /// port.
-    fn check_pods(&self, pods: &[&Object]) -> Option<Step> {
+    fn check_pods_listen_on_target_port(&self, pods: &[&Object]) -> Option<Step> {
         let protocol = self.port.protocol();
         let pods_with_port =
             || pods.iter().filter_map(|&pod| Some((pod, target_port_number(self.port, pod)?)));
         if pods_with_port().next().is_none() {
-            return self.unknown_port_name_step(pods);
+            return self.diagnose_unknown_target_port_name(pods);
         }
         let mut known = Vec::new();
         let mut unknown = Vec::new();
@@ -123,7 +126,7 @@ impl ServicePortCheck<'_> {
 
     /// Returns the failed step for a `targetPort` name that no selected pod declares with the right
     /// protocol.
-    fn unknown_port_name_step(&self, pods: &[&Object]) -> Option<Step> {
+    fn diagnose_unknown_target_port_name(&self, pods: &[&Object]) -> Option<Step> {
         let name = self.port.target_port.as_str()?;
         let protocol = self.port.protocol();
         let step = self.new_step(Stage::Endpoint);
@@ -159,14 +162,15 @@ impl ServicePortCheck<'_> {
         let step = self.new_step(Stage::Socket);
         let name = pod.name();
         if self.answers.is_pending {
-            return step.waiting(&format!("Checking whether pod {name} listens on {number}"));
+            return step
+                .mark_as_waiting(&format!("Checking whether pod {name} listens on {number}"));
         }
         let message = format!("Not checked whether pod {name} listens on {number}: {reason}");
         // The sockets are unknown, so the ports that the pod declares are the best hint. This is
         // not proof, because an application may listen on undeclared ports.
         let declared = Vec::from_iter(declared_ports(pod).map(|port| port.container_port));
         match declared.first() {
-            _ if listening_pods > 0 => step.unchecked(&format!(
+            _ if listening_pods > 0 => step.mark_as_unchecked(&format!(
                 "{message}. The port is open in {}",
                 count_with_noun(listening_pods, "pod")
             )),
@@ -177,7 +181,7 @@ impl ServicePortCheck<'_> {
                 ),
                 &format!("Set targetPort to {first}, unless the program also listens on {number}."),
             ),
-            _ => step.unchecked(&message),
+            _ => step.mark_as_unchecked(&message),
         }
     }
 
@@ -219,7 +223,7 @@ impl ServicePortCheck<'_> {
                  {numbers}"
             );
         }
-        Some(step.done(&message))
+        Some(step.done_with_message(&message))
     }
 
     /// Returns whether the Service only provides DNS names: it is headless, and no route uses this
@@ -240,7 +244,8 @@ impl ServicePortCheck<'_> {
         let mut step = self.new_step(Stage::Socket);
         let TargetPod { pod, number, sockets, reach } = worst;
         if self.is_starting(worst) {
-            return step.waiting(&format!("Pod {} does not listen on {number} yet", pod.name()));
+            return step
+                .mark_as_waiting(&format!("Pod {} does not listen on {number} yet", pod.name()));
         }
         let finding = sockets.describe(self.port.protocol(), *number, *reach);
         let mut message = format!("Pod {} {finding}", pod.name());
@@ -311,7 +316,7 @@ impl ServicePortCheck<'_> {
         open: &[&Object],
     ) -> String {
         if self.belong_to_different_workloads(closed, open) {
-            selector::narrow_selector_remedy(self.scope, open, closed)
+            selector::advice_to_exclude_pods_from_selector(self.scope, open, closed)
         } else if worst.sockets.is_empty() {
             no_listening_socket_remedy(worst)
         } else {
