@@ -1,7 +1,8 @@
-//! An in-memory copy of the cluster's objects, from which traces are computed.
+//! An in-memory copy of the cluster's objects. The reports of `skiffctl trace` are computed from
+//! this copy.
 //!
-//! For each object, the copy also records the revisions at which the object reached its milestones,
-//! such as "scheduled" or "ready".
+//! For each object, the copy also records the store revision at which the object reached each
+//! important state, such as "scheduled" or "ready".
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,8 @@ impl Key {
     }
 }
 
-/// One version of an object.
+/// One version of an API object as JSON, with information on when the object was created and when
+/// this version was written.
 pub struct Version<'a> {
     /// This version of the object, encoded as JSON.
     pub json: &'a [u8],
@@ -46,19 +48,21 @@ pub struct Version<'a> {
 #[derive(Default)]
 pub struct Cluster {
     objects: BTreeMap<Key, Box<Object>>,
-    /// The kinds of objects that are hidden from the user of this copy of the cluster.
+    /// The kinds of objects that the user may not read, and that this cache therefore does not
+    /// contain.
     hidden_kinds: Vec<Kind>,
 }
 
 impl Cluster {
-    /// Creates an empty cluster for an observer that may read only the given `kinds`.
+    /// Creates an empty cache of the cluster's objects, for a user who may read only the given
+    /// `kinds` of objects.
     pub fn of(kinds: &[Kind]) -> Self {
         let hidden = Kind::ALL.iter().copied().filter(|kind| !kinds.contains(kind)).collect();
         Self { hidden_kinds: hidden, ..Self::default() }
     }
 
-    /// Returns whether objects of this kind are visible here. If they are not, an object that
-    /// cannot be found may still exist in the real cluster.
+    /// Returns whether the user of this cache may read objects of this kind. If not, an object that
+    /// is missing from the cache may still exist in the real cluster.
     pub fn may_read(&self, kind: Kind) -> bool {
         !self.hidden_kinds.contains(&kind)
     }
@@ -69,8 +73,9 @@ impl Cluster {
         self.get(key).map(|object| object.marks.modified.revision)
     }
 
-    /// Adds the next version of an object, and records the spec changes and milestones that this
-    /// version shows.
+    /// Stores the next version of an object in this cache, and updates the object's history. The
+    /// history records when the spec changed, and when the object reached states such as
+    /// "scheduled" or "ready".
     pub fn put(&mut self, key: &Key, version: Version<'_>) -> serde_json::Result<()> {
         let Version { json, created, modified } = version;
         let old = self.objects.remove(key);
@@ -78,8 +83,8 @@ impl Cluster {
         // An old object with another UID was deleted, so its history does not apply to the new
         // object.
         let old = old.filter(|old| old.metadata.uid == object.metadata.uid);
-        // A milestone can be dated only if the previous version is known, or if this is the first
-        // version.
+        // To know that this write brought the object into a state such as "ready", we must have
+        // seen the object's previous version, or this write must have created the object.
         let can_date_milestones = old.is_some() || created.revision == modified.revision;
         let mut marks = ObjectHistory {
             created,
@@ -105,7 +110,8 @@ impl Cluster {
                     .drain(..marks.spec_changes.len().saturating_sub(MAX_SPEC_CHANGES));
             }
         }
-        // A milestone that an earlier version has already reached keeps its revision and time.
+        // Record when the object reached each state, such as "ready". If the object was already in
+        // that state before this write, keep the revision and time that were recorded then.
         let mut earlier_milestones = std::mem::take(&mut marks.milestones);
         for milestone in reached_lifecycle_milestones(&object) {
             let this_write = || can_date_milestones.then(|| modified.clone());
@@ -254,7 +260,8 @@ impl Cluster {
     }
 }
 
-/// Lists the milestones that this version of the object has reached.
+/// Lists the important states that the object is in now, such as "scheduled", "container started"
+/// or "ready".
 fn reached_lifecycle_milestones(object: &Object) -> Vec<Milestone> {
     let endpoints = object
         .ready_endpoints()

@@ -7,11 +7,12 @@ use std::hash::{DefaultHasher, Hasher};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Deserialize;
 
-/// Maximum length in bytes of a value whose text is examined. A longer value is probably a file,
-/// not a password.
+/// Maximum length in bytes of a ConfigMap or Secret value that is checked for mistakes, such as a
+/// stray newline. A longer value is probably a file, not a password.
 const MAX_SHORT_VALUE_BYTES: usize = 512;
 
-/// The facts that a trace needs about one value of a ConfigMap or Secret.
+/// A short summary of one value of a ConfigMap or Secret. It contains enough to detect a change of
+/// the value, or a common mistake in it.
 #[derive(Deserialize)]
 #[serde(from = "String")]
 pub(crate) struct Digest {
@@ -20,7 +21,8 @@ pub(crate) struct Digest {
     /// Whether the value is the base64 encoding of one line that ends with a newline. This happens
     /// if a user encodes a password with `echo` instead of `echo -n`.
     pub(crate) has_stray_newline: bool,
-    /// The value itself, if it is short and belongs to a ConfigMap. Otherwise this field is empty.
+    /// The text of the summarized ConfigMap value. This field is empty if the value is long or
+    /// belongs to a Secret.
     pub(crate) text: String,
 }
 

@@ -10,19 +10,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::object::Object;
 
-/// Maximum number of sockets that one message lists.
+/// Maximum number of listening sockets to name in a message such as "listens on 5000, not on 80".
 const MAX_LISTED_SOCKETS: usize = 8;
 
-/// The pods whose facts are requested from the nodes. The map leads from a node's name to a pod's
-/// UID, and then to the pod's revision.
+/// The pods whose listening sockets and image IDs are requested from the nodes. The outer key is a
+/// node's name, the inner key is a pod's UID, and the value is the pod's revision.
 pub type Wanted = BTreeMap<String, BTreeMap<String, u64>>;
 
-/// The response of an agent's `/podFacts` endpoint: the facts about each pod, keyed by the pod's
-/// UID.
+/// The response of an agent's `/podFacts` endpoint: the listening sockets and image IDs of each
+/// pod, keyed by the pod's UID.
 pub type NodeFacts = BTreeMap<String, PodFacts>;
 
-/// The facts that each node has reported about its pods, keyed by node name. An `Err` explains why
-/// a node did not respond.
+/// The listening sockets and image IDs that each node has reported for its pods, keyed by node
+/// name. An `Err` explains why a node did not respond.
 #[derive(Debug, Default)]
 pub struct Facts(pub BTreeMap<String, Result<NodeFacts, String>>);
 
@@ -39,16 +39,17 @@ pub struct PodFacts {
     pub images: BTreeMap<String, ImageFacts>,
     /// The number of seconds since the most recent start of one of the pod's running containers.
     pub age_seconds: Option<i64>,
-    /// The revision that the pod had when these facts were requested.
+    /// The revision that the pod had when its node was asked for the pod's sockets and images.
     #[serde(skip)]
     pub revision: Option<u64>,
 }
 
-/// The facts that a node reports about the image of one container.
+/// A node's report on the image of one container: the image that is running, and the image to which
+/// the name in the pod's spec now refers.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ImageFacts {
-    /// The ID of the image that the container is running.
+    /// The ID of the image from which the running container was started.
     pub running: Option<String>,
     /// The ID of the image to which the image name in the pod's spec now refers on the node. It is
     /// `None` if the node has no image with that name.
@@ -71,14 +72,16 @@ pub struct Sockets {
     of_node: bool,
 }
 
-/// Says whether a socket receives the packets that are sent to one port of a pod's IP address.
+/// The result of checking whether a pod can be reached at one port of its IP address, which
+/// requires a socket that listens there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
     /// A socket listens on the port and receives the packets.
     Open,
     /// A socket listens on the port, but only on this other address, such as the loopback address.
     Only(SocketAddr),
-    /// The port is open for TCP instead of UDP, or the reverse.
+    /// A socket listens on the requested port number, but with the wrong protocol: TCP where UDP
+    /// was requested, or UDP where TCP was requested.
     OtherProtocol,
     /// No socket listens on the port.
     Closed,
@@ -90,7 +93,8 @@ pub enum Reach {
 pub struct Listening {
     /// Whether the pod listens on the address and port, or `None` if this could not be checked.
     pub open: Option<bool>,
-    /// A description of the result, or the reason why the pod's sockets could not be checked.
+    /// A description of where the pod listens, such as "the pod listens on 5000, not on 80". If the
+    /// pod's sockets could not be checked, this text says why.
     pub reason: String,
     /// A suggested change that would make the port reachable.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -115,8 +119,9 @@ impl Listening {
 }
 
 impl Facts {
-    /// Combines the responses of the nodes. For each pod, it records the revision that the pod had
-    /// when its facts were requested.
+    /// Combines the nodes' reports on the sockets and images of their pods. Each pod's report is
+    /// marked with the revision that the pod had when the report was requested, which is taken from
+    /// `wanted`.
     pub fn answering(
         wanted: &Wanted,
         mut nodes: BTreeMap<String, Result<NodeFacts, String>>,
@@ -129,8 +134,8 @@ impl Facts {
         Self(nodes)
     }
 
-    /// Returns the facts about a pod. Returns `None` if there are none, or if the pod has changed
-    /// since the facts were requested.
+    /// Returns the sockets and images that the pod's node has reported for the pod. Returns `None`
+    /// if there is no report, or if the pod has changed since the report was requested.
     pub(crate) fn current_facts_of(&self, pod: &Object) -> Option<&PodFacts> {
         let facts = self.0.get(&pod.spec.node_name)?.as_ref().ok()?.get(&pod.metadata.uid)?;
         facts
@@ -244,7 +249,8 @@ impl Sockets {
         }
     }
 
-    /// Returns the sockets of a protocol that a message may list. A node's own sockets are private.
+    /// Returns the pod's sockets of `protocol` that may be shown to users. Returns none for a
+    /// `hostNetwork` pod, because those sockets belong to the node and are private.
     fn sockets_visible_to_users(&self, protocol: &str) -> impl Iterator<Item = &SocketAddr> {
         self.partition_by_protocol(protocol).0.iter().filter(|_| !self.of_node)
     }

@@ -98,7 +98,8 @@ impl Kind {
         Self::PodDisruptionBudget,
     ];
 
-    /// Finds a kind by the name that it has in manifests, such as `Pod`.
+    /// Returns the kind of API object whose name in manifests is `name`, such as `Pod`. Returns
+    /// `None` for an unknown name.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }

@@ -27,8 +27,8 @@ pub(crate) enum Milestone {
     Ready,
     /// The EndpointSlice lists the pod with this UID as a ready endpoint.
     Endpoint(String),
-    /// A key of a ConfigMap or Secret has received a value. The fields are the key and the hash of
-    /// the value.
+    /// A key of a ConfigMap or Secret was set to a particular value. The fields are the key and the
+    /// hash of that value.
     Value(String, u64),
 }
 
@@ -39,7 +39,8 @@ pub(crate) struct SpecChange {
     pub(crate) scaled_to: Option<i64>,
 }
 
-/// The history of one object: the writes that created it, changed it, or brought it to a milestone.
+/// The history of one object: the writes to the store that created it, changed it, or brought it
+/// into a state such as "scheduled" or "ready".
 #[derive(Default)]
 pub(crate) struct ObjectHistory {
     pub(crate) created: Mark,
@@ -47,14 +48,15 @@ pub(crate) struct ObjectHistory {
     pub(crate) spec_changes: Vec<SpecChange>,
     /// For an EndpointSlice, the last write that changed its ready endpoints.
     pub(crate) endpoints_changed: Mark,
-    /// The milestones that are true of the object now, each with the write that reached it. The
-    /// write is `None` if it happened before the oldest known version of the object.
+    /// The important states that the object is in now, such as "scheduled" or "ready". Each state
+    /// maps to the store write that caused it, or to `None` if that write happened before the
+    /// oldest known version of the object.
     pub(crate) milestones: HashMap<Milestone, Option<Mark>>,
 }
 
 impl ObjectHistory {
-    /// Returns the write at which the object reached `milestone`. Returns `None` if the object has
-    /// not reached it, or if that write is unknown.
+    /// Returns the store write that brought the object into the state `milestone`, such as "ready".
+    /// Returns `None` if the object is not in that state, or if that write is unknown.
     pub(crate) fn write_that_reached_milestone(&self, milestone: &Milestone) -> Option<&Mark> {
         self.milestones.get(milestone)?.as_ref()
     }

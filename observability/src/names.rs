@@ -10,7 +10,8 @@ pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
         long.strip_prefix(short).is_some_and(|suffix| suffix.starts_with(['-', '.']))
             || long.strip_suffix(short).is_some_and(|prefix| prefix.ends_with('-'))
     };
-    // The lowest distance wins. An added word counts as worse than any typo.
+    // Rank each candidate by the number of typos that separate it from `name`. The lowest number
+    // wins. A candidate that differs by a whole word ranks behind all candidates with typos.
     let rank = |candidate: &'a str| {
         let other = normalize(candidate);
         let typos = (0..=max_typos)
@@ -32,7 +33,8 @@ fn is_within_edit_distance(max_edits: usize, a: &[u8], b: &[u8]) -> bool {
     if max_edits == 0 || a.is_empty() || b.is_empty() {
         return a.len() + b.len() <= max_edits;
     }
-    // Each possible edit is written as the numbers of bytes that it consumes from `a` and from `b`.
+    // Try each edit that could fix the first difference: delete, insert, replace or swap bytes.
+    // Each edit is a pair of numbers: how many bytes to skip in `a`, and how many in `b`.
     let swap = (a.get(1) == b.first() && b.get(1) == a.first()).then_some((2, 2));
     let mut edits = [(1, 0), (0, 1), (1, 1)].into_iter().chain(swap);
     edits.any(|(skip_a, skip_b)| is_within_edit_distance(max_edits - 1, &a[skip_a..], &b[skip_b..]))

@@ -1,8 +1,9 @@
-//! One struct, `Object`, that contains the fields that this crate reads from objects of any kind.
+//! Defines `Object`, a single struct for API objects of all kinds. It contains only the fields that
+//! this crate reads.
 //!
 //! Parsing skips all other fields, so the objects need little memory. The values of a Secret are
-//! kept only as digests. Commands and environment variables may be confidential, so a trace
-//! examines them but never quotes them.
+//! kept only as short summaries with a hash. Commands and environment variables may be
+//! confidential, so `skiffctl trace` examines them but never prints them.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -18,8 +19,9 @@ use crate::digest::Digest;
 use crate::kind::Kind;
 use crate::marks::ObjectHistory;
 
-/// Declares the structs for the parts of an object. Each field has the same name as in the API, and
-/// gets its default value if the JSON omits it.
+/// Declares the structs into which an API object and its nested fields, such as `metadata` and
+/// `spec`, are deserialized. Each field has the same name as in the API, and gets its default value
+/// if the JSON omits it.
 macro_rules! parts {
     ($($name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {$(
         #[derive(Default, Deserialize)]
@@ -40,9 +42,10 @@ parts! {
         // Fields of EndpointSlices.
         endpoints: Option<Vec<Endpoint>>,
         ports: Option<Vec<Port>>,
-        // All annotations of an Ingress. For other kinds, this map is empty.
+        // If the object is an Ingress, this map contains all of its annotations. Otherwise it is
+        // empty.
         #[serde(skip)] options: StringMap,
-        // Fields of ConfigMaps and Secrets.
+        // `data` and `binary_data` summarize the values of a ConfigMap or Secret, by key.
         data: BTreeMap<String, Digest>,
         binary_data: BTreeMap<String, Digest>,
         // Fields of Events.
@@ -84,7 +87,8 @@ parts! {
         controller: bool,
     }
     Spec {
-        // Fields of workloads, such as Deployments and Jobs.
+        // The fields from `replicas` to `time_zone` belong to the specs of workloads, such as
+        // Deployments and Jobs.
         replicas: Option<i64>,
         completions: Option<i64>,
         paused: bool,
@@ -96,7 +100,7 @@ parts! {
         parallelism: Option<i64>,
         update_strategy: Value,
         time_zone: String,
-        // A field of PersistentVolumeClaims.
+        // In a PersistentVolumeClaim: the name of the PersistentVolume to which the claim is bound.
         volume_name: String,
         // Fields of HorizontalPodAutoscalers.
         scale_target_ref: Reference,
@@ -129,7 +133,8 @@ parts! {
         // Fields of Gateways.
         gateway_class_name: String,
         listeners: Value,
-        // Fields of Ingresses and of the Gateway API's routes.
+        // The fields from `tls` to `parent_refs` belong to the specs of Ingresses and of Gateway
+        // API routes, such as HTTPRoute.
         tls: Value,
         rules: Value,
         hostnames: Value,
@@ -141,7 +146,8 @@ parts! {
         policy_types: Vec<String>,
         ingress: Vec<Value>,
         egress: Vec<Value>,
-        // Fields of the service mesh's policies and of VirtualServices.
+        // The fields from `target_refs` to `gateways` belong to the specs of VirtualServices and of
+        // service mesh policies, such as PeerAuthentication.
         target_refs: Value,
         scale_to_zero: Value,
         #[serde(rename = "mutualTLS")] mutual_tls: Value,
@@ -241,7 +247,8 @@ parts! {
     }
     Status {
         conditions: Vec<Condition>,
-        // Fields of workloads, such as Deployments and Jobs.
+        // The fields from `observed_generation` to `updated_number_scheduled` belong to the status
+        // of workloads, such as Deployments and Jobs.
         observed_generation: i64,
         replicas: i64,
         ready_replicas: i64,
@@ -266,11 +273,12 @@ parts! {
         #[serde(rename = "hostIP")] host_ip: String,
         init_container_statuses: Vec<ContainerStatus>,
         container_statuses: Vec<ContainerStatus>,
-        // A field of Services and Ingresses.
+        // In a Service or Ingress: the external addresses that its load balancer has received.
         load_balancer: Value,
-        // A field of the Gateway API's routes.
+        // In a Gateway API route: the route's status for each parent, such as a Gateway, to which
+        // it refers.
         parents: Vec<Parent>,
-        // A field of Gateways.
+        // In a Gateway: the status of each of its listeners.
         listeners: Vec<Listener>,
         // Fields of Nodes.
         addresses: Value,
@@ -378,8 +386,8 @@ impl Object {
             object.data.values_mut().for_each(|value| value.text = String::new());
         }
         if kind == Kind::Namespace {
-            // Every observer keeps a copy of all Namespaces, but reads only their names and labels.
-            // Dropping the spec and the status saves memory.
+            // Every cache of cluster objects includes all Namespaces, but only their names and
+            // labels are read. Drop the spec and the status to save memory.
             (object.spec, object.status) = Default::default();
         }
         // A `Vec` reserves room for at least four items. These items are large and most pods have

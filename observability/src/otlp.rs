@@ -1,4 +1,6 @@
-//! Converts the steps of a trace to OpenTelemetry spans, in the JSON encoding of OTLP.
+//! Converts the report of `skiffctl trace` to OpenTelemetry spans, in the JSON encoding of OTLP.
+//! The report is a list of steps that an object went through, such as "scheduled" or "container
+//! started".
 //!
 //! Each API request becomes the root span of one OpenTelemetry trace. Each later step becomes a
 //! child of that span, and starts when the previous step ends. The IDs are hashes, so that a step
@@ -16,9 +18,11 @@ const KIND_INTERNAL: u8 = 1;
 const STATUS_OK: u8 = 1;
 const STATUS_ERROR: u8 = 2;
 
-/// Converts the steps of a trace to spans, keyed by span ID. Only steps that have finished, failed
-/// or warned, and that did not end before `since`, get a span. If a failure or warning has no time,
-/// its span ends at `now`.
+/// Converts a `skiffctl trace` report to OpenTelemetry spans, keyed by span ID. Each step of the
+/// report, such as the start of a container, becomes one span.
+///
+/// A step is skipped unless it has finished, has failed or has a warning. It is also skipped if it
+/// ended before `since`. If a failure or warning has no time, its span ends at `now`.
 pub fn spans(
     trace: &Trace,
     namespace: &str,
@@ -40,8 +44,9 @@ pub fn spans(
             previous_end = None;
             previous_end_by_object.clear();
         }
-        // Before the network stages, a span starts where the previous step of the same object
-        // ended. Otherwise it starts where the previous step of any object ended.
+        // Choose the start time of this step's OpenTelemetry span. It is normally the end of the
+        // previous step of the same object. If there is no such step, or if this step is about
+        // networking (`Stage::Endpoint` or later), use the end of the previous step of any object.
         let end_of_same_object = previous_end_by_object
             .insert(&step.object, end)
             .filter(|_| step.stage < Stage::Endpoint);

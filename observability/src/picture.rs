@@ -1,4 +1,5 @@
-//! Converts objects into the items of the picture of the cluster that the dashboard draws.
+//! Provides the data for the dashboard's diagram of the cluster. Each API object is converted into
+//! one `Item`, which describes how to draw the object.
 //!
 //! Each item depends on only one object, so an update costs the same in a cluster of any size. The
 //! JavaScript of the dashboard connects the items with each other.
@@ -19,7 +20,8 @@ pub struct Item {
     state: State,
     /// A short description of the object's status, such as `2/3 ready`.
     text: String,
-    /// The ID of the item that owns this object. For an EndpointSlice, this is its Service.
+    /// The ID of this object's owner, such as `Deployment/default/web`. For an EndpointSlice, the
+    /// owner is its Service.
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -39,7 +41,7 @@ pub struct Item {
     created: u64,
 }
 
-/// Returns the ID of an object in the dashboard's picture, such as `Pod/default/web`.
+/// Returns the ID by which the web dashboard identifies an object, such as `Pod/default/web`.
 pub fn id(key: &Key) -> String {
     format!("{}/{}/{}", key.kind.name(), key.namespace, key.name)
 }
@@ -78,8 +80,8 @@ fn template_revision(object: &Object) -> Option<&String> {
     }
 }
 
-/// Returns the number of packets of each Service and the number of requests of each route, keyed by
-/// item ID. Objects without traffic are left out.
+/// Returns the number of packets of each Service and the number of requests of each route. The keys
+/// are object IDs, such as `Service/default/web`. Objects without traffic are left out.
 pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
     let flows = FlowIndex::new(reports);
     let service_packets = cluster.list(Kind::Service, "").filter_map(|service| {
@@ -91,7 +93,8 @@ pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
     });
     let request_counts = traffic::request_counts_by_route(reports).into_iter();
     let route_requests = request_counts.filter_map(|((kind, namespace, name), (requests, _))| {
-        // Skip a route that is not in `cluster`, because the user may not be allowed to see it.
+        // The nodes' reports may name routes that this user is not allowed to see. Skip each route
+        // that is not in the user's object cache, `cluster`.
         let key = Key::new(Kind::named(kind)?, namespace, name);
         cluster.get(&key).map(|_| (id(&key), requests))
     });
@@ -140,8 +143,8 @@ fn state_and_status_text(object: &Object) -> (State, String) {
         Kind::Service if object.needs_no_endpoints() => {
             (State::Done, object.cluster_ip().unwrap_or(&spec.r#type).into())
         }
-        // A Service starts as `Failed`. The dashboard then gives it the best state of its
-        // EndpointSlices.
+        // A Service's real state depends on its EndpointSlices, so return `Failed` as a default.
+        // The dashboard replaces it with the best state among the Service's EndpointSlices.
         Kind::Service => {
             let ports: Vec<_> =
                 spec.ports.iter().take(4).map(|port| port.port.to_string()).collect();

@@ -34,7 +34,8 @@ pub struct Page {
 }
 
 impl Page {
-    /// Parses one object from `json`, and adds its metric samples to the page.
+    /// Parses one API object from `json`, and adds the Prometheus samples for that object to the
+    /// collected metrics.
     pub fn add(&mut self, kind: Kind, json: &[u8]) -> serde_json::Result<()> {
         let object = Object::parse(kind, json)?;
         let meta = &object.metadata;

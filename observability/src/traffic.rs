@@ -35,7 +35,8 @@ pub struct Report {
     routes: Vec<Served>,
 }
 
-/// Statistics about the requests that a gateway has served for one route since the gateway started.
+/// Statistics about the HTTP responses that a node's gateway has sent for one Ingress or Gateway
+/// API route, counted since the gateway started.
 #[derive(Debug, Clone, Deserialize)]
 struct Served {
     kind: String,
@@ -62,7 +63,7 @@ pub(crate) struct Answer {
 /// reflect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Revisions {
-    /// The revision of the newest Service.
+    /// The store revision of the most recent change to one of the Services.
     pub services: u64,
     /// The revision of the newest EndpointSlice.
     pub slices: u64,
@@ -78,13 +79,14 @@ struct Pass {
     /// The time since the rules were loaded. The node sends an age instead of a timestamp, because
     /// its clock may differ from the master's clock.
     age_micros: i64,
-    /// The time at which the rules were loaded, if it was already computed from an earlier report.
+    /// The time at which the node loaded these Service rules. It is set only if this time was
+    /// already computed from an earlier traffic report of the same node.
     #[serde(skip)]
     time: Option<Timestamp>,
 }
 
-/// The number of packets, in both directions, between the clients of one Service address and port,
-/// and one endpoint of that Service.
+/// A packet counter for the traffic that one Service address and port forwards to one endpoint. It
+/// counts the packets of all clients, in both directions.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Flow {
     address: String,
@@ -93,12 +95,13 @@ pub(crate) struct Flow {
     packets: u64,
 }
 
-/// Says whether a node has loaded the Service rules for the wanted revisions.
+/// Says whether the packet-forwarding rules on a node already reflect a given version of the
+/// Services and EndpointSlices.
 pub(crate) enum RuleLoadState {
     /// The node has not loaded the rules yet.
     Behind,
-    /// The node has loaded the rules. The value is the time of loading, or `None` if the report
-    /// does not reach back that far.
+    /// The node has loaded up-to-date forwarding rules for the Services. The value is the time of
+    /// loading, or `None` if the history that the node reports does not reach back that far.
     Applied(Option<Timestamp>),
 }
 
@@ -113,15 +116,16 @@ impl Report {
         let covers = |pass: &Pass| pass.services >= wanted.services && pass.slices >= wanted.slices;
         match self.passes.iter().position(covers) {
             None => RuleLoadState::Behind,
-            // The oldest reported pass is new enough, so the rules may have been loaded even
-            // earlier.
+            // Even the oldest rule load that the node reports is up to date. The node may have had
+            // these rules earlier still, so the time is unknown.
             Some(0) => RuleLoadState::Applied(None),
             Some(index) => RuleLoadState::Applied(self.time_of_rule_load(&self.passes[index])),
         }
     }
 
-    /// Copies the times of the proxy's passes from an `earlier` report of the same node. Each
-    /// report arrives with a different delay, so a recomputed time would change with every report.
+    /// Copies the times at which the node loaded its Service rules from an `earlier` report of the
+    /// same node. Each report arrives with a different delay, so a recomputed time would change
+    /// with every report.
     pub(crate) fn copy_rule_load_times_from(&mut self, earlier: &Self) {
         let known: HashMap<_, _> =
             earlier.passes.iter().map(|pass| ((pass.services, pass.slices), pass)).collect();

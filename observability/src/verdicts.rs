@@ -18,7 +18,9 @@ pub struct Verdict {
 /// Returns the objects that have a card in the dashboard. These are the traceable objects that are
 /// not owned by another traceable object.
 pub fn subjects(cluster: &Cluster) -> Vec<Key> {
-    // A verdict is reliable only if the user may also read the next kind on the way to the pods.
+    // A route reaches its pods through Services, a Deployment through ReplicaSets, and a CronJob
+    // through Jobs. An object's health can be judged only if the user may also read these objects
+    // in between.
     let is_visible = |kind: Kind| {
         let next_kind = if kind.is_route() { Some(Kind::Service) } else { kind.intermediate() };
         kind.is_traceable()
@@ -33,17 +35,18 @@ pub fn subjects(cluster: &Cluster) -> Vec<Key> {
         .collect()
 }
 
-/// Returns the verdict on an object, or `None` if the object's trace has no warning and no failure.
+/// Returns the reason why the object `key` is unhealthy, or `None` if the checks of
+/// `skiffctl trace` find no warning and no failure.
 pub fn verdict(cluster: &Cluster, key: &Key, answers: &Answers) -> Option<Verdict> {
     let mut verdicts = of_trace(cluster, key, answers).into_iter();
     verdicts.rfind(|(subject, _)| subject == key).map(|(_, verdict)| verdict)
 }
 
-/// Returns all verdicts that follow from the trace of the object `key`.
+/// Runs the checks of `skiffctl trace` on the object `key`. Returns each object that they find
+/// unhealthy, with the reason (a `Verdict`).
 ///
-/// They include the verdict on the traced object, and verdicts on objects that the dashboard's
-/// picture does not show, such as NetworkPolicies. If an object has several verdicts, the last
-/// verdict applies.
+/// The result can include the object `key` itself, and related objects that the dashboard does not
+/// draw, such as NetworkPolicies. If an object appears several times, its last entry applies.
 pub fn of_trace(cluster: &Cluster, key: &Key, answers: &Answers) -> Vec<(Key, Verdict)> {
     let Some(scope) = Scope::of(cluster, key, DEFAULT_PODS) else { return Vec::new() };
     let trace = scope.trace_for_dashboard(answers);
@@ -57,8 +60,8 @@ pub fn of_trace(cluster: &Cluster, key: &Key, answers: &Answers) -> Vec<(Key, Ve
         }
     }
     if let Some(last) = trace.steps.last().filter(|_| trace.state >= State::Warning) {
-        // The dashboard does not draw some objects. If such an object is the cause, the user cannot
-        // find it in the picture, so the message includes its name.
+        // The problem may be caused by an object that the dashboard does not draw, such as a
+        // NetworkPolicy. The user cannot see that object, so put its name into the message.
         let message = match undrawn_object_of(last) {
             Some(_) => format!("{}: {}", last.object, last.message),
             None => last.message.clone(),

@@ -1,4 +1,6 @@
-//! The released form of `Key` and `Cluster`, which support only the released kinds of objects.
+//! Backward-compatible versions of `Key` (identifies an object) and `Cluster` (an in-memory copy of
+//! the objects). They support only the kinds of objects that an earlier release of
+//! `skiff-observability` knew.
 
 pub use current::{Mark, Version};
 use skiff_observability::cluster as current;
@@ -17,7 +19,8 @@ impl Key {
         Self { kind, namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
-    /// Converts this key into the key type of `skiff-observability`.
+    /// Converts this backward-compatible object key into the current `Key` type of the crate
+    /// `skiff-observability`.
     pub(crate) fn to_current_key(&self) -> current::Key {
         current::Key::new(self.kind.current(), &self.namespace, &self.name)
     }
@@ -26,8 +29,8 @@ impl Key {
 pub struct Cluster(pub(crate) current::Cluster);
 
 impl Default for Cluster {
-    /// Creates an empty cluster that can read only the released kinds. Traces therefore treat an
-    /// object of a newer kind as unknown, not as missing.
+    /// Creates an empty object cache that knows only the kinds in this crate's `Kind` enum. If an
+    /// object has a kind that was added to Skiff later, it is reported as unknown, not as missing.
     fn default() -> Self {
         Self(current::Cluster::of(&Vec::from_iter(Kind::ALL.iter().map(|kind| kind.current()))))
     }

@@ -1,4 +1,5 @@
-//! The released form of the enum `Kind`. It lacks the kinds that `skiff-observability` has added.
+//! A backward-compatible version of the enum `Kind`, which lists kinds of API objects. It lacks the
+//! variants that later releases of `skiff-observability` have added.
 
 use skiff_observability::kind::Kind as Current;
 

@@ -1,10 +1,10 @@
-//! The released interface of `skiff-observability`, for other programs. Skiff itself does not use
-//! this crate.
+//! A compatibility layer for other programs that were written for an earlier release of
+//! `skiff-observability`. Skiff itself does not use this crate.
 //!
-//! The enums and structs of `skiff-observability` have more variants and fields than the released
-//! ones. The additions would break the `match` expressions and struct literals of other programs.
-//! The types in this crate therefore keep their released shape, and convert to and from the current
-//! types.
+//! Since that release, the enums and structs of `skiff-observability` have gained variants and
+//! fields. The additions would break the `match` expressions and struct literals of other programs.
+//! The types in this crate therefore keep their earlier variants and fields, and convert to and
+//! from the current types.
 
 #![expect(missing_docs, reason = "each item is documented at its namesake in skiff-observability")]
 

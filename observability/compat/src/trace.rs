@@ -1,4 +1,6 @@
-//! The released form of traces, with only the released states, stages, questions and answers.
+//! Backward-compatible types for the report of `skiffctl trace`, and for the data that the report
+//! needs from the nodes and the scheduler. They lack the variants and fields that later releases of
+//! `skiff-observability` have added.
 
 use std::collections::BTreeMap;
 
@@ -118,7 +120,8 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Converts a trace from the current form into the released form, or back. Both forms read and
+/// Converts a trace between the current `Trace` type of `skiff-observability` and this crate's
+/// backward-compatible `Trace` type, in either direction. This works because both types read and
 /// write the same JSON.
 pub(crate) fn convert_via_json<T: DeserializeOwned>(trace: &impl Serialize) -> T {
     serde_json::to_value(trace)

@@ -32,7 +32,8 @@ impl Counts {
         self.add_to_bucket(bucket as u8, 1);
     }
 
-    /// Adds the counts of another period or node.
+    /// Adds the request, failure, refusal and connection counts of `other`, which come from another
+    /// period or node, to `self`.
     pub fn add(&mut self, other: &Self) {
         self.failures = self.failures.saturating_add(other.failures);
         self.refusals = self.refusals.saturating_add(other.refusals);
@@ -53,7 +54,9 @@ impl Counts {
             rank -= f64::from(count);
             rank <= 0.0
         })?;
-        // Convert the middle of the bucket back to microseconds, and then to milliseconds.
+        // `bucket` is the histogram bucket that contains the quantile, and its number is a
+        // logarithm of the latency. Convert the middle of this bucket back to microseconds, and
+        // then to milliseconds.
         Some(((f64::from(*bucket) + 0.5) / BUCKETS_PER_DOUBLING).exp2().round() / 1e3)
     }
 

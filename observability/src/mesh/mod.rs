@@ -13,7 +13,8 @@ use std::fmt;
 pub use counts::Counts;
 use serde::{Deserialize, Serialize};
 
-/// The default length of the time window over which request rates and latencies are computed.
+/// By default, the mesh's request rates and latencies are computed from the traffic of this many
+/// recent seconds.
 pub const DEFAULT_WINDOW_SECONDS: u64 = 30;
 /// The maximum length of the time window over which request rates and latencies are computed.
 pub const MAX_WINDOW_SECONDS: u64 = 60;
@@ -34,10 +35,11 @@ pub struct Name {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
-    /// The client's side, where the mesh proxy applies routes, retries and injected faults.
+    /// Measured on the client's side of the connection, where the mesh proxy applies routes,
+    /// retries and injected faults.
     #[default]
     Source,
-    /// The server's side, where the mesh proxy enforces access rules.
+    /// Measured on the server's side of the connection, where the mesh proxy enforces access rules.
     Destination,
 }
 
@@ -49,7 +51,8 @@ pub struct Labels {
     pub reporter: Side,
     /// The client's workload.
     pub source: Name,
-    /// The server's workload. If the mesh proxy tried no endpoint, this is the route instead.
+    /// The workload that received the traffic. If the mesh proxy did not try to reach any server,
+    /// there is no such workload, and this field contains the name of the matching route.
     pub destination: Name,
     /// The route or Service that the mesh proxy on the client's side used.
     pub route: Option<Name>,
@@ -61,7 +64,7 @@ pub struct Labels {
     pub destination_identity: String,
 }
 
-/// Says whether the mesh encrypted some traffic on the network.
+/// Says whether the mesh encrypted the measured requests and connections on the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Security {
@@ -74,8 +77,8 @@ pub enum Security {
     /// The mesh encrypted the traffic with mutual TLS.
     #[serde(rename = "mTLS")]
     Mutual,
-    /// Part of the traffic used mutual TLS, and part did not. This occurs only in a sum of several
-    /// series.
+    /// Part of the traffic used mutual TLS, and part did not. This value occurs only when several
+    /// measurements are added up.
     Mixed,
 }
 
@@ -83,23 +86,25 @@ pub enum Security {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Series {
-    /// The properties that all traffic in this series shares, such as its client and its server.
+    /// The properties that all traffic counted in this struct has in common, such as its client and
+    /// its server.
     pub labels: Labels,
     /// The traffic in the time window that the caller has requested.
     pub recent: Counts,
-    /// The estimated number of requests in the first seconds of the time window. The field `recent`
-    /// does not include these requests.
+    /// Statistics cover a window of recent seconds that the caller chooses. This is the estimated
+    /// number of requests in the first seconds of that window, which the field `recent` does not
+    /// include.
     pub earlier_requests: f64,
     /// The age of the oldest traffic in the time window, or 0 if the window contains no traffic.
     pub covered_seconds: f64,
-    /// The number of seconds since the most recent traffic of this series.
+    /// The number of seconds since the mesh proxy last saw traffic with these `labels`.
     pub idle_seconds: f64,
-    /// The counts of all traffic since the series was created.
+    /// The counts of all traffic with these `labels` since the mesh proxy began to measure it.
     pub totals: Totals,
 }
 
-/// The counts of all traffic of a series, without a time window. The counts of connections and
-/// bytes include only protocols other than HTTP.
+/// Running totals of the mesh's traffic since measuring began, not limited to the last few seconds.
+/// The counts of connections and bytes include only protocols other than HTTP.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Totals {
@@ -167,7 +172,8 @@ impl Security {
         }
     }
 
-    /// Returns the value that describes the sum of two series.
+    /// Combines the encryption states of two measurements that are added up. `Unsent` is ignored,
+    /// and two other states that differ give `Mixed`.
     fn combined_with(self, other: Self) -> Self {
         match (self, other) {
             (Self::Unsent, security) | (security, Self::Unsent) => security,

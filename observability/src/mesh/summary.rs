@@ -20,19 +20,21 @@ pub struct Summary {
     pub workloads: Vec<Row>,
     /// One row for each pair of a client workload and a server workload.
     pub edges: Vec<Row>,
-    /// One row for each pair of a route and a server workload.
+    /// Traffic statistics by route. There is one row for each route and each workload to which that
+    /// route sends traffic.
     pub routes: Vec<Row>,
     /// One message for each node whose measurements are missing, with the reason.
     pub warnings: Vec<String>,
 }
 
-/// One row of the mesh's statistics, which is the sum of several series. The rates, latencies and
-/// refusals cover only the requested time window.
+/// One row in a table of the mesh's traffic statistics, added up over all nodes. The request rate,
+/// the latencies and the number of rejected requests cover only the recent period that the user has
+/// asked for.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Row {
-    /// The client workload in a row of `edges`, or the route in a row of `routes`. It is `None` in
-    /// a row of `workloads`.
+    /// Where the traffic comes from: the client workload in [`Summary::edges`], or the route in
+    /// [`Summary::routes`]. It is `None` in [`Summary::workloads`], which adds up all clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<Name>,
     /// The workload that receives the traffic.
@@ -42,11 +44,14 @@ pub struct Row {
     pub security: Security,
     /// The SPIFFE IDs of the clients, taken from the same traffic as the field `security`.
     pub source_identities: BTreeSet<String>,
-    /// The SPIFFE IDs of the servers, taken from the same traffic as the field `security`.
+    /// The SPIFFE IDs of the servers that received traffic in the measured period. If that period
+    /// had no traffic, these are the IDs from the most recent traffic.
     pub destination_identities: BTreeSet<String>,
-    /// True if the time window contains no traffic and no connection is open.
+    /// True if there was no traffic in the recent period that the statistics cover, and no
+    /// connection is open.
     pub idle: bool,
-    /// The request rate, averaged over the time since the oldest traffic in the window.
+    /// The average number of requests per second. The average runs from the first traffic in the
+    /// measured period until now.
     pub requests_per_second: f64,
     /// The share of requests that did not fail, from 0 to 1.
     pub success_rate: Option<f64>,
@@ -58,16 +63,18 @@ pub struct Row {
     pub p99_millis: Option<f64>,
     /// The number of requests and connections that the mesh rejected.
     pub refusals: u32,
-    /// The counts of all traffic since the series were created.
+    /// The counts of all traffic since the mesh proxies began to measure it, not only of the recent
+    /// traffic.
     pub totals: Totals,
 }
 
-/// Series that are grouped by their source (a client or a route) and their destination.
+/// Traffic measurements of the mesh proxies, grouped by their source (a client or a route) and
+/// their destination.
 type SeriesGroups<'a> = BTreeMap<(Option<&'a Name>, &'a Name), Vec<&'a Series>>;
 
 impl Summary {
-    /// Adds up the series whose client or server is in `namespace`. If `namespace` is empty, all
-    /// series are included.
+    /// Adds up the mesh proxies' traffic measurements whose client or server is in `namespace`. If
+    /// `namespace` is empty, all measurements are included.
     pub fn of(all: &[Series], namespace: &str) -> Self {
         let [mut workloads, mut edges, mut routes]: [SeriesGroups<'_>; 3] = Default::default();
         for series in all.iter().filter(|series| series.labels.touches(namespace)) {
@@ -103,8 +110,9 @@ fn sum_series_into_row(source: Option<&Name>, destination: &Name, group: &[&Seri
     let client_reports = group
         .iter()
         .any(|series| is_mutual_at(series, Side::Source) && (idle || is_active(series)));
-    // If some traffic was forwarded, only that traffic decides `security`. Otherwise a workload
-    // that requires mutual TLS would appear as `Mixed` because of the plain connections that it
+    // The row's field `security` says whether the traffic was encrypted. If any traffic was
+    // forwarded, compute this field from the forwarded traffic only. Otherwise a workload that
+    // requires mutual TLS would appear as `Mixed`, because of the unencrypted connections that it
     // rejects.
     let was_forwarded = |series: &Series| {
         series.recent.requests() > 0
@@ -121,9 +129,10 @@ fn sum_series_into_row(source: Option<&Name>, destination: &Name, group: &[&Seri
     let mut covered_seconds = 1f64;
     for &series in group {
         if client_reports && is_mutual_at(series, Side::Destination) {
-            // The client has already counted these requests. Take only the refusals from the
-            // server, because only the server can distinguish a rejection by an access rule from an
-            // error response of the application.
+            // The mesh proxies of the client and of the server have both counted these requests,
+            // and the client's counts are used. From the server's counts, take only the number of
+            // rejected requests. Only the server's proxy can tell a rejection by an access rule
+            // from an error response of the application.
             recent.refusals = recent.refusals.saturating_add(series.recent.refusals);
         } else {
             recent.add(&series.recent);

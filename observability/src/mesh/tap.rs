@@ -61,11 +61,13 @@ pub struct Http {
     pub response_bytes: u64,
     /// The request's headers in the form `name: value`. Most values are hidden.
     pub request_headers: Vec<String>,
-    /// The response's headers in the form `name: value`. Most values are hidden.
+    /// The response's headers in the form `name: value`. Most values are masked, so that the user
+    /// who watches the traffic sees no credentials.
     pub response_headers: Vec<String>,
 }
 
-/// The conditions that select the events of a tap. An empty condition matches every event.
+/// Selects which requests and connections appear in a tap (a live stream of the mesh's traffic). An
+/// empty field matches everything.
 #[derive(Debug)]
 pub struct Filter {
     namespace: String,
@@ -78,16 +80,18 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Creates a filter from the query parameters of a tap request. The function `parameter`
-    /// returns the value of the parameter with a given name.
+    /// Creates a filter from the query parameters of a request to `/skiff/mesh/tap`, which streams
+    /// the mesh's live traffic. The function `parameter` returns the value of the parameter with a
+    /// given name.
     pub fn new(parameter: &dyn Fn(&str) -> String) -> Self {
         let [namespace, target, from, to, method, path, errors] =
             ["namespace", "target", "from", "to", "method", "path", "errors"].map(parameter);
         Self { namespace, target, from, to, method, path, only_errors: errors == "true" }
     }
 
-    /// Returns whether this tap may receive the events that the pods in `namespace` report. The
-    /// user is authorized only for the tap's namespace, or for all namespaces if it is empty.
+    /// Returns whether the user may watch the traffic that the pods in `namespace` report. The user
+    /// is authorized only for this filter's namespace, or for all namespaces if the filter's
+    /// namespace is empty.
     pub fn covers(&self, namespace: &str) -> bool {
         self.namespace.is_empty() || self.namespace == namespace
     }

@@ -1,5 +1,6 @@
-//! Describes, for slow motion, the inputs of a component's decision: an object, and the objects
-//! that depend on it.
+//! Describes in words what a controller, the scheduler or an agent saw before it acted: an object,
+//! and the objects that depend on it. A user who runs a paused lab cluster step by step reads these
+//! lines.
 
 use serde_json::Value;
 use skiff_api::scheduling::Explanation;
@@ -30,8 +31,8 @@ const SUMMARY_FIELDS: [(&str, &str); 17] = [
     ("/spec/volumeName", "volume"),
 ];
 
-/// Returns the kind and name of an object, such as `Pod default/web`. If the API server has not
-/// generated the name yet, the result looks like `Pod default/web-…`.
+/// Formats an API object's kind, namespace and name for display, such as `Pod default/web`. If the
+/// object has only a `generateName` so far, the result looks like `Pod default/web-…`.
 pub fn name(object: &Value) -> String {
     let kind = text(&object["kind"]);
     let metadata = &object["metadata"];

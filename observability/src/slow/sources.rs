@@ -1,16 +1,19 @@
-//! Finds the function in Skiff's source code that decides on an action. The table `sources.txt`
-//! lists these functions.
+//! Finds the function in Skiff's source code that is responsible for a component's action, such as
+//! the creation of a pod. A user who runs a paused lab cluster step by step sees this function
+//! beside each action.
 //!
-//! Because of this table, the controllers need no code for slow motion. The tests in this file
-//! check that the table matches the code.
+//! The table `sources.txt` lists these functions, so the controllers need no code to report them.
+//! The tests in this file check that the table matches the code.
 
 use super::Step;
 
 const TABLE: &str = include_str!("sources.txt");
 
-/// Looks up how the component `actor` decides on an `action`, such as `update pods/status`. In the
-/// returned step, only `rule`, `file` and `function` are set. They are empty if the component is
-/// unknown.
+/// Looks up the function in Skiff's source code that makes the component `actor` take an `action`,
+/// such as `update pods/status`.
+///
+/// The result is a `Step` in which only `file`, `function` and `rule` (an explanation of the
+/// decision) are set. These fields are empty if the component is unknown.
 pub fn decided_by(actor: &str, action: &str) -> Step {
     let applies = |pattern: &str| {
         pattern == "*"
@@ -37,8 +40,9 @@ pub fn subjects<'a>(controller: &str, key: &'a str) -> Vec<[&'a str; 4]> {
     resources.map(|(group, resource)| [group, resource, namespace, name]).collect()
 }
 
-/// Returns the lines of `sources.txt` that belong to the component `actor`: first its heading, and
-/// then its rows.
+/// The file `sources.txt` lists the source functions behind the actions of each controller, the
+/// scheduler and the agent. Returns the section of that file for the component named `actor`: first
+/// the heading, and then the rows.
 fn source_table_lines_for_component(actor: &str) -> impl Iterator<Item = &'static str> {
     let names =
         |text: &'static str| text.split_whitespace().take(1).flat_map(|actors| actors.split(','));

@@ -1,8 +1,8 @@
-//! Builds the advice that a trace gives for failing pods and workloads, and contains helpers for
-//! such texts.
+//! Builds the advice that `skiffctl trace` gives for failing pods and workloads, and contains
+//! helpers for such texts.
 //!
-//! Advice is given only if it follows from known facts or from the exact error message. An unknown
-//! error gets no advice.
+//! Advice is given only if it follows from the observed state of the cluster, or from the exact
+//! error message. An unknown error gets no advice.
 
 use skiff_api::messages::{self, INSUFFICIENT};
 use skiff_api::reasons;
@@ -18,8 +18,8 @@ use crate::object::Object;
 /// Maximum number of names that one message lists.
 const MAX_LISTED_NAMES: usize = 8;
 
-/// The cause of a problem, and the advice that fixes it. The field `remedy` is empty if no advice
-/// is known.
+/// The diagnosis of a problem that `skiffctl trace` has found: why the problem occurs (`cause`),
+/// and how the user can fix it (`remedy`). `remedy` is empty if no fix is known.
 pub(super) struct Finding {
     pub(super) cause: String,
     pub(super) remedy: String,
@@ -30,8 +30,8 @@ impl Finding {
         Self { cause: cause.into(), remedy: remedy.into() }
     }
 
-    /// Marks `step` as failed. The step's message is the `symptom` followed by this finding's
-    /// cause, and its advice is this finding's remedy.
+    /// Marks `step`, an entry of the `skiffctl trace` report, as failed. The entry's message is
+    /// `symptom` followed by `self.cause`, and its advice is `self.remedy`.
     pub(super) fn into_failed_trace_step(self, step: Step, symptom: &str) -> Step {
         step.failed(&format!("{symptom}. {}", self.cause), &self.remedy)
     }
@@ -135,8 +135,9 @@ pub(super) fn unschedulable_pod_remedy(
     lookup: ReferenceLookup<'_>,
     explanation: &Explanation,
 ) -> String {
-    // Prefer the fixes that the scheduler suggests, because its message may only quote the error of
-    // a volume provisioner. Use the message only if the scheduler has no specific fix.
+    // Prefer the fixes that the scheduler suggests. The scheduler's error message may only quote
+    // the error of a volume provisioner, so derive advice from that message only if the scheduler
+    // suggests no specific fix.
     let has_no_specific_fix =
         explanation.changes.iter().all(|change| change.starts_with(SOLVE_THIS));
     lookup
@@ -184,8 +185,8 @@ pub(super) fn unready_node_remedy(pod: &Object) -> String {
 /// Returns advice for an Event that reports a failure to attach or mount a volume. The result is
 /// empty if the error is unknown.
 pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>) -> String {
-    // Search only the error itself, because the volume's name could contain one of the phrases by
-    // chance.
+    // The code below recognizes errors by keywords. Cut the underlying error out of the Event's
+    // message first, because the volume's name in that message could contain a keyword by chance.
     let error = messages::volume_cause_in(&event.message).unwrap_or(&event.message);
     let node = &lookup.referrer.spec.node_name;
     let error_has = |parts: &[&str]| contains_any_phrase(error, parts);

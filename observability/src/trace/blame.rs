@@ -1,29 +1,31 @@
-//! Decides which object is responsible for each fault in a trace, so that the user knows which
-//! object to change.
+//! Decides which object is responsible for each problem that `skiffctl trace` finds, so that the
+//! user knows which object to change.
 //!
-//! A trace also shows the neighbours of the traced object, such as the Services in front of a
-//! Deployment. A neighbour's fault never changes the Deployment's card in the dashboard. It makes
-//! the Deployment's trace fail only if it keeps requests from reaching the pods. Otherwise it
-//! becomes a warning.
+//! The trace of a Deployment also checks related objects, such as the Services that send traffic to
+//! it. The code calls these objects "neighbours". A neighbour's problem makes the Deployment's
+//! trace fail only if it keeps requests from reaching the pods. Otherwise it becomes a warning. It
+//! never changes the health that the dashboard shows for the Deployment.
 //!
-//! If the traced object is a Service or a route, every fault on the path from that object to the
-//! pods counts as the object's own fault.
+//! If the traced object is a Service or a route, every problem on the path from that object to the
+//! pods counts as the object's own problem.
 
 use super::{Scope, Stage, State, Step};
 use crate::kind::Kind;
 use crate::object::Object;
 
 impl<'a> Scope<'a> {
-    /// Returns the object that a step is about, if that object exists in the trace's namespace.
+    /// Returns the API object that `step`, an entry of the `skiffctl trace` report, is about.
+    /// Returns `None` if that object does not exist in the traced namespace.
     pub(crate) fn object_of_trace_step(&self, step: &Step) -> Option<&'a Object> {
         let (kind_name, name) = step.object.split_once('/')?;
         let kind = Kind::ALL.iter().find(|kind| kind.name().eq_ignore_ascii_case(kind_name))?;
         self.cluster.get_by_kind_and_name(*kind, &self.root.metadata.namespace, name)
     }
 
-    /// Returns whether a step reports a fault of a neighbour. A neighbour is another object that
-    /// the traced object does not need in order to work, such as the Service in front of a
-    /// Deployment.
+    /// Returns whether an entry of the `skiffctl trace` report describes a problem of a
+    /// "neighbour". A neighbour is a related object that the object under diagnosis does not need
+    /// in order to work. For example, a Service is a neighbour of the Deployment whose pods it
+    /// selects.
     pub(super) fn is_fault_of_neighbour(&self, step: &Step) -> bool {
         if step.state < State::Warning {
             return false;
@@ -39,15 +41,18 @@ impl<'a> Scope<'a> {
             kind if kind == Kind::NetworkPolicy || Kind::MESH.contains(&kind) => {
                 !is_service_or_route
             }
-            // A socket's fault may belong to another workload whose pods the same Service selects.
+            // A Service can select the pods of several workloads. If a pod does not listen on the
+            // Service's port, the problem may therefore belong to another workload than the traced
+            // one.
             _ => {
                 step.stage == Stage::Socket && !is_service_or_route && !self.follows_pods_of(object)
             }
         }
     }
 
-    /// Returns whether the fault in `step` keeps requests from reaching the traced object. A broken
-    /// Service does not count if another Service in front of the object works.
+    /// Returns whether the problem that the report entry `step` describes keeps requests from
+    /// reaching the traced object. A broken Service does not count if another Service that selects
+    /// the object's pods works.
     pub(super) fn blocks_requests(&self, step: &Step, has_working_service: bool) -> bool {
         let is_service =
             self.object_of_trace_step(step).is_some_and(|object| object.kind == Kind::Service);
@@ -63,7 +68,8 @@ impl<'a> Scope<'a> {
             .any(|service| faults().all(|step| step.object != service.kind_and_name()))
     }
 
-    /// Returns whether the trace shows at least one pod of the top-level `workload`.
+    /// Returns whether the `skiffctl trace` report describes at least one pod whose top-level owner
+    /// is `workload`.
     pub(super) fn follows_pods_of(&self, workload: &Object) -> bool {
         self.pods_shown_in_trace()
             .any(|pod| std::ptr::eq(self.cluster.top_level_owner(pod), workload))
@@ -78,10 +84,12 @@ impl<'a> Scope<'a> {
         let object_to_change =
             if object.kind == Kind::Pod { self.cluster.top_level_owner(object) } else { object };
         let needs_name = match step.stage {
-            // The advice of this stage already says which node is affected.
+            // Advice about a node's problem already says which node is affected, so no name is
+            // added.
             Stage::Node => false,
-            // A workload's controller steps need no prefix, because they are about the workload
-            // itself and their commands contain its name. Autoscalers and budgets do need it.
+            // Advice about a workload's controller already contains the workload's name in its
+            // commands. Add the object's name only for related objects, such as a
+            // HorizontalPodAutoscaler or a PodDisruptionBudget.
             Stage::Controller => Kind::RELATED.contains(&object.kind),
             _ => object_to_change.kind != Kind::Pod || !std::ptr::eq(object_to_change, self.root),
         };

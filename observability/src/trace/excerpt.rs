@@ -40,8 +40,9 @@ const ERROR_PHRASES: [&[&str]; 3] = [
     &["error", "exception"],
     &["fatal", "panic", "emerg", "critical"],
 ];
-/// The names of log levels, each with the highest severity that a line of this level can get. For
-/// example, an `info` line is never rated as an error.
+/// Each log line gets a score from 0 (no error) to 3 (fatal error). If the line names a log level,
+/// this table gives the highest score that the line can get. For example, an `info` line never
+/// counts as an error.
 const MAX_SEVERITY_BY_LEVEL: &[(&str, usize)] = &[
     ("debug", 0),
     ("info", 0),
@@ -85,8 +86,8 @@ fn rank_lines_that_explain_failure(lines: &[String]) -> Vec<usize> {
     errors.sort_by_key(|error| Reverse(*error));
     let (worst_severity, worst_index) = errors.first().copied().unwrap_or((0, last));
     let mut best = Vec::from_iter(errors.iter().take(2).map(|(_, index)| *index));
-    // Also show the earliest of the most severe errors, because it may have caused the later
-    // errors.
+    // Several lines may share the highest severity. Also show the first of these lines, because its
+    // error may have caused the later errors.
     best.extend(
         errors.iter().rfind(|(severity, _)| *severity == worst_severity).map(|(_, index)| *index),
     );

@@ -1,9 +1,9 @@
-//! Decides which container logs a trace reads, and attaches excerpts of these logs to the trace's
-//! steps.
+//! Decides which container logs `skiffctl trace` reads, and adds the most relevant lines of these
+//! logs to its report.
 //!
-//! Logs may be confidential. An excerpt is therefore not part of a [`Step`], so that it cannot
-//! appear in the exported spans or the dashboard's cards, which are built from steps. Excerpts come
-//! only from [`Answers::logs`], which contains only the logs that the user may read.
+//! Logs may be confidential. The lines are therefore stored apart from the report's entries
+//! ([`Step`]), because those entries are also exported to OpenTelemetry and shown in the dashboard.
+//! The lines come only from [`Answers::logs`], which contains only the logs that the user may read.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,11 @@ use crate::object::{ContainerStatus, Object};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Diagnosis {
-    /// The trace, with all its steps.
+    /// The report of `skiffctl trace`, without the container logs.
     #[serde(flatten)]
     pub trace: Trace,
-    /// The log excerpts, keyed by the ID of the step that each excerpt explains.
+    /// Excerpts of container logs. Each key is the ID of the entry in `trace.steps` whose problem
+    /// the excerpt explains.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub logs: BTreeMap<String, Excerpt>,
 }
@@ -68,7 +69,9 @@ impl<'a> Scope<'a> {
         Diagnosis { trace, logs }
     }
 
-    /// Identifies the container runs whose logs the trace would read now.
+    /// For each container in the `skiffctl trace` report, identifies the run (the current or the
+    /// previous one) whose log should be read. If the result changes, the caller must read that log
+    /// again.
     pub fn log_sources(&self) -> LogSources {
         let sources = self.followed_containers().filter_map(|(pod, status)| {
             let state =
@@ -135,8 +138,8 @@ fn is_regular_init_container(pod: &Object, status: &ContainerStatus) -> bool {
         .any(|container| container.name == status.name && container.restart_policy != "Always")
 }
 
-/// Finds the step to which a container's log excerpt belongs. This step reports a problem of the
-/// container run whose log was read.
+/// Finds the entry of the `skiffctl trace` report to which a container's log excerpt belongs. This
+/// entry describes a problem of the container run whose log was read.
 fn find_trace_step_for_container_log<'a>(
     trace: &'a Trace,
     pod: &Object,

@@ -1,10 +1,11 @@
-//! Computes the trace of an object. A trace lists the steps from the API request that created the
-//! object to the packets that reach its pods. If a step fails, the trace gives advice.
+//! Computes the report of `skiffctl trace`. This report, called a trace, lists the steps from the
+//! API request that created an object to the packets that reach its pods. If a step fails, the
+//! trace gives advice.
 //!
-//! A [`Scope`] finds the objects that belong to one trace. Some facts are not stored in any object,
-//! so the caller must gather them by answering the scope's [`Questions`]. These facts are the
-//! scheduler's reasons, container logs, and the sockets, images, Service rules and packet counts of
-//! nodes.
+//! A [`Scope`] finds the objects that belong to one trace. A trace also needs information that is
+//! not stored in any object: the scheduler's reasons, container logs, and the sockets, images,
+//! Service rules and packet counts of nodes. The scope lists what it needs as [`Questions`], and
+//! the caller must fetch that information.
 
 mod questions;
 mod step;
@@ -40,22 +41,24 @@ pub use network::DNS_REMEDY;
 pub use questions::{Answers, Elsewhere, PodQuestion, Questions};
 pub use step::{Stage, State, Step, Trace};
 
-/// Default number of pods whose steps a trace shows.
+/// Default number of pods that `skiffctl trace` reports on in detail.
 pub const DEFAULT_PODS: usize = 3;
-/// A trace treats delays up to this length as normal. Examples are a slow start, or one container
-/// that exits shortly before another.
+/// `skiffctl trace` does not report a delay of up to this many seconds as a problem. For example, a
+/// container may need this long to start, or may exit this long before another container.
 const NORMAL_DELAY_SECONDS: i64 = 10;
 /// A trace warns about a past failure only if the failure is at most this old.
 const RECENT_FAILURE_SECONDS: i64 = 300;
-/// Maximum number of container logs that a trace reads. The same limit applies to the missing
-/// objects that it searches for in other namespaces.
+/// Maximum number of container logs that one `skiffctl trace` report reads. If pods refer to
+/// objects that do not exist, this is also the maximum number of such objects to search for in
+/// other namespaces.
 const MAX_LOOKUPS: usize = 8;
 /// Maximum number of Services in a trace. The same limit applies to routes.
 const MAX_SERVICES: usize = 10;
 /// Maximum number of nodes from which a trace requests Service rules and packet counts.
 pub const MAX_NODES: usize = 16;
 
-/// The objects that belong to one trace: the traced object, its pods and its Services.
+/// The objects that one `skiffctl trace` report examines: the object that the user asked about, its
+/// pods and its Services.
 pub struct Scope<'a> {
     cluster: &'a Cluster,
     /// The object whose trace the user has requested.
@@ -65,7 +68,7 @@ pub struct Scope<'a> {
     /// All pods that belong to the traced object. The pods in the worst state come first, and among
     /// equal states, the newest pods.
     pods: Vec<&'a Object>,
-    /// Maximum number of pods that the trace follows, which means that it shows their steps.
+    /// Maximum number of pods that the `skiffctl trace` report describes in detail.
     max_pods: usize,
     services: Vec<&'a Object>,
 }
@@ -76,7 +79,8 @@ impl Answers {
         Some(self.now?.as_second() - time?.as_second())
     }
 
-    /// Returns whether the object was last written less than `RECENT_FAILURE_SECONDS` ago.
+    /// Returns whether the last change to `object` happened less than `RECENT_FAILURE_SECONDS` ago.
+    /// Returns false if the time is unknown.
     fn was_written_recently(&self, object: &Object) -> bool {
         let written = object.marks.modified.time.or(object.last_timestamp);
         self.seconds_since(written).is_some_and(|age| age < RECENT_FAILURE_SECONDS)
@@ -93,8 +97,9 @@ impl Trace {
 }
 
 impl<'a> Scope<'a> {
-    /// Collects the pods and Services that belong to the object `key`. The trace shows the steps of
-    /// at most `max_pods` pods. Returns `None` if the object does not exist.
+    /// Creates the scope of a `skiffctl trace` report, by collecting the pods and Services that
+    /// belong to the object `key`. The report describes at most `max_pods` pods in detail. Returns
+    /// `None` if the object does not exist.
     pub fn of(cluster: &'a Cluster, key: &Key, max_pods: usize) -> Option<Self> {
         let root = cluster.get(key)?;
         let list = |kind| cluster.list(kind, &root.metadata.namespace);
@@ -104,7 +109,8 @@ impl<'a> Scope<'a> {
                 (rollout_revision, child.marks.created.revision)
             })
         });
-        // A Service or a route leads to Services, and these Services select the pods of the trace.
+        // If the user asked about a Service or a route, find the Services first: the Service
+        // itself, or the route's backends. Their selectors then decide which pods are examined.
         let backend_names = match root.kind {
             Kind::Service => BTreeSet::from([root.name()]),
             _ => root.backend_services().map(|(name, _)| name).collect(),
@@ -133,14 +139,16 @@ impl<'a> Scope<'a> {
             });
         }
         pods.sort_by_cached_key(|pod| Reverse((pod_status(pod).0, pod.marks.created.revision)));
-        // For a workload or pod, the Services of the trace are those that select its pods.
+        // If the user asked about a workload or a pod, no Services are known yet. Examine the
+        // Services that select its pods.
         if backend_names.is_empty() {
             let selects_followed_pod =
                 |service: &&Object| pods.iter().take(max_pods).any(|pod| service.selects_pod(pod));
             services =
                 list(Kind::Service).filter(selects_followed_pod).take(MAX_SERVICES).collect();
-            // If a Service has the traced object's name but selects no pod, the user probably meant
-            // it for these pods. Include it, so that the trace reports its selector.
+            // A Service may have the same name as the traced object, but select no pod at all. It
+            // was probably supposed to select that object's pods. Include this Service, so that the
+            // user is told about its selector.
             let selects_nothing = |service: &&Object| {
                 !pods.is_empty()
                     && service.selector_labels().next().is_some()
@@ -175,7 +183,8 @@ impl<'a> Scope<'a> {
         missing.map(|(kind, name)| (kind, name.to_owned())).take(MAX_LOOKUPS).collect()
     }
 
-    /// Computes the trace from the objects in this scope and the facts in `answers`.
+    /// Computes the `skiffctl trace` report from the collected objects and from `answers`, which
+    /// contains the information fetched from the scheduler and the nodes.
     pub fn trace(&self, answers: &Answers) -> Trace {
         let steps = self.collect_sorted_trace_steps(answers);
         let has_working_service = self.has_working_service(&steps);
@@ -206,8 +215,10 @@ impl<'a> Scope<'a> {
         steps
     }
 
-    /// Builds the trace from its sorted steps. A step for which `is_neighbour_fault` returns true
-    /// becomes a warning, and does not affect the state of the trace.
+    /// Builds the `skiffctl trace` report from its sorted steps. `is_neighbour_fault` identifies
+    /// the problems that belong to a related object, such as a Service in front of the traced
+    /// Deployment. Such a problem becomes a warning, and does not affect the report's overall
+    /// state.
     fn build_trace(&self, steps: Vec<Step>, is_neighbour_fault: impl Fn(&Step) -> bool) -> Trace {
         let (neighbour_faults, mut steps): (Vec<_>, Vec<_>) =
             steps.into_iter().partition(is_neighbour_fault);
@@ -217,8 +228,8 @@ impl<'a> Scope<'a> {
         if let Some(step) = neighbour_faults.last().filter(|_| state < State::Warning) {
             summary += &format!(" See the warning about {}.", step.object);
         }
-        // Insert the faults of neighbouring objects before the traced object's own faults, because
-        // clients show the last step as the cause.
+        // Clients show the last entry of the report as the cause of a failure. So insert the
+        // problems of related objects, such as Services, before the traced object's own problems.
         let own_faults = steps.split_off(steps.partition_point(|step| step.state < State::Warning));
         steps.extend(
             neighbour_faults.into_iter().map(|step| Step { state: State::Warning, ..step }),
@@ -229,7 +240,8 @@ impl<'a> Scope<'a> {
         Trace { object, uid, state, summary, steps }
     }
 
-    /// Returns the pods whose steps the trace shows.
+    /// Returns the pods that the `skiffctl trace` report describes in detail, which are the first
+    /// `max_pods` pods.
     fn pods_shown_in_trace(&self) -> impl Iterator<Item = &'a Object> {
         self.pods.iter().copied().take(self.max_pods)
     }
@@ -274,13 +286,14 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Sorts the steps. For each finished step, it also computes the time since the last API request
-/// before that step.
+/// Sorts the steps (the entries) of a `skiffctl trace` report. For each finished step, it also
+/// computes the time since the last API request before that step.
 fn sort_and_time_steps(steps: &mut [Step]) {
     steps.sort_by_key(|step| {
-        // Among unfinished steps, the most likely cause must come last. This is the earliest stage.
-        // A controller's step is the exception, because a controller fails as a consequence of
-        // failing pods.
+        // Sort the unfinished steps so that the most likely cause of the problem comes last. A
+        // failure in an early stage usually causes the later failures, so the stages are sorted in
+        // reverse. Controller steps are the exception and come first, because a controller fails as
+        // a result of failing pods.
         let cause_rank = (step.state != State::Done)
             .then_some((step.stage != Stage::Controller, Reverse(step.stage)));
         (step.state, cause_rank, step.time.is_none(), step.time, step.stage)

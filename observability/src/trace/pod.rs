@@ -1,4 +1,5 @@
-//! Builds the trace steps of one pod, from its creation until it is ready.
+//! Builds the entries (steps) of the `skiffctl trace` report that describe one pod, from its
+//! creation until it is ready.
 
 use skiff_api::scheduling::{Explanation, Verdict};
 use skiff_api::{messages, reasons};
@@ -14,7 +15,8 @@ use crate::object::Object;
 
 /// Maximum number of containers in one pod for which a trace shows steps.
 const MAX_CONTAINERS: usize = 32;
-/// Reasons of a node's warning Events about problems that the pod's status does not show.
+/// A node reports some problems of a pod only in warning Events, not in the pod's status. These are
+/// the values of `reason` in such Events.
 const EVENT_ONLY_WARNING_REASONS: &[&str] =
     &[reasons::FAILED_KILL_POD, reasons::FAILED_UNMOUNT, kubelet::DNS_CONFIG_FORMING];
 /// Reasons of the Events which report that a pod's sandbox could not be created.
@@ -24,7 +26,8 @@ const SANDBOX_FAILURE_REASONS: &[&str] =
 const VOLUME_FAILURE_REASONS: &[&str] =
     &[reasons::FAILED_MOUNT, kubelet::FILESYSTEM_MISMATCH, kubelet::FAILED_MAP_VOLUME];
 
-/// Returns all steps of one pod, followed by the warnings about it.
+/// Returns the entries of the `skiffctl trace` report for one pod: first the progress of its start,
+/// and then any warnings about it.
 pub(super) fn build_pod_trace_steps(
     scope: &Scope<'_>,
     pod: &Object,
@@ -61,10 +64,12 @@ pub(super) fn build_pod_trace_steps(
     steps
 }
 
-/// Returns a step that explains why a terminating pod of the workload still exists.
+/// Returns an entry for the `skiffctl trace` report that explains why a terminating pod of the
+/// workload still exists.
 ///
-/// Only a StatefulSet waits for such a pod. For other workloads that still have pods, only a
-/// failure is reported, and only as a warning.
+/// A StatefulSet must wait for such a pod, so the entry is always returned for a StatefulSet. The
+/// same applies to a workload that has no other pods. In all other cases, the entry is returned
+/// only if it describes a failure, and this failure is downgraded to a warning.
 pub(super) fn diagnose_terminating_pod(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let is_awaited = scope.root.kind == Kind::StatefulSet;
     let owners = scope.cluster.owned_objects(scope.root, Kind::ReplicaSet).chain([scope.root]);
@@ -81,7 +86,8 @@ pub(super) fn diagnose_terminating_pod(scope: &Scope<'_>, answers: &Answers) -> 
     (step.state == State::Failed).then_some(Step { state: State::Warning, ..step })
 }
 
-/// Returns the steps of a pod's start, up to the first step that is waiting or has failed.
+/// Returns the entries of the `skiffctl trace` report that describe a pod's start, from scheduling
+/// to readiness. The list ends at the first phase that is still waiting or has failed.
 fn diagnose_pod_startup(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
     let pod = lookup.referrer;
     let explanation = lookup.answers.explanations.get(&pod.metadata.uid);
@@ -100,8 +106,9 @@ fn diagnose_pod_startup(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<S
     }
     let init_count = pod.spec.init_containers.len();
     for (index, spec) in pod.all_containers().enumerate().take(MAX_CONTAINERS) {
-        // Each init container waits for the steps before it. The regular containers then start
-        // together, so they do not wait for each other.
+        // Each init container, and the first regular container, can start only after everything
+        // before it has succeeded. Stop here if something earlier is still waiting or has failed.
+        // The regular containers start together, so they do not wait for each other.
         if index <= init_count && steps.iter().any(Step::is_waiting_or_failed) {
             break;
         }
@@ -116,8 +123,9 @@ fn diagnose_pod_startup(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<S
     if !steps.iter().any(Step::is_waiting_or_failed) && pod.status.phase != "Succeeded" {
         steps.push(readiness_step(pod));
     }
-    // Timestamps in objects are rounded to seconds, so a step could appear earlier than its cause.
-    // Move such a step to the latest time of the steps before it.
+    // Timestamps in objects are rounded to seconds, so an entry of the report could appear to
+    // happen before its cause. If an entry's time is not exact, raise it to the latest time of the
+    // entries before it.
     let mut latest = pod.marks.created.time;
     for step in steps.iter_mut().filter(|step| step.state == State::Done) {
         latest = latest.max(step.time);
@@ -151,7 +159,8 @@ fn describe_node_assignment(pod: &Object, explanation: Option<&Explanation>) -> 
         .done_with_message(&message)
 }
 
-/// Returns the scheduler's step for a pod that has no node yet.
+/// Returns the entry of the `skiffctl trace` report that explains why the scheduler has not
+/// assigned the pod to a node yet.
 fn diagnose_unscheduled_pod(
     lookup: ReferenceLookup<'_>,
     explanation: Option<&Explanation>,
@@ -177,8 +186,8 @@ fn diagnose_unscheduled_pod(
         }
         (Some((Verdict::Ignored, explanation)), _) if !explanation.changes.is_empty() => step
             .failed(&explanation.message, &advice::unschedulable_pod_remedy(lookup, explanation)),
-        // Another scheduler is responsible for the pod, so only the pod's condition contains the
-        // reason.
+        // Another scheduler is responsible for the pod. Only the pod's `PodScheduled` condition
+        // says why that scheduler has not placed the pod.
         (Some((Verdict::Ignored, _)), Some(refusal)) => step.failed(&refusal.message, ""),
         (Some((Verdict::Ignored, explanation)), None) => step.mark_as_waiting(&explanation.message),
         (Some((Verdict::Preempting, _)), _) => {
@@ -198,8 +207,8 @@ fn diagnose_unscheduled_pod(
     }
 }
 
-/// Returns a failed step if the pod's node cannot run the pod's containers, for example because the
-/// node is not ready or cannot mount a volume.
+/// Returns a failure for the `skiffctl trace` report if the pod's node cannot run the pod's
+/// containers, for example because the node is not ready or cannot mount a volume.
 fn diagnose_node_problem(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
     let ReferenceLookup { cluster, referrer: pod, .. } = lookup;
     let step = Step::new(Stage::Node, pod, "");
@@ -246,8 +255,8 @@ fn diagnose_node_problem(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Opt
     diagnose_volume_or_sandbox_failure(lookup, events)
 }
 
-/// Returns a failed step if the node could not set up the pod's volumes or its sandbox. The pod's
-/// `events` must be sorted newest first.
+/// Returns a failure for the `skiffctl trace` report if the node could not set up the pod's volumes
+/// or its sandbox. The pod's `events` must be sorted newest first.
 fn diagnose_volume_or_sandbox_failure(
     lookup: ReferenceLookup<'_>,
     events: &[&Object],

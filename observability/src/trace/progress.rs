@@ -1,5 +1,5 @@
-//! Builds the trace steps that describe a workload as a whole: its rollout, its cron schedule and
-//! its deletion.
+//! Builds the entries of the `skiffctl trace` report that describe a whole workload instead of one
+//! pod. They cover the workload's rollout, its cron schedule and its deletion.
 
 use skiff_api::reasons;
 
@@ -14,7 +14,8 @@ use crate::object::{Object, array_items};
 /// accumulating.
 const TOO_MANY_ACTIVE_JOBS: usize = 3;
 
-/// Returns the steps that describe the traced object as a whole, such as its rollout.
+/// Returns the entries of the `skiffctl trace` report that describe the traced object as a whole,
+/// such as the progress of its rollout.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let kind_specific_steps = match scope.root.kind {
         Kind::Deployment => [diagnose_deployment_rollout(scope), None],
@@ -39,8 +40,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
         .collect()
 }
 
-/// Returns a step that explains why a terminating object still exists. Returns `None` if the object
-/// is not terminating.
+/// Returns an entry for the `skiffctl trace` report that explains why a terminating object still
+/// exists. Returns `None` if the object is not terminating.
 pub(super) fn deletion_step(object: &Object, answers: &Answers) -> Option<Step> {
     // The `deletionTimestamp` of a pod is the end of its grace period, so this value is negative
     // until the grace period ends.
@@ -81,7 +82,8 @@ pub(super) fn has_outdated_template(pod: &Object, owner: &Object) -> bool {
     !desired.is_empty() && observed.is_some_and(|observed| observed != desired)
 }
 
-/// Returns a step for a Deployment's rollout that is in progress or stuck.
+/// Returns an entry for the `skiffctl trace` report if a Deployment's rollout is in progress or
+/// stuck.
 fn diagnose_deployment_rollout(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let revision = &scope.intermediate?.metadata.annotations.revision;
@@ -113,8 +115,9 @@ fn diagnose_deployment_rollout(scope: &Scope<'_>) -> Option<Step> {
     })
 }
 
-/// Returns a step if some pods of a StatefulSet or DaemonSet still use an old template. The step is
-/// a warning if the update strategy keeps these pods from being updated.
+/// Returns an entry for the `skiffctl trace` report if some pods of a StatefulSet or DaemonSet
+/// still use an old pod template. The entry is a warning if the update strategy keeps these pods
+/// from being updated.
 fn diagnose_pods_with_old_template(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let strategy = &scope.root.spec.update_strategy;
@@ -186,8 +189,8 @@ fn governing_service_warning(scope: &Scope<'_>, stateful_set: &Object) -> Option
     )
 }
 
-/// Returns a step that lists the nodes on which a DaemonSet does not run a pod, because its
-/// template excludes them.
+/// Returns an entry for the `skiffctl trace` report that lists the nodes on which a DaemonSet runs
+/// no pod, because its pod template excludes these nodes.
 fn describe_nodes_excluded_by_daemon_set(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let has_all_pods =

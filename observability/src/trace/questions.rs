@@ -1,6 +1,7 @@
-//! The facts that a trace needs in addition to API objects, such as logs and the reports of nodes.
+//! The information that `skiffctl trace` needs in addition to API objects, such as container logs
+//! and the traffic reports of nodes.
 //!
-//! `Questions` lists the facts that a trace needs. The API server gathers them, and returns them as
+//! `Questions` lists the information that is needed. The API server fetches it, and returns it as
 //! `Answers`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,16 +18,19 @@ use crate::traffic::{Reports, Revisions};
 /// that kind and name.
 pub type Elsewhere = BTreeMap<(Kind, String), Vec<String>>;
 
-/// The facts that the API server must request from the scheduler and the nodes for one trace.
+/// Lists what the API server must fetch from the scheduler and the nodes for one `skiffctl trace`
+/// report, such as scheduling explanations and container logs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Questions {
     /// The pods whose placement the scheduler should explain.
     pub pods: Vec<PodQuestion>,
     /// The names of the nodes from which traffic reports are needed.
     pub nodes: Vec<String>,
-    /// The revisions of Services and EndpointSlices that the nodes' rules should reflect.
+    /// The store revisions of the latest changes to the traced Services and their EndpointSlices. A
+    /// node's forwarding rules are up to date if they include these changes.
     pub revisions: Revisions,
-    /// The pods whose sockets and images should be requested from their nodes.
+    /// The pods for which the API server should ask the nodes which ports the pods listen on, and
+    /// which images they run.
     pub facts: Wanted,
     /// The container logs to read. Each item contains the pod's name, the container's name, and
     /// whether to read the log of the container's previous run.
@@ -42,13 +46,14 @@ pub struct PodQuestion {
     pub name: String,
     /// The pod's UID, which is also the key in [`Answers::explanations`].
     pub uid: String,
-    /// The pod's revision, if the pod has no node yet. Each change of such a pod can change the
-    /// scheduler's explanation, so the question must then be repeated.
+    /// The pod's revision if the pod has no node yet, or `None` if it is scheduled. When a pending
+    /// pod changes, this value changes too, so that the scheduler is asked for a new explanation.
     pub pending_at: Option<u64>,
 }
 
-/// The facts that the API server has gathered for a trace's [`Questions`]. Any fact may be missing
-/// or outdated.
+/// The information that the API server has fetched for a `skiffctl trace` report, such as container
+/// logs and the scheduler's explanations. [`Questions`] lists what to fetch. Any part may be
+/// missing or outdated.
 #[derive(Debug, Default)]
 pub struct Answers {
     /// The scheduler's explanation for each pod, keyed by the pod's UID.
@@ -60,20 +65,24 @@ pub struct Answers {
     /// The last lines of container logs, keyed by pod name and container name. The map contains
     /// only logs that the user may read.
     pub logs: BTreeMap<(String, String), String>,
-    /// The other namespaces that contain the missing objects. Only objects that the user may see
-    /// are included.
+    /// The traced objects may refer to objects that do not exist in their namespace. For each such
+    /// reference, this map lists the other namespaces that have an object of that kind and name.
+    /// Only objects that the user may see are included.
     pub elsewhere: Elsewhere,
     /// The IP address of the cluster's DNS Service.
     pub dns: Option<IpAddr>,
-    /// Whether the questions have changed, and the API server is still gathering the new answers.
+    /// Whether the report now needs different information (see [`Questions`]) than this struct
+    /// contains, and the API server is still fetching it.
     pub is_pending: bool,
     /// The current time.
     pub now: Option<jiff::Timestamp>,
 }
 
 impl Answers {
-    /// Replaces these answers by `new`, but keeps the scheduler's explanations. If a node reports
-    /// the same load of its rules again, the time that was first computed for it is kept.
+    /// Replaces the fetched information by `new`, but keeps the scheduler's explanations.
+    ///
+    /// A node's report says when the node loaded each version of its Service rules. If the previous
+    /// report already listed a version, the load time that was computed then is kept.
     pub fn update(&mut self, mut new: Self) {
         for (node, report) in &mut new.reports {
             if let Ok(report) = report
@@ -87,8 +96,8 @@ impl Answers {
 }
 
 impl Scope<'_> {
-    /// Lists the facts that the trace needs in addition to the objects, such as logs and the
-    /// reports of nodes.
+    /// Lists the information that the `skiffctl trace` report needs in addition to API objects,
+    /// such as container logs and the traffic reports of nodes.
     pub fn questions(&self) -> Questions {
         let pods = self.pods_shown_in_trace().map(|pod| PodQuestion {
             name: pod.name().to_owned(),
@@ -111,11 +120,12 @@ impl Scope<'_> {
         if questions.revisions != Revisions::default() || self.root.kind.is_route() {
             let hosts = self.pods_shown_in_trace().map(|pod| pod.spec.node_name.as_str());
             let hosts: BTreeSet<&str> = hosts.filter(|node| !node.is_empty()).collect();
-            // The number of nodes is limited, so the nodes of the followed pods come first.
+            // At most `MAX_NODES` nodes are asked for traffic reports, so put the nodes that run
+            // the traced pods first.
             let (mut nodes, others): (Vec<_>, Vec<_>) =
                 self.cluster.agents().partition(|node| hosts.contains(node));
-            // If the user may not list Nodes, the names of the pods' nodes are still known from the
-            // pods.
+            // If the user may not list Nodes, the cache contains none. In that case, use the node
+            // names from the pods' `spec.nodeName`.
             if self.cluster.list(Kind::Node, "").next().is_none() {
                 nodes.extend(hosts);
             }

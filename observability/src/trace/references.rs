@@ -15,7 +15,8 @@ use crate::object::Object;
 pub(super) struct ReferenceLookup<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) answers: &'a Answers,
-    /// The object that contains the references, usually a pod.
+    /// The object, usually a pod, whose references to other objects (such as ConfigMaps and
+    /// Secrets) are being checked.
     pub(super) referrer: &'a Object,
 }
 

@@ -1,5 +1,5 @@
-//! Builds the trace steps of objects that are related to a workload: PersistentVolumeClaims,
-//! HorizontalPodAutoscalers and PodDisruptionBudgets.
+//! Builds the entries of the `skiffctl trace` report for objects that are related to a workload:
+//! PersistentVolumeClaims, HorizontalPodAutoscalers and PodDisruptionBudgets.
 
 use skiff_api::messages::BLOCKING_CLAIM;
 use skiff_api::reasons;
@@ -17,7 +17,8 @@ use crate::object::{Object, array_items};
 /// During this time after its creation, it is normal that a pod has no metrics yet.
 const FIRST_METRICS_SECONDS: i64 = 90;
 
-/// Returns the steps of the claims, budgets and autoscalers that concern the traced object.
+/// Checks the PersistentVolumeClaims, PodDisruptionBudgets and HorizontalPodAutoscalers that
+/// concern the traced object, and returns the results as entries for the `skiffctl trace` report.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let cluster = scope.cluster;
     let root = scope.root;
@@ -31,7 +32,9 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
         let is_target_missing = Kind::named(&target.kind).is_none_or(|kind| {
             cluster.may_read(kind) && !list(kind).any(|workload| workload.name() == target.name)
         });
-        // An autoscaler with a wrong target belongs to the trace if the names are similar.
+        // If the autoscaler's `scaleTargetRef` points to no existing object, it may be meant for
+        // the traced workload. Assume so if the autoscaler has the workload's name, or if its
+        // target has the same or a similar name.
         let is_meant_for_root = || {
             [autoscaler.name(), &target.name].contains(&root.name())
                 || nearest(&target.name, [root.name()]).is_some()
@@ -52,8 +55,10 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     claims.chain(budgets).chain(autoscalers).collect()
 }
 
-/// Returns the pods that use the claim `root`, or that the budget `root` selects. If `root` is an
-/// autoscaler, returns the pods of its target.
+/// Returns the pods that belong to the object `root`, depending on its kind:
+/// - for a PersistentVolumeClaim, the pods that use it;
+/// - for a PodDisruptionBudget, the pods that it selects;
+/// - for a HorizontalPodAutoscaler, the pods of the workload that it scales.
 pub(super) fn pods_related_to<'a>(cluster: &'a Cluster, root: &'a Object) -> Vec<&'a Object> {
     let namespace = &root.metadata.namespace;
     let target_ref = &root.spec.scale_target_ref;
@@ -98,8 +103,9 @@ fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<St
     let warning = newest_event.filter(|event| event.r#type == "Warning");
     let recreate_remedy = "Fix the cause of this error, or create the claim again with another \
                            spec or StorageClass: skiffctl get storageclasses";
-    // If a pod waits for the claim, the scheduler's step already reports the problem. That step is
-    // more helpful, because the scheduler knows the StorageClasses and volumes.
+    // If a pod cannot be scheduled because of this claim, the report already shows the scheduler's
+    // explanation, so the claim needs no entry of its own. That explanation is more helpful,
+    // because the scheduler knows the StorageClasses and volumes.
     let is_explained_by_scheduler = || {
         scope.pods_shown_in_trace().any(|pod| {
             let explanation = answers.explanations.get(&pod.metadata.uid);

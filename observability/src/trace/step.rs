@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::marks::Mark;
 use crate::object::Object;
 
-/// Maximum number of characters in a step's message or advice. A longer text is truncated.
+/// Maximum number of characters in one message or piece of advice of a `skiffctl trace` report. A
+/// longer text is truncated.
 const MAX_TEXT_CHARACTERS: usize = 600;
 
 /// The trace of an object: the steps from the API request that created the object to the packets
@@ -18,8 +19,9 @@ pub struct Trace {
     pub object: String,
     /// The UID of the traced object. It is empty if the object does not exist.
     pub uid: String,
-    /// The worst state of any step. Warnings about neighbouring objects, such as the Service in
-    /// front of a Deployment, do not count.
+    /// The overall result of the report, which is the worst state among the entries in `steps`.
+    /// Warnings about related objects, such as the Service that sends traffic to a Deployment, do
+    /// not count.
     #[serde(flatten, with = "super::wire::trace_state")]
     pub state: State,
     /// A short summary of the trace, such as `2 of 3 pods ready.`
@@ -33,7 +35,8 @@ pub struct Trace {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Step {
-    /// An ID that identifies this step. It stays the same when the trace is computed again.
+    /// The ID of this entry in the `skiffctl trace` report. It stays the same when the report is
+    /// computed again.
     pub id: String,
     /// The stage of the trace to which this step belongs, such as `Scheduler` or `Image`.
     #[serde(flatten, with = "super::wire::stage")]
@@ -41,23 +44,25 @@ pub struct Step {
     /// Says whether this step is done, is waiting or has failed.
     #[serde(flatten, with = "super::wire::step_state")]
     pub state: State,
-    /// The object that this step is about, such as `pod/web-0`.
+    /// The API object that this entry of the `skiffctl trace` report is about, such as `pod/web-0`.
     pub object: String,
-    /// A description of what happened in this step, or of why it has not happened.
+    /// The text that `skiffctl trace` shows for this entry. It says what happened to the object, or
+    /// what is keeping it from happening.
     pub message: String,
-    /// A suggested change that would fix the problem of this step.
+    /// A suggested fix, if this entry of the `skiffctl trace` report describes a problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
-    /// The time at which this step happened, if it is known.
+    /// The time of the event that this report entry describes, such as a container's start, if that
+    /// time is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time: Option<Timestamp>,
     /// Whether `time` is exact. Otherwise it comes from a timestamp that is rounded to seconds.
     pub exact: bool,
-    /// The time from the last API request before this step until this step. It is set only if both
-    /// times are exact.
+    /// The number of milliseconds between the last API request (such as `kubectl apply`) and the
+    /// event that this report entry describes. It is set only if the exact times of both are known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub elapsed_millis: Option<i64>,
-    /// The store's revision of the write that recorded this step.
+    /// The store revision of the write that recorded the event described by this report entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
@@ -68,25 +73,27 @@ pub enum Stage {
     /// The API server stores the object that a client has created or changed.
     #[default]
     Request,
-    /// A controller creates or scales an object.
+    /// The stage in which a controller creates or scales an object, as when a ReplicaSet creates a
+    /// pod.
     Controller,
     /// The scheduler chooses a node.
     Scheduler,
     /// The node admits the pod and sets up its network.
     Node,
-    /// The node mounts volumes.
+    /// The stage of a pod's start in which its node mounts the pod's volumes.
     Volume,
-    /// The node finds or pulls an image.
+    /// The stage of a pod's start in which its node finds or pulls a container image.
     Image,
     /// A container starts.
     Container,
     /// The containers' probes succeed, and the pod becomes ready.
     Probe,
-    /// A Service gets an endpoint.
+    /// The stage in which a pod is added to the endpoints of a Service.
     Endpoint,
     /// Pods listen on a Service's target port.
     Socket,
-    /// A node loads the packet rules that forward a Service's traffic.
+    /// The stage in which the nodes install the nftables rules that forward a Service's traffic to
+    /// its pods.
     Rule,
     /// An Ingress or route forwards requests to a Service.
     Route,
@@ -97,41 +104,46 @@ pub enum Stage {
 /// The state of a step in a trace. The variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum State {
-    /// The step has finished successfully.
+    /// The operation that the report entry describes, such as an image pull, has finished
+    /// successfully.
     #[default]
     Done,
-    /// The step could not be checked, because some facts are missing. It does not block later
-    /// steps.
+    /// `skiffctl trace` could not check this entry, because some information is missing, such as a
+    /// node's report. The later entries are still checked.
     Unchecked,
-    /// The step is still in progress.
+    /// The operation that the report entry describes, such as an image pull, is still in progress.
     Waiting,
     /// Something is probably wrong, but the problem does not block later steps.
     Warning,
-    /// The step has failed, and blocks later steps until something changes.
+    /// The operation that the report entry describes, such as an image pull, has failed. The
+    /// operations after it cannot happen until something changes.
     Failed,
 }
 
 impl Step {
-    /// Returns whether the step is unchecked only because there is no traffic to examine. Such a
-    /// step does not affect the state of the trace.
+    /// Returns whether this entry of the `skiffctl trace` report could not be checked only because
+    /// there is no traffic to examine. Such an entry does not affect the report's overall result.
     pub fn is_idle(&self) -> bool {
         (self.stage, self.state) == (Stage::Packets, State::Unchecked)
     }
 
-    /// Creates a step about `object`, without a message yet. The text `part` makes the step's ID
-    /// unique if the object has several steps in the same stage.
+    /// Creates an entry of the `skiffctl trace` report about `object`, without a message yet.
+    /// `stage` is the entry's category, such as scheduling or image pull. The text `part` makes the
+    /// entry's ID unique if the object has several entries in the same category.
     pub(super) fn new(stage: Stage, object: &Object, part: &str) -> Self {
         let id = format!("{}/{stage:?}/{part}", object.metadata.uid);
         Self { id, stage, object: object.kind_and_name(), ..Self::default() }
     }
 
-    /// Attributes the step to another object, which is the object that the user must change.
+    /// Changes the object that this report entry names. Use this method if the user must change
+    /// another object to fix the problem.
     pub(super) fn attributed_to(self, object: &Object) -> Self {
         Self { object: object.kind_and_name(), ..self }
     }
 
-    /// Sets the step's time to the exact time of the write `mark`. If that time is unknown, the
-    /// step gets the `rounded` timestamp from an object instead.
+    /// Sets the time of this report entry. It uses the exact time of the store write that `mark`
+    /// describes. If that time is unknown, it uses `rounded`, a timestamp from an API object that
+    /// is rounded to seconds.
     pub(super) fn with_time(self, mark: Option<&Mark>, rounded: Option<Timestamp>) -> Self {
         let time = mark.and_then(|mark| mark.time);
         let revision = mark.map(|mark| mark.revision);
@@ -142,28 +154,31 @@ impl Step {
         self.with_time(Some(&object.marks.created), object.metadata.creation_timestamp)
     }
 
-    /// Sets the message of a step that has finished successfully.
+    /// Sets the message of a `skiffctl trace` report entry that describes a success. The state is
+    /// not changed, because a new entry is already `Done`.
     pub(super) fn done_with_message(self, message: &str) -> Self {
         Self { message: truncate_long_text(message), ..self }
     }
 
-    /// Marks the step as not checked, and sets its message.
+    /// Marks this entry of the `skiffctl trace` report as "could not be checked", and sets its
+    /// message.
     pub(super) fn mark_as_unchecked(self, message: &str) -> Self {
         Self { state: State::Unchecked, ..self.done_with_message(message) }
     }
 
-    /// Marks the step as still in progress, and sets its message.
+    /// Marks this entry of the `skiffctl trace` report as still in progress, and sets its message.
     pub(super) fn mark_as_waiting(self, message: &str) -> Self {
         Self { state: State::Waiting, ..self.done_with_message(message) }
     }
 
-    /// Marks the step as a warning, and sets its message and advice.
+    /// Marks this entry of the `skiffctl trace` report as a warning, and sets its message and
+    /// advice.
     pub(super) fn warning(self, message: &str, advice: &str) -> Self {
         Self { state: State::Warning, ..self.failed(message, advice) }
     }
 
-    /// Marks the step as failed, and sets its message and advice. Pass an empty `advice` if no fix
-    /// is known.
+    /// Marks this entry of the `skiffctl trace` report as failed, and sets its message and advice.
+    /// Pass an empty `advice` if no fix is known.
     pub(super) fn failed(self, message: &str, advice: &str) -> Self {
         let advice = (!advice.is_empty()).then(|| truncate_long_text(advice));
         Self { state: State::Failed, advice, ..self.done_with_message(message) }

@@ -9,8 +9,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Stage, State};
 
-/// Defines a module for `#[serde(with = ...)]`. The module serializes the variant `$new` as the
-/// variant `$released`, and sets the additional boolean field `$flag`.
+/// Defines a module for `#[serde(with = ...)]` that keeps an enum readable for older clients, which
+/// do not know the variant `$new`. The module serializes `$new` as the older variant `$released`,
+/// and sets the additional boolean field `$flag`. Newer clients see that field and restore `$new`.
 macro_rules! flagged {
     ($module:ident, $field:ident: $type:ident, $new:ident => $released:ident + $flag:ident) => {
         pub(super) mod $module {
@@ -43,6 +44,7 @@ macro_rules! flagged {
 
 flagged!(stage, stage: Stage, Socket => Endpoint + socket);
 flagged!(step_state, state: State, Unchecked => Waiting + unchecked);
-// An unchecked trace is sent as `Done`, not as `Waiting`. Scripts wait for `Done`, and would wait
-// forever if a fact never becomes available.
+// If the overall result of a report is `Unchecked` (some information is missing), older clients
+// receive `Done`, not `Waiting`. Scripts wait for `Done`, and would wait forever if the information
+// never becomes available.
 flagged!(trace_state, state: State, Unchecked => Done + unchecked);

@@ -11,7 +11,8 @@ use crate::kind::Kind;
 use crate::marks::{Mark, SpecChange};
 use crate::object::Object;
 
-/// Returns the steps of the API requests and of the controllers for the traced object.
+/// Returns the first entries of the `skiffctl trace` report: the API requests that created and
+/// changed the traced object, and what its controllers have done.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let mut steps = describe_create_and_update_requests(scope.root);
     if let Some(child) = scope.intermediate {
@@ -24,7 +25,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
             );
         }
     }
-    // A failure explains more than a controller that has not read the spec yet.
+    // Report at most one problem of the controller. A failure to create pods is the most useful, so
+    // it wins over the warning that the controller has not processed the current spec yet.
     let controller_step = match pod_creation_problem(scope, answers) {
         Some(step) if step.state == State::Failed => Some(step),
         other => warn_if_controller_has_not_processed_spec(scope.root, answers)
@@ -59,7 +61,8 @@ pub(super) fn describe_create_and_update_requests(object: &Object) -> Vec<Step> 
     std::iter::once(created).chain(changes).collect()
 }
 
-/// Returns the step in which an object was created, usually by its controller.
+/// Returns the entry of the `skiffctl trace` report that says when an object was created, and for
+/// which owner.
 pub(super) fn describe_object_creation(object: &Object) -> Step {
     let step = |stage| Step::new(stage, object, "created").with_creation_time_of(object);
     match object.controller_reference() {
@@ -79,8 +82,9 @@ fn describe_spec_change(change: &SpecChange) -> String {
 /// normal delay.
 fn warn_if_controller_has_not_processed_spec(object: &Object, answers: &Answers) -> Option<Step> {
     let is_unread = match object.kind {
-        // A Job has no `observedGeneration`. However, its controller writes a status immediately,
-        // so a Job that was never updated has not been processed.
+        // A Job has no `observedGeneration`. However, the Job controller writes a status as soon as
+        // it sees a new Job. If the Job is unchanged since its creation, the controller has
+        // therefore not seen it yet.
         Kind::Job => {
             object.marks.modified.revision == object.marks.created.revision
                 && object.status.conditions.is_empty()
@@ -120,8 +124,9 @@ fn failed_job_remedy(scope: &Scope<'_>, reason: &str) -> &'static str {
     }
 }
 
-/// Returns a step that explains why the controller has not created all of the workload's pods.
-/// Returns `None` if there is nothing to explain, or if another step explains it.
+/// Returns an entry for the `skiffctl trace` report that explains why the controller has not
+/// created all of the workload's pods. Returns `None` if there is nothing to explain, or if another
+/// entry explains it.
 fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let root = scope.root;
     let owner = scope.intermediate.unwrap_or(scope.root);
@@ -190,7 +195,7 @@ fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
             let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: owner };
             step.failed(message, &advice::rejected_pod_remedy(message, lookup))
         }
-        // `progress.rs` already adds a step for a suspended CronJob.
+        // Report nothing here, because `progress.rs` already warns about a suspended CronJob.
         None if owner.spec.suspend && owner.kind == Kind::CronJob => return None,
         None if owner.kind == Kind::CronJob => {
             let zone = if root.spec.time_zone.is_empty() { "UTC" } else { &root.spec.time_zone };
@@ -199,7 +204,8 @@ fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
                 root.spec.schedule
             ))
         }
-        // `progress.rs` already adds a step for a rollout that is in progress.
+        // Old pods still exist, so a rollout is in progress. Report nothing here, because
+        // `progress.rs` already reports the rollout.
         None if !scope.pods_of_old_revisions().is_empty() => return None,
         None => step
             .mark_as_waiting(&format!("{existing} of {} created", count_with_noun(desired, "pod"))),

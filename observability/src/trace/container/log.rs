@@ -71,7 +71,8 @@ const ERRORS_WITH_FIXED_REMEDY: &[(&[&str], &str)] = &[
 ];
 
 impl TracedContainer<'_> {
-    /// Returns the `skiffctl logs` command that prints the log which the trace has examined.
+    /// Returns the `skiffctl logs` command with which the user can read this container's log. The
+    /// command has `--previous` if the diagnosis used the log of the previous run.
     pub(super) fn log_command(&self) -> String {
         let previous = if self.is_previous_log { " --previous" } else { "" };
         format!(
@@ -96,8 +97,8 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Finds an error in the last two lines of a running container's log, if the cause of that
-    /// error is in the cluster's objects.
+    /// Searches the last two lines of a running container's log for an error that is caused by the
+    /// Kubernetes configuration, such as a missing permission or a missing Service.
     pub(super) fn find_current_configuration_error(&self) -> Option<Finding> {
         let finding = self
             .log_lines_newest_first()
@@ -329,8 +330,9 @@ fn mentions_environment_variable(line: &str) -> bool {
 /// Returns the host name that a log line reports as unresolvable.
 fn unresolved_host_in(line: &str) -> Option<String> {
     let line = line.to_lowercase();
-    // Many applications use these three phrases for things other than hosts, so they count only
-    // together with a word that is typical of DNS errors.
+    // The prefixes "can't find", "can't resolve" and "failed to resolve" also appear in errors that
+    // are not about hosts. Accept them only if the line also contains a word that is typical of DNS
+    // errors.
     let is_about_dns = |text: &&&str| match **text {
         "can't find " => line.contains("server can't"),
         "can't resolve " => line.contains("nslookup"),
@@ -347,11 +349,12 @@ fn unresolved_host_in(line: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-// Released clients of Skiff fetch a container's log themselves. They find out which log to fetch by
-// parsing the `skiffctl logs` command in the step's advice.
+// Older versions of Skiff's clients fetch a container's log themselves. They find out which log to
+// fetch by parsing the `skiffctl logs` command in the field `Step::advice`.
 impl Step {
-    /// Finds the log that this step's advice tells the user to read. Returns the container's name,
-    /// and whether the log belongs to the container's previous run.
+    /// Parses the `skiffctl logs` command in the field `advice`, if there is such a command.
+    /// Returns the container's name, and whether the command asks for the log of the container's
+    /// previous run.
     pub fn log(&self) -> Option<(&str, bool)> {
         let is_about_container = matches!(self.stage, Stage::Container | Stage::Probe);
         let advice = self.advice.as_deref().filter(|_| is_about_container)?;

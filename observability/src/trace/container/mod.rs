@@ -31,8 +31,9 @@ pub(super) use peers::referenced_service_names;
 /// If an init container runs longer than this, it is probably stuck, and the trace shows a warning.
 const LONG_INIT_SECONDS: i64 = 60;
 
-/// Returns the steps of one container. `is_regular_init` is true for an init container that must
-/// exit before the pod continues, and false for a sidecar or an application container.
+/// Returns the entries of the `skiffctl trace` report for one container: its image, its start, its
+/// probes and any warnings. `is_regular_init` is true for an init container that must exit before
+/// the pod continues, and false for a sidecar or an application container.
 pub(super) fn build_container_trace_steps(
     lookup: ReferenceLookup<'_>,
     spec: &Container,
@@ -67,7 +68,8 @@ pub(super) fn build_container_trace_steps(
     }
     let start = container.diagnose_container_start(is_regular_init);
     // The agent writes Events in the background, so the Event of the image pull may arrive after
-    // the status. The image step must still not appear later than the container's start.
+    // the pod's status. Correct the time of the pull, so that the report never shows it after the
+    // container's start.
     if start.exact && image.time.is_none_or(|time| Some(time) > start.time) {
         image.time = start.time;
     }
@@ -83,7 +85,8 @@ pub(super) fn build_container_trace_steps(
     steps
 }
 
-/// One container of a pod, with all the facts that a trace examines about it.
+/// One container of a pod, with everything that `skiffctl trace` needs to diagnose it: its spec,
+/// status, log and Events.
 struct TracedContainer<'a> {
     cluster: &'a Cluster,
     answers: &'a Answers,
@@ -99,7 +102,8 @@ struct TracedContainer<'a> {
 }
 
 impl TracedContainer<'_> {
-    /// Returns the step that says whether the container has started, has exited or cannot start.
+    /// Returns the entry of the `skiffctl trace` report that says whether the container has
+    /// started, has exited or cannot start.
     fn diagnose_container_start(&self, is_regular_init: bool) -> Step {
         let step = self.new_trace_step_for_container(Stage::Container);
         let name = &self.spec.name;
@@ -137,8 +141,11 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// Completes the step of a running init container. The step fails if there is evidence that the
-    /// container will never exit. Otherwise the step is waiting, or a warning after a long time.
+    /// Fills in the report entry `step` for an init container that is still running.
+    ///
+    /// If there is evidence that the container will never exit, the entry is marked as failed.
+    /// Otherwise it is marked as waiting, and becomes a warning once the container has run for
+    /// `LONG_INIT_SECONDS`.
     fn running_init_container_step(&self, step: Step) -> Step {
         let message = format!(
             "Init container {} is running, and the other containers wait for it to exit",
@@ -218,15 +225,17 @@ impl TracedContainer<'_> {
         self.check_settings().into_iter().chain([peer_finding]).filter_map(warning).collect()
     }
 
-    /// Returns the earliest write that shows the start of the container's current run.
+    /// Finds the first write to the store that recorded the start of the container's current run.
+    /// This is either the creation of the `Started` Event or an update of the pod's status.
     fn earliest_record_of_container_start(&self) -> Option<&Mark> {
         let restarts = self.status.restart_count;
         let reported = self
             .pod
             .marks
             .write_that_reached_milestone(&Milestone::Started(self.spec.name.clone(), restarts));
-        // The `Started` Event may be written before the pod's status. Use the Event only for the
-        // first run, because its creation time belongs to the first start.
+        // The `Started` Event may be written before the pod's status, so consider the Event too. Do
+        // this only if the container has never restarted, because the Event's creation time is
+        // always that of the first start.
         let event = self.newest_event(reasons::STARTED, "").filter(|_| restarts == 0);
         event
             .map(|event| &event.marks.created)

@@ -27,8 +27,7 @@ type HostAndPort<'a> = (&'a str, Option<i64>);
 
 impl TracedContainer<'_> {
     /// Finds the first host in the container's settings that the container cannot reach. A Service
-    /// without ready endpoints is reported only if `is_container_failing_or_stuck` says that the container is failing
-    /// or stuck.
+    /// without ready endpoints is reported only if `is_container_failing_or_stuck` is true.
     pub(super) fn find_unreachable_host(
         &self,
         is_container_failing_or_stuck: bool,
@@ -82,16 +81,18 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Checks a setting that refers to `localhost`. Returns a finding if the pod does not listen on
-    /// the port, and the user probably meant a Service instead.
+    /// Checks an environment variable or command (described by `place`) that refers to `localhost`.
+    /// Returns a problem with advice if the pod itself does not listen on the port, and the user
+    /// probably meant a Service instead.
     fn find_service_meant_by_localhost(&self, place: &str, port: Option<i64>) -> Option<Finding> {
         let sockets = self.answers.facts.current_sockets_of(self.pod).ok()?;
         let is_closed = |port| sockets.reach("TCP", port, &self.pod.status.pod_ip) == Reach::Closed;
         let place_words = place.to_lowercase();
         let is_meant = |service: &&Object| {
             let is_named = place_words.split([' ', '_']).any(|word| word == service.name());
-            // A matching port counts as evidence only for databases, because the setting for a web
-            // server's own public URL often contains `localhost`.
+            // If a Service has the same port as the `localhost` address, the user may have meant
+            // that Service. Assume so only for the ports of databases, because the setting for a
+            // web server's own public URL often contains `localhost`.
             let is_database = |port| {
                 DEFAULT_PORT_BY_SCHEME.iter().any(|(scheme, default_port)| {
                     *default_port == port && !scheme.starts_with("http")
@@ -152,7 +153,8 @@ fn peer_addresses<'a>(
     let values = variables::environment_variables(cluster, pod, spec);
     let of_variables = values.iter().filter_map(|(name, &value)| {
         let address = address_in_url(value).or_else(|| {
-            // The value is not a URL, so the variable's name must show that it is an address.
+            // The value of this environment variable is not a URL. Treat it as an address only if
+            // the variable's name suggests one, as `DB_HOST` or `REDIS_ADDR` do.
             let (stem, last_word) =
                 name.rsplit_once('_').or((name == "PGHOST").then_some(("PG", "HOST")))?;
             let (host, port) = split_host_and_port(value);
@@ -202,8 +204,9 @@ fn address_in_url(text: &str) -> Option<HostAndPort<'_>> {
     let Some((_, port)) = authority.split_once(':') else {
         return Some((authority, Some(*default_port)));
     };
-    // If the text after the colon is not a port, it is part of a password that was cut off at a
-    // shell operator. It must not appear in a trace.
+    // A URL may contain `user:password@host`. If the password contains a shell operator such as
+    // `&`, the command was split there, and only `user:pass` remains. Reject the URL if the text
+    // after the colon is not a port, so that the report never shows a part of a password.
     (port.starts_with('$') || port.parse::<u16>().is_ok()).then(|| split_host_and_port(authority))
 }
 

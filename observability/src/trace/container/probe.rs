@@ -15,8 +15,9 @@ use crate::trace::{Stage, State, Step};
 const LONG_DELAY_SECONDS: i64 = 600;
 
 impl TracedContainer<'_> {
-    /// Returns a step for the probe that keeps a running container from being ready, or that is
-    /// going to restart the container. Returns `None` if there is no such probe.
+    /// Returns an entry for the `skiffctl trace` report about the probe that keeps a running
+    /// container from being ready, or that is going to restart the container. Returns `None` if
+    /// there is no such probe.
     pub(super) fn diagnose_container_probes(&self) -> Option<Step> {
         let step = self.new_trace_step_for_container(Stage::Probe);
         let name = &self.spec.name;
@@ -57,15 +58,17 @@ impl TracedContainer<'_> {
                 ),
             });
         }
-        // It is normal for probes to fail while the application is starting, especially for a
-        // startup probe. Do not report such early failures.
+        // Probes often fail while the application is still starting, and this is normal, especially
+        // for a startup probe. Use the probe's latest failure Event to recognize such an early
+        // failure, which is not reported.
         let result =
             self.newest_event(reasons::UNHEALTHY, probe_type).map_or("", |event| &event.message);
         let is_early = probe_type == STARTUP
             || self.uptime_seconds().is_some_and(|uptime| uptime < NORMAL_DELAY_SECONDS);
         let is_rejected = matches!(messages::http_status_in(result), Some(400..500));
         let is_starting = is_early && self.status.restart_count == 0 && !is_rejected;
-        // A refused connection is outdated if the port has been opened since then.
+        // The last probe may have failed with "connection refused". Ignore that failure if the pod
+        // has started to listen on the port since then.
         let has_opened = contains_any_phrase(result, system::REFUSED)
             && network_target_of(probe)
                 .and_then(|target| self.check_pod_listens_on_probe_port(target))
@@ -92,8 +95,8 @@ impl TracedContainer<'_> {
         Some(Step { state: State::Warning, ..step })
     }
 
-    /// Returns the failed step of the liveness or startup probe that made the node stop the
-    /// container, if there is such a probe.
+    /// If the node stopped the container because its liveness or startup probe failed, returns that
+    /// failure as an entry for the `skiffctl trace` report.
     pub(super) fn diagnose_container_killed_by_probe(&self) -> Option<Step> {
         let probes = [(LIVENESS, &self.spec.liveness_probe), (STARTUP, &self.spec.startup_probe)];
         probes.into_iter().find_map(|(probe_type, probe)| {

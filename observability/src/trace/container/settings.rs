@@ -14,8 +14,8 @@ use crate::trace::advice::{self, Finding, join_as_truncated_list};
 const MIN_PLAUSIBLE_BYTES: i64 = 100_000;
 
 impl TracedContainer<'_> {
-    /// Runs all checks of the container's settings. Each result comes with a name that becomes part
-    /// of the step's ID.
+    /// Runs all checks of the container's settings. Returns each check's short name and the problem
+    /// that it found, if any. The caller uses the name to give each warning a unique ID.
     pub(super) fn check_settings(&self) -> [(&str, Option<Finding>); 8] {
         [
             ("amount", self.find_wrong_resource_unit()),
@@ -72,8 +72,9 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Finds an optional reference to a missing key. A missing optional key is normal, so it is
-    /// reported only if an almost equal key exists, which suggests a typo.
+    /// Finds an environment variable with `optional: true` whose key does not exist in its
+    /// ConfigMap or Secret. That alone is normal, so the variable is reported only if an almost
+    /// equal key exists, which suggests a typo.
     fn find_mistyped_optional_key(&self) -> Option<Finding> {
         self.spec.config_map_and_secret_refs().filter(|(_, source)| source.optional).find_map(
             |(kind, source)| {
@@ -175,8 +176,9 @@ impl TracedContainer<'_> {
             ))
         });
         if changes.clone().next().is_none() {
-            // The writes that set the keys are older than the known history. Fall back to
-            // `managedFields`, which records only the time of the last write to any key.
+            // It is unknown when each key of this ConfigMap or Secret was set, because that
+            // happened before the oldest cached version of the object. Use `managedFields` instead,
+            // which records only the time of the last write to any key.
             let mut managers = object.metadata.managed_fields.iter();
             return managers
                 .any(|manager| manager.fields_v1.data.is_some() && is_later(manager.time));

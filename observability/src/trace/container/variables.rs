@@ -10,7 +10,8 @@ use crate::kind::Kind;
 use crate::object::{Container, Object, Source};
 use crate::trace::advice::Finding;
 
-/// Extensions of configuration files that usually contain several settings.
+/// File extensions of configuration files. If a key of a ConfigMap or Secret ends with one of them,
+/// its value is probably a whole file, not the value of a single environment variable.
 const CONFIG_FILE_EXTENSIONS: &[&str] =
     &[".env", ".properties", ".yaml", ".yml", ".json", ".conf", ".txt"];
 
@@ -30,8 +31,8 @@ pub(super) fn environment_variables<'a>(
     };
     let mut values = BTreeMap::new();
     for from in &spec.env_from {
-        // If the user may not read a Secret, its keys are unknown. They could override any earlier
-        // variable, so forget the earlier values.
+        // If the user may not read Secrets, we do not know which variables this `envFrom` Secret
+        // defines. It could override any variable collected so far, so discard them all.
         if from.secret.is_some() && !cluster.may_read(Kind::Secret) {
             values.clear();
         }
@@ -89,8 +90,9 @@ impl TracedContainer<'_> {
                      cannot extend it.",
                 ));
             }
-            // Some applications expand such references themselves, so report them only if the
-            // container has failed.
+            // Kubernetes does not expand `$NAME` or `${NAME}` in a variable's value, but some
+            // applications do so themselves. So report this syntax only if the container has
+            // failed.
             let is_failing = !self.status.ready && self.has_exited_or_restarted();
             if let Some(user) = env.iter().find(|other| is_failing && has_reference(&other.value)) {
                 return Some(Finding::new(

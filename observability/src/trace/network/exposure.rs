@@ -11,8 +11,8 @@ use crate::facts::Reach;
 use crate::kind::Kind;
 use crate::object::{Object, array_items};
 
-/// Returns the step of an ExternalName Service. It checks the field `externalName` for common
-/// mistakes.
+/// Checks the field `externalName` of an ExternalName Service for common mistakes, and returns the
+/// result as an entry for the `skiffctl trace` report.
 pub(super) fn diagnose_external_name_service(scope: &Scope<'_>, service: &Object) -> Step {
     let step = Step::new(Stage::Endpoint, service, "");
     let name = service.spec.external_name.trim_end_matches('.');
@@ -91,7 +91,8 @@ fn advice_to_use_full_service_dns_name(service: &str, namespace: &str) -> String
     format!("Set externalName to the full name, such as {service}.{namespace}.svc.cluster.local.")
 }
 
-/// Returns the step of a Service without a selector, whose endpoints the user manages by hand.
+/// Checks a Service without a selector, whose endpoints the user manages by hand. Returns the
+/// result as an entry for the `skiffctl trace` report.
 pub(super) fn manual_endpoints_step(
     scope: &Scope<'_>,
     service: &Object,
@@ -177,8 +178,9 @@ fn find_endpoint_not_listening(
     })
 }
 
-/// Returns a step that shows the external address of a LoadBalancer Service, or explains why it has
-/// no address. Returns `None` for other types of Service.
+/// Returns an entry for the `skiffctl trace` report that shows the external address of a
+/// LoadBalancer Service, or explains why it has no address. Returns `None` for other types of
+/// Service.
 pub(super) fn diagnose_load_balancer_address(service: &Object) -> Option<Step> {
     if service.spec.r#type != "LoadBalancer" {
         return None;

@@ -57,8 +57,8 @@ pub(super) fn third_party_ingress_class(route: &Object) -> Option<&str> {
     class.filter(|class| !serves_ingress(Some(class), &[]))
 }
 
-/// Returns whether all parents of the route are Services, which means that the mesh serves the
-/// route.
+/// Returns true if the route has `parentRefs`, and every one of them refers to a Service instead of
+/// a Gateway. Such a route is served by the service mesh.
 pub(super) fn is_mesh_route(route: &Object) -> bool {
     let mut parents = array_items(&route.spec.parent_refs);
     parents.len() > 0 && parents.all(|parent| parent["kind"] == "Service")
@@ -75,8 +75,8 @@ pub(super) fn parent_gateway_names(route: &Object) -> impl Iterator<Item = &str>
     local.filter_map(|parent| parent["name"].as_str())
 }
 
-/// Returns a step that reports a fault of the Gateway, or of one of its listeners that the route
-/// may use.
+/// Checks a Gateway, and those of its listeners that `route` may use. If one of them has a problem,
+/// returns an entry for the `skiffctl trace` report that describes it.
 fn diagnose_gateway_and_listeners(route: &Object, gateway: &Object) -> Option<Step> {
     let step = Step::new(Stage::Route, gateway, route.name());
     let class = &gateway.spec.gateway_class_name;
@@ -94,7 +94,8 @@ fn diagnose_gateway_and_listeners(route: &Object, gateway: &Object) -> Option<St
         parent_refs()
             .any(|parent| parent["sectionName"].as_str().is_none_or(|name| name == listener.name))
     });
-    // One item for each listener. The item is `None` if the listener works.
+    // For each listener that the route may use, collect its name and its failed condition, or
+    // `None` if the listener works.
     let faults = Vec::from_iter(
         used_listeners
             .map(|listener| Some((&listener.name, failed_condition(&listener.conditions)?))),
@@ -109,7 +110,8 @@ fn diagnose_gateway_and_listeners(route: &Object, gateway: &Object) -> Option<St
             }
             _ => "",
         };
-        // The step is only a warning if the route can still use another listener.
+        // Report a failure if all usable listeners are broken. Report only a warning if the route
+        // can still use another listener.
         let report = if faults.iter().all(Option::is_some) { Step::failed } else { Step::warning };
         return Some(report(step, &message, advice));
     }
@@ -133,8 +135,9 @@ fn format_reason_and_message(condition: &Condition) -> String {
     format!("({}): {}", condition.reason, condition.message)
 }
 
-/// Completes `step` with the problem that the route's status reports. Returns `None` if the status
-/// shows no problem.
+/// Looks for a problem in the route's status, such as a rejection by a Gateway. If there is a
+/// problem, returns the report entry `step` with a message and advice for it. Otherwise returns
+/// `None`.
 fn find_problem_in_route_status(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
     if route.status.parents.is_empty() {
         if array_items(&route.spec.parent_refs).len() == 0 {

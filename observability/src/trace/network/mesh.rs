@@ -1,7 +1,8 @@
-//! Builds the trace steps of the service mesh. They show whether the pods are mesh members, and
-//! which policies and VirtualServices in the namespace apply to them.
+//! Builds the entries of the `skiffctl trace` report about the service mesh. They show whether the
+//! pods are in the mesh, and which policies and VirtualServices in the namespace apply to them.
 //!
-//! The steps also list these objects if Istio itself is installed. DestinationRules are not shown.
+//! The report also lists these policies and VirtualServices in a cluster that runs Istio instead of
+//! Skiff's own mesh. DestinationRules are not shown.
 
 use serde_json::Value;
 use skiff_api::mesh::{CONDITION, LEAVING, NAME, NAMESPACE};
@@ -13,7 +14,8 @@ use crate::object::{Object, array_items};
 pub(in crate::trace) fn steps(scope: &Scope<'_>) -> Vec<Step> {
     let mut steps =
         Vec::from_iter(scope.pods_shown_in_trace().filter_map(diagnose_mesh_membership));
-    // Show the policies for only one mesh member, because the other pods of the trace are similar.
+    // Show the mesh policies for only one pod that is in the mesh, because the other traced pods
+    // are similar to it.
     let Some(pod) = scope.pods_shown_in_trace().find(|pod| pod.has_true_condition(CONDITION))
     else {
         return steps;
@@ -51,8 +53,8 @@ fn diagnose_mesh_membership(pod: &Object) -> Option<Step> {
     })
 }
 
-/// Returns a step if the VirtualService `object` routes the mesh's traffic to a Service of the
-/// trace.
+/// Returns an entry for the `skiffctl trace` report if the VirtualService `object` routes the
+/// mesh's traffic to one of the Services in `scope`.
 fn virtual_service_step(scope: &Scope<'_>, object: &Object) -> Option<Step> {
     let mut gateways = array_items(&object.spec.gateways);
     if gateways.len() > 0 && !gateways.any(|name| name == "mesh") {
@@ -73,7 +75,8 @@ fn virtual_service_step(scope: &Scope<'_>, object: &Object) -> Option<Step> {
     Some(Step::new(Stage::Route, object, "").done_with_message(&message))
 }
 
-/// Returns a step that describes the effect of a mesh policy on `pod`, if the policy has any.
+/// Returns an entry for the `skiffctl trace` report that describes the effect of a mesh policy on
+/// `pod`. Returns `None` if the policy has no effect on the pod.
 fn describe_mesh_policy_effect(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
     let spec = &policy.spec;
     let mode = spec.mutual_tls.as_str().or(spec.mtls["mode"].as_str());

@@ -43,8 +43,8 @@ pub(super) fn build_network_trace_steps(scope: &Scope<'_>, answers: &Answers) ->
     steps
 }
 
-/// Returns a step that lists the Services and ports that the trace has not checked, because there
-/// are too many.
+/// `skiffctl trace` checks only a limited number of Services and ports. Returns a report entry that
+/// lists those that were left out, if there are any.
 fn omitted_services_step(scope: &Scope<'_>) -> Option<Step> {
     let is_left_out = |name: &&str| {
         scope.services.iter().all(|service| service.name() != *name)
@@ -86,8 +86,9 @@ pub(super) fn pods_to_query_for_sockets_and_images(scope: &Scope<'_>) -> Wanted 
     wanted
 }
 
-/// Returns the kinds and names of the objects that the traced route or Services need, but that do
-/// not exist in their namespace.
+/// Returns the kinds and names of the objects that are missing from the namespace, although the
+/// route or Services under diagnosis need them. Examples are a route's backend Service, TLS Secret
+/// or Gateway.
 pub(super) fn missing_network_objects(scope: &Scope<'_>) -> Vec<(Kind, String)> {
     let root = scope.root;
     let backends = root.backend_services().map(|(name, _)| (Kind::Service, name));

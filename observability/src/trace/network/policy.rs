@@ -108,16 +108,20 @@ struct PolicyCheck<'a> {
 }
 
 impl PolicyCheck<'_> {
-    /// Creates a step about one of the policies. It prefers a policy that has rules, because a
-    /// policy that denies all traffic is rarely the mistake.
+    /// Creates an entry of the `skiffctl trace` report that names one of the pod's NetworkPolicies.
+    /// It prefers a policy that has rules, because a policy that denies all traffic is rarely the
+    /// mistake. `part` makes the entry's ID unique.
     fn new_step(&self, part: &str) -> Step {
         let IsolatingPolicies { policies, rules } = &self.isolation;
         let policy = rules.first().map_or(policies[0], |rule| rule.policy);
         Step::new(Stage::Rule, policy, &format!("{}/{part}", self.pod.name()))
     }
 
-    /// Creates a step about the policy that has a rule for the Service's `port` or for its target
-    /// port in the pod `server`, if there is such a policy.
+    /// Creates an entry of the `skiffctl trace` report about a Service's `port`.
+    ///
+    /// The entry names the NetworkPolicy that has a rule for this port, or for the matching target
+    /// port of the pod `server`. If there is no such policy, the entry names another policy of the
+    /// checked pod.
     fn new_trace_step_for_service_port(
         &self,
         id_suffix: &str,
@@ -190,8 +194,8 @@ impl PolicyCheck<'_> {
         })
     }
 
-    /// Returns a message and advice if the ingress rules allow no client at all to use the pod's
-    /// target of this Service port.
+    /// A Service's `port` forwards to a target port of the pod. Returns a message and advice if the
+    /// ingress rules let no client at all connect to that target port.
     fn explain_blocked_port(&self, port: &Port) -> Option<(String, String)> {
         let number = target_port_number(port, self.pod)?;
         let protocol = port.protocol();
@@ -210,7 +214,8 @@ impl PolicyCheck<'_> {
         if rules.iter().any(|rule| rule.peers.is_empty()) {
             return None;
         }
-        // The port is blocked only if every peer of every rule matches nothing.
+        // Each entry in a rule's `from` list selects the clients that may connect. The port is
+        // blocked only if none of these entries, in any rule, matches an existing pod or namespace.
         let entries = rules.iter().flat_map(|rule| rule.peers);
         let reasons: Option<Vec<_>> =
             entries.map(|entry| explain_unmatched_peer(self.scope, entry)).collect();
@@ -324,8 +329,9 @@ impl PolicyCheck<'_> {
     /// Warns about an egress rule that selects a Service's pods, but allows the Service's port
     /// instead of the pods' target port.
     fn wrong_egress_port_warning(&self) -> Option<Step> {
-        // First find the likely Services from the rules alone, because searching the pods of every
-        // Service is slow in a large namespace.
+        // Searching the pods of every Service is slow in a large namespace. So first use only the
+        // NetworkPolicies' egress rules to find the Services that the user probably wanted to
+        // allow.
         let may_be_meant = |service: &&Object| {
             service.spec.ports.iter().any(|port| {
                 let rules_for =
@@ -336,7 +342,8 @@ impl PolicyCheck<'_> {
                 suspect_rules.retain(|rule| {
                     !target_port_rules.iter().any(|other| std::ptr::eq(*other, *rule))
                 });
-                // One of these rules must have a podSelector that fits the Service's selector.
+                // A rule in `suspect_rules` is probably meant for this Service if the rule's
+                // `podSelector` does not contradict the Service's selector.
                 let peers = suspect_rules.iter().flat_map(|rule| rule.peers);
                 peers.filter_map(|peer| peer["podSelector"]["matchLabels"].as_object()).any(
                     |labels| {

@@ -134,8 +134,9 @@ fn from_or_to_entry_matches_peer(
     {
         return has_pod(&namespace.metadata.labels);
     }
-    // The user cannot see the peer's namespace, so only the label with the namespace's name is
-    // known. If the selector uses other labels, the result is unknown.
+    // The user cannot read the namespace of the pod at the other end of the connection (`peer`). We
+    // know only one label of that namespace: the automatic label that contains its name. If the
+    // `namespaceSelector` uses any other label, we cannot tell whether it matches.
     let selector = &entry["namespaceSelector"];
     let match_labels = selector["matchLabels"].as_object().into_iter().flatten();
     let label_keys = match_labels.map(|(key, _)| key.as_str());

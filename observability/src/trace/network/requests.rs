@@ -83,7 +83,8 @@ fn unused_route_message(route: &Object, reports: &Reports, since: Option<Timesta
         .map(|rule| &rule["host"])
         .chain(array_items(&route.spec.hostnames));
     let mut text = "No request has matched this route yet".to_owned();
-    // The gateway counts the requests that match no route under an empty kind, namespace and name.
+    // Look for recent requests that matched no route. The gateway records them as if they belonged
+    // to a route whose kind, namespace and name are all empty strings.
     if traffic::recent_responses(reports, ("", "", ""), since)
         .iter()
         .any(|response| response.status == 404)
@@ -107,9 +108,9 @@ fn newest_error_if_errors_are_frequent(recent: &[Answer]) -> Option<Answer> {
             .take(RESPONSES_UNTIL_RECOVERED)
             .find(|response| bad > more_than && is_bad(response.status))
     };
-    // Client errors count only if they are more than half of the responses. Some 404s are normal,
-    // because a browser requests an icon with each page. Status 499 means that the client
-    // disconnected.
+    // Client errors (4xx) indicate a broken route only if they are more than half of the responses.
+    // Some 404s are normal, because a browser requests an icon with each page. Status 499 means
+    // that the client disconnected.
     let client_error =
         || newest(|status| matches!(status, 400 | 404 | 413 | 499), recent.len() / 2);
     newest(|status| status >= 500, recent.len() / 5).or_else(client_error).copied()

@@ -16,8 +16,10 @@ use crate::object::{Object, Port, array_items};
 /// Maximum number of warning Events that a trace shows for one route.
 const MAX_WARNINGS: usize = 3;
 
-/// Returns the steps of the traced route, or of the routes in front of the traced workload.
-/// `earlier_steps` are the steps of the Services and policies behind these routes.
+/// Returns the entries of the `skiffctl trace` report about Ingresses and Gateway API routes. If
+/// the user asked about a route, that route is checked. Otherwise the routes that send requests to
+/// the object are checked. `earlier_steps` are the report's entries about the Services and policies
+/// behind these routes.
 pub(super) fn build_route_trace_steps(
     scope: &Scope<'_>,
     answers: &Answers,
@@ -49,8 +51,9 @@ pub(super) fn build_route_trace_steps(
     steps
 }
 
-/// Returns the steps of the routes that lead to the traced workload's Services. A fault of such a
-/// route does not stop the workload itself.
+/// Checks the Ingresses and routes that send requests to the traced workload's Services, and
+/// returns the results as entries for the `skiffctl trace` report. A problem of such a route does
+/// not stop the workload itself.
 fn diagnose_routes_to_traced_services(
     scope: &Scope<'_>,
     answers: &Answers,
@@ -71,7 +74,8 @@ fn diagnose_routes_to_traced_services(
             steps.push(fault.clone());
         } else if problem.is_none() {
             // The gateway counts requests for each route, not for each backend. If the route also
-            // has other backends, errors may come from them, so show only a successful step.
+            // has backends outside this trace, the errors may come from them. In that case, show
+            // the summary of the responses only if it reports success.
             let has_only_traced_backends =
                 route.backend_services().all(|(name, _)| is_traced(name));
             let responses_step = requests::diagnose_recent_route_responses(
@@ -129,8 +133,8 @@ pub(super) fn is_served_by_skiff_gateway(route: &Object) -> bool {
     }
 }
 
-/// Returns one step for each distinct backend of a route, together with the name of the backend's
-/// Service.
+/// Checks each distinct backend of a route. For each backend, returns the name of its Service and
+/// an entry for the `skiffctl trace` report.
 fn diagnose_route_backends<'a>(
     scope: &'a Scope<'_>,
     route: &'a Object,
@@ -170,8 +174,8 @@ fn diagnose_route_backends<'a>(
         .take(2 * MAX_SERVICES)
 }
 
-/// Checks that `service` has the port `wanted` with the protocol that the route needs, and
-/// completes `step` with the result.
+/// Checks that `service` has the port `wanted` with the protocol that the route needs. Returns the
+/// report entry `step`, marked as successful or failed and with a message.
 fn check_backend_port(step: Step, route: &Object, service: &Object, wanted: &Value) -> Step {
     let name = service.name();
     let ports = &service.spec.ports;
@@ -199,8 +203,9 @@ fn check_backend_port(step: Step, route: &Object, service: &Object, wanted: &Val
     step.failed(&format!("Service {name} has no port {wanted}"), &advice)
 }
 
-/// Returns an unchecked step for the route's first backend in another namespace. A trace reads only
-/// one namespace, so it cannot check that backend.
+/// `skiffctl trace` reads only one namespace, so it cannot check a route's backends in other
+/// namespaces. If the route has such backends, returns a report entry that says so and names the
+/// first of them.
 fn report_backend_in_other_namespace(route: &Object) -> Option<Step> {
     let backends =
         array_items(&route.spec.rules).flat_map(|rule| array_items(&rule["backendRefs"]));
@@ -241,8 +246,8 @@ fn warn_about_unsupported_path_wildcard(route: &Object) -> Option<Step> {
     ))
 }
 
-/// Returns a step for each warning Event that a controller has reported about the route since its
-/// last change.
+/// Returns an entry for the `skiffctl trace` report for each warning Event that a controller has
+/// written about the route since the route's last change.
 pub(super) fn warning_event_steps(scope: &Scope<'_>, route: &Object) -> Vec<Step> {
     let last_change_revision =
         route.marks.spec_changes.last().map_or(0, |change| change.mark.revision);
@@ -252,8 +257,8 @@ pub(super) fn warning_event_steps(scope: &Scope<'_>, route: &Object) -> Vec<Step
             && !is_event_superseded(scope, route, event)
     });
     let step = |event: &Object| {
-        // Show the time of a `PortUnavailable` Event, because the port may have become free since
-        // then without any change that a trace can see.
+        // Show the time of a `PortUnavailable` Event, because the Event may be outdated. The node's
+        // port can become free without a change to any API object.
         let time = event.last_timestamp.filter(|_| event.reason == reasons::PORT_UNAVAILABLE);
         let time = time.map(|time| format!(" at {time}")).unwrap_or_default();
         let message = format!("Reported{time} ({}): {}", event.reason, event.message);
@@ -272,8 +277,9 @@ pub(super) fn warning_event_steps(scope: &Scope<'_>, route: &Object) -> Vec<Step
     events.take(MAX_WARNINGS).map(step).collect()
 }
 
-/// Returns whether a `PortUnavailable` Event is outdated, because the Ingress now has the address
-/// of a node that the Event mentions. If other nodes still lack the port, a new Event reports them.
+/// A `PortUnavailable` Event lists the nodes on which the gateway could not open a port. Returns
+/// true if the Ingress's status now contains the address of one of these nodes, which means that
+/// the Event is outdated. If other nodes still lack the port, a new Event reports them.
 fn has_port_become_available(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
     let is_ingress_address = |node_address: &Value| {
         array_items(&route.status.load_balancer["ingress"])
@@ -287,9 +293,9 @@ fn has_port_become_available(scope: &Scope<'_>, route: &Object, event: &Object) 
     })
 }
 
-/// Returns whether a warning Event should be hidden, because the objects that it mentions have
-/// changed or another step reports the same problem. An Event still exists for an hour after its
-/// cause is fixed.
+/// Returns whether `skiffctl trace` should hide a warning Event. An Event still exists for an hour
+/// after its cause is fixed, so it is hidden if the objects that it mentions have changed. It is
+/// also hidden if the report already describes the same problem.
 fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
     if event.reason == reasons::PORT_UNAVAILABLE {
         return has_port_become_available(scope, route, event);
@@ -305,7 +311,8 @@ fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> boo
         let is_tls = kind == Kind::Secret
             && gateway::tls_secret_names(route).any(|secret_name| secret_name == name);
         match (kind, scope.cluster.get_by_kind_and_name(kind, namespace, name)) {
-            // The step of the backend already reports the state of this Service.
+            // This Service is a backend of the route, so the check of the backends already reports
+            // its state. Hide the Event.
             (Kind::Service, _)
                 if route.backend_services().any(|(backend_name, _)| backend_name == name) =>
             {

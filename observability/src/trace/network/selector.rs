@@ -12,7 +12,8 @@ use crate::trace::workload::is_scaled_to_zero_by_policy;
 
 const WORKLOAD_KINDS: [Kind; 3] = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet];
 
-/// Returns the step of a Service whose selector matches no live pod.
+/// Returns the entry of the `skiffctl trace` report that explains why a Service's selector matches
+/// no live pod.
 pub(super) fn diagnose_service_without_pods(
     scope: &Scope<'_>,
     service: &Object,

@@ -24,8 +24,8 @@ pub(super) fn build_service_trace_steps(
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     let reports = &answers.reports;
-    // If the Service was created after its pods became ready, show its creation. This explains why
-    // the endpoints appeared late.
+    // If the Service was created after its pods became ready, add the Service's creation to the
+    // report. This explains to the user why the endpoints appeared late.
     let was_ready_before_service = |pod: &Object| {
         pod.marks
             .write_that_reached_milestone(&Milestone::Ready)
@@ -87,8 +87,9 @@ pub(super) fn build_service_trace_steps(
     steps
 }
 
-/// Returns the revisions that a node's rules must reflect in order to be up to date for this
-/// Service.
+/// Returns the store revisions of the last change to this Service, and of the last change to its
+/// ready endpoints. A node's packet-forwarding rules for the Service are up to date if they include
+/// both changes.
 pub(in crate::trace) fn required_rule_revisions(cluster: &Cluster, service: &Object) -> Revisions {
     let slices = cluster
         .endpoint_slices_of(service)
@@ -118,7 +119,8 @@ fn pod_endpoint_step(service: &Object, slices: &[&Object], pod: &Object) -> Step
     }
 }
 
-/// Returns the step that shows whether `node` has loaded the current rules for the Service.
+/// Returns the entry of the `skiffctl trace` report that shows whether `node` has loaded the
+/// current packet-forwarding rules for the Service.
 fn diagnose_service_rules_on_node(
     cluster: &Cluster,
     service: &Object,
@@ -143,8 +145,9 @@ fn diagnose_service_rules_on_node(
             "{node} has not loaded the latest change of the Service yet"
         )),
         (false, RuleLoadState::Applied(time)) => {
-            // A busy master may record the time of a change only after the node has loaded it. The
-            // step must still not appear earlier than that change.
+            // A busy master may record the time of an endpoint change only after the node has
+            // loaded the rules for it. Use the later of the two times, so that the report never
+            // shows the rules as loaded before the endpoints changed.
             let change_time = cluster
                 .endpoint_slices_of(service)
                 .filter_map(|slice| slice.marks.endpoints_changed.time)

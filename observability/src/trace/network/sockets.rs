@@ -7,14 +7,14 @@ use super::{Answers, Scope, Stage, Step, count_with_noun, join_sorted, route, se
 use crate::facts::{Reach, Sockets};
 use crate::object::{Object, Port};
 
-/// Maximum number of ports of one Service for which a trace shows a step.
+/// Maximum number of ports of one Service that `skiffctl trace` checks.
 pub(super) const MAX_PORTS: usize = 20;
 /// If a container is younger than this and the pod has no listening socket, the trace assumes that
 /// the container is still starting.
 const STARTUP_ALLOWANCE_SECONDS: i64 = 3;
 
-/// A pod behind the Service whose sockets are known, with the number of the port to which the
-/// Service forwards.
+/// A pod that the Service selects, together with the listening sockets that the pod's node has
+/// reported for it. `number` is the pod's port to which the Service forwards.
 struct TargetPod<'a> {
     pod: &'a Object,
     number: i64,
@@ -68,8 +68,8 @@ impl ServicePortCheck<'_> {
         Step::new(stage, self.service, &format!("{}/{}", self.port.port, self.port.protocol()))
     }
 
-    /// Returns the step that says whether the ready `pods` listen on the target of this Service
-    /// port.
+    /// Checks whether the ready `pods` listen on the `targetPort` of this Service port, and returns
+    /// the result as an entry for the `skiffctl trace` report.
     fn check_pods_listen_on_target_port(&self, pods: &[&Object]) -> Option<Step> {
         let protocol = self.port.protocol();
         let pods_with_port =
@@ -93,8 +93,9 @@ impl ServicePortCheck<'_> {
         }
         let (open, closed): (Vec<_>, Vec<_>) =
             known.iter().partition(|target| target.reach == Reach::Open);
-        // Choose the pod to report. Prefer a pod that has finished starting, and then a pod of the
-        // traced workload, so that the other pods cannot hide a broken pod.
+        // Several pods may not listen on the port, but the error message names only one. Prefer a
+        // pod that has finished starting, and then a pod of the workload that the user asked about.
+        // This way, the other pods cannot hide a pod that is really broken.
         let is_of_other_workload =
             |pod: &Object| !self.scope.follows_pods_of(self.scope.cluster.top_level_owner(pod));
         let worst = closed
@@ -124,8 +125,8 @@ impl ServicePortCheck<'_> {
         target.sockets.is_empty() && age.is_some_and(|age| age < STARTUP_ALLOWANCE_SECONDS)
     }
 
-    /// Returns the failed step for a `targetPort` name that no selected pod declares with the right
-    /// protocol.
+    /// Returns a failure for the `skiffctl trace` report if `targetPort` is a name that no selected
+    /// pod declares with the right protocol.
     fn diagnose_unknown_target_port_name(&self, pods: &[&Object]) -> Option<Step> {
         let name = self.port.target_port.as_str()?;
         let protocol = self.port.protocol();
@@ -150,8 +151,9 @@ impl ServicePortCheck<'_> {
         Some(step.failed(&format!("No selected pod has a port named {name}"), &advice))
     }
 
-    /// Returns the step for a pod whose sockets are unknown. `listening_pods` is the number of
-    /// other pods that are known to listen.
+    /// Returns the entry of the `skiffctl trace` report for the case that we could not find out on
+    /// which ports `pod` listens. `listening_pods` is the number of other pods that are known to
+    /// listen on the target port.
     fn unknown_sockets_step(
         &self,
         pod: &Object,
@@ -166,8 +168,9 @@ impl ServicePortCheck<'_> {
                 .mark_as_waiting(&format!("Checking whether pod {name} listens on {number}"));
         }
         let message = format!("Not checked whether pod {name} listens on {number}: {reason}");
-        // The sockets are unknown, so the ports that the pod declares are the best hint. This is
-        // not proof, because an application may listen on undeclared ports.
+        // We do not know on which ports the pod listens, so use its declared `containerPort`s to
+        // guess whether `targetPort` is wrong. This is not proof, because an application may listen
+        // on undeclared ports.
         let declared = Vec::from_iter(declared_ports(pod).map(|port| port.container_port));
         match declared.first() {
             _ if listening_pods > 0 => step.mark_as_unchecked(&format!(
@@ -185,15 +188,16 @@ impl ServicePortCheck<'_> {
         }
     }
 
-    /// Returns the step for a port on which all ready pods listen. Returns `None` if no pod is
-    /// ready.
+    /// Returns the entry of the `skiffctl trace` report for a Service port on whose target port all
+    /// ready pods listen. Returns `None` if no pod is ready.
     fn all_pods_listen_step(&self, open: &[&TargetPod<'_>]) -> Option<Step> {
         let step = self.new_step(Stage::Socket);
         let port = self.port.port;
         let protocol = self.port.protocol();
         let &&TargetPod { pod, number, sockets, .. } = open.first()?;
         // Clients of a headless Service connect directly to the pods, so `port` is not translated
-        // to `targetPort`. Only the gateway translates it, for routes.
+        // to `targetPort`. The only exception is a request through an Ingress or route, for which
+        // the gateway translates the port.
         if self.is_headless_without_route()
             && sockets.reach(protocol, port, &pod.status.pod_ip) != Reach::Open
         {
@@ -233,8 +237,8 @@ impl ServicePortCheck<'_> {
             && route::routes_leading_to(self.scope, self.service, self.port).next().is_none()
     }
 
-    /// Returns the step for a port on which some pods do not listen. The message describes the pod
-    /// `worst`.
+    /// Returns the entry of the `skiffctl trace` report for a Service port on whose target port
+    /// some pods do not listen. The message describes one of these pods, `worst`.
     fn connection_refused_step(
         &self,
         worst: &TargetPod<'_>,
@@ -269,8 +273,9 @@ impl ServicePortCheck<'_> {
             (None, []) => self.remedy_if_no_pod_listens(worst),
             (None, _) => self.remedy_if_some_pods_listen(worst, &pods_of(closed), &pods_of(open)),
         };
-        // Only warn if the port may be unused. A headless Service often has a placeholder port, and
-        // a traced route needs only the ports that it refers to.
+        // If possibly nobody uses this port, report a warning instead of a failure. A headless
+        // Service often has a port only as a placeholder. And if the user asked about a route, only
+        // the ports to which that route refers matter.
         let root = self.scope.root;
         let is_unused =
             root.kind.is_route() && !route::uses_service_port(root, self.service, self.port);
@@ -281,8 +286,8 @@ impl ServicePortCheck<'_> {
         }
     }
 
-    /// Returns whether the workload must be changed, because no other port or selector in the
-    /// Service would fix the refused connections.
+    /// Some pods refuse the Service's connections. Returns true if the user must fix this in the
+    /// pods' workload, and false if a change of the Service's port or selector could fix it.
     fn is_fault_of_workload(
         &self,
         worst: &TargetPod<'_>,
@@ -296,8 +301,9 @@ impl ServicePortCheck<'_> {
             _ if !open.is_empty() => {
                 !self.belong_to_different_workloads(&pods_of(closed), &pods_of(open))
             }
-            // If `targetPort` is a name, its number is defined in the pod, so the workload must be
-            // changed.
+            // The workload is at fault if the pod listens on no reachable port. It is also at fault
+            // if `targetPort` is a name, because the pod's own spec then maps that name to the
+            // wrong port number.
             Reach::Closed => serves_nothing || self.port.target_port.is_string(),
             Reach::Open | Reach::OtherProtocol => false,
         }
@@ -332,7 +338,9 @@ impl ServicePortCheck<'_> {
         let TargetPod { pod, number, sockets, reach } = worst;
         let protocol = self.port.protocol();
         let ports = || self.service.spec.ports.iter();
-        // Returns whether a Service port with the same (or another) protocol forwards to `number`.
+        // Returns whether a port of the Service already forwards to the pod's port `number`. If
+        // `with_same_protocol` is true, only ports that use `protocol` are considered. If it is
+        // false, only ports that use another protocol are considered.
         let is_taken = |number: i64, with_same_protocol: bool| {
             ports().any(|port| {
                 (port.protocol() == protocol) == with_same_protocol
