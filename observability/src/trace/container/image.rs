@@ -37,8 +37,8 @@ impl TracedContainer<'_> {
         {
             return step.warning(
                 &format!(
-                    "Container {} runs an earlier build: the tag {image} now refers to a \
-                     different image",
+                    "Container {} runs an earlier build of its image: the tag {image} now \
+                     refers to a different image",
                     self.spec.name
                 ),
                 &format!(

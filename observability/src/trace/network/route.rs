@@ -240,7 +240,8 @@ fn warn_about_unsupported_path_wildcard(route: &Object) -> Option<Step> {
     let prefix = path.split(['*', '(']).next()?.trim_end_matches('.');
     Some(Step::new(Stage::Route, route, "path").warning(
         &format!(
-            "The path {path} is not a pattern here, so it matches only these exact characters"
+            "The path {path} is not a pattern here, so it matches only these exact characters. \
+             The gateway does not treat * as a wildcard in this route"
         ),
         &format!("Use {prefix} as a prefix, which matches every path below it."),
     ))

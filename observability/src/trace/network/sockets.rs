@@ -203,8 +203,9 @@ impl ServicePortCheck<'_> {
         {
             return Some(step.warning(
                 &format!(
-                    "A headless Service translates no ports, so port {port} does not lead to \
-                     port {number}"
+                    "Clients of this Service connect directly to the pods. A headless Service \
+                     translates no ports, so port {port} does not lead to port {number} of the \
+                     pods"
                 ),
                 &format!(
                     "Set port to {number} and connect to that port, or remove `clusterIP: None`."
