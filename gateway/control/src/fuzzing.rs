@@ -32,7 +32,7 @@ pub fn routes(data: &[u8]) -> Option<Vec<String>> {
         let ingress_reach = &Reachability::default();
         let now = String::new();
         let view = WritePlanner { objects, model, pods, own_pod, bound: &[], ingress_reach, now };
-        changes.touched.iter().for_each(|key| drop(view.plan_writes(key)));
+        changes.touched.iter().for_each(|key| drop(view.plan_api_writes_for_object(key)));
     }
     let question = Question { method: "GET".into(), url: url.into(), headers: Vec::new() };
     Some(

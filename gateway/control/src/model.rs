@@ -62,7 +62,7 @@ impl GatewayModel {
         let affected_services = self.services.isolation.update(objects, changes);
         if !changes.edited.is_empty() || !affected_services.is_empty() {
             affected_services.iter().for_each(|key| pass.invalidate(key));
-            self.policies.translate_changes(&mut pass, &self.services.isolation);
+            self.policies.replan_changed_policies(&mut pass, &self.services.isolation);
             self.ingresses.translate_changes(&mut pass, &self.services, &self.policies, now);
             self.gateway_api.translate_changes(&mut pass, &self.services, &self.policies);
         }
@@ -154,7 +154,7 @@ impl GatewayModel {
             for port in &frontend.ports {
                 let name = format!("{}/{}", transport_protocol(port), port.number);
                 let shared = self.node_ports.assigned_port(&frontend.key, port);
-                let shared_port = self.node_ports.port_at_shared_address(objects, port);
+                let shared_port = self.node_ports.shared_port_for_ingress_service(objects, port);
                 let node = if !wants_node_ports {
                     Err(PortUnavailable::OwnAddresses)
                 } else if ingresses_use_balancer && shared_port.is_some() && shared.is_ok() {

@@ -398,7 +398,9 @@ impl GatewayState {
         let reach = self
             .model
             .frontend(&key)
-            .map(|frontend| Reachability::for_frontend(&self.objects, &self.pods, frontend))
+            .map(|frontend| {
+                Reachability::from_service_and_endpoint_slices(&self.objects, &self.pods, frontend)
+            })
             .unwrap_or_default();
         self.writer.queue.insert(key);
         if reach != self.ingress_reach {
@@ -428,7 +430,7 @@ impl GatewayState {
             ingress_reach,
             now: skiff_api::meta::rfc3339(Timestamp::now()),
         };
-        writer.start_next_batch(&|key| view.plan_writes(key));
+        writer.start_next_batch(&|key| view.plan_api_writes_for_object(key));
     }
 }
 

@@ -49,7 +49,7 @@ pub(crate) fn keepalive_settings() -> TcpKeepalive {
 /// A timer that checks whether the peer of one socket still responds. The timer runs only while
 /// some written bytes may be unacknowledged.
 #[derive(Default)]
-pub(crate) struct SilenceWatchdog {
+pub(crate) struct UnresponsivePeerDetector {
     timer: Option<Pin<Box<Sleep>>>,
     /// The waker of the task that reads from the socket. The reading task waits longer than a
     /// writing task, so the timer must wake the reading task.
@@ -68,7 +68,7 @@ struct TcpSendState {
     since_sent: Duration,
 }
 
-impl SilenceWatchdog {
+impl UnresponsivePeerDetector {
     /// Must be called for each write. `is_pending` is true if the write has to wait. Returns an
     /// error if the peer no longer responds.
     pub(crate) fn on_write(
@@ -96,7 +96,7 @@ impl SilenceWatchdog {
     fn poll_timer(&mut self, cx: &mut Context<'_>, stream: &TcpStream) -> io::Result<()> {
         while self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             let send_state = TcpSendState::from_stream(stream)?;
-            let next_check = plan_next_check(&send_state)?;
+            let next_check = plan_next_peer_liveness_check(&send_state)?;
             self.timer = next_check.map(|wait| Box::pin(sleep(wait)));
         }
         Ok(())
@@ -105,7 +105,7 @@ impl SilenceWatchdog {
 
 /// Returns the time until the connection must be checked again, or `None` if the peer has
 /// acknowledged all data. Returns an error if the peer counts as lost.
-fn plan_next_check(sender: &TcpSendState) -> io::Result<Option<Duration>> {
+fn plan_next_peer_liveness_check(sender: &TcpSendState) -> io::Result<Option<Duration>> {
     // The pause between two retransmissions is long, and the network may have recovered during it.
     // So the peer is lost only if it ignores a packet that was sent after the limit.
     let ignores_late_packet = sender.since_sent >= PROBE_INTERVAL
@@ -165,8 +165,12 @@ mod tests {
             ("does not read, without power", true, 2, [240, 300], None),
         ] {
             let [since_answer, since_sent] = seconds.map(Duration::from_secs);
-            let next =
-                plan_next_check(&TcpSendState { has_queue, unanswered, since_answer, since_sent });
+            let next = plan_next_peer_liveness_check(&TcpSendState {
+                has_queue,
+                unanswered,
+                since_answer,
+                since_sent,
+            });
             assert_eq!(
                 next.ok().map(|wait| wait.map(|duration| duration.as_secs())),
                 expected,

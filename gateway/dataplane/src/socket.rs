@@ -16,7 +16,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::silence::{self, SilenceWatchdog};
+use crate::silence::{self, UnresponsivePeerDetector};
 
 /// A vectored write of up to this size is copied into one buffer. The copy and a `send` cost less
 /// than `writev`, which passes through the kernel's file layer.
@@ -39,8 +39,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 /// buffer, and it reads ahead into a larger buffer if the peer sends fast.
 pub(crate) struct Socket {
     pub(crate) stream: TcpStream,
-    reset: Option<ResetSwitch>,
-    watchdog: Option<SilenceWatchdog>,
+    reset: Option<TcpResetFlag>,
+    watchdog: Option<UnresponsivePeerDetector>,
     read_ahead: Bytes,
     /// Whether the last read filled its whole buffer, which suggests that more data is waiting.
     is_behind: bool,
@@ -55,9 +55,9 @@ pub(crate) struct Socket {
 /// A shared flag that makes a socket close with a TCP reset. The flag can be set even if the socket
 /// is wrapped in other layers, such as TLS.
 #[derive(Clone, Default)]
-pub(crate) struct ResetSwitch(Arc<AtomicBool>);
+pub(crate) struct TcpResetFlag(Arc<AtomicBool>);
 
-impl ResetSwitch {
+impl TcpResetFlag {
     /// Makes the socket reset its connection when it is dropped, unless the socket is shut down
     /// before that.
     pub(crate) fn reset_on_drop(&self) {
@@ -86,28 +86,36 @@ impl Socket {
     /// Reads and writes fail if the peer stops responding. This check is skipped if `is_local` is
     /// true, which means that the peer is in the same pod. Older kernels do not respond at all for
     /// an application whose buffer is full.
-    pub(crate) fn for_relay(
+    pub(crate) fn for_proxied_connection(
         stream: TcpStream,
-        reset: &ResetSwitch,
+        reset: &TcpResetFlag,
         is_local: bool,
     ) -> io::Result<Self> {
         SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
         let mut socket = Self::new(stream);
         socket.reset = Some(reset.clone());
-        socket.watchdog = (!is_local).then(SilenceWatchdog::default);
+        socket.watchdog = (!is_local).then(UnresponsivePeerDetector::default);
         Ok(socket)
     }
 
     /// Returns `read` unchanged, unless the read is pending and the peer no longer responds. In
     /// that case it returns an error.
-    fn check_peer_after_read<T>(&mut self, cx: &mut Context<'_>, read: Polled<T>) -> Polled<T> {
+    fn check_peer_alive_after_read<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        read: Polled<T>,
+    ) -> Polled<T> {
         if let Some(watchdog) = self.watchdog.as_mut().filter(|_| read.is_pending()) {
             watchdog.on_read(cx, &self.stream)?;
         }
         read
     }
 
-    fn check_peer_after_write<T>(&mut self, cx: &mut Context<'_>, written: Polled<T>) -> Polled<T> {
+    fn check_peer_alive_after_write<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        written: Polled<T>,
+    ) -> Polled<T> {
         if let Some(watchdog) = &mut self.watchdog {
             watchdog.on_write(cx, &self.stream, written.is_pending())?;
         }
@@ -121,13 +129,13 @@ impl Socket {
         length: usize,
     ) -> Polled<usize> {
         let is_closed = |err: &io::Error| matches!(err.kind(), BrokenPipe | ConnectionReset);
-        match ready!(self.check_peer_after_write(cx, written)) {
+        match ready!(self.check_peer_alive_after_write(cx, written)) {
             Err(err) if self.ignores_broken_pipe && is_closed(&err) => Poll::Ready(Ok(length)),
             written => Poll::Ready(written),
         }
     }
 
-    fn cancel_reset(&mut self) {
+    fn cancel_tcp_reset_on_close(&mut self) {
         if self.reset.take().is_some() {
             let _ = SockRef::from(&self.stream).set_linger(None);
         }
@@ -137,7 +145,7 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         if self.reset.as_ref().is_some_and(|reset| !reset.0.load(Relaxed)) {
-            self.cancel_reset();
+            self.cancel_tcp_reset_on_close();
         }
     }
 }
@@ -197,9 +205,9 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        self.cancel_reset();
+        self.cancel_tcp_reset_on_close();
         let written = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.check_peer_after_write(cx, written)
+        self.check_peer_alive_after_write(cx, written)
     }
 }
 
@@ -214,13 +222,14 @@ impl AsyncRead for Socket {
             let is_buffer_large = buffer.remaining() > READ_AHEAD_BYTES / 4;
             if !was_behind || is_buffer_large {
                 let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
-                ready!(self.check_peer_after_read(cx, read))?;
+                ready!(self.check_peer_alive_after_read(cx, read))?;
                 self.is_behind = buffer.remaining() == 0;
                 return Poll::Ready(Ok(()));
             }
             let mut ahead = Vec::with_capacity(READ_AHEAD_BYTES);
             let read = pin!(self.stream.read_buf(&mut ahead)).poll(cx);
-            self.is_behind = ready!(self.check_peer_after_read(cx, read))? == READ_AHEAD_BYTES;
+            self.is_behind =
+                ready!(self.check_peer_alive_after_read(cx, read))? == READ_AHEAD_BYTES;
             self.read_ahead = ahead.into();
         }
         read_from_memory(&mut self.read_ahead, buffer)

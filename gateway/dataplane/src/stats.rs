@@ -71,7 +71,7 @@ impl Stats {
 }
 
 #[derive(PartialEq, Eq, Hash)]
-pub(crate) struct Consumer {
+pub(crate) struct AuthenticatedClient {
     pub(crate) name: String,
     /// Whether the consumer's name is also shown to callers who do not have the admin token.
     pub(crate) is_public: bool,
@@ -100,7 +100,7 @@ pub(crate) struct RouteCounters {
     pub(crate) total: Stats,
     /// The route's most recent responses, oldest first.
     pub(crate) recent: VecDeque<RecentResponse>,
-    consumers: HashMap<Consumer, (Stats, Option<SemaphorePermit<'static>>)>,
+    consumers: HashMap<AuthenticatedClient, (Stats, Option<SemaphorePermit<'static>>)>,
 }
 
 impl RouteCounters {
@@ -113,7 +113,7 @@ impl RouteCounters {
 
     pub(crate) fn count_request(
         &mut self,
-        consumer: Option<Consumer>,
+        consumer: Option<AuthenticatedClient>,
         status: StatusCode,
         seconds: f64,
     ) {
@@ -125,13 +125,13 @@ impl RouteCounters {
         let fits = self.consumers.len() < MAX_CONSUMERS && consumer.name.len() <= MAX_NAME_BYTES;
         let permit = ALL_CONSUMERS.try_acquire().ok().filter(|_| fits);
         if permit.is_none() {
-            consumer = Consumer { name: "<other>".into(), is_public: true };
+            consumer = AuthenticatedClient { name: "<other>".into(), is_public: true };
         }
         let (stats, _) = self.consumers.entry(consumer).or_insert((Stats::default(), permit));
         stats.record(status, seconds);
     }
 
-    pub(crate) fn stats_by_consumer(&self) -> impl Iterator<Item = (&Consumer, &Stats)> {
+    pub(crate) fn stats_by_consumer(&self) -> impl Iterator<Item = (&AuthenticatedClient, &Stats)> {
         self.consumers.iter().map(|(consumer, (stats, _))| (consumer, stats))
     }
 }
@@ -157,7 +157,11 @@ mod tests {
     fn consumers_beyond_the_limit_are_counted_together() {
         let mut tally = RouteCounters::default();
         for name in (0..MAX_CONSUMERS + 3).chain([0]).map(|number| number.to_string()) {
-            tally.count_request(Some(Consumer { name, is_public: false }), StatusCode::OK, 0.0);
+            tally.count_request(
+                Some(AuthenticatedClient { name, is_public: false }),
+                StatusCode::OK,
+                0.0,
+            );
         }
         let counts =
             tally.stats_by_consumer().map(|(consumer, stats)| (&*consumer.name, stats.requests()));

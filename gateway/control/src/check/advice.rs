@@ -9,7 +9,7 @@ use crate::ingress::ingress_class_name;
 use crate::isolation::has_selector;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::settings::{Dialect, Settings, parse_flag};
+use crate::settings::{IngressDefaults, Settings, parse_flag};
 
 pub(super) const USE_NGINX_DEFAULTS_ADVICE: &str =
     "set ingress-nginx-defaults: \"true\" in the ConfigMap kube-system/skiff-gateway";
@@ -102,7 +102,7 @@ pub(super) fn report_known_differences(
         nginx_annotation(ingress, name).is_some_and(|value| value.contains(part))
     };
     let has_own_defaults =
-        settings.defaults_for_class(ingress_class_name(ingress)) == Dialect::Skiff;
+        settings.defaults_for_class(ingress_class_name(ingress)) == IngressDefaults::Skiff;
     report.with_own_defaults += usize::from(has_own_defaults);
     if has_own_defaults
         && !ingress["spec"]["tls"].list().is_empty()

@@ -156,7 +156,7 @@ impl<'a> SimulatedCluster<'a> {
             Some(policies::forbidden_server_errors(reader, policy))
         });
         let routes = ingresses
-            .assemble_frontend(&mut crate::ports::PortAndHostHolders::default())
+            .assemble_frontend(&mut crate::ports::PortAndHostAssignments::default())
             .and_then(|frontend| {
                 let Protocol::Http(listeners) = &frontend.ports.first()?.protocol else {
                     return None;

@@ -21,7 +21,7 @@ use super::defaults::AnnotationDefaults;
 use crate::foreign::{self, EnforcedAccessRules};
 use crate::json::Json as _;
 use crate::problem::{Effect, Problem};
-use crate::settings::{Dialect, means_no, parse_flag};
+use crate::settings::{IngressDefaults, means_no, parse_flag};
 use crate::translation::Scope;
 
 const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -61,7 +61,7 @@ pub(super) struct Annotations<'a> {
     /// The values of the annotations that were not read yet, by name including the prefix.
     unread: BTreeMap<&'a str, &'a str>,
     defaults: AnnotationDefaults<'a>,
-    pub(super) dialect: Dialect,
+    pub(super) dialect: IngressDefaults,
     pub(super) variables: Rc<Variables>,
     pub(super) warnings: Vec<Problem>,
 }
@@ -69,7 +69,11 @@ pub(super) struct Annotations<'a> {
 impl<'a> Annotations<'a> {
     /// Collects the annotations of an Ingress. For an annotation that is missing, the default comes
     /// from the gateway's settings or from the dialect.
-    pub(super) fn from_ingress(scope: Scope<'a>, ingress: &'a Value, dialect: Dialect) -> Self {
+    pub(super) fn from_ingress(
+        scope: Scope<'a>,
+        ingress: &'a Value,
+        dialect: IngressDefaults,
+    ) -> Self {
         let all_annotations = ingress["metadata"]["annotations"].entries();
         let for_controllers =
             all_annotations.filter(|(name, _)| foreign::is_controller_annotation(name));

@@ -6,7 +6,7 @@ use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch, inval
 
 use super::annotations::Annotations;
 use crate::problem::Effect;
-use crate::settings::{Dialect, means_no, parse_flag};
+use crate::settings::{IngressDefaults, means_no, parse_flag};
 
 /// The index of the main Ingress's backend in the combined route. The canary's backend follows it.
 const MAIN_BACKEND: usize = 0;
@@ -59,7 +59,7 @@ impl Canary {
                     .map(|(value, backend)| (Condition::Cookie(cookie.clone(), value), backend)),
             );
         }
-        let min_total = if annotations.dialect == Dialect::Nginx { 100 } else { 1 };
+        let min_total = if annotations.dialect == IngressDefaults::Nginx { 100 } else { 1 };
         let total = annotations.parsed::<u32>("canary-weight-total").unwrap_or(100).max(min_total);
         let weight = annotations.parsed("canary-weight").unwrap_or(0).min(total);
         Some(Self { weight, total_weight: total, overrides })

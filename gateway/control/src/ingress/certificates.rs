@@ -23,7 +23,7 @@ use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass, Reader};
 use crate::problem::Problem;
 use crate::references::certificate_in_secret;
-use crate::settings::{Dialect, Settings};
+use crate::settings::{IngressDefaults, Settings};
 use crate::translation::Scope;
 
 /// A certificate, together with the Secret from which it was loaded.
@@ -58,7 +58,7 @@ type CertificatesByHost<'a> = BTreeMap<&'a str, &'a Arc<LoadedCertificate>>;
 /// Reads an Ingress's `spec.tls`, and assigns the certificates to the hosts in `plan`. The plan
 /// must already contain its hosts.
 pub(super) fn read_tls_entries(scope: Scope<'_>, tls: &[Value], plan: &mut IngressPlan, now: i64) {
-    let is_nginx = plan.dialect == Dialect::Nginx;
+    let is_nginx = plan.dialect == IngressDefaults::Nginx;
     let mut entries = Vec::from_iter(
         tls.iter().map(|tls| TlsEntry::from_spec(scope, tls, now, &mut plan.warnings)),
     );

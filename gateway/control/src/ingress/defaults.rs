@@ -1,7 +1,7 @@
 //! Provides the default values of annotations that an Ingress does not set. A default comes from
 //! the gateway's settings, or from the dialect of the Ingress.
 
-use crate::settings::{Dialect, Settings};
+use crate::settings::{IngressDefaults, Settings};
 
 /// The annotations whose default is the gateway's setting of the same name.
 const DEFAULTED_BY_SETTING: &str = "ssl-redirect force-ssl-redirect denylist-source-range load-balance \
@@ -27,7 +27,7 @@ pub(super) struct AnnotationDefaults<'a> {
 }
 
 impl<'a> AnnotationDefaults<'a> {
-    pub(super) fn default_value(self, name: &str, dialect: Dialect) -> Option<&'a str> {
+    pub(super) fn default_value(self, name: &str, dialect: IngressDefaults) -> Option<&'a str> {
         let value = self.settings.text(name);
         match name {
             _ if self.is_set_by_global_auth(name) => self.settings.text(&format!("global-{name}")),
@@ -35,7 +35,7 @@ impl<'a> AnnotationDefaults<'a> {
             // An Ingress with `ssl-passthrough` gets no default body limit, because any limit would
             // turn the passthrough off.
             "proxy-body-size" if !self.passes_tls => {
-                value.or((dialect == Dialect::Nginx).then_some("1m"))
+                value.or((dialect == IngressDefaults::Nginx).then_some("1m"))
             }
             _ => value.filter(|_| DEFAULTED_BY_SETTING.split(' ').any(|listed| listed == name)),
         }

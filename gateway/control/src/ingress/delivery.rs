@@ -9,14 +9,14 @@ use skiff_gateway::table::traffic::{Balance, Delivery, Failover};
 use skiff_gateway::table::{ConfigResult, Policy, Route, invalid};
 
 use super::annotations::{Annotations, parse_annotation_value};
-use crate::settings::Dialect;
+use crate::settings::IngressDefaults;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads the annotations, and sets the time-outs of `route`. The other settings become the route's
 /// last policy, so that a TrafficPolicy can override them.
 pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route: &mut Route) {
-    let is_nginx = annotations.dialect == Dialect::Nginx;
+    let is_nginx = annotations.dialect == IngressDefaults::Nginx;
     let [connect, read, send] = ["connect", "read", "send"].map(|step| {
         let seconds = |text: &str| parse_annotation_value::<NonZeroU32>(text.trim_end_matches('s'));
         let seconds = annotations.with(&format!("proxy-{step}-timeout"), seconds);

@@ -16,7 +16,7 @@ use super::annotations::{Annotations, Variables};
 use crate::kind::{Key, Kind};
 use crate::problem::Effect;
 use crate::references::resolve_permitted_reference;
-use crate::settings::{Dialect, comma_separated_items};
+use crate::settings::{IngressDefaults, comma_separated_items};
 use crate::translation::Scope;
 
 /// The edits of requests and responses that an Ingress's annotations and the settings specify.
@@ -63,7 +63,7 @@ pub(super) fn plan_edits(annotations: &mut Annotations<'_>, cors: &[Directive]) 
 impl EditsBuilder<'_, '_> {
     fn read_global_settings(&mut self) {
         let settings = self.scope.settings;
-        if settings.flag("hsts").unwrap_or(self.annotations.dialect == Dialect::Nginx) {
+        if settings.flag("hsts").unwrap_or(self.annotations.dialect == IngressDefaults::Nginx) {
             let part =
                 |key, default, text| if settings.flag(key).unwrap_or(default) { text } else { "" };
             let parts = [
@@ -74,7 +74,7 @@ impl EditsBuilder<'_, '_> {
             ];
             self.planned.route_edits.hsts = HeaderValue::try_from(parts.concat()).ok();
         }
-        self.planned.route_edits.refuses_trace = self.annotations.dialect == Dialect::Nginx;
+        self.planned.route_edits.refuses_trace = self.annotations.dialect == IngressDefaults::Nginx;
         self.planned.route_edits.https_status =
             settings.parsed("http-redirect-code").filter(StatusCode::is_redirection);
         let hidden = comma_separated_items(settings.text("hide-headers").unwrap_or_default());

@@ -15,7 +15,7 @@ use super::access::{object_in_same_namespace, secret_in_same_namespace};
 use super::annotations::{Annotations, Variables, parse_annotation_value};
 use crate::kind::Kind;
 use crate::problem::Effect;
-use crate::settings::{Dialect, comma_separated_items};
+use crate::settings::{IngressDefaults, comma_separated_items};
 use crate::translation::Scope;
 
 /// Annotation of an Ingress. Its value is the name of a Secret. The gateway uses the Secret's
@@ -59,10 +59,10 @@ pub(super) fn read_external_auth(
         annotations.checked("auth-method", |text| parse_annotation_value(&text.to_uppercase()))?;
     options.headers = read_subrequest_headers(annotations)?;
     options.redirect_parameter = annotations.parsed("auth-signin-redirect-param");
-    options.escapes_only_target = annotations.dialect == Dialect::Nginx;
+    options.escapes_only_target = annotations.dialect == IngressDefaults::Nginx;
     options.drops_cookies_on_errors = !annotations
         .flag("auth-always-set-cookie")
-        .unwrap_or(annotations.dialect == Dialect::Skiff);
+        .unwrap_or(annotations.dialect == IngressDefaults::Skiff);
     options.cache = read_auth_cache(annotations);
     // The gateway always keeps connections alive. Read these annotations only so that they cause no
     // warning.

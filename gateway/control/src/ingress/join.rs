@@ -19,7 +19,7 @@ use super::sites::{
 };
 use crate::kind::Key;
 use crate::problem::{Effect, Problem};
-use crate::settings::Dialect;
+use crate::settings::IngressDefaults;
 
 /// A path that is served on a host, together with the final route for that host.
 struct ServedPath<'a> {
@@ -246,7 +246,7 @@ fn apply_regex_to_all_paths(
     served: &mut [ServedPath<'_>],
     conflicts: &mut Conflicts,
 ) {
-    let is_nginx = |member: &IngressOnHost<'_>| member.plan.dialect == Dialect::Nginx;
+    let is_nginx = |member: &IngressOnHost<'_>| member.plan.dialect == IngressDefaults::Nginx;
     let regex_members =
         site.members.iter().filter(|member| is_nginx(member) && member.host.uses_regex);
     let regex_namespaces: HashSet<_> = regex_members.map(|member| &member.key.namespace).collect();

@@ -37,7 +37,7 @@ pub(crate) use self::translate::ingress_class_name;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass};
 use crate::policies::Policies;
-use crate::ports::PortAndHostHolders;
+use crate::ports::PortAndHostAssignments;
 use crate::problem::Problem;
 use crate::services::Services;
 use crate::translation::{Frontend, Scope};
@@ -88,7 +88,7 @@ impl Ingresses {
     /// and no Gateway shares the frontend's address.
     pub(super) fn assemble_frontend(
         &mut self,
-        holders: &mut PortAndHostHolders,
+        holders: &mut PortAndHostAssignments,
     ) -> Option<Frontend> {
         self.conflicts.clear();
         let plans = self.plans.oldest_first();

@@ -15,7 +15,7 @@ use super::authentication::Authentication;
 use super::{access, cors, edits, mutual_tls};
 use crate::foreign::EnforcedAccessRules;
 use crate::problem::Effect;
-use crate::settings::Dialect;
+use crate::settings::IngressDefaults;
 
 /// The settings that all paths of an Ingress share.
 #[derive(Default)]
@@ -65,7 +65,7 @@ impl IngressOptions {
         let cors = cors::read_cors_annotations(annotations);
         let mut cors_lines = Vec::new();
         match (cors, annotations.dialect) {
-            (Some(cors), Dialect::Nginx) => cors_lines = cors::to_nginx_directives(&cors),
+            (Some(cors), IngressDefaults::Nginx) => cors_lines = cors::to_nginx_directives(&cors),
             (cors, _) => options.route.filters.extend(cors.map(Box::new).map(Filter::Cors)),
         }
         // Read the edits before the remaining annotations, because those can use variables that the
@@ -82,7 +82,7 @@ impl IngressOptions {
         let has_limits = !(options.route.policies.is_empty() && options.route.filters.is_empty());
         options.add_edits(annotations, planned);
         options.passes_tls = annotations.flag("ssl-passthrough") == Some(true);
-        let expects_tls = options.passes_tls && annotations.dialect == Dialect::Nginx;
+        let expects_tls = options.passes_tls && annotations.dialect == IngressDefaults::Nginx;
         if options.passes_tls && (has_limits || options.route.is_guarded()) {
             options.passes_tls = false;
             let error =
@@ -135,7 +135,7 @@ impl IngressOptions {
         let always = annotations.flag("force-ssl-redirect").filter(|is_on| *is_on);
         self.requires_https = always.or(never);
         let is_absolute = annotations.flag("relative-redirects") != Some(true)
-            && annotations.dialect == Dialect::Nginx;
+            && annotations.dialect == IngressDefaults::Nginx;
         let variables = annotations.variables.clone();
         let absolute = |url: &str| {
             let origin =

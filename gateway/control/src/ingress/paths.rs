@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use skiff_gateway::table::{ConfigResult, Match, PathMatch, Pattern, Route};
 
-use crate::settings::Dialect;
+use crate::settings::IngressDefaults;
 
 /// A path of an Ingress on one host, together with its route.
 pub(super) struct IngressPath {
@@ -88,10 +88,10 @@ impl IngressPath {
 pub(super) fn build_path_matches(
     text: &str,
     role: PathRole,
-    dialect: Dialect,
+    dialect: IngressDefaults,
     has_access_rule: bool,
 ) -> ConfigResult<Vec<Match>> {
-    let is_nginx = dialect == Dialect::Nginx;
+    let is_nginx = dialect == IngressDefaults::Nginx;
     // Manifests for cloud load balancers write prefixes as `/shop/*`.
     let prefix = text.trim_end_matches('*');
     let by_segments = || PathMatch::Prefix(prefix.to_owned());

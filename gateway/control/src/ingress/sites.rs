@@ -17,7 +17,7 @@ use skiff_gateway::table::{ConfigResult, invalid};
 
 use super::translate::{HostPlan, IngressPlan};
 use crate::kind::Key;
-use crate::ports::PortAndHostHolders;
+use crate::ports::PortAndHostAssignments;
 use crate::problem::Problem;
 
 /// For each Ingress, the warnings about its conflicts with other Ingresses.
@@ -110,7 +110,7 @@ impl<'a> Site<'a> {
 /// must be sorted from oldest to newest.
 pub(super) fn group_by_host<'a>(
     plans: &[(&'a Key, &'a IngressPlan)],
-    holders: &mut PortAndHostHolders,
+    holders: &mut PortAndHostAssignments,
     conflicts: &mut Conflicts,
 ) -> SitesByHost<'a> {
     let mut sites = SitesByHost::default();
@@ -149,7 +149,7 @@ pub(super) fn group_by_host<'a>(
     }
     for (host, site) in &mut sites.all {
         let may_be_contested = aliases.contains(host) || site.has_other_namespaces();
-        holders.grant_namespace(host, &site.owner_ingress().namespace, may_be_contested);
+        holders.assign_host_to_namespace(host, &site.owner_ingress().namespace, may_be_contested);
         if site.members[0].plan.is_exclusive && !host.is_empty() {
             remove_other_namespaces(host, site, conflicts);
         }
@@ -187,7 +187,7 @@ pub(super) fn covering_wildcard(host: &str) -> Option<String> {
 /// some of these Ingresses, a client could use it to bypass the access rules of the others.
 fn add_alias<'a>(
     sites: &mut SitesByHost<'a>,
-    holders: &PortAndHostHolders,
+    holders: &PortAndHostAssignments,
     requester: IngressOnHost<'a>,
     alias: &'a str,
 ) -> ConfigResult<()> {

@@ -23,7 +23,7 @@ use crate::foreign;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::problem::Problem;
-use crate::settings::{Dialect, comma_separated_items, parse_flag};
+use crate::settings::{IngressDefaults, comma_separated_items, parse_flag};
 use crate::translation::Scope;
 
 /// The maximum number of regular expressions in one Ingress. It is limited because each expression
@@ -37,7 +37,7 @@ const MAX_COPIED_BYTES: usize = 1 << 20;
 /// The result of translating one Ingress, before it is combined with other Ingresses.
 #[derive(Default)]
 pub(super) struct IngressPlan {
-    pub(super) dialect: Dialect,
+    pub(super) dialect: IngressDefaults,
     pub(super) hosts: Vec<HostPlan>,
     /// The certificates that this Ingress provides for hosts on which it has no routes.
     pub(super) spare_certificates: Vec<(String, Arc<LoadedCertificate>)>,
@@ -82,7 +82,7 @@ impl IngressPlan {
             .iter()
             .filter(|path| path.role != PathRole::Broken && !path.is_regex_read_as_text());
         let distinct = BTreeSet::from_iter(ordinary_paths.map(|path| &path.text));
-        let spreads_regex = host.uses_regex && self.dialect == Dialect::Nginx;
+        let spreads_regex = host.uses_regex && self.dialect == IngressDefaults::Nginx;
         self.canary.is_none()
             && self.host_policies.is_empty()
             && !spreads_regex
@@ -115,7 +115,8 @@ pub(super) fn plan_ingress(scope: Scope<'_>, ingress: &Value, now: i64) -> Optio
         dialect,
         host_policies: options.host_policies.clone(),
         passes_tls: options.passes_tls,
-        redirects_if_host_has_tls: dialect == Dialect::Nginx && options.requires_https.is_none(),
+        redirects_if_host_has_tls: dialect == IngressDefaults::Nginx
+            && options.requires_https.is_none(),
         is_exclusive: scope.settings.flag("exclusive-hosts") == Some(true),
         warnings: annotations.into_warnings(canary.is_some()),
         canary,
@@ -230,7 +231,7 @@ impl IngressPlanBuilder<'_> {
         let needs_exact_host =
             self.options.authentication.as_ref().is_some_and(|auth| auth.needs_exact_host());
         let serves_unknown_hosts =
-            rules.is_empty() || (self.plan.dialect == Dialect::Skiff && !needs_exact_host);
+            rules.is_empty() || (self.plan.dialect == IngressDefaults::Skiff && !needs_exact_host);
         if serves_unknown_hosts
             && self.ingress["spec"]["defaultBackend"].is_object()
             && !rules.contains_key("")
@@ -273,7 +274,7 @@ impl IngressPlanBuilder<'_> {
     }
 
     fn add_path(&mut self, host: &mut HostPlan, text: &str, path: &Value) -> ConfigResult<()> {
-        let is_nginx = self.plan.dialect == Dialect::Nginx;
+        let is_nginx = self.plan.dialect == IngressDefaults::Nginx;
         // If `rewrite-target` equals the path, ingress-nginx does not rewrite the request at all.
         let is_unchanged = self.raw_annotation("rewrite-target") == Some(text);
         // A rewrite turns the path into a regular expression, unless ingress-nginx would skip it.
@@ -338,7 +339,7 @@ impl IngressPlanBuilder<'_> {
         let backend =
             self.ingress["spec"].get("defaultBackend").filter(|backend| backend.is_object());
         let redirects = |filter: &Filter| matches!(filter, Filter::RedirectTo(..));
-        let responds_itself = self.plan.dialect == Dialect::Nginx
+        let responds_itself = self.plan.dialect == IngressDefaults::Nginx
             || !self.plan.host_policies.is_empty()
             || (host.paths.is_empty() && self.options.route.filters.iter().any(redirects));
         let has_root =

@@ -105,7 +105,7 @@ impl MeshModel {
             return Vec::new();
         }
         let mut pass = Pass::new(objects, changes, &mut self.missing);
-        self.policies.translate_changes(&mut pass, &self.checked_services.isolation);
+        self.policies.replan_changed_policies(&mut pass, &self.checked_services.isolation);
         let services = &self.checked_services;
         let policies = &self.policies;
         let lists = &self.lists;

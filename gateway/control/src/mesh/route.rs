@@ -148,7 +148,7 @@ fn plan_rules(
         let upstream = lists.resolve_upstream(reader, key, port, &Selector::new())?;
         let service = reader.get(key).unwrap_or_default();
         let (port, _) = find_service_port(key, &service["spec"], port, "TCP")?;
-        let native = policies.client_halves_for(reader, key, port["name"].text());
+        let native = policies.outbound_policies_for(reader, key, port["name"].text());
         let number = port["port"].number().unwrap_or_default();
         let policy = istio
             .destination_rules_for(reader, key)

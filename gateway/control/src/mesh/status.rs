@@ -12,7 +12,7 @@ use crate::kind::{Key, Kind};
 use crate::objects::Objects;
 use crate::policies::TrafficPolicyPlan;
 use crate::problem::Problem;
-use crate::publish::conditions::StatusSubject;
+use crate::publish::conditions::ObjectForStatusUpdate;
 use crate::publish::route::{
     merge_status_entries, mesh_writes_status, route_conditions, traffic_policy_status,
 };
@@ -28,7 +28,7 @@ pub(super) fn plan_writes(
     let Some(stored) = objects.get(key) else { return Vec::new() };
     let object = stored.value();
     let observed = stored.status();
-    let subject = StatusSubject { key, object: &object, observed: &observed, now };
+    let subject = ObjectForStatusUpdate { key, object: &object, observed: &observed, now };
     let mut desired = None;
     let mut warnings = model.istio.warnings(key);
     if let Some(parents) = model.routes.get(key) {
@@ -54,7 +54,7 @@ pub(super) fn plan_writes(
         let writes_status = mesh_writes_status(objects, plan)
             || has_unreported_missing_route(objects, plan, &observed);
         let guards_pods =
-            plan.mesh.as_ref().is_some_and(|attachment| attachment.is_enforced_at_pods());
+            plan.mesh.as_ref().is_some_and(|attachment| attachment.has_inbound_policies());
         let last_selectors = model.policies.last_selections.condition_message(key, &observed);
         let last_selectors = last_selectors.filter(|_| guards_pods);
         desired =

@@ -11,7 +11,7 @@ use skiff_mesh_identity::directory::Workload;
 use super::addresses::ServiceAddressIndex;
 use super::istio::IstioAccessRules;
 use super::service::{MeshService, protocol_from_name};
-use crate::policies::ServerSidePolicies;
+use crate::policies::InboundPoliciesByNamespace;
 
 /// The routing table of one node's mesh proxy. A change replaces the whole table, except that the
 /// lists of endpoints are updated in place.
@@ -20,7 +20,7 @@ pub struct Table {
     pub(super) addresses: Arc<ServiceAddressIndex>,
     /// All Services, grouped by namespace.
     pub(super) services: Arc<HashMap<Arc<str>, Vec<Arc<MeshService>>>>,
-    pub(super) guards: ServerSidePolicies,
+    pub(super) guards: InboundPoliciesByNamespace,
     pub(super) istio: IstioAccessRules,
     pub(super) extra: Vec<SocketAddr>,
     pub(super) refused: Vec<SocketAddr>,

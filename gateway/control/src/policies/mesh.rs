@@ -13,7 +13,7 @@ use skiff_api::messages::DOES_NOT_EXIST;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Balance, MutualTls};
 
-use super::selections::{LastSelections, ServiceSelection};
+use super::selections::{LastKnownServiceSelectors, ServiceSelectorAndPorts};
 use super::{Policies, PolicyTarget};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -34,20 +34,22 @@ pub(super) const MESH_ONLY_FIELDS: [&str; 2] = ["mutualTLS", "authorization"];
 const GATEWAY_ONLY_FIELDS: [&str; 3] = ["cache", "consumer", "scaleToZero"];
 
 /// The parts of a TrafficPolicy that the mesh uses if the policy targets a Service or a namespace.
-pub(crate) struct MeshAttachment {
+pub(crate) struct MeshPolicyPlan {
     /// The reason why the policy's condition `Accepted` is false, if there is a problem.
     pub(crate) problem: Option<Problem>,
     client_half: Option<Arc<Policy>>,
-    server_halves: Vec<Arc<ServerHalf>>,
+    server_halves: Vec<Arc<InboundPolicyForPods>>,
 }
 
 /// The server halves of all TrafficPolicies, by namespace. Policies with a more specific target
 /// come first, and then older policies come before newer ones.
 #[derive(Clone, Default)]
-pub(crate) struct ServerSidePolicies(Arc<HashMap<Arc<str>, Vec<Arc<ServerHalf>>>>);
+pub(crate) struct InboundPoliciesByNamespace(
+    Arc<HashMap<Arc<str>, Vec<Arc<InboundPolicyForPods>>>>,
+);
 
 /// The server half of a policy, together with the pods at which it is enforced.
-struct ServerHalf {
+struct InboundPolicyForPods {
     pods: TargetPods,
     policy: Arc<Policy>,
 }
@@ -73,14 +75,14 @@ struct ResolvedTarget {
 }
 
 impl ResolvedTarget {
-    fn without_pods(problem: String) -> Self {
+    fn unresolved_with_problem(problem: String) -> Self {
         Self { pods: None, lacks_port: false, problem: Some(problem) }
     }
 }
 
-impl MeshAttachment {
+impl MeshPolicyPlan {
     /// Whether the policy has fields that are enforced at some pods.
-    pub(crate) fn is_enforced_at_pods(&self) -> bool {
+    pub(crate) fn has_inbound_policies(&self) -> bool {
         !self.server_halves.is_empty()
     }
 }
@@ -88,13 +90,13 @@ impl MeshAttachment {
 /// Splits a TrafficPolicy into its client half and server half, and finds the pods of its targets.
 /// Returns `None` if no target is a Service or a namespace. `translate` is called with the part of
 /// `spec` that belongs to each half.
-pub(super) fn plan_mesh_attachment(
+pub(super) fn plan_policy_for_mesh(
     reader: &Reader<'_>,
-    last_selections: &LastSelections,
+    last_selections: &LastKnownServiceSelectors,
     targets: &[PolicyTarget],
     spec: &Value,
     translate: &dyn Fn(&Value) -> Policy,
-) -> Option<MeshAttachment> {
+) -> Option<MeshPolicyPlan> {
     let is_mesh_target =
         |(key, _): &&PolicyTarget| matches!(key.kind, Kind::Service | Kind::Namespace);
     targets.iter().find(is_mesh_target)?;
@@ -104,7 +106,8 @@ pub(super) fn plan_mesh_attachment(
         half.retain(|name, _| CLIENT_SIDE_FIELDS.contains(&&**name) == is_client);
         (!half.is_empty()).then(|| translate(&half.into()))
     };
-    let server_half = || half(false).map(|policy| invalidate_if_secret_needed(policy, spec));
+    let server_half =
+        || half(false).map(|policy| mark_policy_invalid_if_it_uses_secret(policy, spec));
     let client_half = half(true);
     let at_server = server_half();
     let mistakes = at_server.iter().chain(&client_half).flat_map(|half| &half.invalid);
@@ -127,7 +130,7 @@ pub(super) fn plan_mesh_attachment(
     let mut server_halves = Vec::new();
     for target in targets.iter().filter(is_mesh_target) {
         let ResolvedTarget { pods, lacks_port, problem } =
-            find_pods(reader, last_selections, target, at_server.is_some());
+            find_pods_of_policy_target(reader, last_selections, target, at_server.is_some());
         let policy = if lacks_port {
             server_half().map(without_exemptions)
         } else if pods.as_ref().is_some_and(|pods| pods.is_remembered) {
@@ -137,7 +140,7 @@ pub(super) fn plan_mesh_attachment(
         };
         problems.extend(problem.map(|message| Problem::new("TargetNotFound", message)));
         let server_half_at_pods =
-            pods.zip(policy).map(|(pods, policy)| ServerHalf { pods, policy });
+            pods.zip(policy).map(|(pods, policy)| InboundPolicyForPods { pods, policy });
         server_halves.extend(server_half_at_pods.map(Arc::new));
     }
     problems.extend(GATEWAY_ONLY_FIELDS.iter().filter(|name| spec.get(name).is_some()).map(
@@ -151,12 +154,12 @@ pub(super) fn plan_mesh_attachment(
     // The client half contains no access rules. If it is invalid, it can be ignored instead of
     // rejecting the Service's requests.
     let client_half = client_half.filter(|policy| policy.invalid.is_none()).map(Arc::new);
-    Some(MeshAttachment { problem: problems.into_iter().next(), client_half, server_halves })
+    Some(MeshPolicyPlan { problem: problems.into_iter().next(), client_half, server_halves })
 }
 
 impl Policies {
-    pub(crate) fn server_side_policies(&self) -> ServerSidePolicies {
-        let mut by_namespace: HashMap<_, Vec<Arc<ServerHalf>>> = HashMap::new();
+    pub(crate) fn server_side_policies(&self) -> InboundPoliciesByNamespace {
+        let mut by_namespace: HashMap<_, Vec<Arc<InboundPolicyForPods>>> = HashMap::new();
         for (key, plan) in self.traffic.oldest_first() {
             for half in plan.mesh.iter().flat_map(|attachment| &attachment.server_halves) {
                 by_namespace.entry(key.namespace.clone()).or_default().push(half.clone());
@@ -165,7 +168,7 @@ impl Policies {
         for halves in by_namespace.values_mut() {
             halves.sort_by_key(|half| (half.pods.selector.is_empty(), half.pods.port.is_none()));
         }
-        ServerSidePolicies(Arc::new(by_namespace))
+        InboundPoliciesByNamespace(Arc::new(by_namespace))
     }
 
     /// Returns the policies for the clients of a Service's port. The Service's policies come first,
@@ -183,15 +186,15 @@ impl Policies {
             Arc::new(policy)
         });
         let namespace = Key::new(Kind::Namespace, &service.namespace, &service.namespace);
-        let mut policies = self.client_halves_for(reader, service, port);
-        policies.extend(self.client_halves_for(reader, &namespace, ""));
+        let mut policies = self.outbound_policies_for(reader, service, port);
+        policies.extend(self.outbound_policies_for(reader, &namespace, ""));
         policies.push(DEFAULTS.clone());
         policies
     }
 
     /// Returns the client halves of the policies that apply to a port of `target`. Policies that
     /// specify the port come first.
-    pub(crate) fn client_halves_for(
+    pub(crate) fn outbound_policies_for(
         &self,
         reader: &Reader<'_>,
         target: &Key,
@@ -205,7 +208,7 @@ impl Policies {
     }
 }
 
-impl ServerSidePolicies {
+impl InboundPoliciesByNamespace {
     /// Returns the pod ports that the policies of a namespace select by number.
     pub(crate) fn numbered_ports(&self, namespace: &str) -> impl Iterator<Item = u16> {
         let halves = self.0.get(namespace).into_iter().flatten();
@@ -228,7 +231,7 @@ impl ServerSidePolicies {
         let is_this_port =
             |selected: &Value| *selected == port || port_names().any(|(name, _)| selected == name);
         let mut policies = Vec::new();
-        for ServerHalf { pods, policy } in
+        for InboundPolicyForPods { pods, policy } in
             self.0.get(namespace).into_iter().flatten().map(Arc::as_ref)
         {
             let applies = pods.selector.iter().all(has_label) && pods.port.iter().all(is_this_port);
@@ -244,7 +247,7 @@ impl ServerSidePolicies {
 
 /// Marks the server half of a policy as invalid if it needs a Secret, because the mesh does not
 /// read Secrets. An invalid policy rejects all requests.
-fn invalidate_if_secret_needed(mut policy: Policy, spec: &Value) -> Policy {
+fn mark_policy_invalid_if_it_uses_secret(mut policy: Policy, spec: &Value) -> Policy {
     for (name, part) in spec.entries() {
         let mut authorities = part["caCertificateRefs"].list().iter();
         if part.get("secretRef").is_some()
@@ -280,16 +283,16 @@ fn without_permissive_mtls(mut policy: Policy) -> Policy {
 
 /// Finds the pods that a policy's target selects. If the target is a Service that was deleted or
 /// has lost its selector, the last known selector is used.
-fn find_pods(
+fn find_pods_of_policy_target(
     reader: &Reader<'_>,
-    last_selections: &LastSelections,
+    last_selections: &LastKnownServiceSelectors,
     (target, section): &PolicyTarget,
     needs_pods: bool,
 ) -> ResolvedTarget {
     if target.kind == Kind::Namespace {
         let name = &target.name;
         if *name != target.namespace {
-            return ResolvedTarget::without_pods(format!(
+            return ResolvedTarget::unresolved_with_problem(format!(
                 "a policy can only target its own namespace; create the policy for Namespace \
                  {name} in that namespace"
             ));
@@ -300,7 +303,8 @@ fn find_pods(
             problem: None,
         };
     }
-    let current_selection = reader.get(target).map(|service| ServiceSelection::new(&service));
+    let current_selection =
+        reader.get(target).map(|service| ServiceSelectorAndPorts::new(&service));
     let cause = match &current_selection {
         None => format!("{target} {DOES_NOT_EXIST}"),
         Some(selection) if selection.selector.is_empty() && needs_pods => {
@@ -309,11 +313,11 @@ fn find_pods(
         Some(selection) => return pods_at_port(selection, target, section),
     };
     if !needs_pods {
-        return ResolvedTarget::without_pods(cause);
+        return ResolvedTarget::unresolved_with_problem(cause);
     }
     let Some(last) = last_selections.get(reader.subject, &target.name) else {
         let advice = "target a Service that has a selector, or the Namespace";
-        return ResolvedTarget::without_pods(format!(
+        return ResolvedTarget::unresolved_with_problem(format!(
             "{cause}, so this target protects no pod; {advice}"
         ));
     };
@@ -335,7 +339,11 @@ fn find_pods(
 
 /// Resolves a Service to its pods, and to the pods' port that corresponds to the Service's port
 /// `section`. If `section` is empty, all ports are selected.
-fn pods_at_port(selection: &ServiceSelection, service: &Key, section: &str) -> ResolvedTarget {
+fn pods_at_port(
+    selection: &ServiceSelectorAndPorts,
+    service: &Key,
+    section: &str,
+) -> ResolvedTarget {
     let port = selection.ports.get(section).cloned();
     let lacks_port = port.is_none() && !section.is_empty();
     let problem = lacks_port.then(|| {

@@ -13,8 +13,8 @@ use skiff_gateway::table::{
     AltName, Certificate, ClientTls, ConfigError, ConfigResult, Policy, Trust, invalid,
 };
 
-pub(crate) use self::mesh::ServerSidePolicies;
-use self::selections::LastSelections;
+pub(crate) use self::mesh::InboundPoliciesByNamespace;
+use self::selections::LastKnownServiceSelectors;
 use crate::isolation::NamespaceIsolation;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -32,7 +32,7 @@ pub(crate) struct Policies {
     pub(crate) backend_tls: Memos<BackendTlsPlan>,
     /// The last known pod selectors of the Services that policies target. Only the mesh updates
     /// them, because the gateway enforces no policy at a Service's pods.
-    pub(crate) last_selections: LastSelections,
+    pub(crate) last_selections: LastKnownServiceSelectors,
 }
 
 /// The result of translating a TrafficPolicy.
@@ -52,7 +52,7 @@ pub(crate) struct TrafficPolicyPlan {
     pub(crate) needs_secret: bool,
     /// The parts of the policy that the mesh uses, if a target is a Service or a namespace. In that
     /// case, the mesh writes the policy's status.
-    pub(crate) mesh: Option<mesh::MeshAttachment>,
+    pub(crate) mesh: Option<mesh::MeshPolicyPlan>,
 }
 
 /// The result of translating a BackendTLSPolicy.
@@ -65,7 +65,7 @@ pub(crate) struct BackendTlsPlan {
 }
 
 impl Policies {
-    pub(crate) fn translate_changes(
+    pub(crate) fn replan_changed_policies(
         &mut self,
         pass: &mut Pass<'_>,
         isolation: &NamespaceIsolation,
@@ -103,7 +103,8 @@ impl Policies {
         let plans =
             self.traffic.list_and_record(reader, Kind::TrafficPolicy, &key.namespace).into_iter();
         let is_missing_section = |(target, name): &PolicyTarget| {
-            target == key && reader.get(key).is_some_and(|object| !has_section(&object, name))
+            target == key
+                && reader.get(key).is_some_and(|object| !has_listener_or_rule(&object, name))
         };
         let applicable = plans.filter(|(_, plan)| {
             targets_include(&plan.targets, key, section)
@@ -133,7 +134,7 @@ impl Policies {
 
 /// Returns whether an object has a listener or rule with this name. The empty name stands for the
 /// whole object, so it always matches.
-pub(crate) fn has_section(object: &Value, name: &str) -> bool {
+pub(crate) fn has_listener_or_rule(object: &Value, name: &str) -> bool {
     let mut sections =
         ["listeners", "rules"].into_iter().flat_map(|field| object["spec"][field].list());
     name.is_empty() || sections.any(|section| section["name"] == name)
@@ -184,7 +185,7 @@ fn traffic_targets(key: &Key, object: &Value) -> Vec<PolicyTarget> {
 fn plan_traffic_policy(
     reader: &Reader<'_>,
     isolation: &NamespaceIsolation,
-    last_selections: &LastSelections,
+    last_selections: &LastKnownServiceSelectors,
     key: &Key,
     object: &Value,
 ) -> TrafficPolicyPlan {
@@ -202,7 +203,7 @@ fn plan_traffic_policy(
         error = None;
     }
     TrafficPolicyPlan {
-        mesh: mesh::plan_mesh_attachment(reader, last_selections, &targets, spec, &|half| {
+        mesh: mesh::plan_policy_for_mesh(reader, last_selections, &targets, spec, &|half| {
             translate_traffic_spec(reader, isolation, half).0
         }),
         targets,

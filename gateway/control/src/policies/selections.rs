@@ -22,7 +22,7 @@ use crate::objects::{CachedObject, Changes, Objects};
 
 /// The pod selector of a Service, and the pod ports to which the Service forwards.
 #[derive(Clone, Debug)]
-pub(super) struct ServiceSelection {
+pub(super) struct ServiceSelectorAndPorts {
     pub(super) selector: Map<String, Value>,
     /// The `targetPort` of each port that has a name.
     pub(super) ports: Map<String, Value>,
@@ -31,20 +31,20 @@ pub(super) struct ServiceSelection {
 }
 
 /// The selections of the Services that one policy targets, by Service name.
-type SelectionsByService = BTreeMap<String, ServiceSelection>;
+type SelectionsByService = BTreeMap<String, ServiceSelectorAndPorts>;
 
 /// For each TrafficPolicy, the last known selectors and ports of the Services that it targets.
 #[derive(Default)]
-pub(crate) struct LastSelections(HashMap<Key, PolicySelections>);
+pub(crate) struct LastKnownServiceSelectors(HashMap<Key, ServiceSelectorsOfPolicy>);
 
-struct PolicySelections {
+struct ServiceSelectorsOfPolicy {
     /// The policy's UID. It prevents a new policy with the same name from inheriting the
     /// selections.
     uid: String,
     selections: SelectionsByService,
 }
 
-impl LastSelections {
+impl LastKnownServiceSelectors {
     /// Updates the selections after policies or Services have changed. If the selections of a
     /// policy are now different, the policy is added to `changes.edited`, so that it is translated
     /// again.
@@ -58,7 +58,7 @@ impl LastSelections {
         for key in policies {
             let before = self.0.remove(&key);
             let Some(policy) = objects.get(&key) else { continue };
-            let after = PolicySelections::new(objects, &key, policy, before.as_ref());
+            let after = ServiceSelectorsOfPolicy::new(objects, &key, policy, before.as_ref());
             if before.is_none_or(|before| {
                 !are_equal_ignoring_revisions(&before.selections, &after.selections)
             }) {
@@ -69,7 +69,7 @@ impl LastSelections {
     }
 
     /// Returns the last known selection of a Service that `policy` targets.
-    pub(super) fn get(&self, policy: &Key, service: &str) -> Option<&ServiceSelection> {
+    pub(super) fn get(&self, policy: &Key, service: &str) -> Option<&ServiceSelectorAndPorts> {
         self.0.get(policy)?.selections.get(service)
     }
 
@@ -82,19 +82,19 @@ impl LastSelections {
         }
         // If only the revisions differ, keep the stored selections, so that the status is not
         // written.
-        let stored = read_stored_selections(status);
+        let stored = read_service_selectors_from_status(status);
         let selections = if are_equal_ignoring_revisions(&stored, known) { &stored } else { known };
         let entries = selections.iter().map(|(service, selection)| (service, selection.to_json()));
         Some(Value::from_iter(entries).to_string())
     }
 }
 
-impl PolicySelections {
+impl ServiceSelectorsOfPolicy {
     fn new(objects: &Objects, key: &Key, policy: &CachedObject, before: Option<&Self>) -> Self {
         let object = policy.value();
         let uid = meta::uid(&object).to_owned();
         let before = before.filter(|before| before.uid == uid);
-        let stored = read_stored_selections(&policy.status());
+        let stored = read_service_selectors_from_status(&policy.status());
 
         let mut selections = SelectionsByService::new();
         for (target, _) in traffic_targets(key, &object) {
@@ -102,7 +102,7 @@ impl PolicySelections {
                 continue;
             }
             let name = &*target.name;
-            let current = objects.get(&target).and_then(ServiceSelection::from_service);
+            let current = objects.get(&target).and_then(ServiceSelectorAndPorts::from_service);
             // Use the newer of the selection in memory and the selection in the status, because
             // either of them may have missed the Service's last change.
             let in_memory = before.and_then(|before| before.selections.get(name));
@@ -116,7 +116,7 @@ impl PolicySelections {
     }
 }
 
-impl ServiceSelection {
+impl ServiceSelectorAndPorts {
     /// Reads the selector and the named ports of a Service. The selector may be empty.
     pub(super) fn new(service: &Value) -> Self {
         let spec = &service["spec"];
@@ -164,14 +164,14 @@ impl ServiceSelection {
 }
 
 /// Reads the selections that are stored in a policy's status.
-fn read_stored_selections(status: &Value) -> SelectionsByService {
+fn read_service_selectors_from_status(status: &Value) -> SelectionsByService {
     let condition = conditions::find(conditions::of(status), LAST_SELECTORS);
     let Some(message) = condition.and_then(|condition| condition.get("message")) else {
         return SelectionsByService::new();
     };
     let stored: Value = serde_json::from_str(message.text()).unwrap_or_default();
     let selections = stored.entries().filter_map(|(service, entry)| {
-        Some((service.clone(), ServiceSelection::from_json(entry)?))
+        Some((service.clone(), ServiceSelectorAndPorts::from_json(entry)?))
     });
     selections.collect()
 }

@@ -40,8 +40,8 @@ struct ElectionResult {
 }
 
 #[derive(Default)]
-pub(crate) struct PortAndHostHolders {
-    records: HashMap<Key, HolderRecord>,
+pub(crate) struct PortAndHostAssignments {
+    records: HashMap<Key, RecordedPortsAndHosts>,
     last: ElectionResult,
     next: ElectionResult,
     hasher: RandomState,
@@ -52,14 +52,14 @@ pub(crate) struct PortAndHostHolders {
 
 /// The ports and hosts that a frontend holds according to its EndpointSlices.
 #[derive(Default, PartialEq)]
-struct HolderRecord {
+struct RecordedPortsAndHosts {
     held: BTreeSet<String>,
     /// The ports that the frontend has in gateway pods of an older version, which neither writes
     /// records nor shares ports.
     legacy_ports: BTreeSet<String>,
 }
 
-impl PortAndHostHolders {
+impl PortAndHostAssignments {
     /// Reads the records of new frontends, and of the frontends whose Service is in `changed`.
     /// Returns the frontends whose record has changed.
     pub(crate) fn read_records(
@@ -73,7 +73,7 @@ impl PortAndHostHolders {
         for &key in frontends {
             let service = frontend_service_key(key);
             if changed.contains(&service) || !self.records.contains_key(key) {
-                let record = HolderRecord::from_endpoint_slices(objects, &service);
+                let record = RecordedPortsAndHosts::from_endpoint_slices(objects, &service);
                 if self.records.get(key).is_some_and(|old| *old != record) {
                     changed_frontends.push(key.clone());
                 }
@@ -84,7 +84,7 @@ impl PortAndHostHolders {
     }
 
     /// Returns the value of the annotation [`HOLDS`] for a frontend.
-    pub(crate) fn holds_annotation_value(&self, frontend: &Key) -> String {
+    pub(crate) fn format_assigned_ports_and_hosts(&self, frontend: &Key) -> String {
         let sorted = self.last.recorded.get(frontend).into_iter().flatten().map(String::as_str);
         let mut bytes = 0;
         let fitting = sorted.rev().take_while(|item| {
@@ -99,7 +99,7 @@ impl PortAndHostHolders {
     ///
     /// The leader's record counts most, then this pod's last election, and then the ports in pods
     /// of an older version.
-    pub(super) fn rank_frontend(&self, frontend: &Key, item: &str) -> [bool; 3] {
+    pub(super) fn rank_for_port_or_host(&self, frontend: &Key, item: &str) -> [bool; 3] {
         let record = self.records.get(frontend);
         let is_host = item.starts_with('@');
         let was_granted = self.last.granted.contains(&self.hasher.hash_one((frontend, item)));
@@ -117,13 +117,13 @@ impl PortAndHostHolders {
         holds.map(|holds| !holds)
     }
 
-    pub(super) fn is_current_holder(&self, frontend: &Key, item: &str) -> bool {
-        self.rank_frontend(frontend, item).contains(&false)
+    pub(super) fn already_has_port_or_host(&self, frontend: &Key, item: &str) -> bool {
+        self.rank_for_port_or_host(frontend, item).contains(&false)
     }
 
     /// Makes `frontend` the holder of a port or host in the current election. If `should_record` is
     /// true, the leader also records this on its EndpointSlices.
-    pub(super) fn grant_to_frontend(&mut self, frontend: &Key, item: &str, should_record: bool) {
+    pub(super) fn assign_port_or_host(&mut self, frontend: &Key, item: &str, should_record: bool) {
         self.next.granted.insert(self.hasher.hash_one((frontend, item)));
         if should_record {
             self.next.recorded.entry(frontend.clone()).or_default().insert(item.to_owned());
@@ -134,7 +134,7 @@ impl PortAndHostHolders {
     /// lowest key becomes the host's owner.
     pub(crate) fn rank_namespace(&self, host: &str, namespace: &str) -> impl Ord + use<> {
         let [by_record, ..] =
-            self.rank_frontend(&Frontend::ingress_key(), &format!("+{namespace}/{host}"));
+            self.rank_for_port_or_host(&Frontend::ingress_key(), &format!("+{namespace}/{host}"));
         let is_reserved = self.last.granted.contains(&self.hasher.hash_one((
             RESERVATION_MARKER,
             host,
@@ -147,10 +147,19 @@ impl PortAndHostHolders {
         ]
     }
 
-    pub(crate) fn grant_namespace(&mut self, host: &str, namespace: &str, should_record: bool) {
+    pub(crate) fn assign_host_to_namespace(
+        &mut self,
+        host: &str,
+        namespace: &str,
+        should_record: bool,
+    ) {
         self.next.granted.insert(self.hasher.hash_one((host, namespace)));
         if should_record {
-            self.grant_to_frontend(&Frontend::ingress_key(), &format!("+{namespace}/{host}"), true);
+            self.assign_port_or_host(
+                &Frontend::ingress_key(),
+                &format!("+{namespace}/{host}"),
+                true,
+            );
         }
     }
 
@@ -171,7 +180,7 @@ impl PortAndHostHolders {
     }
 }
 
-impl HolderRecord {
+impl RecordedPortsAndHosts {
     fn from_endpoint_slices(objects: &Objects, service: &Key) -> Self {
         let mut record = Self::default();
         let slices = objects.endpoint_slices_of(service);

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use skiff_gateway::table::{Listener, Serves, Share, Source, host_patterns};
 
-use super::{PortAndHostHolders, PortRequest};
+use super::{PortAndHostAssignments, PortRequest};
 use crate::gateway_api::GatewayApi;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
@@ -20,9 +20,9 @@ use crate::translation::{Warnings, describe_host};
 
 /// The claims for each host pattern, in the form of [`host_patterns`]. There is one claim for each
 /// frontend and namespace, and the holder's claim comes first.
-pub(super) struct HostClaims<'a>(BTreeMap<&'a str, Vec<HostClaim<'a>>>);
+pub(super) struct HostClaims<'a>(BTreeMap<&'a str, Vec<CandidateForHostname<'a>>>);
 
-struct HostClaim<'a> {
+struct CandidateForHostname<'a> {
     frontend: &'a Key,
     /// The Ingress or route that claims the host. For a listener's claim, this is the frontend
     /// itself.
@@ -33,11 +33,11 @@ struct HostClaim<'a> {
 
 impl<'a> HostClaims<'a> {
     /// Collects the claims of all `members`, and chooses the holder of each host pattern.
-    pub(super) fn elect_host_holders(
+    pub(super) fn assign_hostnames(
         objects: &Objects,
         gateways: &GatewayApi,
         members: &[PortRequest<'a>],
-        holders: &mut PortAndHostHolders,
+        holders: &mut PortAndHostAssignments,
     ) -> Self {
         let mut hosts = Self(BTreeMap::new());
         for member in members {
@@ -45,13 +45,13 @@ impl<'a> HostClaims<'a> {
                 .port
                 .listeners()
                 .iter()
-                .for_each(|listener| hosts.add_listener_claims(*member, listener));
+                .for_each(|listener| hosts.add_hostnames_of_listener(*member, listener));
         }
         let created = |key: &Key| objects.get(key).map(|object| object.created);
         for (pattern, claims) in &mut hosts.0 {
             let item = ["@", *pattern].concat();
             if let [only] = &claims[..] {
-                holders.grant_to_frontend(only.frontend, &item, false);
+                holders.assign_port_or_host(only.frontend, &item, false);
                 continue;
             }
             let namespace_item = |object: &Key| format!("{item}/{}", object.namespace);
@@ -60,7 +60,7 @@ impl<'a> HostClaims<'a> {
             let oldest_claim = route_claims.min_by_key(|claim| created(&claim.object));
             let oldest_route = oldest_claim.map(|claim| claim.object.clone());
             claims.sort_by_cached_key(|claim| {
-                let HostClaim { frontend, object, .. } = claim;
+                let CandidateForHostname { frontend, object, .. } = claim;
                 let yields_to = |route: &Key| {
                     !gateways.reserves_host_against(frontend, pattern, &route.namespace)
                 };
@@ -71,9 +71,11 @@ impl<'a> HostClaims<'a> {
                     !claim.is_route() && oldest_route.as_ref().is_some_and(yields_to),
                     frontends
                         .iter()
-                        .map(|candidate| holders.rank_frontend(candidate, &namespace_item(object)))
+                        .map(|candidate| {
+                            holders.rank_for_port_or_host(candidate, &namespace_item(object))
+                        })
                         .min(),
-                    holders.rank_frontend(frontend, &item),
+                    holders.rank_for_port_or_host(frontend, &item),
                     holders.rank_namespace(&describe_host(pattern), &object.namespace),
                     created(object).max(gateway),
                     object.clone(),
@@ -83,10 +85,12 @@ impl<'a> HostClaims<'a> {
             claims.retain(|claim| seen.insert((claim.frontend, claim.object.namespace.clone())));
             let holder = &claims[0];
             let is_contested = frontends.len() > 1;
-            holders.grant_to_frontend(holder.frontend, &item, is_contested);
+            holders.assign_port_or_host(holder.frontend, &item, is_contested);
             if is_contested && holder.is_route() {
-                holders.grant_to_frontend(holder.frontend, &namespace_item(&holder.object), true);
-                if waiting_route_claims(claims).any(|claim| claim.object.kind == Kind::Ingress) {
+                holders.assign_port_or_host(holder.frontend, &namespace_item(&holder.object), true);
+                if routes_waiting_for_hostname(claims)
+                    .any(|claim| claim.object.kind == Kind::Ingress)
+                {
                     holders.reserve_host_for_namespace(
                         &describe_host(pattern),
                         &holder.object.namespace,
@@ -98,17 +102,21 @@ impl<'a> HostClaims<'a> {
     }
 
     /// For each host pattern, decides which of the `members` of one port receives the requests.
-    pub(super) fn receivers_by_pattern(
+    pub(super) fn plan_dispatch_by_host_pattern(
         &self,
         members: &[PortRequest<'_>],
     ) -> Vec<(&'a str, Share)> {
-        let share = |pattern: &str, holder: &HostClaim<'_>| {
+        let share = |pattern: &str, holder: &CandidateForHostname<'_>| {
             let near = listening_member_index(members, holder.frontend, pattern)
-                .or_else(|| self.find_receiver(members, pattern, false));
+                .or_else(|| self.find_index_serving_host_pattern(members, pattern, false));
             let is_wildcard = pattern.starts_with('.');
             Share::new(
                 near,
-                if is_wildcard { self.find_receiver(members, pattern, true) } else { near },
+                if is_wildcard {
+                    self.find_index_serving_host_pattern(members, pattern, true)
+                } else {
+                    near
+                },
             )
         };
         self.0.iter().map(|(&pattern, claims)| (pattern, share(pattern, &claims[0]))).collect()
@@ -117,8 +125,8 @@ impl<'a> HostClaims<'a> {
     /// Finds a host for which `frontend` has a route, but which another frontend holds. Returns the
     /// object that holds this host.
     pub(super) fn competing_holder(&self, frontend: &Key) -> Option<&Key> {
-        let has_waiting_route = |claims: &&Vec<HostClaim<'a>>| {
-            waiting_route_claims(claims).any(|claim| claim.frontend == frontend)
+        let has_waiting_route = |claims: &&Vec<CandidateForHostname<'a>>| {
+            routes_waiting_for_hostname(claims).any(|claim| claim.frontend == frontend)
         };
         let claims = self.0.values().find(has_waiting_route)?;
         Some(&claims[0].object)
@@ -127,7 +135,7 @@ impl<'a> HostClaims<'a> {
     /// Adds warnings to both objects if two frontends claim the same host, or if a host lies within
     /// a wildcard of another frontend and namespace.
     pub(super) fn warn_about_conflicts(&self, warnings: &mut Warnings) {
-        let mut notify = |affected: &[&HostClaim<'_>], message: String| {
+        let mut notify = |affected: &[&CandidateForHostname<'_>], message: String| {
             for claim in affected {
                 let problem = Problem::new("HostConflict", &*message);
                 warnings.entry(claim.object.clone()).or_default().push(problem);
@@ -139,14 +147,16 @@ impl<'a> HostClaims<'a> {
                 let host = describe_host(pattern);
                 format!("{} serves {host} on ports 80 and 443 of the nodes", holder.object)
             };
-            for waiting in waiting_route_claims(claims) {
+            for waiting in routes_waiting_for_hostname(claims) {
                 let outcome = "takes over when the current holder gives up the host";
                 notify(
                     &[holder, waiting],
                     format!("{}; {} {outcome}", describe_holder(), waiting.object),
                 );
             }
-            let wider = self.covering_claims(pattern, false).find(|(wider, _)| wider != pattern);
+            let wider = self
+                .candidates_matching_host_pattern(pattern, false)
+                .find(|(wider, _)| wider != pattern);
             if let Some((wider, other)) = wider
                 && (other.is_route() || !wider.is_empty())
                 && other.frontend != holder.frontend
@@ -165,7 +175,7 @@ impl<'a> HostClaims<'a> {
         }
     }
 
-    fn add_listener_claims(&mut self, member: PortRequest<'a>, listener: &'a Listener) {
+    fn add_hostnames_of_listener(&mut self, member: PortRequest<'a>, listener: &'a Listener) {
         let listener_host = listener.hostname.trim_start_matches('*');
         let mut add = |host: &'a str, source: Option<&Source>, single_label: bool| {
             // One of the two host patterns covers the other, so the longer pattern is the more
@@ -176,7 +186,7 @@ impl<'a> HostClaims<'a> {
             if claims.last().is_none_or(|last| last.frontend != member.key || last.object != object)
             {
                 let is_shallow = single_label && pattern.starts_with('.');
-                claims.push(HostClaim {
+                claims.push(CandidateForHostname {
                     frontend: member.key,
                     object,
                     is_single_label_wildcard: is_shallow,
@@ -206,38 +216,39 @@ impl<'a> HostClaims<'a> {
     /// If the holder does not listen for the pattern on this port, another frontend may serve it
     /// instead. That frontend must be in the holder's namespace, or have only routes of the
     /// holder's namespace for the pattern.
-    fn find_receiver(
+    fn find_index_serving_host_pattern(
         &self,
         members: &[PortRequest<'_>],
         pattern: &str,
         is_deep: bool,
     ) -> Option<usize> {
-        let (held, holder) = self.covering_claims(pattern, is_deep).next()?;
+        let (held, holder) = self.candidates_matching_host_pattern(pattern, is_deep).next()?;
         // Consider only the most specific claim of each frontend, because the frontend would serve
         // the request with that claim.
         let mut seen = HashSet::new();
         let is_in_holder_namespace =
-            |claim: &HostClaim<'_>| claim.object.namespace == holder.object.namespace;
-        let mut substitutes = self.covering_claims(pattern, is_deep).filter(|&(wider, claim)| {
-            let mut frontend_claims =
-                self.0[wider].iter().filter(|other| other.frontend == claim.frontend);
-            seen.insert(claim.frontend)
-                && (held.is_empty()
-                    || claim.frontend.namespace == holder.frontend.namespace
-                    || (is_in_holder_namespace(claim)
-                        && frontend_claims
-                            .all(|other| is_in_holder_namespace(other) || !other.is_route())))
-        });
+            |claim: &CandidateForHostname<'_>| claim.object.namespace == holder.object.namespace;
+        let mut substitutes =
+            self.candidates_matching_host_pattern(pattern, is_deep).filter(|&(wider, claim)| {
+                let mut frontend_claims =
+                    self.0[wider].iter().filter(|other| other.frontend == claim.frontend);
+                seen.insert(claim.frontend)
+                    && (held.is_empty()
+                        || claim.frontend.namespace == holder.frontend.namespace
+                        || (is_in_holder_namespace(claim)
+                            && frontend_claims
+                                .all(|other| is_in_holder_namespace(other) || !other.is_route())))
+            });
         substitutes.find_map(|(_, claim)| listening_member_index(members, claim.frontend, pattern))
     }
 
     /// Returns the claims that match the hosts of `pattern`, each with its own pattern. The most
     /// specific claim comes first.
-    fn covering_claims<'b>(
+    fn candidates_matching_host_pattern<'b>(
         &'b self,
         pattern: &'b str,
         is_deep: bool,
-    ) -> impl Iterator<Item = (&'b str, &'b HostClaim<'a>)> {
+    ) -> impl Iterator<Item = (&'b str, &'b CandidateForHostname<'a>)> {
         host_patterns(pattern).flat_map(move |wider| {
             let is_deep = is_deep || pattern[..pattern.len() - wider.len()].contains('.');
             let claims = self.0.get(wider).into_iter().flatten();
@@ -248,7 +259,7 @@ impl<'a> HostClaims<'a> {
     }
 }
 
-impl HostClaim<'_> {
+impl CandidateForHostname<'_> {
     fn is_route(&self) -> bool {
         self.object != *self.frontend
     }
@@ -266,9 +277,9 @@ fn listening_member_index(
 }
 
 /// Returns the claims of routes that wait for the host, because their frontend is not its holder.
-fn waiting_route_claims<'b, 'a>(
-    claims: &'b [HostClaim<'a>],
-) -> impl Iterator<Item = &'b HostClaim<'a>> {
+fn routes_waiting_for_hostname<'b, 'a>(
+    claims: &'b [CandidateForHostname<'a>],
+) -> impl Iterator<Item = &'b CandidateForHostname<'a>> {
     claims.iter().filter(move |claim| claim.is_route() && claim.frontend != claims[0].frontend)
 }
 

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use skiff_gateway::table::{Port, Protocol};
 
-pub(crate) use self::holders::{HOLDS, PortAndHostHolders};
+pub(crate) use self::holders::{HOLDS, PortAndHostAssignments};
 use self::hosts::HostClaims;
 use crate::gateway_api::GatewayApi;
 use crate::kind::{Key, Kind};
@@ -59,7 +59,7 @@ pub(crate) enum PortUnavailable {
 /// port for another purpose.
 #[derive(Default)]
 pub(crate) struct NodePortAssignments {
-    pub(crate) holders: PortAndHostHolders,
+    pub(crate) holders: PortAndHostAssignments,
     /// For each frontend and port name, the port that the nodes open for the frontend, or the
     /// reason why the frontend does not get that port.
     outcomes: HashMap<(Key, String), Result<Arc<Port>, PortUnavailable>>,
@@ -94,7 +94,7 @@ impl NodePortAssignments {
 
     /// Returns the shared port that has the same number as `port`, if the Service of the Ingresses
     /// forwards to the shared ports.
-    pub(crate) fn port_at_shared_address(
+    pub(crate) fn shared_port_for_ingress_service(
         &self,
         objects: &Objects,
         port: &Port,
@@ -123,8 +123,9 @@ impl NodePortAssignments {
                 let is_internal =
                     !is_shared_address && frontend.service_type(objects) == "ClusterIP";
                 let wants_ports = is_shared_address || frontend.wants_node_ports(objects);
-                let is_hidden =
-                    |port: &Port| has_shared_address && is_internal && is_shareable_by_host(port);
+                let is_hidden = |port: &Port| {
+                    has_shared_address && is_internal && is_shareable_port_80_or_443(port)
+                };
                 for port in frontend.ports.iter().filter(|port| wants_ports && !is_hidden(port)) {
                     let member =
                         PortRequest { key, port, is_closed, is_internal, is_shared_address };
@@ -140,7 +141,7 @@ impl NodePortAssignments {
         let only_frontend = first.filter(|first| members.iter().all(|member| member.key == *first));
         if only_frontend.is_none() {
             let hosts =
-                HostClaims::elect_host_holders(objects, gateways, &members, &mut self.holders);
+                HostClaims::assign_hostnames(objects, gateways, &members, &mut self.holders);
             hosts.warn_about_conflicts(warnings);
             shared.iter().for_each(|members| self.build_shared_port(&hosts, members));
         }
@@ -155,15 +156,16 @@ impl NodePortAssignments {
         requests: &[PortRequest<'a>],
     ) -> Vec<PortRequest<'a>> {
         let candidates = requests.iter().filter(|request| {
-            !request.is_closed || self.holders.is_current_holder(request.key, name)
+            !request.is_closed || self.holders.already_has_port_or_host(request.key, name)
         });
-        let holder = candidates.min_by_key(|request| self.holders.rank_frontend(request.key, name));
+        let holder =
+            candidates.min_by_key(|request| self.holders.rank_for_port_or_host(request.key, name));
         if let Some(holder) = holder {
-            self.holders.grant_to_frontend(holder.key, name, true);
+            self.holders.assign_port_or_host(holder.key, name, true);
         }
         let Some(holder) = holder.or(requests.first()) else { return Vec::new() };
         let shares = |member: &PortRequest<'_>| {
-            is_shareable_by_host(holder.port)
+            is_shareable_port_80_or_443(holder.port)
                 && (!member.is_internal || member.key == holder.key)
                 && discriminant(&holder.port.protocol) == discriminant(&member.port.protocol)
         };
@@ -192,7 +194,7 @@ impl NodePortAssignments {
             [first, ..] => first,
         };
         let parts = Vec::from_iter(members.iter().map(|member| &**member.port));
-        let shares = hosts.receivers_by_pattern(members);
+        let shares = hosts.plan_dispatch_by_host_pattern(members);
         let port = Arc::new(first.port.shared(&parts, &shares));
         for (index, member) in members.iter().enumerate().filter(|(_, member)| !member.is_closed) {
             let has_share = member.is_shared_address
@@ -222,6 +224,6 @@ pub(crate) fn is_ingress_address_shared(objects: &Objects) -> bool {
     objects.settings.flag("share-ingress-address") == Some(true)
 }
 
-fn is_shareable_by_host(port: &Port) -> bool {
+fn is_shareable_port_80_or_443(port: &Port) -> bool {
     matches!(port.number, 80 | 443) && !port.listeners().is_empty()
 }

@@ -60,7 +60,7 @@ pub(crate) struct Reachability {
 impl Reachability {
     /// Works out the addresses of a frontend from its Service and from the EndpointSlices of the
     /// gateway's pods.
-    pub(crate) fn for_frontend(
+    pub(crate) fn from_service_and_endpoint_slices(
         objects: &Objects,
         pods: &[GatewayPod],
         frontend: &Frontend,
@@ -212,7 +212,7 @@ impl WritePlanner<'_> {
             let mut live = Vec::from_iter(self.pods.iter().flat_map(|pod| {
                 pod.addresses.iter().map(|address| slice_key(&key, pod, *address))
             }));
-            live.extend(self.slices_of_predecessors(&key));
+            live.extend(self.slices_of_pods_being_replaced(&key));
             let slices = self.objects.endpoint_slices_of(&key);
             let managed_slices =
                 slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
@@ -232,7 +232,7 @@ impl WritePlanner<'_> {
     /// Returns the EndpointSlices of terminating pods on nodes whose new pod has not yet written
     /// its slice. These slices must be kept, because a node port leads only to the gateway pod on
     /// the same node.
-    fn slices_of_predecessors(&self, service: &Key) -> Vec<Key> {
+    fn slices_of_pods_being_replaced(&self, service: &Key) -> Vec<Key> {
         let lacks_slice = |pod: &&GatewayPod| {
             let mut slices = pod.addresses.iter().map(|address| slice_key(service, pod, *address));
             slices.any(|slice| self.objects.get(&slice).is_none())
@@ -315,7 +315,7 @@ impl WritePlanner<'_> {
         });
         let ownership_record = self
             .is_leader()
-            .then(|| self.model.node_ports.holders.holds_annotation_value(frontend));
+            .then(|| self.model.node_ports.holders.format_assigned_ports_and_hosts(frontend));
         let annotations: BTreeMap<String, String> =
             reasons.chain([(HOLDS.to_owned(), ownership_record.unwrap_or_default())]).collect();
         json!({

@@ -41,14 +41,14 @@ impl Condition {
     }
 
     /// Creates a condition that is `True` because of a problem, such as `Conflicted`.
-    pub(super) fn true_because_of(name: &'static str, problem: &Problem) -> Self {
+    pub(super) fn true_with_problem_as_reason(name: &'static str, problem: &Problem) -> Self {
         Self::new(name, true, problem.reason, &problem.message)
     }
 }
 
 /// An object whose status is being planned, together with the current time.
 #[derive(Clone, Copy)]
-pub(crate) struct StatusSubject<'a> {
+pub(crate) struct ObjectForStatusUpdate<'a> {
     pub(crate) key: &'a Key,
     pub(crate) object: &'a Value,
     /// The status that the object has now.
@@ -56,7 +56,7 @@ pub(crate) struct StatusSubject<'a> {
     pub(crate) now: &'a str,
 }
 
-impl StatusSubject<'_> {
+impl ObjectForStatusUpdate<'_> {
     /// Returns the list that replaces the `conditions` of `observed`.
     ///
     /// A condition keeps its `lastTransitionTime` as long as its status does not change. The

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::WritePlanner;
 use super::address::Reachability;
-use super::conditions::{Condition, StatusSubject};
+use super::conditions::{Condition, ObjectForStatusUpdate};
 use crate::gateway_api::gateway::{Gateway, parent_gateway_of};
 use crate::gateway_api::listener::Listener;
 use crate::json::Json as _;
@@ -16,7 +16,7 @@ use crate::problem::Problem;
 impl WritePlanner<'_> {
     pub(super) fn gateway_status(
         &self,
-        subject: StatusSubject<'_>,
+        subject: ObjectForStatusUpdate<'_>,
         warnings: &mut Vec<Problem>,
     ) -> Option<Value> {
         let key = subject.key;
@@ -62,12 +62,12 @@ impl WritePlanner<'_> {
         Some(json!({
             "addresses": Value::from_iter(addresses.iter().map(|ip| json!({"type": "IPAddress", "value": ip}))),
             "conditions": subject.merged_conditions(subject.observed, conditions),
-            "listeners": listener_statuses(&listeners, reach.pending.as_ref(), subject),
+            "listeners": build_listener_status_list(&listeners, reach.pending.as_ref(), subject),
             "attachedListenerSets": listener_sets.len(),
         }))
     }
 
-    pub(super) fn listener_set_status(&self, subject: StatusSubject<'_>) -> Option<Value> {
+    pub(super) fn listener_set_status(&self, subject: ObjectForStatusUpdate<'_>) -> Option<Value> {
         let parent = parent_gateway_of(subject.key, subject.object)?;
         let gateway = self.model.gateway_api.gateways.get(&parent)?;
         let listeners = self.listeners_with_route_counts(&parent, gateway, subject.key);
@@ -96,14 +96,16 @@ impl WritePlanner<'_> {
         ];
         Some(json!({
             "conditions": subject.merged_conditions(subject.observed, conditions),
-            "listeners": listener_statuses(&listeners, pending.as_ref(), subject),
+            "listeners": build_listener_status_list(&listeners, pending.as_ref(), subject),
         }))
     }
 
     fn gateway_reachability(&self, key: &Key, gateway: &Gateway) -> Reachability {
         let invalid = gateway.refused.as_ref().map(|problem| problem.with_reason("Invalid"));
         match self.model.frontend(key) {
-            Some(frontend) => Reachability::for_frontend(self.objects, self.pods, frontend),
+            Some(frontend) => {
+                Reachability::from_service_and_endpoint_slices(self.objects, self.pods, frontend)
+            }
             None => Reachability {
                 pending: invalid.or(gateway.addresses.clone().err()),
                 ..Reachability::default()
@@ -145,10 +147,10 @@ fn accepted_condition(refused: Option<&Problem>, listeners: &[(&Listener, usize)
     }
 }
 
-fn listener_statuses(
+fn build_listener_status_list(
     listeners: &[(&Listener, usize)],
     pending: Option<&Problem>,
-    subject: StatusSubject<'_>,
+    subject: ObjectForStatusUpdate<'_>,
 ) -> Value {
     let status = |&(listener, routes): &(&Listener, usize)| {
         let not_programmed = (listener.conflict.clone())
@@ -166,7 +168,7 @@ fn listener_statuses(
             listener
                 .conflict
                 .as_ref()
-                .map(|problem| Condition::true_because_of("Conflicted", problem)),
+                .map(|problem| Condition::true_with_problem_as_reason("Conflicted", problem)),
         );
         let mut observed = subject.observed["listeners"].list().iter();
         let old = observed.find(|old| old["name"] == listener.name);

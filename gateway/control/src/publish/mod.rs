@@ -20,7 +20,7 @@ use skiff_client::Event;
 use skiff_client::Severity::Warning;
 
 use self::address::{BoundPort, Reachability};
-use self::conditions::StatusSubject;
+use self::conditions::ObjectForStatusUpdate;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::model::{GatewayModel, HostPorts};
@@ -103,7 +103,7 @@ pub(super) struct WritePlanner<'a> {
 
 impl WritePlanner<'_> {
     /// Returns the writes that one object or frontend needs.
-    pub(super) fn plan_writes(&self, key: &Key) -> Vec<PlannedWrite> {
+    pub(super) fn plan_api_writes_for_object(&self, key: &Key) -> Vec<PlannedWrite> {
         let is_frontend = key.kind == Kind::Gateway || *key == Frontend::ingress_key();
         let mut writes = if is_frontend { self.plan_service_and_slices(key) } else { Vec::new() };
         let Some(stored) = self.objects.get(key).filter(|_| self.is_leader()) else {
@@ -111,7 +111,8 @@ impl WritePlanner<'_> {
         };
         let object = stored.value();
         let observed = stored.status();
-        let subject = StatusSubject { key, object: &object, observed: &observed, now: &self.now };
+        let subject =
+            ObjectForStatusUpdate { key, object: &object, observed: &observed, now: &self.now };
         let mut warnings = self.model.warnings.get(key).cloned().unwrap_or_default();
         let desired = match key.kind {
             Kind::Ingress => self.ingress_status(key, &mut warnings),

@@ -6,19 +6,19 @@ use skiff_api::mesh::LAST_SELECTORS;
 use skiff_api::messages::DOES_NOT_EXIST;
 
 use super::WritePlanner;
-use super::conditions::{Condition, StatusSubject};
+use super::conditions::{Condition, ObjectForStatusUpdate};
 use crate::gateway_api::route::RouteRules;
 use crate::json::Json as _;
 
 use crate::objects::Objects;
-use crate::policies::{TrafficPolicyPlan, has_section};
+use crate::policies::{TrafficPolicyPlan, has_listener_or_rule};
 use crate::problem::Problem;
 
 /// The maximum number of ancestors that the Gateway API allows in a policy's status.
 const MAX_ANCESTORS: usize = 16;
 
 impl WritePlanner<'_> {
-    pub(super) fn route_status(&self, subject: StatusSubject<'_>) -> Option<Value> {
+    pub(super) fn route_status(&self, subject: ObjectForStatusUpdate<'_>) -> Option<Value> {
         let desired = self.model.gateway_api.routes.get(subject.key)?.iter().map(|parent| {
             let list = route_conditions(parent.refused.as_ref(), &parent.rules);
             (subject.object["spec"]["parentRefs"][parent.index].clone(), list)
@@ -28,7 +28,7 @@ impl WritePlanner<'_> {
         )
     }
 
-    pub(super) fn backend_tls_status(&self, subject: StatusSubject<'_>) -> Option<Value> {
+    pub(super) fn backend_tls_status(&self, subject: ObjectForStatusUpdate<'_>) -> Option<Value> {
         let policy = self.model.policies.backend_tls.get(subject.key)?;
         let gateways =
             self.model.gateway_api.backend_tls_ancestors.get(subject.key).into_iter().flatten();
@@ -58,8 +58,9 @@ pub(crate) fn route_conditions(refused: Option<&Problem>, rules: &RouteRules) ->
         Condition::true_unless_problem("ResolvedRefs", rules.unresolved.as_ref()),
     ];
     let invalid = rules.invalid.as_ref().filter(|_| refused.is_none());
-    conditions
-        .extend(invalid.map(|problem| Condition::true_because_of("PartiallyInvalid", problem)));
+    conditions.extend(
+        invalid.map(|problem| Condition::true_with_problem_as_reason("PartiallyInvalid", problem)),
+    );
     conditions
 }
 
@@ -83,7 +84,7 @@ pub(crate) fn mesh_writes_status(objects: &Objects, plan: &TrafficPolicyPlan) ->
 pub(crate) fn traffic_policy_status(
     objects: &Objects,
     plan: &TrafficPolicyPlan,
-    subject: StatusSubject<'_>,
+    subject: ObjectForStatusUpdate<'_>,
     last_selectors: Option<String>,
 ) -> Value {
     let problem = match &plan.mesh {
@@ -119,7 +120,7 @@ fn traffic_policy_problem(objects: &Objects, plan: &TrafficPolicyPlan) -> Option
         } else {
             ""
         };
-        (!has_section(&object, section))
+        (!has_listener_or_rule(&object, section))
             .then(|| format!("{target} has no listener or rule {section}{effect}"))
     });
     let invalid = plan.policy.invalid.as_deref().map(|error| Problem::new("Invalid", error));
@@ -130,7 +131,7 @@ fn traffic_policy_problem(objects: &Objects, plan: &TrafficPolicyPlan) -> Option
 /// the entries is kept, because otherwise two controllers would keep reordering the list.
 pub(crate) fn merge_status_entries(
     controller: &str,
-    subject: StatusSubject<'_>,
+    subject: ObjectForStatusUpdate<'_>,
     list_name: &str,
     reference_field: &str,
     mut desired: Vec<(Value, Vec<Condition>)>,

@@ -93,7 +93,7 @@ impl Form {
 
     /// If `value` does not have this format, returns a description of a valid value. An empty value
     /// is always valid.
-    pub(super) fn expected_if_invalid(self, value: &str) -> Option<&'static str> {
+    pub(super) fn describe_format_if_value_invalid(self, value: &str) -> Option<&'static str> {
         let (is_valid, expected) = match self {
             Self::Flag => (parse_flag(value).is_some(), "true or false"),
             Self::Number => (value.parse::<u32>().is_ok(), "a whole number"),

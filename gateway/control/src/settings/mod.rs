@@ -27,7 +27,7 @@ use crate::problem::{Effect, Problem};
 /// Selects whether an Ingress gets the defaults of Skiff or those of ingress-nginx, where the two
 /// differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum IngressDefaults {
     #[default]
     Skiff,
     Nginx,
@@ -72,11 +72,11 @@ impl Settings {
     }
 
     /// Returns which defaults apply to an Ingress of `class`.
-    pub(crate) fn defaults_for_class(&self, class: Option<&str>) -> Dialect {
+    pub(crate) fn defaults_for_class(&self, class: Option<&str>) -> IngressDefaults {
         let default = self.has_nginx_defaults_annotation && class == Some("nginx");
         match self.flag("ingress-nginx-defaults").unwrap_or(default) {
-            true => Dialect::Nginx,
-            false => Dialect::Skiff,
+            true => IngressDefaults::Nginx,
+            false => IngressDefaults::Skiff,
         }
     }
 
@@ -121,15 +121,16 @@ impl Settings {
 
     /// Stores a valid setting, or adds a warning about an invalid or unsupported setting.
     fn add_or_warn(&mut self, name: &str, value: &str) {
-        let (reason, problem) =
-            match Form::for_setting(name, value).map(|form| form.expected_if_invalid(value)) {
-                Some(None) => {
-                    self.values.insert(name.to_owned(), value.to_owned());
-                    return;
-                }
-                Some(Some(expected)) => ("InvalidSetting", format!("{value:?} is not {expected}")),
-                None => ("SettingIgnored", "Skiff does not support this setting".to_owned()),
-            };
+        let (reason, problem) = match Form::for_setting(name, value)
+            .map(|form| form.describe_format_if_value_invalid(value))
+        {
+            Some(None) => {
+                self.values.insert(name.to_owned(), value.to_owned());
+                return;
+            }
+            Some(Some(expected)) => ("InvalidSetting", format!("{value:?} is not {expected}")),
+            None => ("SettingIgnored", "Skiff does not support this setting".to_owned()),
+        };
         let mut effect = Effect::Ignored;
         let mut outcome = "it has no effect";
         if keys::affects_access_control(name, value) {

@@ -102,7 +102,7 @@ impl Cluster {
             ingress_reach: &Reachability::default(),
             now,
         }
-        .plan_writes(&key(kind, path))
+        .plan_api_writes_for_object(&key(kind, path))
     }
 
     pub(crate) fn planned_status(&self, kind: Kind, path: &str) -> Value {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use http::StatusCode;
 
 use super::{FilterState, GrantedResources, external_auth, issuers};
-use crate::message::{self, Refusal, headers, truncated_sha256};
+use crate::message::{self, RequestRefusal, headers, truncated_sha256};
 use crate::request::Request;
 use crate::table::Policy;
 use crate::table::traffic::{Addresses, ApiKeys, Subrequest};
@@ -16,7 +16,7 @@ pub(super) async fn authenticate(
     policy: &Policy,
     request: &mut Request,
     grant: &mut GrantedResources,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     let Some(traffic) = &policy.traffic else {
         return check_basic_auth(state, policy, request).await;
     };
@@ -57,7 +57,7 @@ async fn check_basic_auth(
     state: &FilterState,
     policy: &Policy,
     request: &mut Request,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     if let Some(auth) = &policy.basic_auth {
         request.user =
             Some(state.verified_passwords.authenticate(auth, &request.head.headers).await?);
@@ -74,18 +74,18 @@ async fn satisfy_any_method(
     external: Option<&Subrequest>,
     request: &mut Request,
     grant: &mut GrantedResources,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     let local_result = match &policy.basic_auth {
         _ if addresses.allow_client(request.client) => Ok(()),
         Some(_) => check_basic_auth(state, policy, request).await,
-        None => Err(policy.excluded_client_refusal()),
+        None => Err(policy.reject_client_address()),
     };
     let Some(external) = external else { return local_result };
     let Err(local_refusal) = local_result else {
         // The request passed without a call to the authentication service. The backend would trust
         // these headers as coming from that service, so remove any that the client sent.
         for name in &external.service.response_headers {
-            headers::remove_all_spellings(&mut request.head.headers, name);
+            headers::remove_header_and_underscore_variants(&mut request.head.headers, name);
         }
         return Ok(());
     };
@@ -110,14 +110,17 @@ impl Addresses {
 }
 
 impl ApiKeys {
-    fn authenticate(&self, request: &mut Request) -> Result<(), Refusal> {
+    fn authenticate(&self, request: &mut Request) -> Result<(), RequestRefusal> {
         let in_header = message::header_text(&request.head.headers, &self.header)
             .map(|key| key.trim_start_matches("Bearer ").into());
         let key = in_header
             .or_else(|| message::query_parameter(&request.target, self.parameter.as_ref()?));
         let name = key.and_then(|key| self.names_by_digest.get(&truncated_sha256(key.as_bytes())));
         let Some(name) = name else {
-            return Err(Refusal::new(StatusCode::UNAUTHORIZED, "missing or unknown API key"));
+            return Err(RequestRefusal::new(
+                StatusCode::UNAUTHORIZED,
+                "missing or unknown API key",
+            ));
         };
         request.user = Some(name.clone());
         Ok(())

@@ -4,19 +4,23 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 
-use crate::message::Refusal;
+use crate::message::RequestRefusal;
 use crate::request::Request;
 use crate::table::traffic::Guards;
 
 /// Checks a request against the mutual TLS mode and the authorization rules. A rejected request
 /// always gets the same response body as in Envoy, because tutorials look for that text.
-pub(crate) fn check_access_rules(guards: Guards<'_>, request: &Request) -> Result<(), Refusal> {
+pub(crate) fn check_access_rules(
+    guards: Guards<'_>,
+    request: &Request,
+) -> Result<(), RequestRefusal> {
     let caller = request.peer.caller();
     let verdict = guards
         .admit_connection(&caller)
         .and_then(|()| guards.authorize_request(&caller, &request.head, &request.claims));
-    verdict.map_err(|denial| Refusal {
+    verdict.map_err(|denial| RequestRefusal {
         body: Some(Bytes::from_static(b"RBAC: access denied")),
-        ..Refusal::new(StatusCode::FORBIDDEN, denial).with_header(CONTENT_TYPE, "text/plain".into())
+        ..RequestRefusal::new(StatusCode::FORBIDDEN, denial)
+            .with_header(CONTENT_TYPE, "text/plain".into())
     })
 }

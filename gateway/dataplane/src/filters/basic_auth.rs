@@ -13,7 +13,7 @@ use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::Semaphore;
 
 use super::truncated_sha256;
-use crate::message::{self, Refusal};
+use crate::message::{self, RequestRefusal};
 use crate::request::ResultCache;
 use crate::table::BasicAuth;
 
@@ -29,10 +29,10 @@ impl VerifiedPasswords {
         &self,
         auth: &BasicAuth,
         headers: &HeaderMap,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, RequestRefusal> {
         self.authenticated_user(auth, headers).await.ok_or_else(|| {
             let challenge = format!("Basic realm={:?}", auth.realm);
-            Refusal::new(StatusCode::UNAUTHORIZED, "missing or wrong password")
+            RequestRefusal::new(StatusCode::UNAUTHORIZED, "missing or wrong password")
                 .with_header(http::header::WWW_AUTHENTICATE, challenge)
         })
     }

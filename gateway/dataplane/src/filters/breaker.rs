@@ -13,14 +13,14 @@ use crate::table::traffic::CircuitBreaker;
 /// The state of the circuit breakers by name. A circuit has an entry only if its last request
 /// failed.
 #[derive(Default)]
-pub(crate) struct Circuits(Mutex<HashMap<String, Circuit>>);
+pub(crate) struct CircuitBreakerStates(Mutex<HashMap<String, CircuitBreakerState>>);
 
-struct Circuit {
+struct CircuitBreakerState {
     failures: u32,
     next_trial: Instant,
 }
 
-impl Circuits {
+impl CircuitBreakerStates {
     /// Returns `true` if the circuit is closed, or if it is open and this request is the trial
     /// request of the current period.
     pub(super) fn allows_request(
@@ -30,7 +30,8 @@ impl Circuits {
         now: Instant,
     ) -> bool {
         let mut circuits = self.0.lock();
-        let is_open = |circuit: &&mut Circuit| circuit.failures >= settings.consecutive_failures;
+        let is_open =
+            |circuit: &&mut CircuitBreakerState| circuit.failures >= settings.consecutive_failures;
         let Some(open) = circuits.get_mut(name).filter(is_open) else {
             return true;
         };
@@ -60,7 +61,10 @@ impl Circuits {
             }
             circuits.insert(
                 name,
-                Circuit { failures, next_trial: skiff_clock::after(now, settings.open_for) },
+                CircuitBreakerState {
+                    failures,
+                    next_trial: skiff_clock::after(now, settings.open_for),
+                },
             );
         }
     }
@@ -79,7 +83,7 @@ mod tests {
             open_for: Duration::from_secs(5),
             max_concurrent: None,
         };
-        let circuits = Circuits::default();
+        let circuits = CircuitBreakerStates::default();
         let now = Instant::now();
         let later = skiff_clock::after(now, settings.open_for);
         for failed in [true, false, true, true] {

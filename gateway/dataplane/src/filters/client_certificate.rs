@@ -11,7 +11,7 @@ use std::sync::Arc;
 use http::{HeaderName, StatusCode};
 use rustls::{CertificateError, Error};
 
-use crate::message::{self, Refusal, headers};
+use crate::message::{self, RequestRefusal, headers};
 use crate::request::Request;
 use crate::request::certificate::{CertificateVerdict, certificate_checks, verify_chain_cached};
 use crate::table::Route;
@@ -19,11 +19,11 @@ use crate::table::traffic::ClientCertificate;
 
 /// Replaces a response that is sent before authentication, such as a snippet's, by a rejection if
 /// the client's certificate is not accepted.
-pub(super) fn reject_unless_certificate_passes(
+pub(super) fn reject_unless_client_certificate_accepted(
     route: &Route,
     request: &Request,
-    early_response: Refusal,
-) -> Refusal {
+    early_response: RequestRefusal,
+) -> RequestRefusal {
     // A plain HTTP request has no certificate, but it may still be redirected to HTTPS.
     if !request.tls && early_response.status.is_redirection() {
         return early_response;
@@ -33,7 +33,7 @@ pub(super) fn reject_unless_certificate_passes(
 
 /// Returns the response that rejects the client, or `None` if the client passes all of the route's
 /// certificate checks.
-pub(super) fn certificate_refusal(route: &Route, request: &Request) -> Option<Refusal> {
+pub(super) fn certificate_refusal(route: &Route, request: &Request) -> Option<RequestRefusal> {
     certificate_checks(route).find_map(|(policy, check)| {
         policy
             .check_client_address(request.client)
@@ -43,10 +43,10 @@ pub(super) fn certificate_refusal(route: &Route, request: &Request) -> Option<Re
 }
 
 impl ClientCertificate {
-    pub(super) fn authenticate(&self, request: &mut Request) -> Result<(), Refusal> {
+    pub(super) fn authenticate(&self, request: &mut Request) -> Result<(), RequestRefusal> {
         let verdict = self.check_certificate(request)?;
         let chain = &request.peer.certificates;
-        request.auth_results.store_result(self.authorities.id, verdict.clone());
+        request.auth_results.remember_auth_result(self.authorities.id, verdict.clone());
         for (name, variable) in [
             ("ssl-client-verify", Some("verify")),
             ("ssl-client-subject-dn", Some("s_dn")),
@@ -54,7 +54,7 @@ impl ClientCertificate {
             ("ssl-client-cert", self.is_forwarded.then_some("escaped_cert")),
         ] {
             let name = HeaderName::from_static(name);
-            headers::remove_all_spellings(&mut request.head.headers, &name);
+            headers::remove_header_and_underscore_variants(&mut request.head.headers, &name);
             if let Some(value) =
                 variable.and_then(|variable| verdict.variable_value(chain, variable))
             {
@@ -71,16 +71,19 @@ impl ClientCertificate {
         Ok(())
     }
 
-    fn check_certificate(&self, request: &Request) -> Result<Arc<CertificateVerdict>, Refusal> {
+    fn check_certificate(
+        &self,
+        request: &Request,
+    ) -> Result<Arc<CertificateVerdict>, RequestRefusal> {
         let peer = &request.peer;
         if !peer.server_name.is_empty() && peer.server_name != request.host {
             // Browsers reuse one connection for all hosts in the server's certificate. Status 421
             // makes the browser open a separate connection for this host.
             let reason = "client certificates need a connection whose server name (SNI) is the request's \
                  host";
-            return Err(Refusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
+            return Err(RequestRefusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
         }
-        let earlier_verdict = request.auth_results.earlier_result(self.authorities.id);
+        let earlier_verdict = request.auth_results.previous_auth_result(self.authorities.id);
         let verdict = earlier_verdict
             .unwrap_or_else(|| verify_chain_cached(&self.authorities, &peer.certificates));
         match &verdict.verified {
@@ -93,15 +96,15 @@ impl ClientCertificate {
         if self.subject.as_ref().is_some_and(|pattern| !pattern.is_match(&verdict.subject)) {
             let reason =
                 "the subject of the client's certificate does not match the required pattern";
-            return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
+            return Err(RequestRefusal::new(StatusCode::FORBIDDEN, reason));
         }
         Ok(verdict)
     }
 
-    fn invalid_certificate_refusal(&self, err: &Error, request: &Request) -> Refusal {
-        let refusal = Refusal::bad_request(format!("client certificate: {err}"));
+    fn invalid_certificate_refusal(&self, err: &Error, request: &Request) -> RequestRefusal {
+        let refusal = RequestRefusal::bad_request(format!("client certificate: {err}"));
         let Some(page) = &self.error_page else { return refusal };
-        Refusal { status: StatusCode::FOUND, ..refusal }
+        RequestRefusal { status: StatusCode::FOUND, ..refusal }
             .with_header(http::header::LOCATION, request.render_url(page))
     }
 }

@@ -4,21 +4,27 @@ use http::header::{HOST, STRICT_TRANSPORT_SECURITY};
 use http::{HeaderMap, StatusCode};
 
 use super::{client_certificate, cors, snippet};
-use crate::message::Refusal;
+use crate::message::RequestRefusal;
 use crate::message::headers::is_editable;
 use crate::request::Request;
 use crate::table::{Filter, HeaderEdits, Match, PathRewrite, Redirect, Route};
 
 /// Responds to requests that need no credentials, such as CORS preflights and requests that are
 /// redirected to HTTPS. The response is returned as the error.
-pub(crate) fn respond_before_policies(route: &Route, request: &Request) -> Result<(), Refusal> {
-    check_early_response(route, request).map_err(|response| {
-        client_certificate::reject_unless_certificate_passes(route, request, response)
+pub(crate) fn answer_preflight_or_redirect(
+    route: &Route,
+    request: &Request,
+) -> Result<(), RequestRefusal> {
+    check_for_response_before_authentication(route, request).map_err(|response| {
+        client_certificate::reject_unless_client_certificate_accepted(route, request, response)
     })
 }
 
-fn check_early_response(route: &Route, request: &Request) -> Result<(), Refusal> {
-    request.check_snippet_response()?;
+fn check_for_response_before_authentication(
+    route: &Route,
+    request: &Request,
+) -> Result<(), RequestRefusal> {
+    request.stop_if_nginx_snippet_responded()?;
     for filter in &route.filters {
         match filter {
             // ACME challenges are not redirected to HTTPS, because they are validated over plain
@@ -29,13 +35,13 @@ fn check_early_response(route: &Route, request: &Request) -> Result<(), Refusal>
             {
                 let location = format!("https://{}{}", request.public_host(), request.sent_target);
                 let status = route.edit_settings().find_map(|edits| edits.https_status);
-                return Err(Refusal::redirect(
+                return Err(RequestRefusal::redirect(
                     status.unwrap_or(StatusCode::PERMANENT_REDIRECT),
                     location,
                 ));
             }
             Filter::Cors(_) if cors::is_preflight(&request.head) => {
-                return Err(Refusal::new(StatusCode::NO_CONTENT, "CORS preflight"));
+                return Err(RequestRefusal::new(StatusCode::NO_CONTENT, "CORS preflight"));
             }
             _ => {}
         }
@@ -47,7 +53,7 @@ pub(crate) fn apply_request_filter(
     filter: &Filter,
     matched: &Match,
     request: &mut Request,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     match filter {
         Filter::RequestHeaders(edits) => edit_headers(edits, &mut request.head.headers),
         Filter::RewriteHost(host) => _ = request.head.headers.insert(HOST, host.clone()),
@@ -56,15 +62,15 @@ pub(crate) fn apply_request_filter(
             request.set_path(rewritten_path(rewrite, matched, request))?
         }
         Filter::Redirect(redirect) => {
-            return Err(Refusal::redirect(
+            return Err(RequestRefusal::redirect(
                 redirect.status,
                 redirect_location(redirect, matched, request),
             ));
         }
         Filter::RedirectTo(status, url) => {
-            return Err(Refusal::redirect(*status, request.render_url(url)));
+            return Err(RequestRefusal::redirect(*status, request.render_url(url)));
         }
-        Filter::Refuse(status, reason) => return Err(Refusal::new(*status, reason)),
+        Filter::Refuse(status, reason) => return Err(RequestRefusal::new(*status, reason)),
         Filter::ResponseHeaders(_)
         | Filter::RequireHttps
         | Filter::Cors(_)

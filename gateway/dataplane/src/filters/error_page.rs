@@ -11,7 +11,7 @@ use http::header::{
 use http::{HeaderMap, Response, StatusCode};
 
 use crate::message::body::Body;
-use crate::message::{self, Refusal};
+use crate::message::{self, RequestRefusal};
 use crate::request::Request;
 use crate::table::template::TemplateVariable;
 use crate::table::traffic::Edits;
@@ -20,7 +20,7 @@ use crate::upstream;
 
 const ERROR_PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-type ResponseOrRefusal = Result<Response<Body>, Refusal>;
+type ResponseOrRefusal = Result<Response<Body>, RequestRefusal>;
 
 /// Chooses the upstream of a request. This is the default backend if that has endpoints,
 /// `route_upstream` has none, and no policy makes the request wait for an endpoint. Otherwise it is
@@ -69,7 +69,7 @@ pub(crate) async fn replace_with_error_page(
     route: &Arc<Route>,
     request: &Request,
     outcome: ResponseOrRefusal,
-) -> Refusal {
+) -> RequestRefusal {
     let mut error = match outcome {
         Err(refusal) => refusal,
         Ok(response) => {
@@ -79,7 +79,7 @@ pub(crate) async fn replace_with_error_page(
                 .filter(|(name, _)| [WWW_AUTHENTICATE, RETRY_AFTER].contains(name));
             let headers = kept_headers.map(|(name, value)| (name.clone(), value.clone())).collect();
             let reason = format!("the backend answered {}", response.status());
-            Refusal { headers, ..Refusal::new(response.status(), reason) }
+            RequestRefusal { headers, ..RequestRefusal::new(response.status(), reason) }
         }
     };
     let Some(default) = &edits.default_backend else { return error };
@@ -110,7 +110,7 @@ async fn fetch_error_page(
     route: &Arc<Route>,
     request: &Request,
     status: StatusCode,
-) -> Result<Response<Bytes>, Refusal> {
+) -> Result<Response<Bytes>, RequestRefusal> {
     let mut head = upstream::build_get_request(default, "/")?;
     head.headers = headers_for_default_backend(route, request, status);
     head.headers.insert(HOST, request.authority.clone());

@@ -11,7 +11,7 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 
 use super::GrantedResources;
-use crate::message::{self, Refusal, headers, truncated_sha256};
+use crate::message::{self, RequestRefusal, headers, truncated_sha256};
 use crate::request::{Request, ResultCache, percent_encode_all};
 use crate::table::traffic::{AuthCache, SubrequestOptions};
 use crate::table::{AuthTarget, Dialler, ExternalAuth, Variable};
@@ -36,7 +36,7 @@ pub(super) async fn authenticate(
     (auth, options): (&ExternalAuth, &SubrequestOptions),
     request: &mut Request,
     grant: &mut GrantedResources,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     let server = (&auth.upstream.name, auth.upstream.tls.as_ref().map(|tls| tls.fingerprint));
     let subrequest_settings =
         (&auth.target, &auth.request_headers, &options.method, &options.headers);
@@ -45,7 +45,7 @@ pub(super) async fn authenticate(
     let head = build_subrequest(auth, options, request)?;
     let cache_and_key =
         options.cache.as_ref().and_then(|cache| Some((cache, cache.cache_key(&head, request)?)));
-    let earlier_response = request.auth_results.earlier_result(settings_digest);
+    let earlier_response = request.auth_results.previous_auth_result(settings_digest);
     let response = match earlier_response.or_else(|| response_cache.get(cache_and_key?.1)) {
         Some(known_response) => known_response,
         None => {
@@ -59,7 +59,7 @@ pub(super) async fn authenticate(
             response
         }
     };
-    request.auth_results.store_result(settings_digest, response.clone());
+    request.auth_results.remember_auth_result(settings_digest, response.clone());
     apply_auth_response(auth, options, &response, request, grant)
 }
 
@@ -67,7 +67,7 @@ async fn send_subrequest(
     auth: &ExternalAuth,
     dialler: &Dialler,
     head: &Parts,
-) -> Result<Response<Bytes>, Refusal> {
+) -> Result<Response<Bytes>, RequestRefusal> {
     let response = upstream::fetch_whole_response(
         &auth.upstream,
         dialler,
@@ -76,17 +76,18 @@ async fn send_subrequest(
         SUBREQUEST_TIMEOUT,
     )
     .await;
-    response.map_err(|err| Refusal::internal(format!("external authentication: {}", err.reason)))
+    response
+        .map_err(|err| RequestRefusal::internal(format!("external authentication: {}", err.reason)))
 }
 
-fn next_subrequest_depth(request: &Request) -> Result<u16, Refusal> {
+fn next_auth_call_nesting_depth(request: &Request) -> Result<u16, RequestRefusal> {
     let depth = message::header_text(&request.head.headers, DEPTH_HEADER)
         .and_then(|text| text.parse().ok());
     let depth: u16 = depth.unwrap_or(0);
     if depth >= MAX_DEPTH {
         let reason = "the external authentication URL leads back to a route that itself needs external \
              authentication; serve the URL's path by a route without it";
-        return Err(Refusal::internal(reason));
+        return Err(RequestRefusal::internal(reason));
     }
     Ok(depth + 1)
 }
@@ -99,7 +100,7 @@ fn apply_auth_response(
     response: &Response<Bytes>,
     request: &mut Request,
     grant: &mut GrantedResources,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     let cookies = response.headers().get_all(SET_COOKIE).iter();
     grant.cookies.extend(cookies.map(|cookie| (cookie.clone(), options.drops_cookies_on_errors)));
     if !response.status().is_success() {
@@ -113,7 +114,7 @@ fn apply_auth_response(
         response.headers().keys().filter(|name| copies_all && is_for_backend(name.as_str()));
     for name in auth.response_headers.iter().chain(all_names) {
         // The backend trusts these headers, so any values that the client sent are removed.
-        headers::remove_all_spellings(&mut request.head.headers, name);
+        headers::remove_header_and_underscore_variants(&mut request.head.headers, name);
         for value in response.headers().get_all(name) {
             request.head.headers.append(name, value.clone());
         }
@@ -135,7 +136,7 @@ fn build_subrequest(
     auth: &ExternalAuth,
     options: &SubrequestOptions,
     request: &Request,
-) -> Result<Parts, Refusal> {
+) -> Result<Parts, RequestRefusal> {
     let mut head = match &auth.target {
         AuthTarget::Fixed(target) => upstream::build_get_request(
             &auth.upstream,
@@ -178,13 +179,13 @@ fn build_subrequest(
         ),
     ] {
         for name in names.iter().copied().map(HeaderName::from_static) {
-            headers::remove_all_spellings(&mut head.headers, &name);
+            headers::remove_header_and_underscore_variants(&mut head.headers, &name);
             head.headers.insert(name, message::header_value_or_empty(value.clone()));
         }
     }
     let mut variables = request.snippet_variables().map(Cow::Borrowed);
     for (name, text) in &options.headers {
-        headers::remove_all_spellings(&mut head.headers, name);
+        headers::remove_header_and_underscore_variants(&mut head.headers, name);
         let value = message::header_value_or_empty(match &mut variables {
             Some(variables) if !text.0.is_literal() => {
                 variables.to_mut().render(request, text, None)
@@ -196,7 +197,7 @@ fn build_subrequest(
         }
     }
     head.method = options.method.clone().unwrap_or(head.method);
-    head.headers.insert(DEPTH_HEADER, next_subrequest_depth(request)?.into());
+    head.headers.insert(DEPTH_HEADER, next_auth_call_nesting_depth(request)?.into());
     Ok(head)
 }
 
@@ -206,7 +207,7 @@ fn refusal_from_auth_response(
     options: &SubrequestOptions,
     request: &Request,
     response: &Response<Bytes>,
-) -> Refusal {
+) -> RequestRefusal {
     let status = response.status();
     let reason = format!("external authentication answered {}", response.status());
     if status == StatusCode::UNAUTHORIZED
@@ -225,15 +226,15 @@ fn refusal_from_auth_response(
             };
             url = format!("{url}{separator}{name}={return_url}");
         }
-        return Refusal::redirect(StatusCode::FOUND, url);
+        return RequestRefusal::redirect(StatusCode::FOUND, url);
     }
     if !matches!(status.as_u16(), 302 | 303 | 307 | 401 | 403 | 429) {
-        return Refusal::internal(reason);
+        return RequestRefusal::internal(reason);
     }
     let passed_names = [WWW_AUTHENTICATE, LOCATION, RETRY_AFTER, CONTENT_TYPE, CONTENT_ENCODING];
     let headers = response.headers().iter().filter(|(name, _)| passed_names.contains(name));
     let headers = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
-    Refusal { loss: None, status, reason, headers, body: Some(response.body().clone()) }
+    RequestRefusal { loss: None, status, reason, headers, body: Some(response.body().clone()) }
 }
 
 impl AuthCache {

@@ -6,11 +6,14 @@
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 
-use crate::message::{GRPC_STATUS, Refusal};
+use crate::message::{GRPC_STATUS, RequestRefusal};
 use crate::table::Policy;
 use crate::table::traffic::FaultInjection;
 
-pub(crate) async fn inject_fault(policy: &Policy, fault: &FaultInjection) -> Result<(), Refusal> {
+pub(crate) async fn inject_fault(
+    policy: &Policy,
+    fault: &FaultInjection,
+) -> Result<(), RequestRefusal> {
     let is_affected = |percent: f64| rand::random::<f64>() < percent / 100.0;
     if let Some(delay) = fault.delay.as_ref().filter(|delay| is_affected(delay.percent)) {
         tokio::time::sleep(delay.duration).await;
@@ -18,7 +21,8 @@ pub(crate) async fn inject_fault(policy: &Policy, fault: &FaultInjection) -> Res
     let Some(abort) = fault.abort.as_ref().filter(|abort| is_affected(abort.percent)) else {
         return Ok(());
     };
-    let mut refusal = Refusal::new(abort.status, format!("fault injected by {}", policy.name));
+    let mut refusal =
+        RequestRefusal::new(abort.status, format!("fault injected by {}", policy.name));
     // The body is the same as in Envoy, because tutorials look for this text.
     refusal.body = Some(Bytes::from_static(b"fault filter abort"));
     refusal.headers.extend(abort.grpc_status.map(|code| (GRPC_STATUS, code.into())));

@@ -10,7 +10,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 
 use crate::message::body::Body;
-use crate::message::{self, Refusal};
+use crate::message::{self, RequestRefusal};
 
 const TRAILERS_FLAG: u8 = 0x80;
 
@@ -36,7 +36,7 @@ impl GrpcWebCall {
         &self,
         head: &mut Parts,
         body: Body,
-    ) -> Result<Body, Refusal> {
+    ) -> Result<Body, RequestRefusal> {
         set_grpc_headers(&mut head.headers, &self.format);
         if !self.is_base64 {
             return Ok(body);
@@ -45,7 +45,7 @@ impl GrpcWebCall {
         // characters is decoded separately.
         let mut decoded = Vec::new();
         for group in body.read_to_end().await?.0.chunks(4) {
-            BASE64_STANDARD.decode_vec(group, &mut decoded).map_err(Refusal::bad_request)?;
+            BASE64_STANDARD.decode_vec(group, &mut decoded).map_err(RequestRefusal::bad_request)?;
         }
         Ok(Body::Full(decoded.into()))
     }

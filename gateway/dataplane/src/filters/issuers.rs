@@ -4,17 +4,17 @@
 use http::StatusCode;
 use http::header::AUTHORIZATION;
 
-use super::jwt::KeySets;
-use crate::message::{self, Refusal};
+use super::jwt::DownloadedJwtKeySets;
+use crate::message::{self, RequestRefusal};
 use crate::request::Request;
 use crate::table::Policy;
 
 pub(super) async fn verify_optional_token(
     issuers: &[Policy],
-    key_sets: &KeySets,
+    key_sets: &DownloadedJwtKeySets,
     request: &mut Request,
-) -> Result<(), Refusal> {
-    let mut refusal = Refusal::new(
+) -> Result<(), RequestRefusal> {
+    let mut refusal = RequestRefusal::new(
         StatusCode::UNAUTHORIZED,
         "a token would pass unverified; send at most one Authorization header, and no \
          access_token parameter",

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use skiff_panics::{Work, guard};
 
-use crate::message::{self, Refusal};
+use crate::message::{self, RequestRefusal};
 use crate::request::Request;
 use crate::table::Dialler;
 use crate::table::traffic::jwt_keys::{self, VerificationKey};
@@ -26,13 +26,13 @@ const MIN_REFRESH_PERIOD: Duration = Duration::from_secs(5);
 
 /// The downloaded JWT key sets, by the id of the source from which they were downloaded.
 #[derive(Default)]
-pub(super) struct KeySets(Mutex<HashMap<u128, Arc<KeySet>>>);
+pub(super) struct DownloadedJwtKeySets(Mutex<HashMap<u128, Arc<KeySet>>>);
 
 #[derive(Default)]
 struct KeySet {
     /// The keys of the last successful download, or the error if no download has succeeded yet. It
     /// is `None` until the first attempt has ended.
-    keys: Mutex<Option<Result<Arc<[VerificationKey]>, Refusal>>>,
+    keys: Mutex<Option<Result<Arc<[VerificationKey]>, RequestRefusal>>>,
     /// The time of the last download attempt. The mutex is locked while a download is running.
     last_attempt: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
@@ -43,20 +43,24 @@ impl JwtSettings {
     pub(super) async fn authenticate(
         &self,
         policy_digest: u128,
-        key_sets: &KeySets,
+        key_sets: &DownloadedJwtKeySets,
         request: &mut Request,
-    ) -> Result<(), Refusal> {
-        let claims = match request.auth_results.earlier_result(policy_digest) {
+    ) -> Result<(), RequestRefusal> {
+        let claims = match request.auth_results.previous_auth_result(policy_digest) {
             Some(claims) => claims,
             None => Arc::new(self.verify_token(key_sets, request).await?),
         };
         request.user = Some(message::json_to_plain_text(&claims["sub"]));
         request.claims = Value::clone(&claims);
-        request.auth_results.store_result(policy_digest, claims);
+        request.auth_results.remember_auth_result(policy_digest, claims);
         Ok(())
     }
 
-    async fn verify_token(&self, key_sets: &KeySets, request: &Request) -> Result<Value, Refusal> {
+    async fn verify_token(
+        &self,
+        key_sets: &DownloadedJwtKeySets,
+        request: &Request,
+    ) -> Result<Value, RequestRefusal> {
         let headers = &request.head.headers;
         let token = message::authorization_credentials(headers, "Bearer")
             .or_else(|| message::cookie(headers, self.cookie.as_ref()?));
@@ -73,7 +77,7 @@ impl JwtSettings {
         let method = request.head.method.as_str();
         if let Some(unmet) = self.required.iter().find(|required| !required.is_met(&claims, method))
         {
-            return Err(Refusal::new(
+            return Err(RequestRefusal::new(
                 StatusCode::FORBIDDEN,
                 format!("the token's claim {} lacks a required value", unmet.claim),
             ));
@@ -81,7 +85,7 @@ impl JwtSettings {
         Ok(claims)
     }
 
-    fn check_standard_claims(&self, claims: &Value, now: f64) -> Result<(), Refusal> {
+    fn check_standard_claims(&self, claims: &Value, now: f64) -> Result<(), RequestRefusal> {
         // A missing time claim is accepted, but a time claim that is not a number is rejected.
         let fails = |claim, test: &dyn Fn(f64) -> bool| {
             claims.get(claim).is_some_and(|time: &Value| time.as_f64().is_none_or(test))
@@ -124,8 +128,9 @@ impl ClaimRequirement {
     }
 }
 
-fn unauthorized_refusal(reason: &str) -> Refusal {
-    Refusal::new(StatusCode::UNAUTHORIZED, reason).with_header(WWW_AUTHENTICATE, "Bearer".into())
+fn unauthorized_refusal(reason: &str) -> RequestRefusal {
+    RequestRefusal::new(StatusCode::UNAUTHORIZED, reason)
+        .with_header(WWW_AUTHENTICATE, "Bearer".into())
 }
 
 fn claim_has_any_value(claim: &Value, wanted: &[String]) -> bool {
@@ -135,7 +140,7 @@ fn claim_has_any_value(claim: &Value, wanted: &[String]) -> bool {
         .any(|value| !value.is_null() && wanted.contains(&message::json_to_plain_text(value)))
 }
 
-impl KeySets {
+impl DownloadedJwtKeySets {
     /// Returns the token's claims, or `None` if no key from `source` verifies the token. Fails if
     /// the keys cannot be downloaded.
     async fn verify_with_downloaded_keys(
@@ -143,7 +148,7 @@ impl KeySets {
         source: &JwksSource,
         dialler: &Dialler,
         token: &str,
-    ) -> Result<Option<Value>, Refusal> {
+    ) -> Result<Option<Value>, RequestRefusal> {
         let fence_id = source.upstream.endpoints.fence().map_or(0, |fence| fence.id());
         let key_set = self.0.lock().entry(source.id ^ fence_id).or_default().clone();
         let known_keys = key_set.current_keys().ok();
@@ -158,7 +163,10 @@ impl KeySets {
         // running, wait for it.
         drop(key_set.last_attempt.lock().await);
         let keys = key_set.current_keys().map_err(|cause| {
-            Refusal::unavailable(format!("cannot get keys from {}: {}", source.url, cause.reason))
+            RequestRefusal::unavailable(format!(
+                "cannot get keys from {}: {}",
+                source.url, cause.reason
+            ))
         })?;
         // If the keys have not changed, they have already failed to verify this token.
         if known_keys.is_some_and(|known_keys| Arc::ptr_eq(&known_keys, &keys)) {
@@ -169,11 +177,11 @@ impl KeySets {
 }
 
 impl KeySet {
-    fn current_keys(&self) -> Result<Arc<[VerificationKey]>, Refusal> {
+    fn current_keys(&self) -> Result<Arc<[VerificationKey]>, RequestRefusal> {
         self.keys
             .lock()
             .clone()
-            .unwrap_or_else(|| Err(Refusal::unavailable("the keys are not downloaded yet")))
+            .unwrap_or_else(|| Err(RequestRefusal::unavailable("the keys are not downloaded yet")))
     }
 
     /// Starts a download of the keys, unless one is running or the last attempt was less than
@@ -201,7 +209,7 @@ impl KeySet {
 async fn download_keys(
     JwksSource { upstream, target, .. }: &JwksSource,
     dialler: &Dialler,
-) -> Result<Arc<[VerificationKey]>, Refusal> {
+) -> Result<Arc<[VerificationKey]>, RequestRefusal> {
     let head = upstream::build_get_request(upstream, target)?;
     let response = upstream::fetch_whole_response(
         upstream,
@@ -212,7 +220,10 @@ async fn download_keys(
     )
     .await?;
     if !response.status().is_success() {
-        return Err(Refusal::bad_gateway(format!("the key server answered {}", response.status())));
+        return Err(RequestRefusal::bad_gateway(format!(
+            "the key server answered {}",
+            response.status()
+        )));
     }
-    Ok(VerificationKey::from_jwks(response.body()).map_err(Refusal::bad_gateway)?.into())
+    Ok(VerificationKey::from_jwks(response.body()).map_err(RequestRefusal::bad_gateway)?.into())
 }

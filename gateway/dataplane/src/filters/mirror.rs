@@ -42,7 +42,7 @@ pub(crate) fn mirror_request(
                 // The mesh proxy sends the copy with the HTTP version that the client used.
                 upstream.http2 = head.version == http::Version::HTTP_2;
             }
-            body = body.tee(mirror_sender(request, upstream, head));
+            body = body.tee(callback_that_sends_to_mirror(request, upstream, head));
         }
     }
     let mirror = route.edit_settings().find_map(|edits| edits.mirror.as_ref());
@@ -52,7 +52,9 @@ pub(crate) fn mirror_request(
     };
     let mut variables = request.snippet_variables_or_new(route);
     let mut head = request.head.clone();
-    let Ok(target) = variables.render_target(request, &mirror.target).parse() else { return body };
+    let Ok(target) = variables.render_path_and_query(request, &mirror.target).parse() else {
+        return body;
+    };
     head.uri = target;
     head.headers.insert(
         HOST,
@@ -61,10 +63,10 @@ pub(crate) fn mirror_request(
     head.headers.insert(MIRRORED_HEADER, 1_u16.into());
     if mirror.omits_body {
         head.headers.remove(CONTENT_LENGTH);
-        mirror_sender(request, mirror.upstream.clone(), head)(Bytes::new());
+        callback_that_sends_to_mirror(request, mirror.upstream.clone(), head)(Bytes::new());
         return body;
     }
-    body.tee(mirror_sender(request, mirror.upstream.clone(), head))
+    body.tee(callback_that_sends_to_mirror(request, mirror.upstream.clone(), head))
 }
 
 /// Adds `-shadow` to the name in the `Host` header, so that `web:80` becomes `web-shadow:80`.
@@ -79,7 +81,7 @@ fn add_shadow_suffix(head: &mut Parts) {
 
 /// Returns a callback that takes the request body and sends the copy in the background. The copy is
 /// dropped if too many copies are in flight.
-fn mirror_sender(
+fn callback_that_sends_to_mirror(
     request: &Request,
     upstream: Upstream,
     mut head: Parts,

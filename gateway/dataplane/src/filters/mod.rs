@@ -39,7 +39,7 @@ use tokio::sync::mpsc;
 
 use crate::message::body::BodyError;
 use crate::message::headers::underscores_to_dashes;
-use crate::message::{Refusal, truncated_sha256};
+use crate::message::{RequestRefusal, truncated_sha256};
 use crate::peers::Peers;
 use crate::request::Request;
 use crate::table::traffic::{Attribute, CircuitBreaker, Guards, Traffic};
@@ -52,11 +52,11 @@ pub(crate) struct FilterState {
     scale_tx: Option<mpsc::Sender<Scale>>,
     pub(crate) counters: rate_limit::Counters,
     pub(crate) cache: cache::Cache,
-    pub(crate) circuits: breaker::Circuits,
+    pub(crate) circuits: breaker::CircuitBreakerStates,
     pub(crate) sleepers: scale::IdleTimers,
     slots: slots::ConcurrencySlots,
     verified_passwords: basic_auth::VerifiedPasswords,
-    key_sets: jwt::KeySets,
+    key_sets: jwt::DownloadedJwtKeySets,
     auth_responses: external_auth::AuthResponseCache,
 }
 
@@ -94,13 +94,13 @@ pub(crate) async fn apply_policies_and_filters(
     body_bytes: u64,
     request: &mut Request,
     grant: &mut GrantedResources,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     snippet::edit_client_headers(request);
     // Authorization rules apply to the authenticated request. If authentication cannot change their
     // result, the rules are checked first, so that rejected clients do not use up any limit.
     let guards = Guards(policies.gateway);
     let authenticates_first =
-        guards.uses_attribute(|attribute| policies.authentication_sets(attribute));
+        guards.uses_attribute(|attribute| policies.is_set_by_authentication(attribute));
     if !authenticates_first {
         authorization::check_access_rules(guards, request)?;
     }
@@ -143,7 +143,7 @@ async fn enforce_limits_and_authenticate(
     policy: &Policy,
     request: &mut Request,
     grant: &mut GrantedResources,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     let limits_apply = request.auth_results.is_first_check()
         && !policy.unlimited.iter().any(|range| range.contains(&request.client));
     if let Some(limit) = policy.max_concurrent_per_client.filter(|_| limits_apply) {
@@ -167,21 +167,21 @@ async fn enforce_limits_and_authenticate(
 
 impl Policy {
     /// Rejects the request with status 500 if the policy is invalid and so cannot be enforced.
-    pub(crate) fn check_valid(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_valid(&self) -> Result<(), RequestRefusal> {
         match &self.invalid {
-            Some(cause) => Err(Refusal::internal(format!("{}: {cause}", self.name))),
+            Some(cause) => Err(RequestRefusal::internal(format!("{}: {cause}", self.name))),
             None => Ok(()),
         }
     }
 
     /// Rejects the client if the policy is invalid, or if its `allow` and `deny` lists exclude the
     /// client's address.
-    pub(crate) fn check_client_address(&self, client: IpAddr) -> Result<(), Refusal> {
+    pub(crate) fn check_client_address(&self, client: IpAddr) -> Result<(), RequestRefusal> {
         self.check_valid()?;
         let is_listed_in =
             |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
         if is_listed_in(&self.deny) || !(self.allow.is_empty() || is_listed_in(&self.allow)) {
-            return Err(self.excluded_client_refusal());
+            return Err(self.reject_client_address());
         }
         Ok(())
     }
@@ -198,7 +198,7 @@ impl Policy {
 
     /// Lists the features that the policy uses, separated by commas, for the explanation of a
     /// route.
-    pub(crate) fn describe_features(&self) -> String {
+    pub(crate) fn list_enabled_policy_features(&self) -> String {
         let has = |setting: fn(&Traffic) -> bool| self.traffic.as_deref().is_some_and(setting);
         let settings = [
             (self.invalid.is_some(), "invalid"),
@@ -247,12 +247,15 @@ impl Policy {
             .join(", ")
     }
 
-    fn excluded_client_refusal(&self) -> Refusal {
-        Refusal::new(StatusCode::FORBIDDEN, format!("{} excludes the client's address", self.name))
+    fn reject_client_address(&self) -> RequestRefusal {
+        RequestRefusal::new(
+            StatusCode::FORBIDDEN,
+            format!("{} excludes the client's address", self.name),
+        )
     }
 
-    fn over_limit_refusal(&self, kind: &str) -> Refusal {
-        Refusal::new(
+    fn over_limit_refusal(&self, kind: &str) -> RequestRefusal {
+        RequestRefusal::new(
             self.limit_status.unwrap_or(StatusCode::TOO_MANY_REQUESTS),
             format!("the request exceeds the {kind} limit of {}", self.name),
         )
@@ -284,7 +287,7 @@ impl<'a> Policies<'a> {
 
     /// Returns whether authentication sets the attribute. Authentication sets the claims of a
     /// token, and the headers that are copied from the response of an authentication service.
-    fn authentication_sets(self, attribute: &Attribute) -> bool {
+    fn is_set_by_authentication(self, attribute: &Attribute) -> bool {
         let Attribute::Header(name) = attribute else { return attribute.needs_token() };
         let services = self.traffic_settings().flat_map(|traffic| &traffic.access.external);
         let mut copied_headers = services.flat_map(|external| &external.service.response_headers);
@@ -319,22 +322,22 @@ impl FilterState {
 
     /// Rejects the request with status 503 if the circuit has too many concurrent requests, or if
     /// it is open.
-    pub(crate) fn pass_circuit_breaker(
+    pub(crate) fn check_circuit_breaker(
         &self,
         circuit: &str,
         settings: &CircuitBreaker,
         grant: &mut GrantedResources,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         if let Some(limit) = settings.max_concurrent {
             let slot = self.slots.try_acquire(circuit.to_owned(), limit);
             let reason = || format!("circuit {circuit} is full: it has reached maxConcurrent");
-            grant.slots.push(slot.ok_or_else(|| Refusal::unavailable(reason()))?);
+            grant.slots.push(slot.ok_or_else(|| RequestRefusal::unavailable(reason()))?);
         }
         if self.circuits.allows_request(circuit, settings, Instant::now()) {
             return Ok(());
         }
         let reason = format!("circuit {circuit} is open because earlier requests failed");
-        Err(Refusal::unavailable(reason))
+        Err(RequestRefusal::unavailable(reason))
     }
 }
 

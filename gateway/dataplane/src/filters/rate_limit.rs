@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{FilterState, GrantedResources};
-use crate::message::{Refusal, truncated_sha256};
+use crate::message::{RequestRefusal, truncated_sha256};
 use crate::request::Request;
 use crate::table::{Policy, RateLimit};
 
@@ -42,9 +42,9 @@ pub(crate) struct Verdict {
 }
 
 #[derive(Default)]
-pub(crate) struct Counters(Mutex<HashMap<u128, Counter>>);
+pub(crate) struct Counters(Mutex<HashMap<u128, RateLimitCounter>>);
 
-struct Counter {
+struct RateLimitCounter {
     /// For a fixed window, the end of the window. For a token bucket, the time at which the bucket
     /// is full again.
     expires: Instant,
@@ -57,7 +57,7 @@ pub(super) async fn enforce_rate_limits(
     applies: &(dyn Fn(&RateLimit) -> bool + Sync),
     request: &Request,
     grant: &mut GrantedResources,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     for (position, limit) in policy.rate_limits.iter().enumerate() {
         if !applies(limit) {
             continue;
@@ -67,7 +67,8 @@ pub(super) async fn enforce_rate_limits(
             format!("{} {position} {per:?} {burst:?} {}", policy.name, request.render(key))
                 .as_bytes(),
         );
-        let verdict = count_at_owner(state, &Take { key, requests, per, burst }).await;
+        let verdict =
+            count_request_at_responsible_gateway(state, &Take { key, requests, per, burst }).await;
         if grant.quota.is_none_or(|quota| verdict.remaining <= quota.remaining) {
             grant.quota = Some(verdict);
         }
@@ -82,7 +83,10 @@ pub(super) async fn enforce_rate_limits(
 
 /// Counts a request on the gateway that owns the counter. If this gateway is the owner, or if two
 /// calls fail, the request is counted locally.
-async fn count_at_owner(state: &FilterState, count_request: &Take) -> Verdict {
+async fn count_request_at_responsible_gateway(
+    state: &FilterState,
+    count_request: &Take,
+) -> Verdict {
     for _ in 0..2 {
         if let Some(owner) = state.peers.remote_owner_of_key(count_request.key)
             && let Some(verdict) =
@@ -91,16 +95,17 @@ async fn count_at_owner(state: &FilterState, count_request: &Take) -> Verdict {
             return verdict;
         }
     }
-    state.counters.count_and_decide(count_request, Instant::now())
+    state.counters.count_request_against_limit(count_request, Instant::now())
 }
 
 impl Counters {
-    pub(crate) fn count_and_decide(&self, request: &Take, now: Instant) -> Verdict {
+    pub(crate) fn count_request_against_limit(&self, request: &Take, now: Instant) -> Verdict {
         let mut counters = self.0.lock();
         if counters.len() >= counters.capacity().min(MAX_COUNTERS) {
             evict_counters(&mut counters, now);
         }
-        let counter = counters.entry(request.key).or_insert(Counter { expires: now, used: 0 });
+        let counter =
+            counters.entry(request.key).or_insert(RateLimitCounter { expires: now, used: 0 });
         let period = request.per.min(MAX_PERIOD);
         let time_left = counter.expires.saturating_duration_since(now);
         let (limit, used, expires_in, reset) = match request.burst {
@@ -118,7 +123,8 @@ impl Counters {
         };
         let allowed = used < limit;
         if allowed {
-            *counter = Counter { expires: skiff_clock::after(now, expires_in), used: used + 1 };
+            *counter =
+                RateLimitCounter { expires: skiff_clock::after(now, expires_in), used: used + 1 };
         }
         let remaining = limit.saturating_sub(used).saturating_sub(1);
         Verdict { allowed, limit, remaining, reset_seconds: reset.as_secs_f64().ceil() as u64 }
@@ -128,7 +134,7 @@ impl Counters {
 /// Removes expired counters, and then the least used ones if there are still too many. It leaves
 /// half of the map free, so that this clean-up is rare and its average cost per request is
 /// constant.
-fn evict_counters(counters: &mut HashMap<u128, Counter>, now: Instant) {
+fn evict_counters(counters: &mut HashMap<u128, RateLimitCounter>, now: Instant) {
     counters.retain(|_, counter| counter.expires > now);
     let mut max_evicted_count = 1_u64;
     while let excess @ 1.. = counters.len().saturating_sub(MAX_COUNTERS / 2) {
@@ -163,7 +169,10 @@ mod tests {
                 (0..20)
                     .filter(|_| {
                         counters
-                            .count_and_decide(&request, start + Duration::from_secs(second))
+                            .count_request_against_limit(
+                                &request,
+                                start + Duration::from_secs(second),
+                            )
                             .allowed
                     })
                     .count()
@@ -178,7 +187,10 @@ mod tests {
         let now = Instant::now();
         let is_allowed = |key| {
             counters
-                .count_and_decide(&Take { key, requests: 2, per: MAX_PERIOD, burst: None }, now)
+                .count_request_against_limit(
+                    &Take { key, requests: 2, per: MAX_PERIOD, burst: None },
+                    now,
+                )
                 .allowed
         };
         assert!(is_allowed(0) && is_allowed(0));

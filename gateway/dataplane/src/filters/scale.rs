@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{FilterState, GrantedResources};
-use crate::message::Refusal;
+use crate::message::RequestRefusal;
 use crate::table::traffic::ScaleToZero;
 use crate::table::{Port, Serves, Table, Upstream};
 
@@ -53,11 +53,11 @@ struct IdleTimer {
 }
 
 struct DeploymentActivity {
-    usage: Mutex<UsageRecord>,
+    usage: Mutex<RequestAndScalingActivity>,
     requested: Notify,
 }
 
-struct UsageRecord {
+struct RequestAndScalingActivity {
     open_requests: usize,
     last_request: Instant,
     last_scale_up: Option<Instant>,
@@ -91,7 +91,7 @@ impl IdleTimers {
                 Some(existing) if existing.idle_after == idle => continue,
                 Some(existing) => existing.activity.clone(),
                 None => Arc::new(DeploymentActivity {
-                    usage: Mutex::new(UsageRecord {
+                    usage: Mutex::new(RequestAndScalingActivity {
                         open_requests: 0,
                         last_request: Instant::now(),
                         last_scale_up: None,
@@ -118,7 +118,7 @@ impl IdleTimers {
         settings: &ScaleToZero,
         upstream: &Upstream,
         grant: &mut GrantedResources,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let name = &settings.deployment;
         let Some(activity) = self.0.lock().get(name).map(|timer| timer.activity.clone()) else {
             return Ok(());
@@ -139,20 +139,20 @@ impl IdleTimers {
         }
         if open_requests <= MAX_WAITING_REQUESTS {
             let ready = timeout(settings.wait, upstream.endpoints.ready());
-            let _ = self.keep_awake_during(state, settings, upstream, ready).await;
+            let _ = self.keep_deployment_scaled_up_during(state, settings, upstream, ready).await;
         }
         // Reject the request only if there is no endpoint at all. A terminating pod is better than
         // none.
         if upstream.endpoints.get().is_empty() {
             let reason = format!("Deployment {}/{} has no ready pod yet", name.0, name.1);
-            return Err(Refusal::unavailable(reason));
+            return Err(RequestRefusal::unavailable(reason));
         }
         Ok(())
     }
 
     /// Runs `work`. While `work` is running, this scales the Deployment up whenever it has no ready
     /// endpoint.
-    pub(crate) async fn keep_awake_during<T>(
+    pub(crate) async fn keep_deployment_scaled_up_during<T>(
         &self,
         state: &FilterState,
         settings: &ScaleToZero,

@@ -9,14 +9,14 @@ use http::{HeaderMap, HeaderName, StatusCode};
 
 use crate::message::headers::is_editable;
 use crate::message::{self, headers};
-use crate::request::{Request, SnippetVariables};
+use crate::request::{NginxVariables, Request};
 use crate::table::snippet::{
     BlockSettings, HeaderAction, HeaderEdit, ReplacementRule, SearchPattern,
 };
 
 struct HeaderEditor<'a> {
     request: &'a mut Request,
-    variables: &'a mut SnippetVariables,
+    variables: &'a mut NginxVariables,
     lines: &'a [Arc<BlockSettings>],
 }
 
@@ -97,10 +97,11 @@ fn with_header_editor(request: &mut Request, action: impl FnOnce(HeaderEditor<'_
     }
 }
 
-fn edit_request_headers(request: &mut Request, is_input: bool) {
+fn edit_request_headers(request: &mut Request, is_before_authentication: bool) {
     with_header_editor(request, |HeaderEditor { request, variables, lines }| {
-        for header in
-            lines.iter().flat_map(|block| if is_input { &block.input } else { &block.request })
+        for header in lines
+            .iter()
+            .flat_map(|block| if is_before_authentication { &block.input } else { &block.request })
         {
             let value = variables.render(request, &header.value, None);
             let client_value = message::joined_header_values(&variables.headers, &header.name);
@@ -115,7 +116,7 @@ fn edit_request_headers(request: &mut Request, is_input: bool) {
                 && (value.is_empty() || client_value.is_some_and(|text| value.starts_with(&*text)));
             if header.name != HOST || !value.is_empty() {
                 let verb = if keeps_trusted_value { HeaderAction::Append } else { header.verb };
-                if is_input {
+                if is_before_authentication {
                     // Also edit the headers from which variables are read. `$http_NAME` must have
                     // the same value as the header, especially in `auth-cache-key`.
                     apply_header_edit(header, header.verb, value.clone(), &mut variables.headers);
@@ -144,7 +145,9 @@ fn apply_header_edit(
         (HeaderAction::Set, Some(start)) => headers::remove_where(headers, |name| {
             name.replace('_', "-").starts_with(start) && name != "host" && is_editable(name)
         }),
-        (HeaderAction::Set, None) => headers::remove_all_spellings(headers, &header.name),
+        (HeaderAction::Set, None) => {
+            headers::remove_header_and_underscore_variants(headers, &header.name)
+        }
         _ if header.name == CONTENT_TYPE && !value.is_empty() => _ = headers.remove(CONTENT_TYPE),
         (HeaderAction::Add | HeaderAction::Append, _) => {}
     }
@@ -171,12 +174,12 @@ impl HeaderEditor<'_> {
     /// header is left as it is.
     fn rewritten_header(&mut self, name: &HeaderName, text: &str) -> Option<String> {
         if name == LOCATION {
-            self.apply_first_replacement(|lines| &lines.redirects, text, false)
+            self.rewrite_by_first_matching_directive(|lines| &lines.redirects, text, false)
         } else if name == REFRESH {
             let (delay, url) = text.split_at(text.to_ascii_lowercase().find("url=")? + 4);
             Some(format!(
                 "{delay}{}",
-                self.apply_first_replacement(|lines| &lines.redirects, url, false)?
+                self.rewrite_by_first_matching_directive(|lines| &lines.redirects, url, false)?
             ))
         } else {
             (name == SET_COOKIE).then(|| self.rewritten_cookie(text))
@@ -188,12 +191,16 @@ impl HeaderEditor<'_> {
         for part in parts.iter_mut().skip(1) {
             let Some((name, value)) = part.split_once('=') else { continue };
             let new = match &*name_of_pair(name).to_ascii_lowercase() {
-                "path" => {
-                    self.apply_first_replacement(|lines| &lines.cookie_paths, value.trim(), false)
-                }
-                "domain" => {
-                    self.apply_first_replacement(|lines| &lines.cookie_domains, value.trim(), true)
-                }
+                "path" => self.rewrite_by_first_matching_directive(
+                    |lines| &lines.cookie_paths,
+                    value.trim(),
+                    false,
+                ),
+                "domain" => self.rewrite_by_first_matching_directive(
+                    |lines| &lines.cookie_domains,
+                    value.trim(),
+                    true,
+                ),
                 _ => None,
             };
             if let Some(new) = new {
@@ -201,8 +208,9 @@ impl HeaderEditor<'_> {
             }
         }
         let mut rules = self.lines.iter().rev().flat_map(|lines| &lines.cookie_flags);
-        let rule =
-            rules.find(|(name, _)| self.text_after_match(name, name_of_pair(text), true).is_some());
+        let rule = rules.find(|(name, _)| {
+            self.strip_matching_pattern(name, name_of_pair(text), true).is_some()
+        });
         for flag in rule.into_iter().flat_map(|(_, flags)| flags) {
             match parts
                 .iter_mut()
@@ -218,15 +226,16 @@ impl HeaderEditor<'_> {
 
     /// Rewrites `text` by the first matching rule, starting with the innermost block. Returns
     /// `None` if no rule matches.
-    fn apply_first_replacement(
+    fn rewrite_by_first_matching_directive(
         &mut self,
         rules: fn(&BlockSettings) -> &[ReplacementRule],
         text: &str,
         is_name: bool,
     ) -> Option<String> {
         let mut rules = self.lines.iter().rev().flat_map(|lines| rules(lines));
-        let (to, rest) = rules
-            .find_map(|rule| Some((&rule.to, self.text_after_match(&rule.from, text, is_name)?)))?;
+        let (to, rest) = rules.find_map(|rule| {
+            Some((&rule.to, self.strip_matching_pattern(&rule.from, text, is_name)?))
+        })?;
         let dot = if is_name && text.starts_with('.') { "." } else { "" };
         Some([dot, &self.variables.render(self.request, to, None), rest].concat())
     }
@@ -234,7 +243,7 @@ impl HeaderEditor<'_> {
     /// Returns the part of `text` after the match, or `None` if `search` does not match. The
     /// remainder is empty for a regular expression, and for a name (`is_name`), which must match as
     /// a whole.
-    fn text_after_match<'t>(
+    fn strip_matching_pattern<'t>(
         &mut self,
         search: &SearchPattern,
         text: &'t str,

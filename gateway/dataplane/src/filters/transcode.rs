@@ -12,9 +12,9 @@ use prost_reflect::DynamicMessage;
 use serde_json::json;
 
 use super::grpc_web::{grpc_frame, set_grpc_headers};
-use super::transform::{MAX_JSON_BYTES, describe_new_body};
+use super::transform::{MAX_JSON_BYTES, set_headers_for_new_body};
 use crate::message::body::{Body, BodyError};
-use crate::message::{self, Refusal};
+use crate::message::{self, RequestRefusal};
 use crate::table::traffic::grpc_binding::{HttpBinding, Transcoder, grpc_path, to_json};
 
 /// The HTTP status for each gRPC status code.
@@ -31,7 +31,7 @@ impl Transcoder {
         &self,
         head: &mut Parts,
         body: Body,
-    ) -> Result<(&HttpBinding, Body), Refusal> {
+    ) -> Result<(&HttpBinding, Body), RequestRefusal> {
         let candidates = self.0.iter().rev().filter(|binding| binding.matches_request(head));
         let binding = candidates.max_by_key(|binding| binding.literal_bytes);
         let binding = binding
@@ -45,7 +45,7 @@ impl Transcoder {
             .map_err(|cause| grpc_error_response(INVALID_ARGUMENT, &cause.0))?;
         let input = DynamicMessage::deserialize(binding.method.input(), input);
         let input = input.map_err(|err| grpc_error_response(INVALID_ARGUMENT, &err.to_string()))?;
-        head.uri = grpc_path(&binding.method).parse().map_err(Refusal::internal)?;
+        head.uri = grpc_path(&binding.method).parse().map_err(RequestRefusal::internal)?;
         head.method = Method::POST;
         set_grpc_headers(&mut head.headers, "");
         head.headers.remove("grpc-accept-encoding");
@@ -58,14 +58,15 @@ impl HttpBinding {
     pub(crate) async fn transcode_response(
         &self,
         response: Response<Body>,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         let (mut head, body) = response.into_parts();
-        let (body, trailers) = body.read_to_end().await.map_err(Refusal::bad_gateway)?;
+        let (body, trailers) = body.read_to_end().await.map_err(RequestRefusal::bad_gateway)?;
         let trailer = |name| {
             message::header_text(&trailers, name).or(message::header_text(&head.headers, name))
         };
-        let code = trailer("grpc-status")
-            .ok_or_else(|| Refusal::bad_gateway("the backend's response has no gRPC status"))?;
+        let code = trailer("grpc-status").ok_or_else(|| {
+            RequestRefusal::bad_gateway("the backend's response has no gRPC status")
+        })?;
         if code != "0" {
             let text =
                 percent_encoding::percent_decode_str(trailer("grpc-message").unwrap_or_default())
@@ -73,12 +74,12 @@ impl HttpBinding {
             return Err(grpc_error_response(code.parse().unwrap_or(UNKNOWN), &text));
         }
         let json = self.frames_to_json(&body).ok_or_else(|| {
-            Refusal::bad_gateway(
+            RequestRefusal::bad_gateway(
                 "the gRPC response does not fit the descriptor set, so it cannot be converted \
                  to JSON",
             )
         })?;
-        describe_new_body(&mut head.headers, "application/json");
+        set_headers_for_new_body(&mut head.headers, "application/json");
         Ok(Response::from_parts(head, Body::Full(json)))
     }
 
@@ -102,12 +103,15 @@ impl HttpBinding {
     }
 }
 
-fn grpc_error_response(code: usize, text: &str) -> Refusal {
+fn grpc_error_response(code: usize, text: &str) -> RequestRefusal {
     let status = HTTP_STATUS_BY_GRPC_CODE
         .get(code)
         .and_then(|&status| status.try_into().ok())
         .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let refusal = Refusal::new(status, text)
+    let refusal = RequestRefusal::new(status, text)
         .with_header(http::header::CONTENT_TYPE, "application/json".into());
-    Refusal { body: Some(json!({"code": code, "message": text}).to_string().into()), ..refusal }
+    RequestRefusal {
+        body: Some(json!({"code": code, "message": text}).to_string().into()),
+        ..refusal
+    }
 }

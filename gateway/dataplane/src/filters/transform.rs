@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::Policies;
 use crate::message::body::Body;
-use crate::message::{self, MalformedMessage, Refusal, headers, xml};
+use crate::message::{self, MalformedMessage, RequestRefusal, headers, xml};
 use crate::request::Request;
 use crate::table::Variable;
 use crate::table::template::TemplateVariable;
@@ -26,9 +26,9 @@ impl Policies<'_> {
         self,
         request: &mut Request,
         mut body: Body,
-    ) -> Result<Body, Refusal> {
+    ) -> Result<Body, RequestRefusal> {
         for traffic in self.traffic_settings() {
-            traffic.response.request_readable_response(&mut request.head.headers);
+            traffic.response.ask_backend_for_parsable_body(&mut request.head.headers);
             body = traffic.request.edit_request(request, body).await?;
         }
         Ok(body)
@@ -38,10 +38,10 @@ impl Policies<'_> {
         self,
         request: &Request,
         mut response: Response<Body>,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         for traffic in self.traffic_settings().rev() {
             let edited = traffic.response.edit_response_body(request, response).await;
-            response = edited.map_err(Refusal::bad_gateway)?;
+            response = edited.map_err(RequestRefusal::bad_gateway)?;
             set_headers(response.headers_mut(), traffic.response.render_headers(request));
         }
         Ok(response)
@@ -56,14 +56,14 @@ impl FixedResponse {
         policies: Policies<'_>,
         request: &mut Request,
         body: Body,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         let body = policies.transform_request(request, body).await?;
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.status;
         if let Some(template) = &self.content.body {
             let body = if self.content.ignores_body { Body::empty() } else { body };
             let body = self.content.render_from_request(template, request, body).await?;
-            describe_new_body(response.headers_mut(), template.content_type());
+            set_headers_for_new_body(response.headers_mut(), template.content_type());
             let length = http_body::Body::size_hint(&body).lower();
             response.headers_mut().insert(CONTENT_LENGTH, length.into());
             *response.body_mut() = body;
@@ -79,7 +79,7 @@ impl MessageTransform {
     }
 
     /// Edits the request headers, so that the backend sends a response that this template can read.
-    fn request_readable_response(&self, request: &mut HeaderMap) {
+    fn ask_backend_for_parsable_body(&self, request: &mut HeaderMap) {
         if self.body.is_some() {
             request.remove(ACCEPT_ENCODING);
             request.remove(RANGE);
@@ -90,13 +90,17 @@ impl MessageTransform {
         }
     }
 
-    async fn edit_request(&self, request: &mut Request, mut body: Body) -> Result<Body, Refusal> {
+    async fn edit_request(
+        &self,
+        request: &mut Request,
+        mut body: Body,
+    ) -> Result<Body, RequestRefusal> {
         let values = self.render_headers(request);
         let method = self.method.as_ref().unwrap_or(&request.head.method).clone();
         let has_body = !method.is_safe() || !http_body::Body::is_end_stream(&body);
         if let Some(template) = self.body.as_ref().filter(|_| has_body) {
             body = self.render_from_request(template, request, body).await?;
-            describe_new_body(&mut request.head.headers, template.content_type());
+            set_headers_for_new_body(&mut request.head.headers, template.content_type());
         }
         request.head.method = method;
         set_headers(&mut request.head.headers, values);
@@ -108,7 +112,7 @@ impl MessageTransform {
         template: &BodyTemplate,
         request: &Request,
         body: Body,
-    ) -> Result<Body, Refusal> {
+    ) -> Result<Body, RequestRefusal> {
         let (bytes, _) = body.read_to_end().await?;
         let original = self.parse_body(&bytes, &request.head.headers)?;
         Ok(self.render_body(template, request, &original)?)
@@ -147,7 +151,7 @@ impl MessageTransform {
             }
             body = self.render_body(template, request, &original?)?;
         }
-        describe_new_body(&mut head.headers, template.content_type());
+        set_headers_for_new_body(&mut head.headers, template.content_type());
         Ok(Response::from_parts(head, body))
     }
 
@@ -234,7 +238,7 @@ fn content_type(headers: &HeaderMap) -> &str {
 
 fn set_headers(headers: &mut HeaderMap, values: Vec<(&HeaderName, HeaderValue)>) {
     for (name, value) in values {
-        headers::remove_all_spellings(headers, name);
+        headers::remove_header_and_underscore_variants(headers, name);
         if !value.is_empty() {
             headers.insert(name, value);
         }
@@ -242,7 +246,7 @@ fn set_headers(headers: &mut HeaderMap, values: Vec<(&HeaderName, HeaderValue)>)
 }
 
 /// Sets the content type of a new body, and removes the headers that described the previous body.
-pub(super) fn describe_new_body(headers: &mut HeaderMap, content_type: &'static str) {
+pub(super) fn set_headers_for_new_body(headers: &mut HeaderMap, content_type: &'static str) {
     for name in [CONTENT_LENGTH, CONTENT_ENCODING, ETAG, TRAILER] {
         headers.remove(name);
     }

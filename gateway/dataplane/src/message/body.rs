@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, StreamBody};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 
-use super::buffer::CountedBuffer;
+use super::buffer::SizeLimitedBuffer;
 
 /// The result of polling a body for its next frame. `Ready(None)` is the end of the body.
 pub(crate) type PolledFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
@@ -111,7 +111,7 @@ impl Body {
 
     /// Reads the body and its trailers into memory.
     pub(crate) async fn read_to_end(mut self) -> Result<(Bytes, http::HeaderMap), BodyError> {
-        let mut buffer = CountedBuffer::default();
+        let mut buffer = SizeLimitedBuffer::default();
         let mut trailers = http::HeaderMap::new();
         while let Some(frame) = self.frame().await {
             match frame?.into_data() {
@@ -139,7 +139,7 @@ impl Body {
         }
         Self::Stream(Box::pin(TeeBody {
             body: self,
-            buffer: CountedBuffer::default(),
+            buffer: SizeLimitedBuffer::default(),
             max_bytes,
             done: Some(done),
         }))
@@ -273,7 +273,7 @@ impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> HttpBody for Lim
 /// A body that copies its data while it is read, and passes the complete copy to `done`.
 struct TeeBody {
     body: Body,
-    buffer: CountedBuffer,
+    buffer: SizeLimitedBuffer,
     max_bytes: usize,
     done: Option<Box<dyn FnOnce(Bytes) + Send>>,
 }
@@ -292,7 +292,7 @@ impl HttpBody for TeeBody {
             None => true,
         };
         if !copied || this.buffer.as_ref().len() > this.max_bytes {
-            this.buffer = CountedBuffer::default();
+            this.buffer = SizeLimitedBuffer::default();
         } else if frame.is_none()
             || this.body.is_end_stream()
             || this.body.size_hint().exact() == Some(0)

@@ -30,13 +30,13 @@ const STREAM_DURATION: Duration = Duration::from_secs(3);
 /// A copy of the frames that have been read from a body so far.
 #[derive(Default)]
 pub(crate) struct BodyPrefix {
-    data: CountedBuffer,
+    data: SizeLimitedBuffer,
     trailers: Option<HeaderMap>,
 }
 
 /// A body that first returns its buffered frames from memory, and then the frames that were not
 /// read yet.
-struct ResumedBody {
+struct PartlyBufferedBody {
     data: Bytes,
     trailers: Option<HeaderMap>,
     rest: Body,
@@ -97,11 +97,11 @@ impl BodyPrefix {
         if trailers.is_none() && rest.is_end_stream() {
             return Body::Full(data);
         }
-        Body::Stream(Box::pin(ResumedBody { data, trailers, rest }))
+        Body::Stream(Box::pin(PartlyBufferedBody { data, trailers, rest }))
     }
 }
 
-impl HttpBody for ResumedBody {
+impl HttpBody for PartlyBufferedBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -133,11 +133,11 @@ impl HttpBody for ResumedBody {
 /// A buffer whose bytes count toward the size limit for one body, and toward the total limit for
 /// all bodies.
 #[derive(Default)]
-pub(super) struct CountedBuffer(Vec<u8>);
+pub(super) struct SizeLimitedBuffer(Vec<u8>);
 
 static TOTAL_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-impl CountedBuffer {
+impl SizeLimitedBuffer {
     pub(super) fn push(&mut self, data: &[u8]) -> Result<(), BodyError> {
         let limit = if TOTAL_BYTES.load(Relaxed) > MAX_TOTAL_BYTES {
             SMALL_BYTES
@@ -162,13 +162,13 @@ impl CountedBuffer {
     }
 }
 
-impl Drop for CountedBuffer {
+impl Drop for SizeLimitedBuffer {
     fn drop(&mut self) {
         TOTAL_BYTES.fetch_sub(self.0.len(), Relaxed);
     }
 }
 
-impl AsRef<[u8]> for CountedBuffer {
+impl AsRef<[u8]> for SizeLimitedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }

@@ -54,7 +54,7 @@ pub(crate) fn is_editable(name: &str) -> bool {
 
 /// Removes a header, and also every header whose name differs only in `_` and `-`. CGI-style
 /// servers treat such names as equal, for example `X_User` and `X-User`.
-pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
+pub(crate) fn remove_header_and_underscore_variants(headers: &mut HeaderMap, name: &HeaderName) {
     remove_where(headers, |other| {
         underscores_to_dashes(other).eq(underscores_to_dashes(name.as_str()))
     });

@@ -57,12 +57,12 @@ pub(crate) struct BodySender<B> {
 
 /// A body that is being received on an HTTP/2 stream.
 pub(crate) struct Http2Body {
-    source: FrameSource,
+    source: Http2BodySource,
     remaining_bytes: Option<u64>,
     small_frames_in_a_row: u32,
 }
 
-enum FrameSource {
+enum Http2BodySource {
     Direct(RecvStream),
     /// The frames come from the task that runs `join_frames`.
     Joined(mpsc::Receiver<NextFrame>),
@@ -179,7 +179,7 @@ impl Http2Body {
         let left_bytes =
             super::header_text(headers, CONTENT_LENGTH).and_then(|text| text.parse().ok());
         Self {
-            source: FrameSource::Direct(stream),
+            source: Http2BodySource::Direct(stream),
             remaining_bytes: left_bytes,
             small_frames_in_a_row: 0,
         }
@@ -193,8 +193,8 @@ impl Http2Body {
         self.small_frames_in_a_row = if is_small { self.small_frames_in_a_row + 1 } else { 0 };
         if self.small_frames_in_a_row == JOIN_AFTER_FRAMES {
             let (frame_tx, frame_rx) = mpsc::channel(1);
-            if let FrameSource::Direct(stream) =
-                replace(&mut self.source, FrameSource::Joined(frame_rx))
+            if let Http2BodySource::Direct(stream) =
+                replace(&mut self.source, Http2BodySource::Joined(frame_rx))
             {
                 let name = || "small frames".to_owned();
                 tokio::spawn(guard(Work::Connection, name, join_frames(stream, frame_tx)));
@@ -252,7 +252,7 @@ impl HttpBody for Http2Body {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let next = match &mut self.source {
-            FrameSource::Direct(stream) => {
+            Http2BodySource::Direct(stream) => {
                 let next = ready!(poll_next_frame(stream, cx));
                 if let Some(data) = frame_data(&next) {
                     let _ = stream.flow_control().release_capacity(data.len());
@@ -260,14 +260,14 @@ impl HttpBody for Http2Body {
                 }
                 next
             }
-            FrameSource::Joined(frame_rx) => {
+            Http2BodySource::Joined(frame_rx) => {
                 let next = ready!(frame_rx.poll_recv(cx)).unwrap_or(Some(Err(BodyError::Broken)));
                 if frame_data(&next).is_none() && !matches!(next, Some(Err(_))) {
-                    self.source = FrameSource::Ended;
+                    self.source = Http2BodySource::Ended;
                 }
                 next
             }
-            FrameSource::Ended => None,
+            Http2BodySource::Ended => None,
         };
         Poll::Ready(match next {
             // The peer has sent its whole declared length, so the body is complete. The reset only
@@ -281,9 +281,9 @@ impl HttpBody for Http2Body {
 
     fn is_end_stream(&self) -> bool {
         match &self.source {
-            FrameSource::Direct(stream) => stream.is_end_stream(),
-            FrameSource::Joined(_) => false,
-            FrameSource::Ended => true,
+            Http2BodySource::Direct(stream) => stream.is_end_stream(),
+            Http2BodySource::Joined(_) => false,
+            Http2BodySource::Ended => true,
         }
     }
 

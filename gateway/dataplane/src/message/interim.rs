@@ -25,7 +25,7 @@ pub(crate) struct InterimResponseQueue {
 impl InterimResponseQueue {
     /// Creates a queue that also accepts `100 Continue`. Use it in a server that does not send
     /// `100 Continue` itself.
-    pub(crate) fn with_continue() -> Self {
+    pub(crate) fn forwarding_100_continue() -> Self {
         Self { accepts_100_continue: true, ..Self::default() }
     }
 

@@ -21,7 +21,7 @@ use std::borrow::Cow;
 use http::header::{AsHeaderName, CONTENT_TYPE, COOKIE, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 pub(crate) use interim::InterimResponseQueue;
-pub(crate) use refusal::{CLIENT_CLOSED, MalformedMessage, Refusal, ResponseLoss};
+pub(crate) use refusal::{CLIENT_CLOSED, MalformedMessage, NoResponseReason, RequestRefusal};
 use sha2::{Digest, Sha256};
 
 /// The maximum size of a request's head, which consists of the request line and the headers.

@@ -38,7 +38,7 @@ pub(crate) fn is_unambiguous(path: &str) -> bool {
 ///
 /// Returns `None` if a step fails, for example because `..` leaves the root, or if there are more
 /// than `MAX_READINGS` results.
-pub(crate) fn possible_interpretations(path: &str) -> Option<Vec<String>> {
+pub(crate) fn paths_a_backend_may_see(path: &str) -> Option<Vec<String>> {
     type Step = fn(&str) -> Option<String>;
     // Each entry is a piece of text, and the step that is tried on paths that contain this text.
     const STEPS: [(&str, Step); 11] = [

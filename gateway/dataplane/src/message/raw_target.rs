@@ -2,7 +2,7 @@
 //! `?query=up{job="api"}`.
 //!
 //! Before hyper parses a request line, `mask_request_line` replaces each such byte by a Unicode
-//! private-use character. After parsing, `unmask_target` turns these characters into percent
+//! private-use character. After parsing, `restore_hidden_bytes_in_uri` turns these characters into percent
 //! escapes, which routes and filters see. It also keeps the original bytes for an HTTP/1 backend.
 
 use http::Uri;
@@ -22,20 +22,20 @@ struct RawTarget {
 /// Returns whether a byte must be replaced before hyper parses the request line. This includes all
 /// non-ASCII bytes, because they may be invalid UTF-8, or may encode one of the replacement
 /// characters.
-pub(crate) fn needs_mask(byte: u8) -> bool {
+pub(crate) fn must_hide_byte_from_parser(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | 0x80..)
 }
 
 pub(crate) fn mask_request_line(line: &[u8], output: &mut Vec<u8>) {
     for &byte in line {
-        match char::from_u32(MASK + u32::from(byte)).filter(|_| needs_mask(byte)) {
+        match char::from_u32(MASK + u32::from(byte)).filter(|_| must_hide_byte_from_parser(byte)) {
             Some(mask) => output.extend_from_slice(mask.encode_utf8(&mut [0; 4]).as_bytes()),
             None => output.push(byte),
         }
     }
 }
 
-pub(crate) fn unmask_target(head: &mut Parts) {
+pub(crate) fn restore_hidden_bytes_in_uri(head: &mut Parts) {
     let masked = super::request_target(&head.uri);
     if masked.is_ascii() {
         return;
@@ -44,14 +44,14 @@ pub(crate) fn unmask_target(head: &mut Parts) {
     let mut escaped = String::new();
     for character in masked.chars() {
         match u8::try_from(u32::from(character).wrapping_sub(MASK)) {
-            Ok(byte) if needs_mask(byte) => raw.push(byte),
+            Ok(byte) if must_hide_byte_from_parser(byte) => raw.push(byte),
             _ => raw.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
     for chunk in raw.utf8_chunks() {
         for character in chunk.valid().chars() {
             match u8::try_from(character) {
-                Ok(byte @ ..0x80) if needs_mask(byte) => {
+                Ok(byte @ ..0x80) if must_hide_byte_from_parser(byte) => {
                     escaped.push_str(percent_encode_byte(byte))
                 }
                 _ => escaped.push(character),
@@ -95,7 +95,7 @@ mod tests {
         let mut masked = Vec::new();
         mask_request_line(sent, &mut masked);
         let (mut head, ()) = http::Request::get(masked).body(()).unwrap().into_parts();
-        unmask_target(&mut head);
+        restore_hidden_bytes_in_uri(&mut head);
         head
     }
 

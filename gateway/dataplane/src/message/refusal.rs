@@ -21,7 +21,7 @@ pub(crate) const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
 /// A response that the gateway creates itself, such as an error or a redirect. The client receives
 /// it instead of a response from a backend.
 #[derive(Clone, Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct RequestRefusal {
     pub(crate) status: StatusCode,
     /// The explanation for the access log. Clients never see this text, because it contains object
     /// names and addresses.
@@ -30,14 +30,14 @@ pub(crate) struct Refusal {
     pub(crate) body: Option<Bytes>,
     /// The reason why the server's response is missing. Only a mesh hop sets this field. The value
     /// is later copied into the extensions of the response.
-    pub(crate) loss: Option<ResponseLoss>,
+    pub(crate) loss: Option<NoResponseReason>,
 }
 
 /// The reason why a mesh hop has no response from the server. The hop reproduces this failure on
 /// the client's connection instead of sending a 502. Clients retry after a failed connection, but
 /// they would treat a 502 as the server's own response.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum ResponseLoss {
+pub(crate) enum NoResponseReason {
     /// The request has not reached any server.
     Unsent,
     Closed,
@@ -59,13 +59,13 @@ impl<T: Into<Cow<'static, str>>> From<T> for MalformedMessage {
     }
 }
 
-impl From<MalformedMessage> for Refusal {
+impl From<MalformedMessage> for RequestRefusal {
     fn from(reason: MalformedMessage) -> Self {
         Self::bad_request(reason)
     }
 }
 
-impl Refusal {
+impl RequestRefusal {
     pub(crate) fn new(status: StatusCode, reason: impl Display) -> Self {
         Self { status, reason: reason.to_string(), headers: Vec::new(), body: None, loss: None }
     }
@@ -131,7 +131,7 @@ impl Refusal {
 }
 
 /// Converts an error in the request body into the response that rejects the request.
-impl From<BodyError> for Refusal {
+impl From<BodyError> for RequestRefusal {
     fn from(err: BodyError) -> Self {
         let status = match err {
             BodyError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,

@@ -94,7 +94,7 @@ impl JsonTypeHints {
             element.attributes().filter(|attribute| attribute.namespace() != Some(SCHEMA_INSTANCE))
         {
             let name = format!("@{}", attribute.name());
-            let value = self.text_to_json_scalar(&name, attribute.value());
+            let value = self.convert_xml_text_to_json_value(&name, attribute.value());
             fields.insert(name, value);
         }
         for child in element.children().filter(Node::is_element) {
@@ -111,7 +111,7 @@ impl JsonTypeHints {
         }
         let texts = element.children().filter(Node::is_text).filter_map(|node| node.text());
         let text = String::from_iter(texts);
-        let scalar = self.text_to_json_scalar(element.tag_name().name(), &text);
+        let scalar = self.convert_xml_text_to_json_value(element.tag_name().name(), &text);
         if fields.is_empty() {
             return scalar;
         }
@@ -121,7 +121,7 @@ impl JsonTypeHints {
         fields.into()
     }
 
-    fn text_to_json_scalar(&self, name: &str, text: &str) -> Value {
+    fn convert_xml_text_to_json_value(&self, name: &str, text: &str) -> Value {
         match text.trim() {
             "" if contains_name(&self.numbers, name) || contains_name(&self.booleans, name) => {
                 Value::Null

@@ -5,17 +5,17 @@ use http::Method;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, UPGRADE};
 
 use super::Request;
-use crate::message::{self, Refusal, headers, path};
+use crate::message::{self, RequestRefusal, headers, path};
 use crate::table::traffic::Guards;
 use crate::table::{Destination, Found};
 
 impl Request {
     /// Normalizes the request's head only as far as the destination's routes and access rules
     /// require. The mesh proxy calls this instead of [`Self::normalize_head`].
-    pub(crate) fn normalize_for_destination(
+    pub(crate) fn normalize_headers_in_mesh_proxy(
         &mut self,
         destination: &Destination,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let checks_each_request = Guards(&destination.policies).judges_requests();
         if self.head.method == Method::CONNECT
             || (checks_each_request && self.has_ambiguous_headers())
@@ -27,7 +27,7 @@ impl Request {
             && let Err(cause) = self.normalize_host()
             && checks_each_request
         {
-            return Err(Refusal::bad_request(cause));
+            return Err(RequestRefusal::bad_request(cause));
         }
         self.strip_authority()
     }
@@ -37,7 +37,7 @@ impl Request {
     pub(crate) fn route_to_destination<'a>(
         &mut self,
         destination: &'a Destination,
-    ) -> Result<Found<'a>, Refusal> {
+    ) -> Result<Found<'a>, RequestRefusal> {
         let guards = Guards(&destination.policies);
         let normalized = self.normalize_path();
         // Authorization rules test every possible interpretation of a path, but an external
@@ -56,7 +56,7 @@ impl Request {
             Some(routes) => self.find_in_routes(routes),
             None => {
                 let matched = destination.route.matches.first().ok_or_else(|| {
-                    Refusal::unavailable(
+                    RequestRefusal::unavailable(
                         "the destination accepts no requests, because its default route matches \
                          nothing",
                     )

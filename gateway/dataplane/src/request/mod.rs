@@ -20,9 +20,9 @@ pub use peer::Peer;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 pub(crate) use remembered::ResultCache;
 use serde_json::Value;
-pub(crate) use variables::SnippetVariables;
+pub(crate) use variables::NginxVariables;
 
-use crate::message::{self, InterimResponseQueue, MalformedMessage, Refusal, headers, path};
+use crate::message::{self, InterimResponseQueue, MalformedMessage, RequestRefusal, headers, path};
 use crate::table::Dialler;
 use crate::upstream::HopClientState;
 
@@ -67,7 +67,7 @@ pub(crate) struct Request {
     pub(crate) claims: Value,
     pub(crate) auth_results: proofs::AuthResults,
     captures: Vec<String>,
-    pub(crate) snippets: Option<Box<snippet::SnippetRun>>,
+    pub(crate) snippets: Option<Box<snippet::NginxSnippetState>>,
 }
 
 impl Request {
@@ -104,21 +104,24 @@ impl Request {
 
     /// Normalizes the request so that its host, path and body framing are unambiguous. Rejects the
     /// request if that is not possible.
-    pub(crate) fn normalize(&mut self) -> Result<(), Refusal> {
+    pub(crate) fn normalize(&mut self) -> Result<(), RequestRefusal> {
         self.normalize_head()?;
         self.normalize_path()
     }
 
-    pub(crate) fn normalize_head(&mut self) -> Result<(), Refusal> {
+    pub(crate) fn normalize_head(&mut self) -> Result<(), RequestRefusal> {
         if self.head.method == Method::CONNECT {
-            return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported"));
+            return Err(RequestRefusal::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "CONNECT is not supported",
+            ));
         }
         self.normalize_host()?;
         headers::sanitize_request_headers(&mut self.head.headers)?;
         self.strip_authority()
     }
 
-    fn strip_authority(&mut self) -> Result<(), Refusal> {
+    fn strip_authority(&mut self) -> Result<(), RequestRefusal> {
         if self.sent_target.authority().is_some() {
             // Only the path and query are forwarded. A URL such as `http://a?b` has no explicit
             // path, so `/` is added.
@@ -132,9 +135,12 @@ impl Request {
         Ok(())
     }
 
-    pub(crate) fn normalize_path(&mut self) -> Result<(), Refusal> {
+    pub(crate) fn normalize_path(&mut self) -> Result<(), RequestRefusal> {
         if message::request_target(&self.sent_target).len() > MAX_TARGET_BYTES {
-            return Err(Refusal::new(StatusCode::URI_TOO_LONG, "the URL is longer than 16 KiB"));
+            return Err(RequestRefusal::new(
+                StatusCode::URI_TOO_LONG,
+                "the URL is longer than 16 KiB",
+            ));
         }
         let path = path::normalize(self.sent_target.path())?;
         if path != self.sent_target.path() {
@@ -143,9 +149,9 @@ impl Request {
         Ok(())
     }
 
-    fn target_with_path(&self, path: &str) -> Result<Uri, Refusal> {
+    fn target_with_path(&self, path: &str) -> Result<Uri, RequestRefusal> {
         let query = self.sent_target.query().map(|query| format!("?{query}")).unwrap_or_default();
-        format!("{path}{query}").parse::<Uri>().map_err(Refusal::bad_request)
+        format!("{path}{query}").parse::<Uri>().map_err(RequestRefusal::bad_request)
     }
 
     fn normalize_host(&mut self) -> Result<(), MalformedMessage> {
@@ -173,7 +179,7 @@ impl Request {
 
     /// Replaces the path that is sent to the backend, and keeps the query. If `path` contains query
     /// parameters itself, the request's query is appended to them.
-    pub(crate) fn set_path(&mut self, mut path: String) -> Result<(), Refusal> {
+    pub(crate) fn set_path(&mut self, mut path: String) -> Result<(), RequestRefusal> {
         if !path.starts_with('/') {
             path.insert(0, '/');
         }
@@ -184,7 +190,8 @@ impl Request {
             path.extend([if path.contains('?') { "&" } else { "?" }, query]);
         }
         let uri = Uri::try_from(path).ok().filter(|uri| !path::has_dot_dot_segment(uri.path()));
-        self.head.uri = uri.ok_or_else(|| Refusal::bad_request("the rewritten path is invalid"))?;
+        self.head.uri =
+            uri.ok_or_else(|| RequestRefusal::bad_request("the rewritten path is invalid"))?;
         Ok(())
     }
 

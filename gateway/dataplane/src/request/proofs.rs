@@ -20,7 +20,7 @@ pub(crate) struct AuthResults {
 impl AuthResults {
     /// Returns the state for the next check of the request. Only the results that the current check
     /// has used are carried over.
-    pub(crate) fn for_next_check(&self) -> Self {
+    pub(crate) fn carry_over_for_reauthentication(&self) -> Self {
         Self { earlier: Some(self.current.clone()), current: Vec::new() }
     }
 
@@ -28,7 +28,7 @@ impl AuthResults {
         self.earlier.is_none()
     }
 
-    pub(crate) fn earlier_result<T: Any + Send + Sync>(
+    pub(crate) fn previous_auth_result<T: Any + Send + Sync>(
         &self,
         settings_digest: u128,
     ) -> Option<Arc<T>> {
@@ -37,7 +37,7 @@ impl AuthResults {
         matching.find_map(|(_, result)| result.clone().downcast().ok())
     }
 
-    pub(crate) fn store_result(
+    pub(crate) fn remember_auth_result(
         &mut self,
         settings_digest: u128,
         result: Arc<dyn Any + Send + Sync>,

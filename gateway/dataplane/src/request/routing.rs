@@ -11,24 +11,34 @@
 use http::{Method, StatusCode};
 
 use super::{Request, path};
-use crate::message::Refusal;
+use crate::message::RequestRefusal;
 use crate::table::{Filter, Found, Listener, Pattern, Policy, Route, Routes, Serves};
 
 impl Request {
-    pub(super) fn find_route<'a>(&mut self, listener: &'a Listener) -> Result<Found<'a>, Refusal> {
-        let Serves::Http(routes) = &listener.serves else { return Err(no_route_refusal()) };
+    pub(super) fn find_route<'a>(
+        &mut self,
+        listener: &'a Listener,
+    ) -> Result<Found<'a>, RequestRefusal> {
+        let Serves::Http(routes) = &listener.serves else { return Err(route_not_found_response()) };
         let found = self.find_in_routes(routes)?;
         self.choose_forwarded_path(listener, found.route, found.pattern)?;
         Ok(found)
     }
 
-    pub(super) fn find_in_routes<'a>(&mut self, routes: &'a Routes) -> Result<Found<'a>, Refusal> {
+    pub(super) fn find_in_routes<'a>(
+        &mut self,
+        routes: &'a Routes,
+    ) -> Result<Found<'a>, RequestRefusal> {
         let path = self.target.path();
-        let found = routes.find(&self.host, path, &self.head).ok_or_else(no_route_refusal)?;
+        let found =
+            routes.find(&self.host, path, &self.head).ok_or_else(route_not_found_response)?;
         if self.head.method == Method::TRACE
             && found.route.edit_settings().any(|edits| edits.refuses_trace)
         {
-            return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "TRACE is not allowed"));
+            return Err(RequestRefusal::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "TRACE is not allowed",
+            ));
         }
         if let Some(pattern) = found.pattern
             && pattern.regex.captures_len() > 1
@@ -46,10 +56,10 @@ impl Request {
 
     /// Lists all ways in which a backend may interpret the normalized path. The first entry is the
     /// normalized path itself.
-    pub(crate) fn path_readings(&self) -> Vec<String> {
+    pub(crate) fn possible_backend_paths(&self) -> Vec<String> {
         // `path::readings` does not fail here, because `choose_forwarded_path` has already rejected
         // the paths for which it fails.
-        path::possible_interpretations(self.target.path()).unwrap_or_default()
+        path::paths_a_backend_may_see(self.target.path()).unwrap_or_default()
     }
 
     /// Decides whether the backend gets the path as it was sent or in its normalized form. Rejects
@@ -60,14 +70,14 @@ impl Request {
         listener: &Listener,
         route: &Route,
         pattern: Option<&Pattern>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let is_safe = |path: &str| {
             path::is_unambiguous(path) || self.is_safe_to_forward(path, listener, route, pattern)
         };
         let sent = self.sent_target.path();
         let normalized = self.target.path();
         if !is_safe(normalized) {
-            return Err(Refusal::bad_request(
+            return Err(RequestRefusal::bad_request(
                 "the path is ambiguous, so a backend could interpret it as another path",
             ));
         }
@@ -88,7 +98,7 @@ impl Request {
         pattern: Option<&Pattern>,
     ) -> bool {
         let Serves::Http(routes) = &listener.serves else { return true };
-        let Some(readings) = path::possible_interpretations(path) else { return false };
+        let Some(readings) = path::paths_a_backend_may_see(path) else { return false };
         let climbs = path::has_dot_dot_segment(path);
         // The route's own access rules see only the normalized path. They would miss what a backend
         // makes of `..` or of a leading `//`.
@@ -115,8 +125,8 @@ impl Request {
     }
 }
 
-fn no_route_refusal() -> Refusal {
-    Refusal::new(StatusCode::NOT_FOUND, "no route matches")
+fn route_not_found_response() -> RequestRefusal {
+    RequestRefusal::new(StatusCode::NOT_FOUND, "no route matches")
 }
 
 fn route_and_backend_filters(route: &Route) -> impl Iterator<Item = &Filter> {

@@ -9,9 +9,9 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use super::variables::SnippetVariables;
+use super::variables::NginxVariables;
 use super::{Request, path};
-use crate::message::Refusal;
+use crate::message::RequestRefusal;
 use crate::table::snippet::{
     AllowOrDeny, BlockSettings, IfCondition, LocationMatch, RewriteDirective, RewriteFlag,
     RoutingStep, Snippet, Text,
@@ -26,26 +26,26 @@ const PARAMETER: &AsciiSet = &PATH.add(b'&').add(b'+').add(b';');
 
 /// The state that the nginx snippets build up while they run for one request.
 #[derive(Clone)]
-pub(crate) struct SnippetRun {
-    pub(crate) variables: SnippetVariables,
+pub(crate) struct NginxSnippetState {
+    pub(crate) variables: NginxVariables,
     /// The directives, other than steps, of each snippet block that the request has entered.
     pub(crate) lines: Vec<Arc<BlockSettings>>,
     /// Whether a snippet has run nginx's `break`. After `break`, nothing else rewrites the path.
     pub(crate) is_final: bool,
     /// The IDs of the `server` snippets that have already run. Each runs only once for a request.
     finished_servers: Vec<u128>,
-    response: Option<Refusal>,
+    response: Option<RequestRefusal>,
 }
 
 impl Request {
     /// Finds the request's route, and runs the route's nginx snippets.
     ///
-    /// If a snippet produces a response, the response is stored until `check_snippet_response`
+    /// If a snippet produces a response, the response is stored until `stop_if_nginx_snippet_responded`
     /// returns it. In this way the response is counted for the route.
-    pub(crate) fn route_and_run_snippets<'a>(
+    pub(crate) fn find_route_and_run_nginx_snippets<'a>(
         &mut self,
         listener: &'a Listener,
-    ) -> Result<Found<'a>, Refusal> {
+    ) -> Result<Found<'a>, RequestRefusal> {
         let found = self.find_route(listener)?;
         if snippets_of_route(&found).next().is_none() && !found.route.auth_needs_snippet_variables()
         {
@@ -60,7 +60,7 @@ impl Request {
 
     /// If a snippet has produced a response (for example with `return`), returns that response as
     /// the error.
-    pub(crate) fn check_snippet_response(&self) -> Result<(), Refusal> {
+    pub(crate) fn stop_if_nginx_snippet_responded(&self) -> Result<(), RequestRefusal> {
         match self.snippets.as_ref().and_then(|run| run.response.clone()) {
             Some(response) => Err(response),
             None => Ok(()),
@@ -71,9 +71,9 @@ impl Request {
         &mut self,
         listener: &'a Listener,
         mut found: Found<'a>,
-    ) -> Result<Found<'a>, Refusal> {
-        let variables = SnippetVariables::new(self, found.route.clone());
-        let mut run = SnippetRun {
+    ) -> Result<Found<'a>, RequestRefusal> {
+        let variables = NginxVariables::new(self, found.route.clone());
+        let mut run = NginxSnippetState {
             variables,
             lines: Vec::new(),
             is_final: false,
@@ -83,36 +83,43 @@ impl Request {
         for _ in 0..MAX_ROUTES {
             let path = run.variables.path.clone();
             let query = run.variables.query.clone();
-            let outcome = run.run_for_all_path_readings(self, &found);
+            let outcome = run.run_snippets_and_reject_ambiguous_path(self, &found);
             let has_path_changed = run.variables.path != path;
             if outcome.is_ok() && (has_path_changed || run.variables.query != query) {
                 self.apply_rewritten_target(&mut run.variables)?;
             }
             if outcome.is_err() || !has_path_changed || run.is_final {
-                self.snippets = Some(Box::new(SnippetRun { response: outcome.err(), ..run }));
+                self.snippets =
+                    Some(Box::new(NginxSnippetState { response: outcome.err(), ..run }));
                 return Ok(found);
             }
             self.captures.clear();
             found = self.find_route(listener)?;
             if found.route.source.namespace != run.variables.route.source.namespace {
-                return Err(Refusal::new(
+                return Err(RequestRefusal::new(
                     StatusCode::NOT_FOUND,
                     "a snippet's rewrite leads to a route in another namespace",
                 ));
             }
             run.variables.route = found.route.clone();
         }
-        Err(Refusal::internal(format!("the rewrites of {} form a cycle", found.route.source)))
+        Err(RequestRefusal::internal(format!(
+            "the rewrites of {} form a cycle",
+            found.route.source
+        )))
     }
 
-    fn apply_rewritten_target(&mut self, variables: &mut SnippetVariables) -> Result<(), Refusal> {
+    fn apply_rewritten_target(
+        &mut self,
+        variables: &mut NginxVariables,
+    ) -> Result<(), RequestRefusal> {
         let path =
             format!("/{}", utf8_percent_encode(variables.path.trim_start_matches('/'), PATH));
         let normalized = path::normalize(&path).ok().filter(|_| !path::has_dot_dot_segment(&path));
         let to_uri = |path: &str| with_query(path, &variables.query).parse::<http::Uri>().ok();
         let targets = to_uri(&path).zip(normalized.as_deref().and_then(to_uri));
         let Some((sent_target, target)) = targets else {
-            return Err(Refusal::bad_request("the rewritten path is invalid"));
+            return Err(RequestRefusal::bad_request("the rewritten path is invalid"));
         };
         self.sent_target = sent_target;
         self.target = target;
@@ -123,23 +130,23 @@ impl Request {
     }
 }
 
-impl SnippetRun {
+impl NginxSnippetState {
     /// Runs the route's snippets, and rejects the request if they would stop another interpretation
     /// of its path. For example, `/metrics;x` must not reach a backend if a snippet blocks
     /// `/metrics`.
-    fn run_for_all_path_readings(
+    fn run_snippets_and_reject_ambiguous_path(
         &mut self,
         request: &Request,
         found: &Found<'_>,
-    ) -> Result<(), Refusal> {
-        let is_bypass = request.path_readings().iter().skip(1).any(|reading| {
+    ) -> Result<(), RequestRefusal> {
+        let is_bypass = request.possible_backend_paths().iter().skip(1).any(|reading| {
             let mut other = self.clone();
             other.variables.path = percent_decoded(reading);
-            other.run_route_snippets(request, found).is_err()
+            other.run_nginx_directives_of_route(request, found).is_err()
         });
-        self.run_route_snippets(request, found)?;
+        self.run_nginx_directives_of_route(request, found)?;
         if is_bypass {
-            Err(Refusal::bad_request("the path is ambiguous, so it could bypass a snippet"))
+            Err(RequestRefusal::bad_request("the path is ambiguous, so it could bypass a snippet"))
         } else {
             Ok(())
         }
@@ -147,7 +154,11 @@ impl SnippetRun {
 
     /// Runs the snippets of one route. Returns early if a `server` snippet rewrites the path,
     /// because the new path must be routed again.
-    fn run_route_snippets(&mut self, request: &Request, found: &Found<'_>) -> Result<(), Refusal> {
+    fn run_nginx_directives_of_route(
+        &mut self,
+        request: &Request,
+        found: &Found<'_>,
+    ) -> Result<(), RequestRefusal> {
         let path = self.variables.path.clone();
         let servers = || snippets_of_route(found).filter(|snippet| snippet.is_server_level());
         self.lines = servers().map(|server| server.lines.clone()).collect();
@@ -175,7 +186,7 @@ impl SnippetRun {
             self.use_route_capture_groups(request);
             let start = self.lines.len();
             if !snippet.is_server_level()
-                && let Err(response) = self.enter_block(request, snippet)
+                && let Err(response) = self.enter_nginx_config_block(request, snippet)
             {
                 // In nginx, all these snippets form one `location` block. So the headers of the
                 // later snippets also apply to this response.
@@ -186,7 +197,7 @@ impl SnippetRun {
                 return Err(response);
             }
             if let Some(location) = self.choose_location(snippet, &path, &found.matched.path)? {
-                self.enter_block(request, location)?;
+                self.enter_nginx_config_block(request, location)?;
             }
             // The `allow` and `deny` list of an inner block replaces the list of the block around
             // it.
@@ -219,7 +230,7 @@ impl SnippetRun {
         snippet: &'a Snippet,
         path: &str,
         rival: &PathMatch,
-    ) -> Result<Option<&'a Snippet>, Refusal> {
+    ) -> Result<Option<&'a Snippet>, RequestRefusal> {
         let rival = Some(rival).filter(|_| snippet.is_server_level());
         let min_length =
             rival.map_or(0, |rival| rival.required_prefix().trim_end_matches('/').len());
@@ -259,14 +270,18 @@ impl SnippetRun {
         Ok(longest)
     }
 
-    fn enter_block(&mut self, request: &Request, block: &Snippet) -> Result<bool, Refusal> {
+    fn enter_nginx_config_block(
+        &mut self,
+        request: &Request,
+        block: &Snippet,
+    ) -> Result<bool, RequestRefusal> {
         self.lines.push(block.lines.clone());
         self.run_steps(request, block)
     }
 
     /// Runs the steps of one block. Returns `true` if the steps that follow the block should run
     /// too.
-    fn run_steps(&mut self, request: &Request, block: &Snippet) -> Result<bool, Refusal> {
+    fn run_steps(&mut self, request: &Request, block: &Snippet) -> Result<bool, RequestRefusal> {
         let has_dead_end = matches!(block.steps.last(), Some(RoutingStep::DeadEnd(_)));
         let first_path = has_dead_end.then(|| self.variables.path.clone());
         for step in &block.steps {
@@ -278,7 +293,7 @@ impl SnippetRun {
                 }
                 RoutingStep::If { value, test, negated, then } => {
                     let is_met = self.test_condition(request, value, test)? != *negated;
-                    if is_met { self.enter_block(request, then)? } else { true }
+                    if is_met { self.enter_nginx_config_block(request, then)? } else { true }
                 }
                 RoutingStep::Rewrite(rewrite) => self.apply_rewrite(request, rewrite)?,
                 RoutingStep::Break => {
@@ -286,16 +301,20 @@ impl SnippetRun {
                     false
                 }
                 RoutingStep::Return(status, text) => {
-                    return Err(self.build_return_response(request, *status, text.as_ref()));
+                    return Err(self.response_for_return_directive(
+                        request,
+                        *status,
+                        text.as_ref(),
+                    ));
                 }
                 RoutingStep::DeadEnd(_) if first_path.as_ref() != Some(&self.variables.path) => {
                     false
                 }
                 RoutingStep::DeadEnd(status) => {
-                    return Err(self.build_return_response(request, *status, None));
+                    return Err(self.response_for_return_directive(request, *status, None));
                 }
                 RoutingStep::FailClosed(cause) => {
-                    return Err(Refusal::unavailable(format!("snippet: {cause}")));
+                    return Err(RequestRefusal::unavailable(format!("snippet: {cause}")));
                 }
             };
             self.variables.check_size()?;
@@ -311,7 +330,7 @@ impl SnippetRun {
         request: &Request,
         value: &Text,
         test: &IfCondition,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, RequestRefusal> {
         let value = self.variables.render(request, value, None);
         Ok(match test {
             IfCondition::IsSet => !matches!(&*value, "" | "0"),
@@ -328,7 +347,7 @@ impl SnippetRun {
         &mut self,
         request: &Request,
         rewrite: &RewriteDirective,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, RequestRefusal> {
         let path = self.variables.path.clone();
         let variables = &mut self.variables;
         if !variables.match_and_capture(&rewrite.from, &path)? {
@@ -348,20 +367,20 @@ impl SnippetRun {
         Ok(rewrite.flag.is_none())
     }
 
-    fn build_return_response(
+    fn response_for_return_directive(
         &mut self,
         request: &Request,
         status: StatusCode,
         text: Option<&Text>,
-    ) -> Refusal {
-        let plain = Refusal::new(status, "an nginx snippet produced the response");
+    ) -> RequestRefusal {
+        let plain = RequestRefusal::new(status, "an nginx snippet produced the response");
         match (status.as_u16(), text.map(|text| self.variables.render(request, text, None))) {
             (301 | 302 | 303 | 307 | 308, Some(url)) => redirect_response(request, status, &url),
             (204 | 304, _) | (_, None) => plain,
             (_, Some(body)) => {
                 let content_type =
                     self.lines.iter().rev().find_map(|lines| lines.content_type.as_deref());
-                Refusal { body: Some(body.into()), ..plain }
+                RequestRefusal { body: Some(body.into()), ..plain }
                     .with_header(CONTENT_TYPE, content_type.unwrap_or("text/html").to_owned())
             }
         }
@@ -384,17 +403,20 @@ fn is_acme_challenge_with_allow_list(found: &Found<'_>, path: &str) -> bool {
         && found.route.policies.iter().any(|policy| !policy.allow.is_empty())
 }
 
-fn denied_address_refusal() -> Refusal {
-    Refusal::new(StatusCode::FORBIDDEN, "an nginx snippet denies access from the client's address")
+fn denied_address_refusal() -> RequestRefusal {
+    RequestRefusal::new(
+        StatusCode::FORBIDDEN,
+        "an nginx snippet denies access from the client's address",
+    )
 }
 
 /// Builds a redirect to `url`. If `url` starts with a slash, the request's scheme and host are put
 /// before it, so that `//other.test` cannot lead to another host.
-fn redirect_response(request: &Request, status: StatusCode, url: &str) -> Refusal {
+fn redirect_response(request: &Request, status: StatusCode, url: &str) -> RequestRefusal {
     let host = request.forwarded_host.as_ref().unwrap_or(&request.authority);
     let origin = [request.scheme(), "://", host.to_str().unwrap_or_default()].concat();
     let origin = if url.starts_with('/') { origin.as_str() } else { "" };
-    Refusal::redirect(status, format!("{origin}{}", utf8_percent_encode(url, URL)))
+    RequestRefusal::redirect(status, format!("{origin}{}", utf8_percent_encode(url, URL)))
 }
 
 pub(super) fn percent_decoded(path: &str) -> String {

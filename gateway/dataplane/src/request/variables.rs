@@ -24,7 +24,7 @@ use percent_encoding::{AsciiSet, utf8_percent_encode};
 
 use super::snippet::{PATH, URL, percent_decoded};
 use super::{Request, percent_encode_all};
-use crate::message::{self, Refusal};
+use crate::message::{self, RequestRefusal};
 use crate::table::snippet::{CapturingRegex, Text};
 use crate::table::template::TemplateVariable;
 use crate::table::{Route, Template, Variable};
@@ -36,7 +36,7 @@ const MAX_BYTES: usize = 1 << 20;
 type VariableReader = fn(&Request, &Variable) -> String;
 
 #[derive(Clone)]
-pub(crate) struct SnippetVariables {
+pub(crate) struct NginxVariables {
     pub(super) route: Arc<Route>,
     /// The value of nginx's `$uri`: the percent-decoded path after the rewrites that have run so
     /// far.
@@ -56,13 +56,13 @@ pub(crate) struct SnippetVariables {
 
 impl Request {
     /// Returns a copy of the snippet variables, or new variables if the route has no snippets.
-    pub(crate) fn snippet_variables_or_new(&self, route: &Arc<Route>) -> SnippetVariables {
+    pub(crate) fn snippet_variables_or_new(&self, route: &Arc<Route>) -> NginxVariables {
         self.snippet_variables()
             .cloned()
-            .unwrap_or_else(|| SnippetVariables::new(self, route.clone()))
+            .unwrap_or_else(|| NginxVariables::new(self, route.clone()))
     }
 
-    pub(crate) fn snippet_variables(&self) -> Option<&SnippetVariables> {
+    pub(crate) fn snippet_variables(&self) -> Option<&NginxVariables> {
         self.snippets.as_ref().map(|run| &run.variables)
     }
 
@@ -118,7 +118,7 @@ impl Request {
         &self,
         name: &TemplateVariable,
         read: VariableReader,
-        snippets: Option<&SnippetVariables>,
+        snippets: Option<&NginxVariables>,
         response: Option<&HeaderMap>,
     ) -> String {
         let value = match name {
@@ -127,7 +127,7 @@ impl Request {
             TemplateVariable::OfSnippet(name, common) => snippets.and_then(|state| {
                 state.assigned.get(name).cloned().or_else(|| match common {
                     Some(variable) => state.common_variable_value(self, name, variable),
-                    None => state.nginx_only_variable_value(self, name, response),
+                    None => state.value_of_builtin_nginx_variable(self, name, response),
                 })
             }),
         };
@@ -183,7 +183,7 @@ impl Request {
     }
 }
 
-impl SnippetVariables {
+impl NginxVariables {
     pub(super) fn new(request: &Request, route: Arc<Route>) -> Self {
         Self {
             route,
@@ -211,14 +211,16 @@ impl SnippetVariables {
         &mut self,
         expression: &CapturingRegex,
         text: &str,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, RequestRefusal> {
         let groups = match (expression.pattern.search_groups(text), text.strip_suffix('\n')) {
             // In nginx, the anchor `$` also matches before a line feed at the end of the text.
             (Ok(groups), Some(line)) if groups.is_empty() => expression.pattern.search_groups(line),
             (groups, _) => groups,
         };
         let groups = groups.map_err(|_| {
-            Refusal::internal("a regular expression in an nginx snippet takes too long to match")
+            RequestRefusal::internal(
+                "a regular expression in an nginx snippet takes too long to match",
+            )
         })?;
         if groups.is_empty() {
             return Ok(false);
@@ -232,10 +234,10 @@ impl SnippetVariables {
         Ok(true)
     }
 
-    pub(super) fn check_size(&self) -> Result<(), Refusal> {
+    pub(super) fn check_size(&self) -> Result<(), RequestRefusal> {
         let fits = self.used_bytes < MAX_BYTES;
         fits.then_some(()).ok_or_else(|| {
-            Refusal::internal("the values of an nginx snippet's variables exceed 1 MiB")
+            RequestRefusal::internal("the values of an nginx snippet's variables exceed 1 MiB")
         })
     }
 
@@ -253,7 +255,7 @@ impl SnippetVariables {
     }
 
     /// Replaces the variables in a path and query with their percent-encoded values.
-    pub(crate) fn render_target(&mut self, request: &Request, text: &Text) -> String {
+    pub(crate) fn render_path_and_query(&mut self, request: &Request, text: &Text) -> String {
         self.render_url(request, text, PATH)
     }
 
@@ -328,7 +330,7 @@ impl SnippetVariables {
     }
 
     /// Returns the value of an nginx variable that does not exist in templates.
-    fn nginx_only_variable_value(
+    fn value_of_builtin_nginx_variable(
         &self,
         request: &Request,
         name: &str,

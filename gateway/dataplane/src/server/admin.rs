@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::SharedState;
+use super::StateSharedByWorkers;
 use super::listen::ActiveRequest;
-use crate::message::Refusal;
+use crate::message::RequestRefusal;
 use crate::message::body::{Body, BodyLimits};
 use crate::peers::TOKEN_HEADER;
 use crate::telemetry::explain;
@@ -35,7 +35,7 @@ async fn handle_admin_request(
     active_request: &ActiveRequest,
     head: Parts,
     body: Body,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, RequestRefusal> {
     active_request.check_within_limit()?;
     let shared = &active_request.connection.shared;
     let has_token = shared.filters.peers.accepts_token(head.headers.get(TOKEN_HEADER));
@@ -54,15 +54,16 @@ async fn handle_admin_request(
             Ok(ok_response("application/json", text))
         }
         "/consumers" => {
-            let render = move |shared: &SharedState| {
+            let render = move |shared: &StateSharedByWorkers| {
                 shared.metrics.prune_deleted_routes(&shared.table.lock());
                 serde_json::to_string(&shared.metrics.consumer_stats(has_token)).ok()
             };
             Ok(ok_response("application/json", render_report(shared, render).await?))
         }
-        _ if !has_token => {
-            Err(Refusal::new(StatusCode::FORBIDDEN, "the gateway's token is missing or wrong"))
-        }
+        _ if !has_token => Err(RequestRefusal::new(
+            StatusCode::FORBIDDEN,
+            "the gateway's token is missing or wrong",
+        )),
         path => {
             let limits = BodyLimits {
                 idle: Some(shared.options.first_request_timeout),
@@ -72,18 +73,18 @@ async fn handle_admin_request(
             match path {
                 "/explain" => json_response(
                     explain(&shared.table.lock(), &parse_json_body(&body)?)
-                        .map_err(Refusal::bad_request)?,
+                        .map_err(RequestRefusal::bad_request)?,
                 ),
                 "/peer/take" => json_response(
                     shared
                         .filters
                         .counters
-                        .count_and_decide(&parse_json_body(&body)?, Instant::now()),
+                        .count_request_against_limit(&parse_json_body(&body)?, Instant::now()),
                 ),
                 "/peer/idle" => {
                     json_response(shared.filters.sleepers.idle_for(&parse_json_body(&body)?))
                 }
-                _ => Err(Refusal::new(
+                _ => Err(RequestRefusal::new(
                     StatusCode::NOT_FOUND,
                     "the gateway's admin port does not serve this path",
                 )),
@@ -92,7 +93,7 @@ async fn handle_admin_request(
     }
 }
 
-fn render_metrics(shared: &SharedState, has_token: bool) -> Option<String> {
+fn render_metrics(shared: &StateSharedByWorkers, has_token: bool) -> Option<String> {
     let (open_connections, refused_connections) =
         shared.connection_limiter.open_and_refused_counts();
     let dropped_log_lines = shared.access_log.as_ref().map_or(0, |log| log.dropped_line_count());
@@ -106,38 +107,44 @@ fn render_metrics(shared: &SharedState, has_token: bool) -> Option<String> {
 /// Runs `render` on a thread for blocking work, so that it does not block the worker thread. A
 /// report on thousands of routes takes megabytes, so only a few reports may be in memory at a time.
 async fn render_report(
-    shared: &Arc<SharedState>,
-    render: impl FnOnce(&SharedState) -> Option<String> + Send + 'static,
-) -> Result<Bytes, Refusal> {
+    shared: &Arc<StateSharedByWorkers>,
+    render: impl FnOnce(&StateSharedByWorkers) -> Option<String> + Send + 'static,
+) -> Result<Bytes, RequestRefusal> {
     static REPORTS: Semaphore = Semaphore::const_new(4);
-    let permit = REPORTS.acquire().await.map_err(Refusal::internal)?;
+    let permit = REPORTS.acquire().await.map_err(RequestRefusal::internal)?;
     let shared = shared.clone();
     let render = move || {
-        Some(Bytes::from_owner(ReportWithPermit { text: render(&shared)?, _permit: permit }))
+        Some(Bytes::from_owner(ReportWithSemaphorePermit {
+            text: render(&shared)?,
+            _permit: permit,
+        }))
     };
     let report = spawn_blocking(Work::Connection, "a report", render).await;
-    report.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the requested report"))
+    report
+        .ok()
+        .flatten()
+        .ok_or_else(|| RequestRefusal::internal("cannot render the requested report"))
 }
 
-struct ReportWithPermit {
+struct ReportWithSemaphorePermit {
     text: String,
     _permit: SemaphorePermit<'static>,
 }
 
-impl AsRef<[u8]> for ReportWithPermit {
+impl AsRef<[u8]> for ReportWithSemaphorePermit {
     fn as_ref(&self) -> &[u8] {
         self.text.as_bytes()
     }
 }
 
-fn parse_json_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
-    serde_json::from_slice(body).map_err(Refusal::bad_request)
+fn parse_json_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestRefusal> {
+    serde_json::from_slice(body).map_err(RequestRefusal::bad_request)
 }
 
-fn json_response(value: impl Serialize) -> Result<Response<Body>, Refusal> {
+fn json_response(value: impl Serialize) -> Result<Response<Body>, RequestRefusal> {
     Ok(ok_response(
         "application/json",
-        serde_json::to_vec(&value).map_err(Refusal::internal)?.into(),
+        serde_json::to_vec(&value).map_err(RequestRefusal::internal)?.into(),
     ))
 }
 

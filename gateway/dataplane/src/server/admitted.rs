@@ -7,7 +7,7 @@ use super::forward::MatchedRoute;
 use super::listen::Connection;
 use super::tunnel;
 use crate::filters::{self, GrantedResources, Policies};
-use crate::message::Refusal;
+use crate::message::RequestRefusal;
 use crate::request::Request;
 use crate::table::traffic::Guards;
 use crate::upstream::balance;
@@ -26,33 +26,33 @@ pub(crate) struct AdmittedRequest {
 impl AdmittedRequest {
     /// Routes and checks the request again with the newest routing table. Returns an error if that
     /// table would reject the request.
-    pub(super) async fn check_against_newest_table(
+    pub(super) async fn recheck_access_with_current_routes(
         &mut self,
         connection: &Connection,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let request = &mut self.request.clone();
         let grant = &mut GrantedResources::default();
         let Some(config) = connection.config() else { return Ok(()) };
         let routed = exchange::route_request(connection, &config, request)?;
-        if connection.hop_session().is_none() {
+        if connection.mesh_proxy_session().is_none() {
             connection.shared.edge.read().add_forwarding_headers(request, connection);
         }
         let guards = Guards(&routed.gateway_policies);
         if self.is_tunnel && request.offers_upgrade_to_http() && guards.judges_requests() {
-            return Err(Refusal::new(
+            return Err(RequestRefusal::new(
                 StatusCode::FORBIDDEN,
                 "a new access rule must check each request",
             ));
         }
-        request.check_snippet_response()?;
+        request.stop_if_nginx_snippet_responded()?;
         let old_route = &self.routed.route;
         let new_route = &routed.route;
-        let is_still_valid = tunnel::may_stay_open(
+        let is_still_valid = tunnel::connection_survives_route_change(
             (&old_route.source, &old_route.backends),
             (&new_route.source, &new_route.backends),
         );
-        if !is_still_valid && connection.hop_session().is_none() {
-            return Err(Refusal::unavailable(
+        if !is_still_valid && connection.mesh_proxy_session().is_none() {
+            return Err(RequestRefusal::unavailable(
                 "the route changed, and can no longer use the backend of this open request",
             ));
         }
@@ -75,7 +75,7 @@ impl AdmittedRequest {
         )
         .await?;
         self.routed = routed;
-        self.request.auth_results = request.auth_results.for_next_check();
+        self.request.auth_results = request.auth_results.carry_over_for_reauthentication();
         Ok(())
     }
 }

@@ -20,7 +20,7 @@ use super::{admin, forward, upgrade};
 use crate::filters::compress::Compressor;
 use crate::filters::{GrantedResources, edit, error_page};
 use crate::message::body::{Body, BodyError, PolledFrame};
-use crate::message::{self, InterimResponseQueue, Refusal, headers};
+use crate::message::{self, InterimResponseQueue, RequestRefusal, headers};
 use crate::request::Request;
 use crate::table::{Backend, Listener, Port, Protocol, Route, Source};
 use crate::telemetry::access_log::AccessLogEntry;
@@ -30,7 +30,7 @@ use crate::upstream::balance::ChosenEndpoint;
 
 /// The state of one request and its response. When it is dropped, it updates the metrics and writes
 /// the access log.
-pub(super) struct Exchange {
+pub(super) struct RequestResponseState {
     pub(super) request: Request,
     /// The HTTP method that the client sent. It is saved here because gRPC transcoding replaces the
     /// method in `request`.
@@ -56,7 +56,7 @@ pub(super) struct Exchange {
 /// after the body has been sent.
 pub(super) struct ReplyBody {
     body: Body,
-    exchange: Option<Box<Exchange>>,
+    exchange: Option<Box<RequestResponseState>>,
 }
 
 pub(super) async fn serve_request(
@@ -74,7 +74,7 @@ pub(super) async fn serve_request(
     };
     let is_grpc = message::is_grpc(&head.headers);
     let version = head.version;
-    let mut exchange = Box::new(Exchange {
+    let mut exchange = Box::new(RequestResponseState {
         method: head.method.clone(),
         notes: connection.observer().map(|observer| Notes::begin(observer, &mut head)),
         request: Request::from_peer(
@@ -97,10 +97,12 @@ pub(super) async fn serve_request(
     });
     exchange.request.dialler = connection.dialler();
     exchange.request.interim = interim;
-    exchange.request.origin = connection.hop_session().map(|session| session.origin.clone());
+    exchange.request.origin = connection.mesh_proxy_session().map(|session| session.origin.clone());
     let outcome = exchange.route_and_forward(&connection, config, body).await;
     let mut response = exchange.build_client_response(outcome, is_grpc);
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS && connection.hop_session().is_none() {
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS
+        && connection.mesh_proxy_session().is_none()
+    {
         connection.uploading.store(false, Relaxed);
         let tunnel = upgrade::serve_upgraded_connection(
             connection.clone(),
@@ -114,15 +116,15 @@ pub(super) async fn serve_request(
     // If a protocol upgrade was declined, the client's next bytes may already belong to the other
     // protocol. So the connection cannot be reused.
     let is_upgrade_declined = exchange.request.head.headers.contains_key(UPGRADE);
-    let is_gateway_http1 = version < Version::HTTP_2 && connection.hop_session().is_none();
+    let is_gateway_http1 = version < Version::HTTP_2 && connection.mesh_proxy_session().is_none();
     if is_gateway_http1 && (is_malformed || is_upgrade_declined || connection.is_closing()) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    exchange.active_request.record_progress(false);
+    exchange.active_request.record_request_activity(false);
     response.map(|body| ReplyBody { body, exchange: Some(exchange) })
 }
 
-impl Exchange {
+impl RequestResponseState {
     /// Finds the request's route, and forwards the request. If either step panics, the client gets
     /// status 500.
     async fn route_and_forward(
@@ -130,10 +132,10 @@ impl Exchange {
         connection: &Connection,
         config: ConnectionConfig,
         body: Body,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         let client = || format!("request of {}", connection.client());
         let routed = catch(Work::Connection, client, || self.find_route(connection, config));
-        let routed = routed.map_err(Refusal::internal)??;
+        let routed = routed.map_err(RequestRefusal::internal)??;
         let route = || routed.route.source.to_string();
         let outcome = guard(
             Work::Connection,
@@ -141,7 +143,7 @@ impl Exchange {
             forward::forward_request(&connection.shared, self, &routed, body),
         )
         .await
-        .map_err(Refusal::internal)?;
+        .map_err(RequestRefusal::internal)?;
         let Some(edits) = error_page::find_error_page_settings(&routed.route, &outcome) else {
             return outcome;
         };
@@ -160,9 +162,9 @@ impl Exchange {
         &mut self,
         connection: &Connection,
         config: ConnectionConfig,
-    ) -> Result<forward::MatchedRoute, Refusal> {
+    ) -> Result<forward::MatchedRoute, RequestRefusal> {
         let request = &mut self.request;
-        let edge = connection.hop_session().is_none().then(|| connection.shared.edge.read());
+        let edge = connection.mesh_proxy_session().is_none().then(|| connection.shared.edge.read());
         if let Some(port) = connection.proxied_port {
             // As in ingress-nginx, assume that the proxy in front has terminated TLS if the client
             // connected to its port 443.
@@ -176,11 +178,11 @@ impl Exchange {
         match &config {
             ConnectionConfig::Port(_) => request.normalize_head()?,
             ConnectionConfig::Destination(destination) => {
-                request.normalize_for_destination(destination)?
+                request.normalize_headers_in_mesh_proxy(destination)?
             }
         }
         let is_checked_again = request.head.headers.contains_key(UPGRADE)
-            || connection.hop_session().is_some_and(|session| session.is_inbound());
+            || connection.mesh_proxy_session().is_some_and(|session| session.is_inbound());
         let unrouted = is_checked_again.then(|| request.clone());
         let routed = route_request(connection, &config, request)?;
         self.route = Some(routed.route.clone());
@@ -203,11 +205,11 @@ impl Exchange {
     pub(super) fn mark_admitted(&mut self, backend: Option<&Backend>) {
         let Some(admitted) = &mut self.admitted else { return };
         admitted.request.dialler = self.request.dialler.clone();
-        admitted.request.auth_results = self.request.auth_results.for_next_check();
+        admitted.request.auth_results = self.request.auth_results.carry_over_for_reauthentication();
         admitted.upstream =
             backend.and_then(|backend| Some(backend.upstream.as_ref().ok()?.name.clone()));
         let connection = &self.active_request.connection;
-        if let Some(session) = connection.hop_session() {
+        if let Some(session) = connection.mesh_proxy_session() {
             self.in_flight = Some(session.track_in_flight(
                 connection,
                 self.admitted.take(),
@@ -218,7 +220,7 @@ impl Exchange {
 
     fn build_client_response(
         &mut self,
-        outcome: Result<Response<Body>, Refusal>,
+        outcome: Result<Response<Body>, RequestRefusal>,
         is_grpc: bool,
     ) -> Response<Body> {
         self.status = outcome.as_ref().map_or_else(|refusal| refusal.status, Response::status);
@@ -241,7 +243,7 @@ impl Exchange {
         if self.method == http::Method::HEAD || matches!(response.status().as_u16(), 204 | 304) {
             *response.body_mut() = Body::empty();
         }
-        if self.active_request.connection.hop_session().is_none() {
+        if self.active_request.connection.mesh_proxy_session().is_none() {
             response.headers_mut().insert(headers::REQUEST_ID, self.request.id.clone());
         }
         self.grant.add_response_headers(self.status, response.headers_mut());
@@ -275,7 +277,8 @@ impl Exchange {
             BodyError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
             BodyError::Reset(_) | BodyError::TooLarge => return None,
         };
-        let mut trailers = Refusal::new(status, error).to_grpc_response().into_parts().0.headers;
+        let mut trailers =
+            RequestRefusal::new(status, error).to_grpc_response().into_parts().0.headers;
         trailers.remove(CONTENT_TYPE);
         if let Some(notes) = &mut self.notes {
             notes.record_grpc_status(&trailers);
@@ -289,12 +292,12 @@ pub(super) fn route_request(
     connection: &Connection,
     config: &ConnectionConfig,
     request: &mut Request,
-) -> Result<forward::MatchedRoute, Refusal> {
+) -> Result<forward::MatchedRoute, RequestRefusal> {
     let (found, policies) = match config {
         ConnectionConfig::Port(port) => {
             let listener = find_listener(connection, port, &request.host)?;
             request.normalize_path()?;
-            (request.route_and_run_snippets(listener)?, &listener.policies)
+            (request.find_route_and_run_nginx_snippets(listener)?, &listener.policies)
         }
         ConnectionConfig::Destination(destination) => {
             (request.route_to_destination(destination)?, &destination.policies)
@@ -311,11 +314,11 @@ fn find_listener<'a>(
     connection: &Connection,
     port: &'a Port,
     host: &str,
-) -> Result<&'a Listener, Refusal> {
-    let misdirected = |reason| Err(Refusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
+) -> Result<&'a Listener, RequestRefusal> {
+    let misdirected = |reason| Err(RequestRefusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
     let listener = port
         .listener(host)
-        .ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "no listener serves the host"))?;
+        .ok_or_else(|| RequestRefusal::new(StatusCode::NOT_FOUND, "no listener serves the host"))?;
     let has_current_settings = match &connection.tls {
         None => matches!(port.protocol, Protocol::Http(_)),
         Some(handshake) => {
@@ -337,7 +340,7 @@ fn find_listener<'a>(
     Ok(listener)
 }
 
-impl Drop for Exchange {
+impl Drop for RequestResponseState {
     fn drop(&mut self) {
         let shared = &self.active_request.connection.shared;
         let elapsed = self.started.elapsed();
@@ -370,7 +373,7 @@ impl Drop for Exchange {
         if let Some(log) = &shared.access_log {
             let connection = &self.active_request.connection;
             let is_relayed =
-                connection.proxied_port.is_some() || connection.hop_session().is_some();
+                connection.proxied_port.is_some() || connection.mesh_proxy_session().is_some();
             log.record(&AccessLogEntry {
                 destination: connection.peer.destination.filter(|_| is_relayed),
                 request: &self.request,
@@ -390,7 +393,7 @@ impl ReplyBody {
     /// Returns the body. If the whole body is already in memory, the exchange is returned
     /// separately. The caller can then send the body first, so that the client does not wait for
     /// the metrics and the access log.
-    pub(super) fn into_body_and_exchange(self) -> (Body, Option<Box<Exchange>>) {
+    pub(super) fn into_body_and_request_state(self) -> (Body, Option<Box<RequestResponseState>>) {
         match self {
             Self { body: Body::Full(bytes), exchange: Some(mut exchange) } => {
                 exchange.sent_bytes = bytes.len() as u64;
@@ -408,7 +411,7 @@ impl http_body::Body for ReplyBody {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let Some(exchange) = &mut self.exchange {
-            exchange.active_request.record_progress(polled.is_pending());
+            exchange.active_request.record_request_activity(polled.is_pending());
             match &polled {
                 Poll::Ready(Some(Ok(frame))) => {
                     if let Some((notes, trailers)) =

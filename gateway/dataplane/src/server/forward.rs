@@ -8,12 +8,12 @@ use std::sync::Arc;
 use http::Response;
 use http_body::Body as _;
 
-use super::SharedState;
-use super::exchange::Exchange;
+use super::StateSharedByWorkers;
+use super::exchange::RequestResponseState;
 use crate::filters::compress::Compressor;
 use crate::filters::{self, Policies, cache, edit, error_page, grpc_web, mirror, snippet};
 use crate::message::body::{Body, BodyLimits, UploadProgress};
-use crate::message::{self, Refusal};
+use crate::message::{self, RequestRefusal};
 use crate::request::Request;
 use crate::table::traffic::Traffic;
 use crate::table::{Policy, Route, Upstream};
@@ -32,7 +32,7 @@ pub(super) struct MatchedRoute {
 
 /// The data for the remaining steps of a request after its backend has been chosen.
 struct BackendForwarder<'a> {
-    shared: &'a SharedState,
+    shared: &'a StateSharedByWorkers,
     route: &'a Route,
     policies: Policies<'a>,
     upstream: &'a Upstream,
@@ -40,11 +40,11 @@ struct BackendForwarder<'a> {
 }
 
 pub(super) async fn forward_request(
-    shared: &SharedState,
-    exchange: &mut Exchange,
+    shared: &StateSharedByWorkers,
+    exchange: &mut RequestResponseState,
     routed: &MatchedRoute,
     body: Body,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, RequestRefusal> {
     let route = &*routed.route;
     let request = &mut exchange.request;
     let policies = Policies::new(&routed.gateway_policies, &route.policies);
@@ -53,7 +53,7 @@ pub(super) async fn forward_request(
     filters::delivery::choose_dialler(policies, request);
     let backend = balance::select_backend(route, &request.head);
     let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);
-    edit::respond_before_policies(route, request)?;
+    edit::answer_preflight_or_redirect(route, request)?;
     let steps = ([&route.filters[..], backend_filters], &route.matches[routed.position]);
     let body_bytes = body.size_hint().lower();
     let grant = &mut exchange.grant;
@@ -86,12 +86,12 @@ pub(super) async fn forward_request(
     {
         return Box::pin(fixed.build_response(policies, request, body)).await;
     }
-    let backend = backend.ok_or_else(|| Refusal::internal("the route has no backend"))?;
-    let route_upstream = backend.upstream.as_ref().map_err(Refusal::internal)?;
+    let backend = backend.ok_or_else(|| RequestRefusal::internal("the route has no backend"))?;
+    let route_upstream = backend.upstream.as_ref().map_err(RequestRefusal::internal)?;
     let upstream = error_page::upstream_or_default_backend(&routed.route, route_upstream, request);
     let forwarder = BackendForwarder { shared, route, policies, upstream, upload };
-    let mut response = if policies.traffic_settings().any(needs_extra_steps) {
-        Box::pin(forwarder.send_with_templates(exchange, body)).await?
+    let mut response = if policies.traffic_settings().any(needs_more_than_forwarding) {
+        Box::pin(forwarder.send_request_with_transformations(exchange, body)).await?
     } else {
         forwarder.prepare_call(&exchange.request).send(body, &mut exchange.endpoint).await?
     };
@@ -107,8 +107,8 @@ pub(super) async fn forward_request(
 }
 
 /// Returns whether the settings require more than a plain send, such as a transformation or a
-/// cache. [`BackendForwarder::send_with_templates`] runs these extra steps.
-fn needs_extra_steps(traffic: &Traffic) -> bool {
+/// cache. [`BackendForwarder::send_request_with_transformations`] runs these extra steps.
+fn needs_more_than_forwarding(traffic: &Traffic) -> bool {
     !(traffic.request.is_empty() && traffic.response.is_empty())
         || traffic.cache.is_some()
         || traffic.grpc_web
@@ -121,11 +121,11 @@ impl BackendForwarder<'_> {
     /// Transforms the request with its templates, sends it, and transforms the response. The
     /// templates are applied outside the cache, so that the cache contains no data of an individual
     /// user.
-    async fn send_with_templates(
+    async fn send_request_with_transformations(
         &self,
-        exchange: &mut Exchange,
+        exchange: &mut RequestResponseState,
         body: Body,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         let body = self.policies.transform_request(&mut exchange.request, body).await?;
         let response = self.send_through_cache(exchange, body).await?;
         self.policies.transform_response(&exchange.request, response).await
@@ -133,9 +133,9 @@ impl BackendForwarder<'_> {
 
     async fn send_through_cache(
         &self,
-        exchange: &mut Exchange,
+        exchange: &mut RequestResponseState,
         body: Body,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         // Requests of mesh pods do not use the cache. Otherwise one pod could get a cached response
         // that the server's access rules allow only for another pod.
         let cache = self.policies.most_specific_setting(|traffic| traffic.cache.as_ref());
@@ -143,7 +143,7 @@ impl BackendForwarder<'_> {
             return self.send_with_grpc_conversion(exchange, body).await;
         };
         let scope = format!("{} {} {}", self.route.source, self.route.rule, self.upstream.name);
-        let miss = match self.shared.filters.cache.look_up(
+        let miss = match self.shared.filters.cache.find_cached_response(
             settings,
             scope,
             &mut exchange.request,
@@ -157,9 +157,9 @@ impl BackendForwarder<'_> {
 
     async fn send_with_grpc_conversion(
         &self,
-        exchange: &mut Exchange,
+        exchange: &mut RequestResponseState,
         body: Body,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         let head = &mut exchange.request.head;
         if let Some(web) = grpc_web::GrpcWebCall::from_request(head)
             .filter(|_| self.policies.traffic_settings().any(|traffic| traffic.grpc_web))
@@ -184,10 +184,10 @@ impl BackendForwarder<'_> {
 
     async fn send_with_wake_up_and_breaker(
         &self,
-        exchange: &mut Exchange,
+        exchange: &mut RequestResponseState,
         body: Body,
         is_converted: bool,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         let state = &self.shared.filters;
         let scale_to_zero =
             self.policies.most_specific_setting(|traffic| traffic.scale_to_zero.as_ref());
@@ -213,7 +213,7 @@ impl BackendForwarder<'_> {
             )
         });
         if let Some((circuit, settings)) = &breaker {
-            state.pass_circuit_breaker(circuit, settings, &mut exchange.grant)?;
+            state.check_circuit_breaker(circuit, settings, &mut exchange.grant)?;
         }
         let mut call = self.prepare_call(&exchange.request);
         if is_converted {
@@ -223,8 +223,13 @@ impl BackendForwarder<'_> {
         let sending = std::pin::pin!(call.send(body, &mut exchange.endpoint));
         let outcome = match scale_to_zero {
             Some((_, settings)) => {
-                Box::pin(state.sleepers.keep_awake_during(state, settings, self.upstream, sending))
-                    .await
+                Box::pin(state.sleepers.keep_deployment_scaled_up_during(
+                    state,
+                    settings,
+                    self.upstream,
+                    sending,
+                ))
+                .await
             }
             None => sending.await,
         };
@@ -250,7 +255,7 @@ impl BackendForwarder<'_> {
 /// Applies the size limit and the idle timeout to a request body that is still arriving. Also
 /// returns the progress of such an upload.
 fn limit_request_body(
-    shared: &SharedState,
+    shared: &StateSharedByWorkers,
     policies: Policies<'_>,
     request: &Request,
     body: Body,

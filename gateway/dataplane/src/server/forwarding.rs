@@ -71,7 +71,7 @@ pub struct Edge {
 
 /// The scheme, host and port that the client requested, as a proxy reports them in its headers.
 #[derive(Default)]
-struct ForwardedOrigin<'a> {
+struct ForwardedSchemeHostPort<'a> {
     scheme: Option<&'a str>,
     host: Option<&'a str>,
     port: Option<&'a str>,
@@ -120,17 +120,17 @@ impl Edge {
         &self,
         headers: &'a HeaderMap,
         proxy: IpAddr,
-    ) -> (IpAddr, ForwardedOrigin<'a>) {
+    ) -> (IpAddr, ForwardedSchemeHostPort<'a>) {
         let is_standard = headers.contains_key(FORWARDED)
             && !headers.contains_key(FOR)
             && !headers.contains_key(PROTO);
         let name = self.address_header.clone().unwrap_or(if is_standard { FORWARDED } else { FOR });
         let mut client = proxy;
-        let mut origin = ForwardedOrigin::default();
+        let mut origin = ForwardedSchemeHostPort::default();
         if name != FORWARDED {
             let first = |name| message::comma_separated_items(headers, name).next();
             let host = first(self.host_header.clone().unwrap_or(HOST));
-            origin = ForwardedOrigin { scheme: first(PROTO), host, port: first(PORT) };
+            origin = ForwardedSchemeHostPort { scheme: first(PROTO), host, port: first(PORT) };
         }
         // Each proxy appends the address of its client. So read the list from the end, and stop at
         // the first untrusted address, because the entries before it could be forged.

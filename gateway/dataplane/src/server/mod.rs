@@ -69,13 +69,13 @@ pub struct Options {
 
 /// A running proxy. Dropping it closes all connections at once.
 pub struct Proxy {
-    shared: Arc<SharedState>,
+    shared: Arc<StateSharedByWorkers>,
     sockets: Mutex<listen::ListeningSockets>,
     _workers: DropGuard,
 }
 
 /// The state that all worker threads share. It is kept when the routing table is replaced.
-pub(crate) struct SharedState {
+pub(crate) struct StateSharedByWorkers {
     options: Options,
     workers: Vec<Handle>,
     filters: Arc<filters::FilterState>,
@@ -112,9 +112,9 @@ impl Proxy {
     pub fn start(options: Options) -> io::Result<Self> {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
-        let shared = Arc::new(SharedState {
+        let shared = Arc::new(StateSharedByWorkers {
             workers: (0..options.workers.max(1))
-                .map(|_| worker::start_worker_thread(&options, stop.clone()))
+                .map(|_| worker::start_proxy_worker_thread(&options, stop.clone()))
                 .collect::<io::Result<_>>()?,
             filters: filters::FilterState::new(options.scale_tx.clone()),
             table: Default::default(),
@@ -134,7 +134,7 @@ impl Proxy {
     /// error that occurred. The next call tries again to open the sockets that failed.
     pub fn apply(&self, table: &Table) -> Vec<io::Result<SocketAddr>> {
         let mut sockets = self.sockets.lock();
-        let SharedState { filters, workers, .. } = &*self.shared;
+        let StateSharedByWorkers { filters, workers, .. } = &*self.shared;
         filters.sleepers.ensure_timers(filters, &workers[0], table);
         let addresses = sockets.apply_table(&self.shared, table);
         self.shared.metrics.prune_if_grown(table);
@@ -163,7 +163,7 @@ impl Proxy {
         hop: Arc<dyn Hop>,
         changes: watch::Receiver<()>,
     ) -> io::Result<Serving> {
-        self.sockets.lock().serve_hop_socket(
+        self.sockets.lock().serve_mesh_proxy_socket(
             &self.shared,
             socket.into(),
             listen::HopListener { side, hop, changes },
@@ -202,8 +202,11 @@ impl Proxy {
     /// or `body` is invalid.
     pub fn answer_peer(&self, path: &str, body: &[u8]) -> Option<Vec<u8>> {
         let take = serde_json::from_slice(body).ok().filter(|_| path == "/peer/take")?;
-        let verdict =
-            self.shared.filters.counters.count_and_decide(&take, std::time::Instant::now());
+        let verdict = self
+            .shared
+            .filters
+            .counters
+            .count_request_against_limit(&take, std::time::Instant::now());
         serde_json::to_vec(&verdict).ok()
     }
 

@@ -58,7 +58,10 @@ pub(super) async fn relay_both_directions(
 
 /// Waits for the next routing table, and then returns `true`. Returns `false` if the tunnel must
 /// close because its listening socket was removed.
-pub(super) async fn wait_for_next_table(connection: &Connection, changes: &mut PortRx) -> bool {
+pub(super) async fn wait_for_routing_table_change(
+    connection: &Connection,
+    changes: &mut PortRx,
+) -> bool {
     if changes.changed().await.is_ok() {
         return true;
     }
@@ -75,7 +78,10 @@ pub(super) async fn wait_for_next_table(connection: &Connection, changes: &mut P
 ///
 /// Moving traffic to other backends does not close a tunnel. The tunnel must close if the route now
 /// belongs to another namespace, or if a backend became invalid or has other grants.
-pub(super) fn may_stay_open(old: (&Source, &[Backend]), new: (&Source, &[Backend])) -> bool {
+pub(super) fn connection_survives_route_change(
+    old: (&Source, &[Backend]),
+    new: (&Source, &[Backend]),
+) -> bool {
     let (old_source, old_backends) = old;
     let (new_source, new_backends) = new;
     let grants_id = |upstream: &Upstream| upstream.endpoints.fence().map(Fence::id);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
-use super::exchange::Exchange;
+use super::exchange::RequestResponseState;
 use super::listen::Connection;
 use super::tunnel::{self, TunnelEnd};
 use crate::upstream::OpenedStream;
@@ -15,7 +15,7 @@ use crate::upstream::http1::UpgradedConnection;
 /// table rejects the request that opened it.
 pub(super) async fn serve_upgraded_connection(
     connection: Arc<Connection>,
-    mut exchange: Box<Exchange>,
+    mut exchange: Box<RequestResponseState>,
     backend: Option<UpgradedConnection>,
 ) -> Option<()> {
     let mut admitted = exchange.admitted.take()?;
@@ -24,14 +24,24 @@ pub(super) async fn serve_upgraded_connection(
     let client: TunnelEnd = (Box::new(TokioIo::new(client)), Vec::new());
     let mut reason = None;
     let revoked = async {
-        while reason.is_none() && tunnel::wait_for_next_table(&connection, &mut changes).await {
-            reason = Box::pin(admitted.check_against_newest_table(&connection))
+        while reason.is_none()
+            && tunnel::wait_for_routing_table_change(&connection, &mut changes).await
+        {
+            reason = Box::pin(admitted.recheck_access_with_current_routes(&connection))
                 .await
                 .err()
                 .map(|refusal| refusal.reason);
         }
     };
-    if relay_and_count(&connection, &mut exchange, client, backend?.take()?, revoked).await? {
+    if relay_connection_and_count_bytes(
+        &connection,
+        &mut exchange,
+        client,
+        backend?.take()?,
+        revoked,
+    )
+    .await?
+    {
         let reason = reason.as_deref().unwrap_or("the gateway no longer listens on this port");
         exchange.reason = Some(format!("tunnel closed: {reason}"));
     }
@@ -41,9 +51,9 @@ pub(super) async fn serve_upgraded_connection(
 /// Relays an upgraded connection with [`tunnel::relay_both_directions`], and counts the bytes for
 /// the exchange and its route. Returns `Some(true)` if `revoked` closed the tunnel, and `None` if
 /// the exchange has no route.
-pub(super) async fn relay_and_count(
+pub(super) async fn relay_connection_and_count_bytes(
     connection: &Connection,
-    exchange: &mut Exchange,
+    exchange: &mut RequestResponseState,
     client: TunnelEnd,
     backend: OpenedStream,
     revoked: impl Future<Output = ()>,

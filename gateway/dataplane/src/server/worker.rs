@@ -11,7 +11,7 @@ use crate::upstream;
 
 /// Starts a worker thread that runs until `stop` is cancelled. Returns the handle of the thread's
 /// runtime.
-pub(super) fn start_worker_thread(
+pub(super) fn start_proxy_worker_thread(
     options: &Options,
     stop: CancellationToken,
 ) -> io::Result<Handle> {

@@ -13,7 +13,7 @@ use skiff_metrics::Family;
 use super::metrics::{Metrics, RouteStats, STATUS_CLASSES, route_labels};
 use crate::filters::Policies;
 use crate::request::Request;
-use crate::stats::{Consumer, Stats};
+use crate::stats::{AuthenticatedClient, Stats};
 use crate::table::traffic::Traffic;
 
 /// The counters of one consumer on one route.
@@ -43,14 +43,14 @@ impl ConsumerNaming {
 
     /// Returns the request's consumer. Only an authenticated request has a consumer, so that
     /// anonymous clients cannot create new metric series.
-    pub(crate) fn consumer_of_request(&self, request: &Request) -> Option<Consumer> {
+    pub(crate) fn consumer_of_request(&self, request: &Request) -> Option<AuthenticatedClient> {
         let user = request.user.as_ref()?;
         let (name, is_public) = match self.0.as_deref() {
             Some(Traffic { consumer: Some(template), .. }) => (request.render(template), true),
             Some(Traffic { api_keys: Some(keys), .. }) => (user.clone(), keys.names.contains(user)),
             _ => (user.clone(), false),
         };
-        (!name.is_empty()).then_some(Consumer { name, is_public })
+        (!name.is_empty()).then_some(AuthenticatedClient { name, is_public })
     }
 }
 

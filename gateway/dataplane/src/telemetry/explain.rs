@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use crate::filters::{Policies, edit};
-use crate::message::{self, Refusal};
+use crate::message::{self, RequestRefusal};
 use crate::request::Request;
 use crate::table::*;
 use crate::upstream::balance;
@@ -86,7 +86,11 @@ pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanati
 }
 
 impl Explanation {
-    fn trace_request(&mut self, port: &Port, request: &mut Request) -> Result<String, Refusal> {
+    fn trace_request(
+        &mut self,
+        port: &Port,
+        request: &mut Request,
+    ) -> Result<String, RequestRefusal> {
         request.normalize()?;
         let Some(listener) = port.listener(&request.host) else {
             return Ok(format!("no listener on port {} serves {}", port.number, request.host));
@@ -101,12 +105,15 @@ impl Explanation {
             self.add_backend_steps(&route.backends, None, None, |_| None)?;
             return Ok("the connection is forwarded".into());
         }
-        let Found { route, matched, .. } = request.route_and_run_snippets(listener)?;
+        let Found { route, matched, .. } = request.find_route_and_run_nginx_snippets(listener)?;
         self.add_step("Route", format!("{}, rule {}", route.source, route.rule));
         self.add_step("Match", describe_match(matched));
-        edit::respond_before_policies(route, request)?;
+        edit::answer_preflight_or_redirect(route, request)?;
         for policy in listener.policies.iter().chain(&route.policies) {
-            self.add_step("Policy", format!("{}: {}", policy.name, policy.describe_features()));
+            self.add_step(
+                "Policy",
+                format!("{}: {}", policy.name, policy.list_enabled_policy_features()),
+            );
             policy.check_valid()?;
         }
         let pinned = balance::pinned_backend(route, &request.head);
@@ -145,9 +152,9 @@ impl Explanation {
         pinned: Option<&Backend>,
         session: Option<u64>,
         fallback: impl Fn(&Backend) -> Option<&'a Backend>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let total: f64 = backends.iter().map(|backend| f64::from(backend.weight)).sum();
-        let mut outcome = Err(Refusal::internal("the route has no valid backend"));
+        let mut outcome = Err(RequestRefusal::internal("the route has no valid backend"));
         let is_candidate = |backend: &Backend| match pinned {
             Some(pinned) => std::ptr::eq(backend, pinned),
             None => backend.weight > 0,
@@ -174,8 +181,8 @@ impl Explanation {
                 .iter()
                 .for_each(|filter| self.add_step("Filter", describe_filter(filter)));
             let Ok(upstream) = &backend.upstream else { continue };
-            outcome =
-                outcome.map_err(|_| Refusal::unavailable(format!("{name} has no ready endpoint")));
+            outcome = outcome
+                .map_err(|_| RequestRefusal::unavailable(format!("{name} has no ready endpoint")));
             let endpoints = upstream.endpoints.get();
             let sticky = endpoints.iter().find(|endpoint| Some(endpoint.token()) == session);
             for Endpoint { address, pod } in sticky.map_or(&*endpoints, std::slice::from_ref) {

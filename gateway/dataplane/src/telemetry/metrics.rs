@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use skiff_metrics::Family;
 
 use super::consumers::{self, ConsumerStats};
-use crate::stats::{Consumer, LATENCY_BOUNDS, RecentResponse, RouteCounters, Stats};
+use crate::stats::{AuthenticatedClient, LATENCY_BOUNDS, RecentResponse, RouteCounters, Stats};
 use crate::table::{Protocol, Route, Serves, Source, Table};
 
 pub(super) const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -72,7 +72,7 @@ impl Metrics {
     pub(crate) fn record_route(
         &self,
         route: &Route,
-        consumer: Option<Consumer>,
+        consumer: Option<AuthenticatedClient>,
         status: StatusCode,
         by_gateway: bool,
         started: Instant,

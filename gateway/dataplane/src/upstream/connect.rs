@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use super::pool::mark_down;
 
 use crate::socket::{
-    Io, ResetSwitch, Socket, TLS_QUEUE_BYTES, set_cluster_tcp_options, set_tcp_options,
+    Io, Socket, TLS_QUEUE_BYTES, TcpResetFlag, set_cluster_tcp_options, set_tcp_options,
 };
 use crate::table::{Address, ClientTls, Dial, Dialler, MESH_HTTP, MESH_TCP, Upstream};
 
@@ -22,7 +22,7 @@ pub(crate) struct OpenedStream {
     /// The bytes that were already read from this connection, but have not been forwarded to the
     /// client yet.
     pub(crate) early: Vec<u8>,
-    pub(crate) reset: ResetSwitch,
+    pub(crate) reset: TcpResetFlag,
     pub(super) link: ConnectionInfo,
 }
 
@@ -54,7 +54,7 @@ impl OpenedStream {
     #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn in_memory(io: impl Io + 'static) -> Self {
         let link = ConnectionInfo { to: ([0; 4], 0).into(), identity: None, is_trunk: false };
-        Self { io: Box::new(io), early: Vec::new(), reset: ResetSwitch::default(), link }
+        Self { io: Box::new(io), early: Vec::new(), reset: TcpResetFlag::default(), link }
     }
 
     pub(crate) fn address(&self) -> Address {
@@ -83,12 +83,12 @@ pub(super) async fn connect_to_endpoint(
         let addresses =
             super::resolve::resolve_and_check(address, upstream.endpoints.fence()).await?;
         let (stream, to) = connect_to_first_reachable(dialler, &addresses).await?;
-        let reset = ResetSwitch::default();
+        let reset = TcpResetFlag::default();
         let (alpn, is_shared) = match purpose {
             ConnectionPurpose::Stream => (None, false),
             ConnectionPurpose::Http { alpn, is_shared } => (Some(alpn), is_shared),
         };
-        let mut socket = Socket::for_relay(stream, &reset, dialler.is_local(to))?;
+        let mut socket = Socket::for_proxied_connection(stream, &reset, dialler.is_local(to))?;
         socket.ignores_broken_pipe = alpn == Some("h2");
         let mut io: Box<dyn Io> = Box::new(socket);
         let identity = dialler.identity(to)?;

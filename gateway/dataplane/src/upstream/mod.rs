@@ -35,7 +35,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::message::InterimResponseQueue;
 use crate::message::body::{Body, BodyError, BodyLimits, UploadProgress, earliest_deadline};
-use crate::message::{self, Refusal, ResponseLoss};
+use crate::message::{self, NoResponseReason, RequestRefusal};
 use crate::table::load::PoolPermit;
 use crate::table::traffic::ConnectionPool;
 use crate::table::{Address, Dialler, Endpoint, Endpoints, Timeouts, Upstream};
@@ -88,10 +88,10 @@ enum AttemptFailure {
     /// another attempt, if the part that was already sent is still available.
     Refused(Option<Body>),
     Reset(Reason),
-    Broken(ResponseLoss, String),
+    Broken(NoResponseReason, String),
     /// The endpoint's mesh hop got no response from its application. The failure happened behind
     /// that hop, so a stale pooled connection is not the cause.
-    Unanswered(ResponseLoss),
+    Unanswered(NoResponseReason),
     Malformed(String),
     /// The request cannot be converted to a valid HTTP/2 request.
     Invalid(String),
@@ -108,12 +108,12 @@ pub(crate) async fn fetch_whole_response(
     head: &Parts,
     body: Bytes,
     limit: Duration,
-) -> Result<Response<Bytes>, Refusal> {
+) -> Result<Response<Bytes>, RequestRefusal> {
     let timeouts = &Timeouts { request: Some(limit), ..Timeouts::default() };
     let call = UpstreamCall { dialler, ..UpstreamCall::new(upstream, head, timeouts) };
     let response = call.send(Body::Full(body), &mut None).await?;
     let (head, body) = response.into_parts();
-    let (data, _trailers) = body.read_to_end().await.map_err(Refusal::bad_gateway)?;
+    let (data, _trailers) = body.read_to_end().await.map_err(RequestRefusal::bad_gateway)?;
     Ok(Response::from_parts(head, data))
 }
 
@@ -150,10 +150,13 @@ pub(crate) async fn ensure_http2_connection(
 }
 
 /// Builds the head of a GET request for `target`. The `Host` header is the name of the upstream.
-pub(crate) fn build_get_request(upstream: &Upstream, target: &str) -> Result<Parts, Refusal> {
+pub(crate) fn build_get_request(
+    upstream: &Upstream,
+    target: &str,
+) -> Result<Parts, RequestRefusal> {
     let request = Request::get(target).header(HOST, &upstream.name).body(());
     let request = request.map_err(|err| {
-        Refusal::internal(format!("cannot build the request to {}: {err}", upstream.name))
+        RequestRefusal::internal(format!("cannot build the request to {}: {err}", upstream.name))
     })?;
     let (head, ()) = request.into_parts();
     Ok(head)
@@ -185,7 +188,7 @@ impl<'a> UpstreamCall<'a> {
         &self,
         mut body: Body,
         endpoint: &mut Option<ChosenEndpoint>,
-    ) -> Result<Response<Body>, Refusal> {
+    ) -> Result<Response<Body>, RequestRefusal> {
         let deadline = earliest_deadline(None, self.timeouts.request);
         let buffering = self.buffering_for(&body);
         if buffering != RequestBuffering::Off {
@@ -276,7 +279,7 @@ impl<'a> UpstreamCall<'a> {
 
     /// Picks the endpoint for the next attempt. `failed` lists the endpoints at which this request
     /// has already failed.
-    fn pick_endpoint(&self, failed: &[Address]) -> Result<ChosenEndpoint, Refusal> {
+    fn pick_endpoint(&self, failed: &[Address]) -> Result<ChosenEndpoint, RequestRefusal> {
         let Upstream { name, endpoints, .. } = self.upstream;
         let dialled = self
             .origin
@@ -291,11 +294,11 @@ impl<'a> UpstreamCall<'a> {
         };
         let Some(chosen) = choice.pick_endpoint(endpoints, self.dialler, failed).or_else(unready)
         else {
-            let loss =
-                (origin.is_some() && endpoints.get().is_empty()).then_some(ResponseLoss::Unsent);
-            return Err(Refusal {
+            let loss = (origin.is_some() && endpoints.get().is_empty())
+                .then_some(NoResponseReason::Unsent);
+            return Err(RequestRefusal {
                 loss,
-                ..Refusal::unavailable(format!("{name} has no ready endpoint"))
+                ..RequestRefusal::unavailable(format!("{name} has no ready endpoint"))
             });
         };
         origin.inspect(|origin| origin.last_endpoint.store(chosen.token(), Relaxed));
@@ -334,11 +337,11 @@ impl<'a> UpstreamCall<'a> {
         &self,
         limits: &ConnectionPool,
         deadline: Option<Instant>,
-    ) -> Result<Box<PoolPermit>, Refusal> {
+    ) -> Result<Box<PoolPermit>, RequestRefusal> {
         let load = self.upstream.endpoints.loads.for_client(self.dialler, limits);
         let ticket = run_until_deadline(deadline, load.admit_request(self.wants_http2())).await;
         ticket.ok_or(AttemptFailure::TimedOut)?.map(Box::new).map_err(|excess| {
-            Refusal::unavailable(format!("too many {excess} for {}", self.upstream.name))
+            RequestRefusal::unavailable(format!("too many {excess} for {}", self.upstream.name))
         })
     }
 
@@ -413,7 +416,7 @@ impl<'a> UpstreamCall<'a> {
         endpoint: &ChosenEndpoint,
         result: &Result<Response<Body>, AttemptFailure>,
         reused: bool,
-    ) -> Result<AttemptOutcome, Refusal> {
+    ) -> Result<AttemptOutcome, RequestRefusal> {
         if result.is_err()
             && let Some(err) = self.upload.and_then(|upload| upload.error.get())
         {
@@ -439,11 +442,11 @@ impl<'a> UpstreamCall<'a> {
             Err(AttemptFailure::Broken(_, cause))
                 if self.origin.is_some_and(|origin| origin.has_ended.load(Relaxed)) =>
             {
-                return Err(Refusal::new(message::CLIENT_CLOSED, cause));
+                return Err(RequestRefusal::new(message::CLIENT_CLOSED, cause));
             }
             Err(AttemptFailure::Broken(..)) => AttemptOutcome::Broken { reused },
             Err(AttemptFailure::Malformed(_)) => AttemptOutcome::Malformed,
-            Err(AttemptFailure::Invalid(cause)) => return Err(Refusal::bad_request(cause)),
+            Err(AttemptFailure::Invalid(cause)) => return Err(RequestRefusal::bad_request(cause)),
             Err(AttemptFailure::TimedOut) => AttemptOutcome::TimedOut,
         };
         if let Some(ejection) = self.choice.ejection
@@ -469,7 +472,10 @@ impl<'a> UpstreamCall<'a> {
     /// Converts the failure of the last attempt into the result for the client. If possible, a
     /// stream reset is forwarded to an HTTP/2 client. Every other failure becomes an error
     /// response.
-    fn respond_to_final_failure(&self, failure: AttemptFailure) -> Result<Response<Body>, Refusal> {
+    fn respond_to_final_failure(
+        &self,
+        failure: AttemptFailure,
+    ) -> Result<Response<Body>, RequestRefusal> {
         let loss = self.origin.and(failure.response_loss());
         let reason = match failure {
             AttemptFailure::Reset(reason) if self.passes_resets => reason,
@@ -479,9 +485,12 @@ impl<'a> UpstreamCall<'a> {
             AttemptFailure::Unreachable(_, err)
                 if err.kind() == io::ErrorKind::TimedOut && self.rules.failover.is_some() =>
             {
-                return Err(Refusal { loss, ..Refusal::new(StatusCode::GATEWAY_TIMEOUT, err) });
+                return Err(RequestRefusal {
+                    loss,
+                    ..RequestRefusal::new(StatusCode::GATEWAY_TIMEOUT, err)
+                });
             }
-            _ => return Err(Refusal { loss, ..failure.into() }),
+            _ => return Err(RequestRefusal { loss, ..failure.into() }),
         };
         // These two reset codes give a browser less information than a 502 response would.
         let is_vague = [Reason::NO_ERROR, Reason::INTERNAL_ERROR].contains(&reason);
@@ -521,14 +530,14 @@ impl AttemptFailure {
         }
     }
 
-    fn response_loss(&self) -> Option<ResponseLoss> {
+    fn response_loss(&self) -> Option<NoResponseReason> {
         match self {
             // The backend's certificate or protocol is wrong, which does not count as a failed
             // connection.
             Self::Unreachable(_, err) if err.kind() == io::ErrorKind::InvalidData => None,
-            Self::Unreachable(..) | Self::Refused(_) => Some(ResponseLoss::Unsent),
+            Self::Unreachable(..) | Self::Refused(_) => Some(NoResponseReason::Unsent),
             Self::Broken(loss, _) | Self::Unanswered(loss) => Some(*loss),
-            Self::Malformed(_) => Some(ResponseLoss::Unreadable),
+            Self::Malformed(_) => Some(NoResponseReason::Unreadable),
             Self::Reset(_) | Self::Invalid(_) | Self::TimedOut | Self::QueueFull => None,
         }
     }
@@ -542,7 +551,7 @@ impl AttemptFailure {
     }
 }
 
-impl From<AttemptFailure> for Refusal {
+impl From<AttemptFailure> for RequestRefusal {
     fn from(failure: AttemptFailure) -> Self {
         let status = failure.status();
         let reason = match failure {

@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 
 use super::OpenedStream;
-use crate::socket::ResetSwitch;
+use crate::socket::TcpResetFlag;
 
 /// The state of a client's connection to a mesh hop. A change of the flags does not have to wake
 /// any task, because in HTTP/1 the same task reads from the client and forwards the request.
@@ -40,7 +40,7 @@ pub(crate) struct HopClientState {
     pub(crate) dedicated_connection: Mutex<Option<OpenedStream>>,
     /// A handle that can reset the HTTP/1 connection to the server on which the current request is
     /// being sent.
-    pub(super) in_flight: Mutex<Option<ResetSwitch>>,
+    pub(super) in_flight: Mutex<Option<TcpResetFlag>>,
     /// The token that identifies the endpoint that received this client's previous request.
     pub(crate) last_endpoint: AtomicU64,
 }
@@ -62,7 +62,7 @@ impl HopClientState {
     /// Forwards a reset from the client: its HTTP/1 connections to the server will send a TCP reset
     /// when they are closed.
     pub(crate) fn forward_reset(&self) {
-        self.in_flight.lock().iter().for_each(ResetSwitch::reset_on_drop);
+        self.in_flight.lock().iter().for_each(TcpResetFlag::reset_on_drop);
         self.dedicated_connection
             .lock()
             .iter()

@@ -73,18 +73,19 @@ impl VirtualServiceTranslator<'_> {
                 "the routes apply to nothing",
             );
         }
-        let claims =
-            self.services_of_hosts().into_iter().map(|(service, (wildcard_count, object))| {
+        let claims = self.find_services_matching_hosts().into_iter().map(
+            |(service, (wildcard_count, object))| {
                 let attachments =
                     RULE_SECTIONS.map(|section| self.plan_rule_section(&service, &object, section));
                 ServiceRoutes { service, wildcard_count, attachments: attachments.concat() }
-            });
+            },
+        );
         Some(claims.collect())
     }
 
     /// Returns the Services that `spec.hosts` matches. Each Service comes with the number of
     /// wildcards in its most specific host, and with its object.
-    fn services_of_hosts(&mut self) -> BTreeMap<Key, (usize, Value)> {
+    fn find_services_matching_hosts(&mut self) -> BTreeMap<Key, (usize, Value)> {
         let reader = self.reader;
         let own_namespace = &self.reader.subject.namespace;
         let mut services = BTreeMap::new();
@@ -138,13 +139,17 @@ impl VirtualServiceTranslator<'_> {
                 let path = format!("spec.{section}[{index}]");
                 let specs = Some(rule["match"].list()).filter(|specs| !specs.is_empty());
                 for (nth, spec) in specs.unwrap_or(&[Value::Null]).iter().enumerate() {
-                    let Some(mut attachment) = self.attachment_for_clients(spec, service, port)
+                    let Some(mut attachment) = self.select_clients_for_route(spec, service, port)
                     else {
                         continue;
                     };
                     let match_path = format!("{path}.match[{nth}]");
-                    let Some(matches) = self.plan_match(rule, spec, &match_path, attachments.len())
-                    else {
+                    let Some(matches) = self.plan_request_match_conditions(
+                        rule,
+                        spec,
+                        &match_path,
+                        attachments.len(),
+                    ) else {
                         continue;
                     };
                     let name = rule["name"].as_str().map_or(index.to_string(), str::to_owned);
@@ -169,7 +174,7 @@ impl VirtualServiceTranslator<'_> {
 
     /// Returns an attachment without routes for the clients that the match selects on this port.
     /// Returns `None` if the match cannot select any client.
-    fn attachment_for_clients(
+    fn select_clients_for_route(
         &self,
         matched: &Value,
         service: &Key,
@@ -213,7 +218,7 @@ impl VirtualServiceTranslator<'_> {
     /// If the mesh cannot check the match, the result is `None`, so the match selects no request.
     /// But a rule that rejects requests may be an access rule, so its match then selects all
     /// requests.
-    fn plan_match(
+    fn plan_request_match_conditions(
         &mut self,
         rule: &Value,
         spec: &Value,
@@ -340,7 +345,7 @@ impl VirtualServiceTranslator<'_> {
             upstream.name = format!("{}/{}:{port}/{subset}", key.namespace, key.name);
         }
         let entry = ports.iter().find(|(number, _)| *number == port);
-        let native = self.policies.client_halves_for(
+        let native = self.policies.outbound_policies_for(
             reader,
             &key,
             entry.map_or("", |port| port.1["name"].text()),

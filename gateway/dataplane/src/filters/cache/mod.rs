@@ -68,7 +68,7 @@ pub(crate) struct CacheMiss {
 }
 
 impl Cache {
-    pub(crate) fn look_up(
+    pub(crate) fn find_cached_response(
         &self,
         settings: &CacheSettings,
         scope: String,
@@ -91,10 +91,11 @@ impl Cache {
                 .iter()
                 .any(|name| headers.contains_key(name))
             && rules::cache_control_directive(headers, "no-store").is_none();
-        let entries = if is_cacheable { self.0.lock().get_and_promote(url) } else { Vec::new() };
+        let entries =
+            if is_cacheable { self.0.lock().get_and_mark_recently_used(url) } else { Vec::new() };
         let entry = entries
             .into_iter()
-            .find(|entry| entry.variant == variant_digest(&scope, headers, &entry.headers))
+            .find(|entry| entry.variant == hash_of_vary_headers(&scope, headers, &entry.headers))
             .filter(|entry| rules::cookies_allow_caching(headers, &entry.headers));
         if let Some(entry) =
             entry.as_ref().filter(|entry| rules::is_fresh(headers, entry.age(), entry.lifetime))
@@ -137,7 +138,7 @@ impl CacheMiss {
             let mut headers = stale.headers.clone();
             headers.remove(AGE);
             headers.extend(response.into_parts().0.headers);
-            let (entry, storable) = self.entry_without_body(stale.status, &headers);
+            let (entry, storable) = self.cached_response_without_body(stale.status, &headers);
             let entry = CachedResponse { body: stale.body.clone(), ..entry };
             let response = entry.to_response(&self.headers, "skiff; fwd=stale; fwd-status=304");
             let mut generations = self.cache.0.lock();
@@ -152,7 +153,8 @@ impl CacheMiss {
             self.cache.0.lock().remove_entries(self.url);
         }
         if self.may_store
-            && let (entry, true) = self.entry_without_body(response.status(), response.headers())
+            && let (entry, true) =
+                self.cached_response_without_body(response.status(), response.headers())
         {
             let store =
                 move |body| self.cache.0.lock().store(self.url, CachedResponse { body, ..entry });
@@ -163,7 +165,7 @@ impl CacheMiss {
     }
 
     /// Builds a cache entry that has no body yet. The `bool` is `true` if the entry may be stored.
-    fn entry_without_body(
+    fn cached_response_without_body(
         &self,
         status: StatusCode,
         headers: &HeaderMap,
@@ -176,7 +178,7 @@ impl CacheMiss {
             .iter()
             .filter_map(|(name, value)| Some((name.clone(), value.as_bytes().try_into().ok()?)));
         let entry = CachedResponse {
-            variant: variant_digest(&self.scope, &self.headers, headers),
+            variant: hash_of_vary_headers(&self.scope, &self.headers, headers),
             status,
             headers: copies.collect(),
             body: Bytes::new(),
@@ -187,7 +189,7 @@ impl CacheMiss {
     }
 }
 
-fn variant_digest(scope: &str, request: &HeaderMap, response: &HeaderMap) -> u128 {
+fn hash_of_vary_headers(scope: &str, request: &HeaderMap, response: &HeaderMap) -> u128 {
     let mut names: std::collections::BTreeSet<_> =
         message::comma_separated_items(response, VARY).map(str::to_ascii_lowercase).collect();
     // Treat a compressed response as if it varied by `Accept-Encoding`, because some backends
@@ -235,9 +237,9 @@ impl CachedResponse {
 }
 
 impl LruGenerations {
-    fn get_and_promote(&mut self, url: u128) -> Vec<Arc<CachedResponse>> {
+    fn get_and_mark_recently_used(&mut self, url: u128) -> Vec<Arc<CachedResponse>> {
         if let Some(entries) = self.old.remove(&url) {
-            self.insert_into_young(url, entries);
+            self.insert_as_recently_used(url, entries);
         }
         self.young.get(&url).cloned().unwrap_or_default()
     }
@@ -249,7 +251,7 @@ impl LruGenerations {
         while entries.len() > MAX_VARIANTS || estimated_bytes(&entries) > GENERATION_BYTES / 2 {
             entries.pop();
         }
-        self.insert_into_young(url, entries);
+        self.insert_as_recently_used(url, entries);
     }
 
     fn remove_entries(&mut self, url: u128) -> Vec<Arc<CachedResponse>> {
@@ -258,7 +260,7 @@ impl LruGenerations {
         young.or_else(|| self.old.remove(&url)).unwrap_or_default()
     }
 
-    fn insert_into_young(&mut self, url: u128, entries: Vec<Arc<CachedResponse>>) {
+    fn insert_as_recently_used(&mut self, url: u128, entries: Vec<Arc<CachedResponse>>) {
         if self.young_bytes + estimated_bytes(&entries) > GENERATION_BYTES {
             self.old = std::mem::take(&mut self.young);
             self.young_bytes = 0;

@@ -31,8 +31,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Version};
 
 pub(crate) use self::decoder::BodyDecoder;
 pub(crate) use self::encoder::{Framing, MessageEncoder};
-pub(crate) use self::verbatim::VerbatimHead;
-use super::{MalformedMessage, ResponseLoss};
+pub(crate) use self::verbatim::OriginalHeaderLayout;
+use super::{MalformedMessage, NoResponseReason};
 
 /// The maximum number of header fields in a response that the gateway receives outside the mesh. It
 /// is also the maximum number of trailers.
@@ -51,10 +51,10 @@ pub(crate) const TRUNK_HEADER: HeaderName = HeaderName::from_static("skiff-trunk
 /// `Connection: close`.
 pub(crate) const TRUNK_STAYS: &str = "stays";
 /// The values of `skiff-trunk` that report why the application has not responded.
-pub(crate) const TRUNK_LOSSES: [(ResponseLoss, &str); 3] = [
-    (ResponseLoss::Unsent, "unsent"),
-    (ResponseLoss::Closed, "unanswered"),
-    (ResponseLoss::Reset, "reset"),
+pub(crate) const TRUNK_LOSSES: [(NoResponseReason, &str); 3] = [
+    (NoResponseReason::Unsent, "unsent"),
+    (NoResponseReason::Closed, "unanswered"),
+    (NoResponseReason::Reset, "reset"),
 ];
 
 /// Returns whether the version and the `Connection` header of a message allow another message on

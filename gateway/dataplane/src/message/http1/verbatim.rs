@@ -13,7 +13,7 @@ use super::{Framing, write_field};
 /// The HTTP version of a received head, and the original order and case of its header names. This
 /// value is stored in the extensions of the request or response.
 #[derive(Clone)]
-pub(crate) struct VerbatimHead {
+pub(crate) struct OriginalHeaderLayout {
     pub(crate) version: Version,
     fields: Vec<OriginalField>,
 }
@@ -26,7 +26,7 @@ struct OriginalField {
     position: usize,
 }
 
-impl VerbatimHead {
+impl OriginalHeaderLayout {
     /// Creates a value without header names. Use it for a message that the proxy has created
     /// itself, because such a message has no original spelling.
     pub(crate) fn without_fields(version: Version) -> Self {

@@ -20,8 +20,8 @@ use super::admission::ConnectionPermit;
 use super::hop::HopSession;
 use super::linger::LingeringStream;
 use super::{ConnectionConfig, PortRx, SocketRole, http1, http2};
-use crate::message::Refusal;
-use crate::server::{Peer, SharedState};
+use crate::message::RequestRefusal;
+use crate::server::{Peer, StateSharedByWorkers};
 use crate::socket::Io;
 use crate::table::{ClientValidation, Dialler, Port};
 use crate::telemetry::observer::Observer;
@@ -33,7 +33,7 @@ use crate::telemetry::observer::Observer;
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Connection {
-    pub(crate) shared: Arc<SharedState>,
+    pub(crate) shared: Arc<StateSharedByWorkers>,
     pub(crate) peer: Arc<Peer>,
     pub(crate) tls: Option<TlsHandshakeSettings>,
     /// The client's address as a header value. It is formatted only once for all requests.
@@ -81,7 +81,7 @@ pub(crate) struct ActiveRequest {
 
 impl Connection {
     pub(super) fn new(
-        shared: Arc<SharedState>,
+        shared: Arc<StateSharedByWorkers>,
         role: SocketRole,
         permit: ConnectionPermit,
         stop: CancellationToken,
@@ -130,16 +130,16 @@ impl Connection {
     }
 
     /// Returns the connection's state in the mesh proxy, or `None` for a connection of the gateway.
-    pub(crate) fn hop_session(&self) -> Option<&HopSession> {
+    pub(crate) fn mesh_proxy_session(&self) -> Option<&HopSession> {
         self.hop_session.as_deref()
     }
 
     pub(crate) fn observer(&self) -> Option<&dyn Observer> {
-        self.hop_session()?.hop.observer()
+        self.mesh_proxy_session()?.hop.observer()
     }
 
     pub(crate) fn dialler(&self) -> Dialler {
-        self.hop_session()
+        self.mesh_proxy_session()
             .map_or_else(|| self.shared.dialler.read().clone(), |session| session.dialler.clone())
     }
 
@@ -167,7 +167,7 @@ impl Connection {
     /// Returns the newest configuration for this connection, or `None` for a connection to the
     /// admin port.
     pub(crate) fn config(&self) -> Option<ConnectionConfig> {
-        match self.hop_session() {
+        match self.mesh_proxy_session() {
             Some(session) => Some(ConnectionConfig::Destination(session.destination(&self.peer))),
             None => self.port().map(ConnectionConfig::Port),
         }
@@ -274,20 +274,20 @@ impl ActiveRequest {
             abort: None,
             _permit: permit,
         };
-        request.record_progress(true);
+        request.record_request_activity(true);
         request
     }
 
-    pub(crate) fn check_within_limit(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_within_limit(&self) -> Result<(), RequestRefusal> {
         self.is_within_limit.then_some(()).ok_or_else(|| {
-            Refusal::unavailable(
+            RequestRefusal::unavailable(
                 "too many open requests; the proxy has reached its connection limit",
             )
         })
     }
 
     /// Records that the request has made progress, and whether it now waits for a backend.
-    pub(crate) fn record_progress(&mut self, is_waiting: bool) {
+    pub(crate) fn record_request_activity(&mut self, is_waiting: bool) {
         *self.connection.last_progress.lock() = Some(Instant::now());
         match (std::mem::replace(&mut self.is_waiting, is_waiting), is_waiting) {
             (false, true) => _ = self.connection.waiting_requests.fetch_add(1, Relaxed),
@@ -299,7 +299,7 @@ impl ActiveRequest {
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.record_progress(false);
+        self.record_request_activity(false);
         self.connection.open_requests.fetch_sub(1, Relaxed);
     }
 }

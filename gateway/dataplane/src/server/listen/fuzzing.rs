@@ -92,7 +92,7 @@ fn fuzz_request_lines(input: &[u8]) -> Option<()> {
     let served = &Cell::new(None);
     let service = hyper::service::service_fn(|request: http::Request<Incoming>| async move {
         let (mut head, body) = request.into_parts();
-        raw_target::unmask_target(&mut head);
+        raw_target::restore_hidden_bytes_in_uri(&mut head);
         let body = body.collect().await?.to_bytes();
         let target = raw_target::target_for_request_line(&head);
         assert!(target.iter().all(|&byte| byte > b' '));
@@ -117,7 +117,10 @@ fn fuzz_path_routing(input: &[u8]) -> Option<()> {
     let guard = Policy { name: "guard".into(), invalid: Some(String::new()), ..Policy::default() };
     let listener = listener_with_routes([("/", Policy::default()), ("/admin", guard)]);
     let mut request = normalized_get_request(input)?;
-    request.route_and_run_snippets(&listener).ok().filter(|found| found.route.rule == "/")?;
+    request
+        .find_route_and_run_nginx_snippets(&listener)
+        .ok()
+        .filter(|found| found.route.rule == "/")?;
     let sent =
         raw_target::target_for_request_line(&request.head).split(|&byte| byte == b'?').next()?;
     assert!(sent != b"/admin" && !sent.starts_with(b"/admin/"));
@@ -176,7 +179,7 @@ fn fuzz_snippet(input: &[u8]) -> Option<()> {
         policy.traffic_mut().edits.snippets.push(Arc::new(compiler.compile_text(text, context)));
     }
     let request = &mut normalized_get_request(target.as_bytes())?;
-    request.route_and_run_snippets(&listener_with_routes([("/", policy)])).ok()?;
+    request.find_route_and_run_nginx_snippets(&listener_with_routes([("/", policy)])).ok()?;
     let value = message::header_value_or_empty(format!("a=b; Domain=.a; Path={target}; url=a"));
     let headers = [LOCATION, REFRESH, SET_COOKIE].map(|name| (name, value.clone()));
     let headers = &mut HeaderMap::from_iter(headers);
@@ -184,7 +187,7 @@ fn fuzz_snippet(input: &[u8]) -> Option<()> {
     filters::snippet::edit_backend_request_headers(request);
     filters::snippet::edit_backend_response_headers(request, headers);
     filters::snippet::edit_response_headers(request, StatusCode::OK, headers);
-    request.check_snippet_response().ok()
+    request.stop_if_nginx_snippet_responded().ok()
 }
 
 /// Converts `input` as an XML document. Also checks that the escaped form of `input` is parsed as
@@ -204,7 +207,7 @@ fn normalized_get_request(target: &[u8]) -> Option<Request> {
     let mut masked = Vec::new();
     raw_target::mask_request_line(target, &mut masked);
     let mut head = http::Request::get(masked).header(HOST, "a").body(()).ok()?.into_parts().0;
-    raw_target::unmask_target(&mut head);
+    raw_target::restore_hidden_bytes_in_uri(&mut head);
     let mut request = Request::new(head, [192, 0, 2, 1].into(), false, 80);
     request.normalize().is_ok().then_some(request)
 }

@@ -33,7 +33,7 @@ pub(super) async fn serve_http1(connection: &Arc<Connection>, io: LingeringStrea
         let active_request = ActiveRequest::new(connection.clone());
         let interim = interim.clone();
         let (mut head, body) = request.into_parts();
-        raw_target::unmask_target(&mut head);
+        raw_target::restore_hidden_bytes_in_uri(&mut head);
         let body = Body::with_limits(body, BodyLimits::default());
         let queue = (head.version == Version::HTTP_11).then(|| interim.clone());
         let responding = async move {

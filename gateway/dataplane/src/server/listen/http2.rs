@@ -23,7 +23,7 @@ use super::linger::LingeringStream;
 use super::{ActiveRequest, Connection};
 use crate::message::body::{Body, BodyLimits};
 use crate::message::http2::{BodySender, Http2Body};
-use crate::message::{self, InterimResponseQueue, MAX_HEAD_BYTES, ResponseLoss, headers};
+use crate::message::{self, InterimResponseQueue, MAX_HEAD_BYTES, NoResponseReason, headers};
 use crate::server::exchange;
 use crate::socket::Io;
 
@@ -53,7 +53,7 @@ pub(super) async fn serve_http2(
     io: LingeringStream,
 ) -> Result<(), h2::Error> {
     let max_streams =
-        if connection.hop_session().is_some() { MAX_HOP_STREAMS } else { MAX_STREAMS };
+        if connection.mesh_proxy_session().is_some() { MAX_HOP_STREAMS } else { MAX_STREAMS };
     let mut server = h2::server::Builder::new()
         .max_concurrent_streams(max_streams)
         // Allow enough reset streams that a client can cancel all its streams at once without
@@ -72,7 +72,7 @@ pub(super) async fn serve_http2(
         .await?;
     // The mesh proxy sends GOAWAY as soon as the connection is told to close, before it resets the
     // stream that caused the close. The client's retry then uses a new connection.
-    let closing = connection.hop_session().map(|_| connection.stop.cancelled().fuse());
+    let closing = connection.mesh_proxy_session().map(|_| connection.stop.cancelled().fuse());
     let mut closing = pin!(OptionFuture::from(closing));
     let mut is_draining = false;
     let mut network_hold = None;
@@ -85,21 +85,23 @@ pub(super) async fn serve_http2(
         while let Poll::Ready(next) = server.poll_accept(cx) {
             let Some((request, client)) = next.transpose()? else { return Poll::Ready(Ok(())) };
             let mut active_request = ActiveRequest::new(connection.clone());
-            let stream = if connection.hop_session().is_some_and(|session| session.is_inbound()) {
-                let (abort, registration) = AbortHandle::new_pair();
-                active_request.abort = Some(abort);
-                Abortable::new(serve_stream(active_request, request, client), registration)
-                    .map(drop)
-                    .boxed()
-            } else {
-                serve_stream(active_request, request, client).map(drop).boxed()
-            };
+            let stream =
+                if connection.mesh_proxy_session().is_some_and(|session| session.is_inbound()) {
+                    let (abort, registration) = AbortHandle::new_pair();
+                    active_request.abort = Some(abort);
+                    Abortable::new(serve_stream(active_request, request, client), registration)
+                        .map(drop)
+                        .boxed()
+                } else {
+                    serve_stream(active_request, request, client).map(drop).boxed()
+                };
             tokio::spawn(guard(Work::Connection, || "an HTTP/2 stream".into(), stream));
         }
         // While streams are open during a shutdown, make the stopping pod keep its network. The
         // server may have exited while flow control still delays its responses in this process,
         // where no socket shows them.
-        let session = connection.hop_session().filter(|_| is_draining && server.has_streams());
+        let session =
+            connection.mesh_proxy_session().filter(|_| is_draining && server.has_streams());
         network_hold =
             session.and_then(|session| network_hold.take().or_else(|| session.hop.hold_network()));
         Poll::Pending
@@ -150,7 +152,7 @@ async fn serve_stream(
     }
     headers::remove_where(&mut head.headers, headers::is_hop_by_hop);
     let now = || message::header_value_or_empty(httpdate::fmt_http_date(SystemTime::now()));
-    if connection.hop_session().is_none() {
+    if connection.mesh_proxy_session().is_none() {
         head.headers.entry(DATE).or_insert_with(now);
     }
     if reply.is_end_stream() {
@@ -172,20 +174,22 @@ async fn serve_stream(
 /// resolves the server's name again.
 fn reset_code_for_lost_server(
     connection: &Connection,
-    loss: ResponseLoss,
+    loss: NoResponseReason,
     is_grpc: bool,
 ) -> Option<Reason> {
     connection
-        .hop_session()
+        .mesh_proxy_session()
         .filter(|session| session.passes_on_server_failures(&connection.peer))?;
     match loss {
-        ResponseLoss::Unsent => {
+        NoResponseReason::Unsent => {
             connection.close();
             Some(Reason::REFUSED_STREAM)
         }
         // A gRPC client gets no reset, which would mean `INTERNAL`. It gets a response with the
         // gRPC status `UNAVAILABLE`.
-        ResponseLoss::Closed | ResponseLoss::Reset => (!is_grpc).then_some(Reason::INTERNAL_ERROR),
-        ResponseLoss::Unreadable => None,
+        NoResponseReason::Closed | NoResponseReason::Reset => {
+            (!is_grpc).then_some(Reason::INTERNAL_ERROR)
+        }
+        NoResponseReason::Unreadable => None,
     }
 }

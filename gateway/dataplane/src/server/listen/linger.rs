@@ -47,7 +47,7 @@ impl AsyncWrite for LingeringStream {
         if deadline.is_none() {
             ready!(io.as_mut().poll_shutdown(cx))?;
         }
-        let hop_limit = connection.hop_session().map(|_| HOP_LINGER_TIMEOUT);
+        let hop_limit = connection.mesh_proxy_session().map(|_| HOP_LINGER_TIMEOUT);
         if let Some(limit) =
             hop_limit.or(connection.uploading.load(Relaxed).then_some(LINGER_TIMEOUT))
         {

@@ -39,7 +39,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::SharedState;
+use super::StateSharedByWorkers;
 use crate::table::{Port, Protocol, Socket, Table};
 
 /// The connection limit of the admin port. It is separate from the limit for clients, so that a
@@ -93,7 +93,7 @@ impl Drop for ListeningSockets {
 impl ListeningSockets {
     pub(super) fn apply_table(
         &mut self,
-        shared: &Arc<SharedState>,
+        shared: &Arc<StateSharedByWorkers>,
         table: &Table,
     ) -> Vec<io::Result<SocketAddr>> {
         let mut desired: HashSet<SocketKey> = table.sockets.iter().map(socket_key).collect();
@@ -112,7 +112,7 @@ impl ListeningSockets {
                     for (_, closed_rx) in same_port {
                         let _ = closed_rx.recv_timeout(Duration::from_secs(1));
                     }
-                    Ok(entry.insert(open_socket(shared, socket)?).address)
+                    Ok(entry.insert(open_listening_socket(shared, socket)?).address)
                 }
                 Entry::Occupied(entry) => {
                     entry.get().port_tx.send_replace(socket.port.clone());
@@ -123,9 +123,9 @@ impl ListeningSockets {
         table.sockets.iter().map(ensure_open).collect()
     }
 
-    pub(super) fn serve_hop_socket(
+    pub(super) fn serve_mesh_proxy_socket(
         &self,
-        shared: &Arc<SharedState>,
+        shared: &Arc<StateSharedByWorkers>,
         socket: socket2::Socket,
         listener: HopListener,
     ) -> io::Result<Serving> {
@@ -146,7 +146,7 @@ impl ListeningSockets {
 }
 
 pub(super) fn open_admin_port(
-    shared: &Arc<SharedState>,
+    shared: &Arc<StateSharedByWorkers>,
     bind: SocketAddr,
 ) -> io::Result<SocketAddr> {
     let _runtime = shared.workers[0].enter();
@@ -172,7 +172,10 @@ fn socket_key(socket: &Socket) -> SocketKey {
     }
 }
 
-fn open_socket(shared: &Arc<SharedState>, socket: &Socket) -> io::Result<OpenSocket> {
+fn open_listening_socket(
+    shared: &Arc<StateSharedByWorkers>,
+    socket: &Socket,
+) -> io::Result<OpenSocket> {
     let _runtime = shared.workers[0].enter();
     let (port_tx, port_rx) = watch::channel(socket.port.clone());
     let (closed_tx, closed_rx) = mpsc::channel();
@@ -245,7 +248,7 @@ fn register_with_runtime(socket: socket2::Socket) -> io::Result<Listener> {
 }
 
 async fn accept_connections(
-    shared: Arc<SharedState>,
+    shared: Arc<StateSharedByWorkers>,
     listener: Listener,
     role: SocketRole,
     stop: CancellationToken,

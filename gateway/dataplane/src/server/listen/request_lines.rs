@@ -13,7 +13,7 @@
 
 use crate::message::MAX_HEAD_BYTES;
 use crate::message::headers::protocol_carries_http;
-use crate::message::raw_target::{mask_request_line, needs_mask};
+use crate::message::raw_target::{mask_request_line, must_hide_byte_from_parser};
 
 #[derive(Default)]
 pub(super) struct RequestLineScanner {
@@ -54,7 +54,9 @@ impl RequestLineScanner {
             let piece = &input[start..end];
             // Copy the input only if a mask is needed. `output` contains the masked form of
             // `input[..copied]`.
-            if self.next == LineKind::Request && piece.iter().copied().any(needs_mask) {
+            if self.next == LineKind::Request
+                && piece.iter().copied().any(must_hide_byte_from_parser)
+            {
                 output.extend_from_slice(&input[copied..start]);
                 mask_request_line(piece, &mut output);
                 copied = end;

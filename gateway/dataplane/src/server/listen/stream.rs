@@ -160,10 +160,13 @@ async fn forward_stream(connection: &Connection, client: TunnelEnd) -> Option<()
     let status = if backend.is_some() { StatusCode::OK } else { StatusCode::BAD_GATEWAY };
     connection.shared.metrics.record_for_source(&route.source, status, started.elapsed());
     let is_still_valid = |new: Arc<StreamRoute>| {
-        tunnel::may_stay_open((&route.source, &route.backends), (&new.source, &new.backends))
+        tunnel::connection_survives_route_change(
+            (&route.source, &route.backends),
+            (&new.source, &new.backends),
+        )
     };
     let revoked = async {
-        while tunnel::wait_for_next_table(connection, &mut changes).await
+        while tunnel::wait_for_routing_table_change(connection, &mut changes).await
             && find_stream_route(connection).is_some_and(is_still_valid)
         {}
     };

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::server::SharedState;
+use crate::server::StateSharedByWorkers;
 use crate::table::{Address, Dialler, Fence, Port, Protocol, StreamRoute};
 use crate::upstream::{balance, resolve};
 
@@ -31,7 +31,7 @@ const MAX_FLOWS: usize = 4096;
 type FlowTarget = (Address, Option<u128>);
 
 pub(super) async fn serve_udp_socket(
-    shared: Arc<SharedState>,
+    shared: Arc<StateSharedByWorkers>,
     socket: UdpSocket,
     mut port_rx: watch::Receiver<Arc<Port>>,
     stop: CancellationToken,

@@ -52,10 +52,11 @@ use super::{
 };
 use crate::message::body::{Body, BodyError, BodyLimits, PolledFrame};
 use crate::message::http1::{
-    BodyDecoder, MessageEncoder, TRUNK_HEADER, TRUNK_LOSSES, TRUNK_STAYS, VerbatimHead, keeps_alive,
+    BodyDecoder, MessageEncoder, OriginalHeaderLayout, TRUNK_HEADER, TRUNK_LOSSES, TRUNK_STAYS,
+    keeps_alive,
 };
-use crate::message::{InterimResponseQueue, ResponseLoss};
-use crate::socket::{Io, ResetSwitch};
+use crate::message::{InterimResponseQueue, NoResponseReason};
+use crate::socket::{Io, TcpResetFlag};
 
 /// The initial size of a read from the socket. The size doubles each time that a read fills it
 /// completely, up to `MAX_READ_BYTES`.
@@ -70,7 +71,7 @@ pub(super) struct Connection {
     pub(super) opened_at: Instant,
     is_half_closed: bool,
     io: Box<dyn Io>,
-    reset: ResetSwitch,
+    reset: TcpResetFlag,
     upload: MessageEncoder,
     /// Received bytes that are not parsed yet.
     input: BytesMut,
@@ -186,9 +187,12 @@ impl Connection {
         // Send as much of the request as the socket accepts. Do not wait for the rest, because the
         // backend may respond before the request has ended.
         if let Poll::Ready(Err(err)) = self.upload.poll_send(cx, &mut *self.io) {
-            return Poll::Ready(Err(AttemptFailure::Broken(ResponseLoss::Closed, err.to_string())));
+            return Poll::Ready(Err(AttemptFailure::Broken(
+                NoResponseReason::Closed,
+                err.to_string(),
+            )));
         }
-        let verbatim = request.extensions.get::<VerbatimHead>();
+        let verbatim = request.extensions.get::<OriginalHeaderLayout>();
         loop {
             let parsed = response::parse_response_head(
                 &mut self.input,
@@ -208,7 +212,7 @@ impl Connection {
                     .as_ref()
                     .and_then(|value| TRUNK_LOSSES.iter().find(|entry| value == entry.1));
                 match loss {
-                    Some((ResponseLoss::Unsent, _)) => {
+                    Some((NoResponseReason::Unsent, _)) => {
                         return Poll::Ready(Err(AttemptFailure::Refused(None)));
                     }
                     Some((loss, _)) => return Poll::Ready(Err(AttemptFailure::Unanswered(*loss))),
@@ -243,14 +247,15 @@ impl Connection {
                         && self.link.identity.is_some()
                         && !self.link.is_trunk =>
                 {
-                    AttemptFailure::Unanswered(ResponseLoss::Closed)
+                    AttemptFailure::Unanswered(NoResponseReason::Closed)
                 }
-                Ok(0) => {
-                    AttemptFailure::Broken(ResponseLoss::Closed, CLOSED_WITHOUT_RESPONSE.to_owned())
-                }
+                Ok(0) => AttemptFailure::Broken(
+                    NoResponseReason::Closed,
+                    CLOSED_WITHOUT_RESPONSE.to_owned(),
+                ),
                 Ok(_) => continue,
                 Err(err) => AttemptFailure::Broken(
-                    ResponseLoss::Reset,
+                    NoResponseReason::Reset,
                     format!("cannot read the backend's response: {err}"),
                 ),
             }));

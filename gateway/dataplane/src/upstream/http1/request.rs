@@ -5,7 +5,7 @@ use http::header::{CONNECTION, CONTENT_LENGTH, TE, TRAILER, TRANSFER_ENCODING};
 use http::request::Parts;
 
 use crate::message;
-use crate::message::http1::{Framing, MAX_FIELDS, VerbatimHead, write_field};
+use crate::message::http1::{Framing, MAX_FIELDS, OriginalHeaderLayout, write_field};
 
 /// Writes the request line and the headers, and returns the framing that they declare. Nothing
 /// needs escaping, because the types of the `http` crate allow no line break anywhere, and no space
@@ -14,8 +14,9 @@ pub(super) fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>
     let target = message::raw_target::target_for_request_line(head);
     let verbatim = head.extensions.get();
     // HTTP/1.0 has no chunked encoding, so keep the original version only if the length is known.
-    let protocol =
-        verbatim.filter(|_| length.is_some()).map_or(&b"HTTP/1.1"[..], VerbatimHead::version_text);
+    let protocol = verbatim
+        .filter(|_| length.is_some())
+        .map_or(&b"HTTP/1.1"[..], OriginalHeaderLayout::version_text);
     for part in [head.method.as_str().as_bytes(), b" ", target, b" ", protocol, b"\r\n"] {
         output.extend_from_slice(part);
     }

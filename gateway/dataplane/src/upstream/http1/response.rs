@@ -10,8 +10,8 @@ use httparse::{ParserConfig, Status};
 use hyper::ext::ReasonPhrase;
 
 use crate::message::http1::{
-    BodyDecoder, MAX_FIELDS, MAX_HEAD_BYTES, MAX_HOP_FIELDS, VerbatimHead, copy_to_header_map,
-    keeps_alive, parse_content_length,
+    BodyDecoder, MAX_FIELDS, MAX_HEAD_BYTES, MAX_HOP_FIELDS, OriginalHeaderLayout,
+    copy_to_header_map, keeps_alive, parse_content_length,
 };
 use crate::message::{self, InterimResponseQueue, MalformedMessage};
 
@@ -78,7 +78,7 @@ fn build_response_head(
     let status = status.ok_or("the status code is not a valid HTTP status")?;
     let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
     let (verbatim, headers) = match raw {
-        Some(raw) => VerbatimHead::from_parsed_fields(raw, version, parsed.headers).unzip(),
+        Some(raw) => OriginalHeaderLayout::from_parsed_fields(raw, version, parsed.headers).unzip(),
         None => (None, copy_to_header_map(parsed.headers)),
     };
     let mut headers = headers.ok_or("a header has an invalid name or value")?;

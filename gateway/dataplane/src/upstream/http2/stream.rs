@@ -26,7 +26,7 @@ use crate::message::body::{Body, BodyError, BodyLimits, PolledFrame};
 use crate::message::buffer::BodyPrefix;
 use crate::message::http2::{BodySender, Http2Body};
 use crate::message::{self, headers};
-use crate::message::{InterimResponseQueue, ResponseLoss};
+use crate::message::{InterimResponseQueue, NoResponseReason};
 use crate::upstream::{AttemptFailure, answered};
 
 /// Counts as one open stream of the connection until it is dropped. The upload and the response
@@ -77,7 +77,7 @@ impl Connection {
         });
         let response = tokio::select! {
             biased;
-            Err(err) = upload.run() => return Err(AttemptFailure::Broken(ResponseLoss::Closed, err.to_string())),
+            Err(err) = upload.run() => return Err(AttemptFailure::Broken(NoResponseReason::Closed, err.to_string())),
             response = final_response => response,
         };
         let (head, stream) = match response {
@@ -151,7 +151,7 @@ fn classify_stream_error(upload: BodySender<Body>, err: &h2::Error) -> AttemptFa
         Some(reason) => AttemptFailure::Reset(reason),
         None if err.is_reset() => AttemptFailure::malformed(&err.to_string()),
         None => AttemptFailure::Broken(
-            ResponseLoss::Closed,
+            NoResponseReason::Closed,
             format!("the connection to the backend failed: {err}"),
         ),
     }

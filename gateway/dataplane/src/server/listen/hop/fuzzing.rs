@@ -13,7 +13,7 @@ use tokio_util::io::StreamReader;
 
 use super::detect::{self, DetectedProtocol};
 use super::requests::RequestReader;
-use crate::message::http1::VerbatimHead;
+use crate::message::http1::OriginalHeaderLayout;
 use crate::socket::Io;
 
 /// Well-formed HTTP/1 byte streams, from which damaged inputs are derived.
@@ -98,7 +98,7 @@ async fn parse_with_hop_parser(
         let Ok(((), (body, trailers))) = tokio::try_join!(requests.finish_upload(), reading) else {
             return parsed;
         };
-        let verbatim = head.extensions.get::<VerbatimHead>().expect("a form");
+        let verbatim = head.extensions.get::<OriginalHeaderLayout>().expect("a form");
         let mut fields = Vec::new();
         verbatim.write_headers(&mut fields, &head.headers, None);
         let lines = fields.iter().filter(|byte| matches!(byte, b'\r' | b'\n')).count() / 2;

@@ -36,10 +36,11 @@ use super::requests::{RequestReader, UnparsableRequest, pass_reset_to_server};
 use super::stream::{self, UpstreamConnection};
 use crate::message::body::Body;
 use crate::message::http1::{
-    Framing, MessageEncoder, TRUNK_HEADER, TRUNK_LOSSES, TRUNK_STAYS, VerbatimHead, keeps_alive,
+    Framing, MessageEncoder, OriginalHeaderLayout, TRUNK_HEADER, TRUNK_LOSSES, TRUNK_STAYS,
+    keeps_alive,
 };
-use crate::message::{CLIENT_CLOSED, InterimResponseQueue, ResponseLoss};
-use crate::server::exchange::{self, Exchange};
+use crate::message::{CLIENT_CLOSED, InterimResponseQueue, NoResponseReason};
+use crate::server::exchange::{self, RequestResponseState};
 use crate::server::listen::http1::encode_interim_response;
 use crate::server::listen::{ActiveRequest, Connection};
 use crate::server::tunnel::TunnelEnd;
@@ -63,7 +64,7 @@ struct Http1Server<'a> {
     is_trunk: bool,
     /// The exchange and the server's stream. They are set after a `101 Switching Protocols`
     /// response.
-    upgraded: Option<(Box<Exchange>, UpgradedConnection)>,
+    upgraded: Option<(Box<RequestResponseState>, UpgradedConnection)>,
 }
 
 /// The properties of a request that affect how its response is sent.
@@ -101,7 +102,7 @@ pub(super) async fn serve_http1(
         requests: RequestReader::new(reader, client.1),
         writer,
         encoder: MessageEncoder::default(),
-        interim: Arc::new(InterimResponseQueue::with_continue()),
+        interim: Arc::new(InterimResponseQueue::forwarding_100_continue()),
         is_trunk: origin.is_trunk.load(Relaxed),
         upgraded: None,
     };
@@ -135,8 +136,14 @@ pub(super) async fn serve_http1(
         let (mut exchange, backend) = server.upgraded?;
         session.reset_client_and_upstream();
         session.mark_as_tunnel(exchange.in_flight.as_ref()?).await;
-        upgrade::relay_and_count(connection, &mut exchange, client, backend.take()?, pending())
-            .await;
+        upgrade::relay_connection_and_count_bytes(
+            connection,
+            &mut exchange,
+            client,
+            backend.take()?,
+            pending(),
+        )
+        .await;
     } else {
         let destination = session.destination(&connection.peer);
         let upstream = idle_upstream
@@ -226,13 +233,13 @@ impl Http1Server<'_> {
         };
         let (mut head, reply) =
             self.wait_for_response_head(&mut request, head, body).await?.into_parts();
-        let (body, exchange) = reply.into_body_and_exchange();
+        let (body, exchange) = reply.into_body_and_request_state();
         let origin = &self.session.origin;
-        let loss = head.extensions.remove::<ResponseLoss>();
+        let loss = head.extensions.remove::<NoResponseReason>();
 
         // If the server sent no valid response, the client may get the same result as without the
         // mesh: the server's raw bytes, a close or a reset.
-        if loss == Some(ResponseLoss::Unreadable) && self.may_relay_unparsed_bytes() {
+        if loss == Some(NoResponseReason::Unreadable) && self.may_relay_unparsed_bytes() {
             return Ok(NextStep::Opaque);
         }
         // Keep an idle upstream connection only if it is tied to this client and has received no
@@ -241,7 +248,7 @@ impl Http1Server<'_> {
             .dedicated_connection
             .lock()
             .take_if(|upstream| !origin.is_tied(false) || !upstream.early.is_empty());
-        let verbatim = head.extensions.remove::<VerbatimHead>();
+        let verbatim = head.extensions.remove::<OriginalHeaderLayout>();
         if verbatim.is_none() && head.status == CLIENT_CLOSED {
             return Ok(NextStep::Close);
         }
@@ -252,7 +259,11 @@ impl Http1Server<'_> {
             && self.session.passes_on_server_failures(&self.connection.peer)
         {
             let reset = Err(io::ErrorKind::ConnectionReset.into());
-            return if loss == Some(ResponseLoss::Closed) { Ok(NextStep::Close) } else { reset };
+            return if loss == Some(NoResponseReason::Closed) {
+                Ok(NextStep::Close)
+            } else {
+                reset
+            };
         }
 
         // Choose how the end of the response's body is marked, and decide whether the connection
@@ -265,7 +276,8 @@ impl Http1Server<'_> {
             None if is_chunked => Some(Framing::Chunked(None)),
             None => Some(Framing::Undeclared),
         };
-        let verbatim = verbatim.unwrap_or_else(|| VerbatimHead::without_fields(request.version));
+        let verbatim =
+            verbatim.unwrap_or_else(|| OriginalHeaderLayout::without_fields(request.version));
         let next = match framing {
             _ if head.status == StatusCode::SWITCHING_PROTOCOLS => NextStep::Upgrade,
             Some(Framing::Undeclared) => NextStep::Close,

@@ -50,7 +50,7 @@ use super::linger::LingeringStream;
 use super::{Connection, http2};
 use crate::request::Peer;
 use crate::server::tunnel::TunnelEnd;
-use crate::socket::{Io, ResetSwitch, Socket, TLS_QUEUE_BYTES};
+use crate::socket::{Io, Socket, TLS_QUEUE_BYTES, TcpResetFlag};
 use crate::table::traffic::Guards;
 use crate::table::{Destination, Dialler, MESH_HTTP, spiffe_id};
 use crate::telemetry::observer::Observer;
@@ -129,8 +129,9 @@ pub(super) async fn serve_redirected_connection(
     // Find the address to which the client connected, and the routes and access rules for that
     // address.
     Arc::make_mut(&mut connection.peer).destination = Some(original_destination(&stream)?);
-    let reset = ResetSwitch::default();
-    let io = Box::new(Socket::for_relay(stream, &reset, listener.side == Side::Outbound)?);
+    let reset = TcpResetFlag::default();
+    let io =
+        Box::new(Socket::for_proxied_connection(stream, &reset, listener.side == Side::Outbound)?);
     listener.hop.ready(&connection.peer).await;
     let session = HopSession::new(listener, &connection, reset.clone()).inspect_err(|reason| {
         tracing::debug!(

@@ -30,7 +30,7 @@ use tokio::sync::mpsc;
 
 use crate::message::body::{Body, BodyError, PolledFrame};
 use crate::message::http1::{
-    BodyDecoder, MAX_HEAD_BYTES, MAX_HOP_FIELDS, VerbatimHead, parse_content_length,
+    BodyDecoder, MAX_HEAD_BYTES, MAX_HOP_FIELDS, OriginalHeaderLayout, parse_content_length,
 };
 use crate::message::{self, raw_target};
 use crate::socket::Io;
@@ -201,9 +201,9 @@ fn to_head_and_decoder(
     let mut target = Vec::with_capacity(parsed.path?.len());
     raw_target::mask_request_line(parsed.path?.as_bytes(), &mut target);
     head.uri = http::Uri::from_maybe_shared(Bytes::from(target)).ok()?;
-    raw_target::unmask_target(&mut head);
+    raw_target::restore_hidden_bytes_in_uri(&mut head);
     let (verbatim, mut headers) =
-        VerbatimHead::from_parsed_fields(raw, head.version, parsed.headers)?;
+        OriginalHeaderLayout::from_parsed_fields(raw, head.version, parsed.headers)?;
     let decoder = match parse_content_length(&mut headers).ok()? {
         length if !headers.contains_key(TRANSFER_ENCODING) => {
             BodyDecoder::Length(length.unwrap_or(0))

@@ -26,7 +26,7 @@ use super::{Hop, HopListener, Side, stream};
 use crate::request::Peer;
 use crate::server::admitted::AdmittedRequest;
 use crate::server::listen::Connection;
-use crate::socket::ResetSwitch;
+use crate::socket::TcpResetFlag;
 use crate::table::{Destination, Dialler};
 use crate::upstream::{HopClientState, pool};
 
@@ -46,7 +46,7 @@ pub(crate) struct HopSession {
     pub(crate) origin: Arc<HopClientState>,
     pub(super) side: Side,
     /// The switch that makes the client's socket close with a TCP reset.
-    pub(super) reset: ResetSwitch,
+    pub(super) reset: TcpResetFlag,
     /// Whether the destination has no endpoint left that could serve another request of this
     /// client.
     pub(super) lacks_endpoints: AtomicBool,
@@ -82,7 +82,7 @@ impl HopSession {
     pub(super) fn new(
         HopListener { side, hop, mut changes }: HopListener,
         connection: &Connection,
-        reset: ResetSwitch,
+        reset: TcpResetFlag,
     ) -> Result<Self, String> {
         changes.mark_unchanged();
         let peer = &connection.peer;
@@ -252,7 +252,7 @@ impl HopSession {
             Some(request) => request
                 .lock()
                 .await
-                .check_against_newest_table(connection)
+                .recheck_access_with_current_routes(connection)
                 .await
                 .map_err(|refusal| refusal.reason),
             None => stream::check_opaque_stream_allowed(connection, self)

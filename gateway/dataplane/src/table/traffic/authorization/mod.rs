@@ -190,7 +190,7 @@ impl<'a> Guards<'a> {
         {
             return check_path(sent_path);
         }
-        let readings = path::possible_interpretations(sent_path)
+        let readings = path::paths_a_backend_may_see(sent_path)
             .filter(|_| is_rooted)
             .ok_or(Denial::AmbiguousPath)?;
         readings.iter().try_for_each(|reading| check_path(reading))
