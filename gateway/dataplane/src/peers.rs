@@ -63,11 +63,12 @@ impl Peers {
         self.0.read().other_addresses.clone()
     }
 
-    /// Returns the reachable gateway that is responsible for `key`, or `None` if this gateway is
-    /// responsible itself.
+    /// The gateways divide shared state, such as the counters of rate limits, among themselves.
+    /// `key` identifies one piece of that state. Returns the address of the reachable gateway that
+    /// keeps this piece, or `None` if this gateway keeps it.
     ///
-    /// The owner is chosen by rendezvous hashing. So when a gateway joins or leaves, only the keys
-    /// of that gateway get another owner.
+    /// The gateway is chosen by rendezvous hashing. So when a gateway joins or leaves, only the
+    /// pieces of that gateway move.
     pub(crate) fn remote_owner_of_key(&self, key: u128) -> Option<SocketAddr> {
         let settings = self.0.read();
         let reachable = settings
@@ -80,10 +81,11 @@ impl Peers {
         owner.copied().filter(|owner| Some(*owner) != settings.own_address)
     }
 
-    /// Sends `request` as JSON to the admin port of a peer, and returns the parsed response.
+    /// Sends `request` as JSON to the admin port of another gateway or mesh proxy, and returns the
+    /// parsed response.
     ///
-    /// Returns `None` if the call fails. The peer is then marked as down, so it owns no keys for a
-    /// few seconds.
+    /// Returns `None` if the call fails. The peer is then marked as down for a few seconds. During
+    /// that time, it is not chosen to keep shared state, such as the counters of rate limits.
     pub(crate) async fn call_peer<T: DeserializeOwned>(
         &self,
         peer: SocketAddr,

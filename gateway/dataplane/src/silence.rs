@@ -18,20 +18,21 @@ use socket2::TcpKeepalive;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// A peer counts as lost if it ignores a packet that was sent this long after the peer's last
-/// response.
+/// How long the other end of a TCP connection may stay silent. If a packet is sent after this time
+/// and also gets no response, the peer counts as lost.
 ///
-/// A connection should survive a network outage of 30 s. The outage may begin just before the first
-/// keep-alive probe, so the delay of that probe is added.
+/// A connection should survive a network outage of 30 s. But an idle peer may already have been
+/// silent for `FIRST_PROBE_DELAY` when the outage begins. So the limit is the sum of both times.
 const SILENCE_LIMIT: Duration = Duration::from_secs(30 + FIRST_PROBE_DELAY.as_secs());
-/// The time without a response after which a peer with a full receive window counts as lost.
+/// How long a TCP peer with a full receive buffer may stay silent before it counts as lost.
 ///
-/// The kernel sends window probes to such a peer, but does not report when it sent them. The pause
-/// between two probes doubles each time, so after this time the unanswered probes span more than 30
-/// s.
+/// The kernel sends no data to such a peer. Instead, it sends *window probes*, which ask whether
+/// the peer has room again. The kernel does not report when it sent them, and it doubles the pause
+/// after each probe. This limit is so long that the unanswered probes cover more than 30 s.
 const FULL_WINDOW_LIMIT: Duration = Duration::from_secs(120);
-/// The idle time before the first keep-alive probe. It is also the time between a write and the
-/// first check of whether the peer still responds.
+/// How long a TCP connection is idle before the kernel sends the first keep-alive probe. After a
+/// write, the gateway waits for the same time before it first checks whether the peer still
+/// responds.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -54,7 +55,8 @@ pub(crate) struct UnresponsivePeerDetector {
     /// The waker of the task that reads from the socket. The reading task waits longer than a
     /// writing task, so the timer must wake the reading task.
     reader_waker: Option<Waker>,
-    /// Whether the timer would currently wake the writing task instead of the reading task.
+    /// One task may read from the socket while another task writes to it. The field `timer` wakes
+    /// only the task that polled it last. This is true if that was the writing task.
     wakes_writer: bool,
 }
 
@@ -81,8 +83,9 @@ impl UnresponsivePeerDetector {
             self.reader_waker.take().into_iter().for_each(Waker::wake);
         }
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(FIRST_PROBE_DELAY)));
-        // After the peer has closed its sending side, no reading task polls the timer. So a write
-        // also polls the timer if the timer has expired.
+        // Usually the reading task polls the timer that triggers the next check of the peer. But no
+        // task reads any more after the peer has closed its sending side. So a write also polls
+        // this timer once it has expired.
         self.wakes_writer = is_pending || timer.deadline() <= Instant::now();
         if self.wakes_writer { self.poll_timer(cx, stream) } else { Ok(()) }
     }
@@ -107,7 +110,8 @@ impl UnresponsivePeerDetector {
 /// acknowledged all data. Returns an error if the peer counts as lost.
 fn plan_next_peer_liveness_check(sender: &TcpSendState) -> io::Result<Option<Duration>> {
     // The pause between two retransmissions is long, and the network may have recovered during it.
-    // So the peer is lost only if it ignores a packet that was sent after the limit.
+    // So silence alone is not enough. The peer is lost only if it also ignores a packet that was
+    // sent after `SILENCE_LIMIT` had passed.
     let ignores_late_packet = sender.since_sent >= PROBE_INTERVAL
         && sender.since_answer.saturating_sub(sender.since_sent) >= SILENCE_LIMIT;
     // One unanswered probe proves nothing, because the probe may still be in transit.

@@ -44,11 +44,12 @@ pub(crate) struct Socket {
     read_ahead: Bytes,
     /// Whether the last read filled its whole buffer, which suggests that more data is waiting.
     is_behind: bool,
-    /// If true, a write counts as successful even if the peer has closed the connection. The next
-    /// reads still detect the close.
+    /// If true, a write to this socket reports success even if the peer has closed the connection.
+    /// Later reads still detect that the connection is closed.
     ///
-    /// After a failed write, the `h2` crate would stop at once. It would then lose the responses
-    /// and the GOAWAY frame that a backend sent before it closed the connection.
+    /// This is needed because the `h2` crate stops at once after a failed write. It would then
+    /// never read the responses and the GOAWAY frame that the backend sent before it closed the
+    /// connection.
     pub(crate) ignores_broken_pipe: bool,
 }
 
@@ -77,15 +78,16 @@ impl Socket {
         }
     }
 
-    /// Creates a socket whose data is relayed to another connection, so that both must end
-    /// together.
+    /// Creates a socket for one of two connections between which the proxy copies data. If one
+    /// connection fails, the other must fail too.
     ///
-    /// If this process dies, the kernel resets the connection, so that a truncated stream does not
-    /// look complete.
+    /// If this process dies, the kernel sends a TCP reset. So the peer does not mistake a truncated
+    /// stream for a complete one.
     ///
     /// Reads and writes fail if the peer stops responding. This check is skipped if `is_local` is
-    /// true, which means that the peer is in the same pod. Older kernels do not respond at all for
-    /// an application whose buffer is full.
+    /// true, which means that the peer is in the same pod. The reason is that older kernels send no
+    /// response while an application's receive buffer is full, so a healthy application would look
+    /// lost.
     pub(crate) fn for_proxied_connection(
         stream: TcpStream,
         reset: &TcpResetFlag,
@@ -98,8 +100,9 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Returns `read` unchanged, unless the read is pending and the peer no longer responds. In
-    /// that case it returns an error.
+    /// Takes the result of polling a read. If the read has to wait, this checks whether the peer
+    /// still responds, and returns an error if it does not. Otherwise, the result is returned
+    /// unchanged.
     fn check_peer_alive_after_read<T>(
         &mut self,
         cx: &mut Context<'_>,

@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The maximum number of consumers that one route counts separately. Further consumers share the
-/// counters named `<other>`.
+/// The maximum number of authenticated clients whose requests one route counts separately. All
+/// further clients share the counters named `<other>`.
 const MAX_CONSUMERS: usize = 500;
-/// Limits the number of separately counted consumers of all routes together.
+/// Limits how many authenticated clients get their own request counters, over all routes together.
 static ALL_CONSUMERS: Semaphore = Semaphore::const_new(10_000);
 const MAX_NAME_BYTES: usize = 253;
 /// The number of recent responses that are remembered for each route.
@@ -73,7 +73,8 @@ impl Stats {
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) struct AuthenticatedClient {
     pub(crate) name: String,
-    /// Whether the consumer's name is also shown to callers who do not have the admin token.
+    /// Whether the admin port shows this client's name even to callers who do not have the admin
+    /// token.
     pub(crate) is_public: bool,
 }
 
@@ -94,7 +95,7 @@ fn age_millis<S: serde::Serializer>(time: &Instant, serializer: S) -> Result<S::
     serializer.serialize_u64(time.elapsed().as_millis().try_into().unwrap_or(u64::MAX))
 }
 
-/// The counters of a route, in total and by consumer.
+/// The request counters of a route: in total, and for each authenticated client.
 #[derive(Default)]
 pub(crate) struct RouteCounters {
     pub(crate) total: Stats,
@@ -136,13 +137,14 @@ impl RouteCounters {
     }
 }
 
-/// A cached pointer from a route to the counters of the object that defines the route. Looking up
-/// the counters by name would cause several CPU cache misses in a large table.
+/// A shortcut from a route to its request counters, which is set on first use. The counters belong
+/// to the Ingress or route object that defines the route. Looking them up by name for each request
+/// would cause several CPU cache misses in a large routing table.
 #[derive(Default)]
 pub struct Counters(pub(crate) OnceLock<Arc<Mutex<RouteCounters>>>);
 
-/// A clone starts empty and looks up its counters again, because a copied route may be assigned to
-/// another source object.
+/// When a route is cloned, the clone does not keep the reference to the request counters. The clone
+/// may be used for a different Ingress or route object, so it must look up its counters again.
 impl Clone for Counters {
     fn clone(&self) -> Self {
         Self::default()

@@ -33,7 +33,8 @@ const CLIENT_SIDE_FIELDS: [&str; 8] = [
 pub(super) const MESH_ONLY_FIELDS: [&str; 2] = ["mutualTLS", "authorization"];
 const GATEWAY_ONLY_FIELDS: [&str; 3] = ["cache", "consumer", "scaleToZero"];
 
-/// The parts of a TrafficPolicy that the mesh uses if the policy targets a Service or a namespace.
+/// The result of translating a TrafficPolicy for the mesh. It exists only for a policy that targets
+/// a Service or a namespace.
 pub(crate) struct MeshPolicyPlan {
     /// The reason why the policy's condition `Accepted` is false, if there is a problem.
     pub(crate) problem: Option<Problem>,
@@ -41,14 +42,16 @@ pub(crate) struct MeshPolicyPlan {
     server_halves: Vec<Arc<InboundPolicyForPods>>,
 }
 
-/// The server halves of all TrafficPolicies, by namespace. Policies with a more specific target
-/// come first, and then older policies come before newer ones.
+/// The TrafficPolicy settings that the mesh enforces at the pods that receive calls, by namespace.
+/// In each list, policies with a more specific target come first. Among equally specific policies,
+/// the oldest comes first.
 #[derive(Clone, Default)]
 pub(crate) struct InboundPoliciesByNamespace(
     Arc<HashMap<Arc<str>, Vec<Arc<InboundPolicyForPods>>>>,
 );
 
-/// The server half of a policy, together with the pods at which it is enforced.
+/// The settings of one TrafficPolicy that apply to incoming calls, and the pods at which the mesh
+/// enforces these settings.
 struct InboundPolicyForPods {
     pods: TargetPods,
     policy: Arc<Policy>,
@@ -81,15 +84,19 @@ impl ResolvedTarget {
 }
 
 impl MeshPolicyPlan {
-    /// Whether the policy has fields that are enforced at some pods.
+    /// Whether the TrafficPolicy has settings for incoming calls, and a target that selects the
+    /// pods which receive these calls.
     pub(crate) fn has_inbound_policies(&self) -> bool {
         !self.server_halves.is_empty()
     }
 }
 
-/// Splits a TrafficPolicy into its client half and server half, and finds the pods of its targets.
-/// Returns `None` if no target is a Service or a namespace. `translate` is called with the part of
-/// `spec` that belongs to each half.
+/// Translates a TrafficPolicy for the mesh, and finds the pods that the policy targets. Returns
+/// `None` if no target is a Service or a namespace.
+///
+/// `spec` is split into the fields that apply to outgoing calls, such as retries, and the fields
+/// that apply to incoming calls, such as access checks. `translate` is called separately for each
+/// part.
 pub(super) fn plan_policy_for_mesh(
     reader: &Reader<'_>,
     last_selections: &LastKnownServiceSelectors,
@@ -121,8 +128,9 @@ pub(super) fn plan_policy_for_mesh(
         problems.push(Problem::new("Invalid", cause + "; give that target a separate policy"));
     }
     let at_server = at_server.map(Arc::new);
-    // If the Service was deleted or has lost its selector, the policy still protects the pods.
-    // However, it then no longer permits unencrypted connections.
+    // If a targeted Service is deleted or loses its selector, the TrafficPolicy still protects the
+    // pods that the Service selected last. Prepare the policy for that case: it no longer permits
+    // unencrypted connections.
     let without_service = match spec["mutualTLS"] == "Permissive" {
         true => server_half().map(without_permissive_mtls).map(Arc::new),
         false => at_server.clone(),
@@ -151,8 +159,8 @@ pub(super) fn plan_policy_for_mesh(
             Problem::new("UnsupportedValue", message)
         },
     ));
-    // The client half contains no access rules. If it is invalid, it can be ignored instead of
-    // rejecting the Service's requests.
+    // The settings for outgoing calls, such as retries, contain no access checks. So if they are
+    // invalid, it is safe to drop them instead of rejecting all requests to the Service.
     let client_half = client_half.filter(|policy| policy.invalid.is_none()).map(Arc::new);
     Some(MeshPolicyPlan { problem: problems.into_iter().next(), client_half, server_halves })
 }
@@ -192,8 +200,9 @@ impl Policies {
         policies
     }
 
-    /// Returns the client halves of the policies that apply to a port of `target`. Policies that
-    /// specify the port come first.
+    /// Returns the settings for outgoing calls, such as retries and time-outs, of each
+    /// TrafficPolicy that applies to a port of `target`. Policies that specify the port come before
+    /// policies for all ports.
     pub(crate) fn outbound_policies_for(
         &self,
         reader: &Reader<'_>,
@@ -245,8 +254,8 @@ impl InboundPoliciesByNamespace {
     }
 }
 
-/// Marks the server half of a policy as invalid if it needs a Secret, because the mesh does not
-/// read Secrets. An invalid policy rejects all requests.
+/// Marks a policy for incoming calls as invalid if its `spec` refers to a Secret, because the mesh
+/// does not read Secrets. An invalid policy rejects all requests.
 fn mark_policy_invalid_if_it_uses_secret(mut policy: Policy, spec: &Value) -> Policy {
     for (name, part) in spec.entries() {
         let mut authorities = part["caCertificateRefs"].list().iter();
@@ -263,8 +272,10 @@ fn mark_policy_invalid_if_it_uses_secret(mut policy: Policy, spec: &Value) -> Po
 }
 
 /// Removes the settings that admit clients: `mutualTLS: Permissive` and the `allow` rules of
-/// `authorization`. A policy whose port does not exist applies to all ports, and must not override
-/// stricter policies there.
+/// `authorization`.
+///
+/// This is used if a policy specifies a port that the Service does not have. Such a policy applies
+/// to all ports. With these settings, it could admit clients that another policy rejects.
 fn without_exemptions(policy: Policy) -> Arc<Policy> {
     let mut policy = without_permissive_mtls(policy);
     let access = &mut policy.traffic_mut().access;

@@ -30,8 +30,9 @@ pub(crate) type PolicyTarget = (Key, String);
 pub(crate) struct Policies {
     pub(crate) traffic: Memos<TrafficPolicyPlan>,
     pub(crate) backend_tls: Memos<BackendTlsPlan>,
-    /// The last known pod selectors of the Services that policies target. Only the mesh updates
-    /// them, because the gateway enforces no policy at a Service's pods.
+    /// The last known pod selector of each Service that a TrafficPolicy targets. With it, a policy
+    /// still finds its pods after the Service is deleted. Only the mesh fills this field, because
+    /// the gateway does not enforce policies at pods.
     pub(crate) last_selections: LastKnownServiceSelectors,
 }
 
@@ -39,19 +40,23 @@ pub(crate) struct Policies {
 pub(crate) struct TrafficPolicyPlan {
     pub(crate) targets: Vec<PolicyTarget>,
     pub(crate) policy: Arc<Policy>,
-    /// Whether the policy admits only some clients. If the section that such a policy specifies
-    /// does not exist, the policy applies to the whole target. Otherwise, renaming a rule or
-    /// listener would remove its protection.
+    /// Whether the policy admits only some clients, for example by address or by password.
+    ///
+    /// A policy can target a single rule or listener by name. If that name does not exist, a policy
+    /// that admits only some clients applies to the whole route or Gateway. Otherwise, renaming the
+    /// rule or listener would leave it unprotected.
     pub(crate) is_access_rule: bool,
-    /// Whether the spec has `allow` or `deny`. This is stored separately, because an invalid
-    /// `policy` does not show it.
+    /// Whether the TrafficPolicy has an `allow` or `deny` list of client addresses. This is stored
+    /// separately, because the translated `policy` may lack these lists if the TrafficPolicy is
+    /// invalid.
     pub(crate) lists_addresses: bool,
     /// Whether the policy has an access rule that works only for HTTP, such as a password check.
     pub(crate) has_http_access_rule: bool,
     /// Whether `policy` is invalid because a Secret is missing.
     pub(crate) needs_secret: bool,
-    /// The parts of the policy that the mesh uses, if a target is a Service or a namespace. In that
-    /// case, the mesh writes the policy's status.
+    /// The TrafficPolicy's settings in the form that the mesh enforces. This is `Some` if the
+    /// policy targets at least one Service or namespace. The mesh, and not the gateway, then writes
+    /// the policy's status.
     pub(crate) mesh: Option<mesh::MeshPolicyPlan>,
 }
 
@@ -170,8 +175,9 @@ impl BackendTlsPlan {
 
 /// Reads the targets of a TrafficPolicy from its `targetRefs`.
 fn traffic_targets(key: &Key, object: &Value) -> Vec<PolicyTarget> {
-    // Compare only the kind and ignore the API group, so that a wrong group does not leave a route
-    // unprotected.
+    // A target specifies a kind and an API group, but only the kind is compared. If the group were
+    // compared too, a typing error in it would detach the policy, and the route would lose its
+    // access checks.
     let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
         let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
         Some((

@@ -1,13 +1,16 @@
-//! Remembers the last selector of each Service that a TrafficPolicy targets. This module does no
-//! I/O.
+//! Remembers the last pod selector of each Service that a TrafficPolicy targets. This module does
+//! no I/O.
 //!
-//! A policy finds its pods through the selector of a Service. The pods still run after that Service
-//! is deleted or loses its selector, so the policy continues to use the last selector.
+//! A policy finds the pods that it protects through the selector of a Service. If that Service is
+//! deleted or loses its selector, the pods still run. The policy then uses the last selector, so
+//! that its access checks still apply to them.
 //!
-//! Each mesh process keeps the selectors in memory, so that the protection has no gap. The leader
-//! also stores them in the policy's status, where a process can find them after it starts. The
-//! selectors are stored as the message of a condition. A new field would not work, because the API
-//! server would prune that field if the cluster has the CRD of an earlier release.
+//! The selectors are kept in two places:
+//! - Each mesh process keeps them in memory, so that they are available at once.
+//! - The leader stores them in the policy's status, where a newly started process finds them.
+//!
+//! In the status, the selectors are the message of a condition. A new status field would not work,
+//! because the API server would drop that field if the cluster has the CRD of an earlier release.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -26,11 +29,12 @@ pub(super) struct ServiceSelectorAndPorts {
     pub(super) selector: Map<String, Value>,
     /// The `targetPort` of each port that has a name.
     pub(super) ports: Map<String, Value>,
-    /// The Service's `resourceVersion`, which shows which of two selections is newer.
+    /// The Service's `resourceVersion` at the time when the selector and ports were read. If two
+    /// copies of them exist, the copy with the higher number is newer.
     revision: u64,
 }
 
-/// The selections of the Services that one policy targets, by Service name.
+/// The pod selector and the ports of each Service that one TrafficPolicy targets, by Service name.
 type SelectionsByService = BTreeMap<String, ServiceSelectorAndPorts>;
 
 /// For each TrafficPolicy, the last known selectors and ports of the Services that it targets.
@@ -38,16 +42,16 @@ type SelectionsByService = BTreeMap<String, ServiceSelectorAndPorts>;
 pub(crate) struct LastKnownServiceSelectors(HashMap<Key, ServiceSelectorsOfPolicy>);
 
 struct ServiceSelectorsOfPolicy {
-    /// The policy's UID. It prevents a new policy with the same name from inheriting the
-    /// selections.
+    /// The TrafficPolicy's UID. If the policy is deleted and created again with the same name, the
+    /// UID differs, so the new policy does not inherit the remembered Service selectors.
     uid: String,
     selections: SelectionsByService,
 }
 
 impl LastKnownServiceSelectors {
-    /// Updates the selections after policies or Services have changed. If the selections of a
-    /// policy are now different, the policy is added to `changes.edited`, so that it is translated
-    /// again.
+    /// Updates the remembered selectors and ports of Services after TrafficPolicies or Services
+    /// have changed. If they have changed for a policy, that policy is added to `changes.edited`,
+    /// so that it is translated again.
     pub(crate) fn update(&mut self, objects: &Objects, changes: &mut Changes) {
         let touched_policies = changes.touched.iter().filter(|key| key.kind == Kind::TrafficPolicy);
         let mut policies: BTreeSet<Key> = touched_policies.cloned().collect();
@@ -68,20 +72,21 @@ impl LastKnownServiceSelectors {
         }
     }
 
-    /// Returns the last known selection of a Service that `policy` targets.
+    /// Returns the last known pod selector and ports of a Service that `policy` targets.
     pub(super) fn get(&self, policy: &Key, service: &str) -> Option<&ServiceSelectorAndPorts> {
         self.0.get(policy)?.selections.get(service)
     }
 
-    /// Encodes the policy's selections as the message of its condition [`LAST_SELECTORS`]. Returns
-    /// `None` if there are no selections to store.
+    /// Returns the remembered selectors and ports of a policy's Services as JSON text. The text is
+    /// stored in the policy's status, as the message of the condition [`LAST_SELECTORS`]. Returns
+    /// `None` if there is nothing to store.
     pub(crate) fn condition_message(&self, policy: &Key, status: &Value) -> Option<String> {
         let known = &self.0.get(policy)?.selections;
         if known.is_empty() {
             return None;
         }
-        // If only the revisions differ, keep the stored selections, so that the status is not
-        // written.
+        // A Service's `resourceVersion` can change while its selector and ports stay the same. In
+        // that case, keep what the policy's status already contains, to avoid a needless write.
         let stored = read_service_selectors_from_status(status);
         let selections = if are_equal_ignoring_revisions(&stored, known) { &stored } else { known };
         let entries = selections.iter().map(|(service, selection)| (service, selection.to_json()));
@@ -103,8 +108,8 @@ impl ServiceSelectorsOfPolicy {
             }
             let name = &*target.name;
             let current = objects.get(&target).and_then(ServiceSelectorAndPorts::from_service);
-            // Use the newer of the selection in memory and the selection in the status, because
-            // either of them may have missed the Service's last change.
+            // An earlier selector of the Service may be both in memory and in the policy's status.
+            // Take the newer copy, because either copy may have missed the Service's last change.
             let in_memory = before.and_then(|before| before.selections.get(name));
             let earlier = stored.get(name).into_iter().chain(in_memory);
             let newest = earlier.max_by_key(|selection| selection.revision);
@@ -140,7 +145,8 @@ impl ServiceSelectorAndPorts {
         Vec::from_iter(pairs).join(",")
     }
 
-    /// Reads the selection of a Service. Returns `None` if the Service has no selector.
+    /// Reads the pod selector, the named ports and the `resourceVersion` of a Service. Returns
+    /// `None` if the Service has no selector.
     fn from_service(service: &CachedObject) -> Option<Self> {
         let mut selection = Self::new(&service.value());
         selection.revision = service.revision.parse().unwrap_or_default();
@@ -163,7 +169,7 @@ impl ServiceSelectorAndPorts {
     }
 }
 
-/// Reads the selections that are stored in a policy's status.
+/// Reads the last known selectors and ports of Services from a TrafficPolicy's status.
 fn read_service_selectors_from_status(status: &Value) -> SelectionsByService {
     let condition = conditions::find(conditions::of(status), LAST_SELECTORS);
     let Some(message) = condition.and_then(|condition| condition.get("message")) else {
@@ -176,7 +182,8 @@ fn read_service_selectors_from_status(status: &Value) -> SelectionsByService {
     selections.collect()
 }
 
-/// Whether two sets of selections differ in nothing but their revisions.
+/// Whether both maps contain the same Services with the same selectors and ports. The Services'
+/// `resourceVersion`s are not compared.
 fn are_equal_ignoring_revisions(left: &SelectionsByService, right: &SelectionsByService) -> bool {
     left.keys().eq(right.keys())
         && left

@@ -1,10 +1,16 @@
-//! Remembers which frontend holds each port and host. Without this memory, an older object could
-//! take a port or host from the frontend that already serves it.
+//! Remembers which Gateway, or whether the group of all Ingresses, currently serves each port and
+//! host name. Without this memory, an older object could take away a port or host name that is
+//! already in use.
 //!
-//! An *election* assigns all ports and hosts. Each gateway pod remembers the result of its last
-//! election. The leader also records the ports and the contested hosts on its EndpointSlices, which
-//! tenants cannot write. That record takes precedence, so all pods eventually agree, and a new pod
-//! continues with the holders of the old pod.
+//! In this module, a *frontend* is one Gateway or the group of all Ingresses. An *election* is one
+//! run that assigns every port and host name to a frontend, which becomes its *holder*.
+//!
+//! Each gateway pod remembers the result of its last election. The leader pod also writes a
+//! *record* into an annotation of its EndpointSlices, which tenants cannot change. The record lists
+//! the assigned ports, and the host names that several frontends want.
+//!
+//! The leader's record takes precedence over a pod's own memory. So all pods eventually agree, and
+//! a new pod continues with the assignments of the old pod.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::BuildHasher as _;
@@ -18,24 +24,25 @@ use crate::kind::Key;
 use crate::objects::Objects;
 use crate::translation::{Frontend, UNAVAILABLE, frontend_service_key};
 
-/// The annotation on a frontend's EndpointSlices that lists the ports and hosts which the frontend
-/// holds, such as `tcp-80 @shop.test`. It is empty on all slices except those of the leader.
+/// An EndpointSlice annotation that lists the ports and host names assigned to a Gateway or to the
+/// Ingresses, such as `tcp-80 @shop.test`. Only the gateway's leader pod fills it in.
 pub(crate) const HOLDS: &str = "skiff.dev/holds";
-/// The size limit of a record. It leaves room below the limit of 256 KiB that Kubernetes sets for
-/// all annotations of an object together.
+/// The size limit of the annotation that lists the assigned ports and host names. It leaves room
+/// below the 256 KiB that Kubernetes allows for all annotations of an object together.
 const MAX_RECORD_BYTES: usize = 200_000;
-/// A marker that is hashed with a reservation, so that the hash differs from the hash of a grant
-/// for the same host and namespace.
+/// A host name can be assigned to a namespace now, or be reserved for that namespace for later.
+/// Both facts are stored as hashes in the same set. This text is added to the hash of a
+/// reservation, so that the two hashes differ.
 const RESERVATION_MARKER: &str = "reserved";
 
 #[derive(Default)]
 struct ElectionResult {
-    /// A hash of each granted port or host together with its holder. Hashes are stored because
-    /// every change causes a new election of all hosts, and copying the names would take most of
-    /// its time.
+    /// One hash for each assigned port or host name, computed together with the Gateway or the
+    /// Ingresses that got it. All host names are assigned again after every change. Storing the
+    /// names instead of hashes would make copying the slowest part of that work.
     granted: HashSet<u64, RandomState>,
-    /// For each frontend, the granted ports and hosts that the leader records on its
-    /// EndpointSlices.
+    /// For each Gateway and for the Ingresses, the assigned ports and host names that the leader
+    /// pod writes into an annotation of its EndpointSlices.
     recorded: HashMap<Key, BTreeSet<String>>,
 }
 
@@ -45,23 +52,25 @@ pub(crate) struct PortAndHostAssignments {
     last: ElectionResult,
     next: ElectionResult,
     hasher: RandomState,
-    /// The only frontend on ports 80 and 443 in the last election, if there was just one. That
-    /// frontend held all hosts.
+    /// If only one Gateway, or only the Ingresses, used ports 80 and 443 when the ports were last
+    /// assigned, this is its key. All host names then belonged to it.
     only_frontend: Option<Key>,
 }
 
-/// The ports and hosts that a frontend holds according to its EndpointSlices.
+/// The ports and host names that are assigned to one Gateway or to the Ingresses, as read from
+/// their EndpointSlices.
 #[derive(Default, PartialEq)]
 struct RecordedPortsAndHosts {
     held: BTreeSet<String>,
-    /// The ports that the frontend has in gateway pods of an older version, which neither writes
-    /// records nor shares ports.
+    /// The ports on which gateway pods of an older Skiff version listen for this Gateway or for the
+    /// Ingresses. Such pods do not share ports, and do not list their assignments in an annotation.
     legacy_ports: BTreeSet<String>,
 }
 
 impl PortAndHostAssignments {
-    /// Reads the records of new frontends, and of the frontends whose Service is in `changed`.
-    /// Returns the frontends whose record has changed.
+    /// Reads from EndpointSlices which ports and host names are assigned to each of `frontends`,
+    /// which are the Gateways and the group of all Ingresses. Only those are read that are new, or
+    /// whose Service is in `changed`. Returns the keys of those whose assignments have changed.
     pub(crate) fn read_records(
         &mut self,
         objects: &Objects,
@@ -83,7 +92,8 @@ impl PortAndHostAssignments {
         changed_frontends
     }
 
-    /// Returns the value of the annotation [`HOLDS`] for a frontend.
+    /// Lists the ports and host names that are assigned to a Gateway or to the Ingresses, separated
+    /// by spaces. The text becomes the value of the EndpointSlice annotation [`HOLDS`].
     pub(crate) fn format_assigned_ports_and_hosts(&self, frontend: &Key) -> String {
         let sorted = self.last.recorded.get(frontend).into_iter().flatten().map(String::as_str);
         let mut bytes = 0;
@@ -94,11 +104,15 @@ impl PortAndHostAssignments {
         Vec::from_iter(fitting).join(" ")
     }
 
-    /// Returns a sort key for a frontend that requests `item`, which is a port or a host. The
-    /// frontend with the lowest key becomes the holder.
+    /// Returns a sort key for a requester of `item`, which is a port or a host name. The requester
+    /// `frontend` is a Gateway or the group of all Ingresses. The requester with the lowest key
+    /// gets the item.
     ///
-    /// The leader's record counts most, then this pod's last election, and then the ports in pods
-    /// of an older version.
+    /// The key prefers whoever already has the item. It checks these sources, the most important
+    /// first:
+    /// 1. The annotation on the EndpointSlices of the leader pod.
+    /// 2. The last assignment that this pod computed.
+    /// 3. The ports on which pods of an older Skiff version listen.
     pub(super) fn rank_for_port_or_host(&self, frontend: &Key, item: &str) -> [bool; 3] {
         let record = self.records.get(frontend);
         let is_host = item.starts_with('@');
@@ -121,8 +135,8 @@ impl PortAndHostAssignments {
         self.rank_for_port_or_host(frontend, item).contains(&false)
     }
 
-    /// Makes `frontend` the holder of a port or host in the current election. If `should_record` is
-    /// true, the leader also records this on its EndpointSlices.
+    /// Assigns `item`, which is a port or a host name, to a Gateway or to the Ingresses. If
+    /// `should_record` is true, the leader pod also lists this assignment on its EndpointSlices.
     pub(super) fn assign_port_or_host(&mut self, frontend: &Key, item: &str, should_record: bool) {
         self.next.granted.insert(self.hasher.hash_one((frontend, item)));
         if should_record {
@@ -163,15 +177,15 @@ impl PortAndHostAssignments {
         }
     }
 
-    /// Reserves `host` for the namespace that currently serves it through a Gateway. If the host
-    /// later moves to the Ingresses, that namespace takes precedence over the other waiting
-    /// Ingresses.
+    /// Reserves `host` for the namespace that currently serves it through a Gateway. Ingresses of
+    /// several namespaces may be waiting for this host. If the Gateway stops serving the host, the
+    /// Ingresses of this namespace get it first.
     pub(super) fn reserve_host_for_namespace(&mut self, host: &str, namespace: &str) {
         self.next.granted.insert(self.hasher.hash_one((RESERVATION_MARKER, host, namespace)));
     }
 
-    /// Finishes the current election. Every port or host that was not granted in this election
-    /// becomes free.
+    /// Finishes one round of assigning ports and host names, and remembers the result for the next
+    /// round. Every port or host name that was not assigned in this round becomes free.
     pub(super) fn finish_election(&mut self, only_frontend: Option<&Key>) {
         std::mem::swap(&mut self.last, &mut self.next);
         self.next.granted.clear();

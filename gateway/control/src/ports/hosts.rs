@@ -1,11 +1,15 @@
-//! Divides the hosts of ports 80 and 443 among the frontends that share these ports.
+//! Decides who serves each host name on ports 80 and 443, which Gateways and Ingresses share.
 //!
-//! A frontend claims the hosts of its routes and listeners. Each host has one holder for both
-//! ports. If several host patterns match a request, the most specific pattern decides.
+//! A *frontend* is one Gateway, or all Ingresses together. A frontend *claims* a host name if one
+//! of its routes or listeners specifies that name. One of the claims wins, and its frontend is the
+//! *holder* of the name on both ports. If several host patterns match a request, the most specific
+//! pattern decides.
 //!
-//! A route's claim takes precedence over a listener's claim. A Gateway can therefore be set up next
-//! to the Ingresses before any host is moved to it. If a namespace gives up a host in one frontend,
-//! the host goes to the same namespace in another frontend, and not to a different namespace.
+//! The claim of a route wins over the claim of a listener. So a Gateway can be set up next to the
+//! Ingresses without taking their host names before it has routes for them.
+//!
+//! A namespace may use a host name in two frontends. If it removes the name from one of them, the
+//! name goes to its other frontend, and not to a different namespace.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -18,21 +22,24 @@ use crate::objects::Objects;
 use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
-/// The claims for each host pattern, in the form of [`host_patterns`]. There is one claim for each
-/// frontend and namespace, and the holder's claim comes first.
+/// For each host pattern, the Ingresses, routes and listeners that want to serve it. The patterns
+/// have the form of [`host_patterns`]. Each list has one item for each combination of a namespace
+/// with a Gateway or with the group of all Ingresses. The item that gets the pattern comes first.
 pub(super) struct HostClaims<'a>(BTreeMap<&'a str, Vec<CandidateForHostname<'a>>>);
 
 struct CandidateForHostname<'a> {
     frontend: &'a Key,
-    /// The Ingress or route that claims the host. For a listener's claim, this is the frontend
-    /// itself.
+    /// The Ingress or route that wants to serve the host name. If a listener specifies the name,
+    /// this is the key of the listener's Gateway, or of the group of all Ingresses.
     object: Key,
-    /// Whether the pattern is a wildcard that matches exactly one DNS label, as in an Ingress.
+    /// Whether the host pattern is a wildcard whose `*` stands for exactly one DNS label, as in an
+    /// Ingress. Then `*.shop.test` matches `a.shop.test`, but not `a.b.shop.test`.
     is_single_label_wildcard: bool,
 }
 
 impl<'a> HostClaims<'a> {
-    /// Collects the claims of all `members`, and chooses the holder of each host pattern.
+    /// Collects the host patterns that the Gateways and Ingresses in `members` want to serve on
+    /// ports 80 and 443. Then decides who gets each pattern.
     pub(super) fn assign_hostnames(
         objects: &Objects,
         gateways: &GatewayApi,
@@ -65,8 +72,10 @@ impl<'a> HostClaims<'a> {
                     !gateways.reserves_host_against(frontend, pattern, &route.namespace)
                 };
                 let gateway = created(frontend).filter(|_| frontend.kind == Kind::Gateway);
-                // The lowest key wins. A route goes before a listener that does not reserve the
-                // host. Next comes the current holder, and then the oldest object.
+                // Sort the candidates for the host name by this tuple, so that the winner comes
+                // first. A route beats a listener, unless the listener's Gateway reserves the name.
+                // After that, whoever already serves the name is preferred, and then the oldest
+                // object.
                 (
                     !claim.is_route() && oldest_route.as_ref().is_some_and(yields_to),
                     frontends
@@ -101,7 +110,9 @@ impl<'a> HostClaims<'a> {
         hosts
     }
 
-    /// For each host pattern, decides which of the `members` of one port receives the requests.
+    /// For each host pattern, decides which Gateway, or whether the Ingresses, receive its requests
+    /// on one shared port. `members` lists the users of that port, and the result refers to them by
+    /// index.
     pub(super) fn plan_dispatch_by_host_pattern(
         &self,
         members: &[PortRequest<'_>],
@@ -122,8 +133,8 @@ impl<'a> HostClaims<'a> {
         self.0.iter().map(|(&pattern, claims)| (pattern, share(pattern, &claims[0]))).collect()
     }
 
-    /// Finds a host for which `frontend` has a route, but which another frontend holds. Returns the
-    /// object that holds this host.
+    /// `frontend` is a Gateway or the group of all Ingresses. If it has a route for a host name
+    /// that is assigned to someone else, this returns the object that serves that name instead.
     pub(super) fn competing_holder(&self, frontend: &Key) -> Option<&Key> {
         let has_waiting_route = |claims: &&Vec<CandidateForHostname<'a>>| {
             routes_waiting_for_hostname(claims).any(|claim| claim.frontend == frontend)
@@ -132,8 +143,11 @@ impl<'a> HostClaims<'a> {
         Some(&claims[0].object)
     }
 
-    /// Adds warnings to both objects if two frontends claim the same host, or if a host lies within
-    /// a wildcard of another frontend and namespace.
+    /// Adds warnings about host names that two Gateways, or a Gateway and the Ingresses, both want.
+    /// Both the winning and the losing object get a warning.
+    ///
+    /// This also covers a host name that matches someone else's wildcard, if that wildcard belongs
+    /// to a different namespace.
     pub(super) fn warn_about_conflicts(&self, warnings: &mut Warnings) {
         let mut notify = |affected: &[&CandidateForHostname<'_>], message: String| {
             for claim in affected {
@@ -167,8 +181,9 @@ impl<'a> HostClaims<'a> {
                     other.object,
                     describe_host(wider)
                 );
-                // If the wider claim is a rule without a host, warn only that rule's object.
-                // Otherwise, a single such rule would cause an Event for every other host.
+                // A rule without a host matches every host name. If the conflict is with such a
+                // rule, warn only the object that contains the rule. Otherwise, this one rule would
+                // cause an Event for every other host name.
                 let affected = &[holder, other][usize::from(wider.is_empty())..];
                 notify(affected, format!("{}; {outcome}", describe_holder()));
             }
@@ -210,12 +225,15 @@ impl<'a> HostClaims<'a> {
         }
     }
 
-    /// Returns the index of the member that receives the requests for `pattern`. With `is_deep`,
-    /// these are the requests for hosts that are more than one label below a wildcard.
+    /// Decides who receives the requests for the host pattern `pattern` on a shared port, and
+    /// returns its index in `members`. Each member is a Gateway or the group of all Ingresses. With
+    /// `is_deep`, the decision is for host names in which the wildcard stands for more than one DNS
+    /// label.
     ///
-    /// If the holder does not listen for the pattern on this port, another frontend may serve it
-    /// instead. That frontend must be in the holder's namespace, or have only routes of the
-    /// holder's namespace for the pattern.
+    /// The member to which the pattern is assigned may have no listener for it on this port.
+    /// Another member may then serve the pattern. That substitute must be in the same namespace as
+    /// the assigned member, or all its routes for the pattern must be in the namespace of the
+    /// winning object.
     fn find_index_serving_host_pattern(
         &self,
         members: &[PortRequest<'_>],
@@ -223,8 +241,9 @@ impl<'a> HostClaims<'a> {
         is_deep: bool,
     ) -> Option<usize> {
         let (held, holder) = self.candidates_matching_host_pattern(pattern, is_deep).next()?;
-        // Consider only the most specific claim of each frontend, because the frontend would serve
-        // the request with that claim.
+        // A Gateway, or the group of all Ingresses, can have several host patterns that match.
+        // Consider only its most specific pattern, because it would serve the request with that
+        // pattern.
         let mut seen = HashSet::new();
         let is_in_holder_namespace =
             |claim: &CandidateForHostname<'_>| claim.object.namespace == holder.object.namespace;
@@ -242,8 +261,8 @@ impl<'a> HostClaims<'a> {
         substitutes.find_map(|(_, claim)| listening_member_index(members, claim.frontend, pattern))
     }
 
-    /// Returns the claims that match the hosts of `pattern`, each with its own pattern. The most
-    /// specific claim comes first.
+    /// Returns the Ingresses, routes and listeners whose host pattern equals or includes `pattern`.
+    /// Each is returned with its own pattern, and the most specific pattern comes first.
     fn candidates_matching_host_pattern<'b>(
         &'b self,
         pattern: &'b str,
@@ -265,7 +284,8 @@ impl CandidateForHostname<'_> {
     }
 }
 
-/// Returns the index of `frontend` in `members`, if the frontend has a listener for `pattern`.
+/// Finds the Gateway or Ingress group `frontend` among the users of a shared port, and returns its
+/// index in `members`. Returns `None` if it has no listener for the host pattern on that port.
 fn listening_member_index(
     members: &[PortRequest<'_>],
     frontend: &Key,
@@ -276,7 +296,8 @@ fn listening_member_index(
         .position(|member| member.key == frontend && member.port.listener(pattern).is_some())
 }
 
-/// Returns the claims of routes that wait for the host, because their frontend is not its holder.
+/// Takes the candidates for one host name, with the winner first. Returns the routes and Ingresses
+/// that must wait, because the name is assigned to another Gateway or to the Ingresses.
 fn routes_waiting_for_hostname<'b, 'a>(
     claims: &'b [CandidateForHostname<'a>],
 ) -> impl Iterator<Item = &'b CandidateForHostname<'a>> {

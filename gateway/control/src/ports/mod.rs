@@ -1,15 +1,17 @@
-//! Decides which frontends get the ports of the nodes. Here, a frontend is a Gateway, or all
-//! Ingresses together. This module does no I/O.
+//! Decides who may listen on each port of the nodes. This module does no I/O.
 //!
-//! Each port is assigned to one frontend, which is called its *holder*. On ports 80 and 443, the
-//! holder only determines the protocol. All frontends with that protocol share the port, and the
-//! module `hosts` assigns each host to one of them.
+//! Several *frontends* may want the same port. A frontend is either one Gateway, or all Ingresses
+//! together. Each port is assigned to one frontend, which is called the port's *holder*.
 //!
-//! A holder keeps its port or host as long as it requests it, which the module `holders` ensures. A
-//! free port or host goes to the oldest object that requests it.
+//! Ports 80 and 443 can be shared. There, the holder only decides which protocol the port speaks.
+//! All frontends with the same protocol use the port together, and the module `hosts` assigns each
+//! host name to one of them.
 //!
-//! With the setting `share-ingress-address`, the Service of the Ingresses also forwards to the
-//! shared ports.
+//! A free port or host name goes to the oldest object that requests it. The holder then keeps it
+//! until the holder no longer requests it. The module `holders` remembers these assignments.
+//!
+//! If the setting `share-ingress-address` is on, the Service of the Ingresses also forwards traffic
+//! to the shared ports.
 
 mod holders;
 mod hosts;
@@ -29,12 +31,14 @@ use crate::kind::{Key, Kind};
 use crate::objects::Objects;
 use crate::translation::{Frontend, Warnings};
 
-/// The reason why a Gateway does not listen on a shared port of the nodes if the load balancer of
-/// the Ingresses serves that port. This reason causes no warning. The leader recognizes it by its
-/// text, which it reads from the annotations of other gateway pods' EndpointSlices.
+/// A LoadBalancer Service for the Ingresses can occupy a port of the nodes, so that a Gateway
+/// cannot listen there itself. This text is reported as the reason, and it causes no warning.
+///
+/// Gateway pods write the reason into an annotation of their EndpointSlices. The leader recognizes
+/// it there by comparing the text.
 pub(crate) const BALANCED: &str = "the load balancer of the Ingresses serves it";
 
-/// The reason why a frontend does not get a port of the node.
+/// The reason why a Gateway, or the group of all Ingresses, cannot listen on a port of the node.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum PortUnavailable {
     #[error("this port of the node was not requested")]
@@ -55,34 +59,39 @@ pub(crate) enum PortUnavailable {
     HostsHeld(Key),
 }
 
-/// The assignment of the nodes' ports to frontends. Every node opens these ports, unless it needs a
-/// port for another purpose.
+/// Records which ports of the nodes are assigned to each Gateway and to the Ingresses. Every node
+/// opens these ports, unless it needs a port for another purpose.
 #[derive(Default)]
 pub(crate) struct NodePortAssignments {
     pub(crate) holders: PortAndHostAssignments,
-    /// For each frontend and port name, the port that the nodes open for the frontend, or the
-    /// reason why the frontend does not get that port.
+    /// The result of each request for a port of the nodes: either the port to open, or the reason
+    /// for the refusal. The key consists of the requester (a Gateway or the Ingresses) and a port
+    /// name such as `tcp-80`.
     outcomes: HashMap<(Key, String), Result<Arc<Port>, PortUnavailable>>,
 }
 
-/// A frontend's request for one port of the nodes.
+/// A request by a Gateway, or by the Ingresses, to listen on one port of the nodes.
 #[derive(Clone, Copy)]
 struct PortRequest<'a> {
     key: &'a Key,
     port: &'a Arc<Port>,
-    /// Whether the port has no valid listener. Such a port serves nothing, but prevents other
-    /// frontends from receiving its requests.
+    /// Whether none of the listeners on this port is valid. The port then serves nothing. It is
+    /// still requested, so that traffic for these listeners does not reach another Gateway or the
+    /// Ingresses.
     is_closed: bool,
-    /// Whether the frontend's Service has the type ClusterIP. Such a frontend is internal, so it is
-    /// not published on a port that another frontend holds.
+    /// Whether the requester's Service has the type ClusterIP. Such a Gateway or Ingress is meant
+    /// for clients inside the cluster, so it does not share a port of the nodes that is assigned to
+    /// another requester.
     is_internal: bool,
-    /// Whether the frontend's Service also forwards to the other frontends that share the port.
+    /// Whether the requester is the group of all Ingresses, and their Service also forwards traffic
+    /// to the Gateways that share the port.
     is_shared_address: bool,
 }
 
 impl NodePortAssignments {
-    /// Returns the port that the nodes open for a port of a frontend, or the reason why the
-    /// frontend does not get it.
+    /// Returns the outcome of a request to listen on `port` of the nodes: either the port to open,
+    /// or the reason for the refusal. `frontend` identifies the requester, which is a Gateway or
+    /// the group of all Ingresses.
     pub(crate) fn assigned_port(
         &self,
         frontend: &Key,
@@ -92,8 +101,10 @@ impl NodePortAssignments {
         outcome.unwrap_or(Err(PortUnavailable::NotAsked))
     }
 
-    /// Returns the shared port that has the same number as `port`, if the Service of the Ingresses
-    /// forwards to the shared ports.
+    /// With the setting `share-ingress-address`, the Service of the Ingresses also serves Gateways.
+    /// This function then returns the nodes' port with the number of `port`, which can combine the
+    /// routes of the Ingresses and of Gateways. Returns `None` if the setting is off, or if the
+    /// Ingresses did not get that port.
     pub(crate) fn shared_port_for_ingress_service(
         &self,
         objects: &Objects,
@@ -104,8 +115,9 @@ impl NodePortAssignments {
             .filter(|_| is_ingress_address_shared(objects))
     }
 
-    /// Assigns the nodes' ports and their hosts to `frontends`, which must be sorted from oldest to
-    /// newest.
+    /// Distributes the ports of the nodes among the Gateways and the Ingresses. On ports 80 and
+    /// 443, it also decides who serves each host name. `frontends` lists the Gateways and the group
+    /// of all Ingresses, and must be sorted from oldest to newest.
     pub(crate) fn assign_ports(
         &mut self,
         objects: &Objects,
@@ -148,8 +160,9 @@ impl NodePortAssignments {
         self.holders.finish_election(only_frontend);
     }
 
-    /// Chooses the holder of the port `name`. Returns the requests of the frontends that share this
-    /// port by host. The result is empty if the port cannot be shared.
+    /// Decides whether the port `name` goes to one of the requesting Gateways or to the Ingresses.
+    /// On ports 80 and 443, several of them can serve different host names, and their `requests`
+    /// are returned. The result is empty if the port cannot be shared.
     fn elect_port_holder<'a>(
         &mut self,
         name: &str,
@@ -182,12 +195,16 @@ impl NodePortAssignments {
         requests.iter().copied().filter(shares).collect()
     }
 
-    /// Combines the ports of the frontends in `members` into one port, which selects the frontend
-    /// by the request's host.
+    /// Builds one port that several Gateways and the Ingresses share. `members` contains their
+    /// requests for this port. The host name of an incoming request decides which of them serves
+    /// it.
     fn build_shared_port(&mut self, hosts: &HostClaims<'_>, members: &[PortRequest<'_>]) {
-        // A Gateway that is alone on a port keeps the whole port, so that it can, for example,
-        // redirect on port 80 for other frontends on port 443. The Ingresses never get a Gateway's
-        // hosts, even if they are alone on a port, because tenants can create Ingresses.
+        // If one Gateway is the only user of a port, do not divide the port by host name. That
+        // Gateway can then, for example, redirect all hosts from port 80 to port 443, even if
+        // others serve them there.
+        //
+        // If the Ingresses are the only user, still divide the port. Tenants can create Ingresses,
+        // so an Ingress must never receive requests for a Gateway's host.
         let first = match members {
             [] => return,
             [only] if only.key.kind == Kind::Gateway => return,

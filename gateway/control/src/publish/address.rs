@@ -1,8 +1,13 @@
-//! Gives each frontend its own address, so that several frontends can use the same port.
+//! Gives each Gateway its own IP address, so that several Gateways can use the same port number.
+//! All Ingresses together also get one address. The code calls a Gateway, or the group of all
+//! Ingresses, a *frontend*.
 //!
-//! The address belongs to a Service without a selector. Each gateway pod listens on ports that the
-//! kernel picks, and publishes these ports in an EndpointSlice of that Service. The slice also
-//! tells the leader on which of the node's ports the pod could not listen.
+//! The address belongs to a Service without a selector. Each gateway pod lets the kernel pick free
+//! ports, and listens on them. The pod lists these ports in an EndpointSlice, so that the Service
+//! forwards traffic to them.
+//!
+//! A pod may also fail to listen on a requested port of its node. It reports this to the leader in
+//! the same EndpointSlice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,40 +31,43 @@ use crate::translation::{Frontend, UNAVAILABLE, frontend_service_key};
 /// The annotation that contains a hash of the applied object. If a field is no longer desired, the
 /// hash changes, so the gateway notices that it must apply the object again.
 const APPLIED_HASH_ANNOTATION: &str = "skiff.dev/applied";
-/// The first words of the explanation that is given when a LoadBalancer Service uses a port of the
-/// node.
+/// If the gateway cannot open a port of the node because a LoadBalancer Service uses it, the
+/// reported reason starts with these words.
 pub(crate) const BALANCER_REASON_PREFIX: &str = "the LoadBalancer";
 /// The maximum number of node addresses to publish. A Gateway's status has room for only 16
 /// addresses in total.
 const MAX_NODE_ADDRESSES: usize = 12;
 
-/// The sockets that this pod has opened for one port of a frontend.
+/// The sockets that this gateway pod has opened for one port of a Gateway or of the Ingresses.
 pub(crate) struct BoundPort {
     pub(crate) frontend: Key,
     pub(crate) port: Arc<Port>,
-    /// The addresses with kernel-picked ports, to which the frontend's Service sends its traffic.
+    /// The addresses to which the Service of the Gateway or of the Ingresses forwards its traffic.
+    /// Their port numbers are free ports that the kernel chose when the sockets were bound.
     pub(crate) private: Vec<SocketAddr>,
-    /// The reason why the pod does not listen on the node's port.
+    /// The reason why this gateway pod does not listen on the requested port number, such as 80, at
+    /// the addresses of its node.
     pub(crate) unavailable: Option<String>,
 }
 
-/// The addresses at which clients can reach a frontend, and the problems that prevent this.
+/// The addresses at which clients can reach a Gateway or the Ingresses, and the problems that
+/// prevent clients from reaching them.
 #[derive(Default, PartialEq)]
 pub(crate) struct Reachability {
     pub(super) balancer: Vec<String>,
     pub(super) cluster: Vec<String>,
-    /// The addresses of the nodes on which the gateway serves all ports of the frontend.
+    /// The addresses of the nodes that serve all ports of the Gateway or of the Ingresses.
     pub(super) nodes: Vec<String>,
     pub(super) has_pods: bool,
-    /// The reason why the frontend is not reachable yet. It is `None` once a pod serves all ports
-    /// of the frontend.
+    /// The reason why clients cannot reach the Gateway or the Ingresses yet. It is `None` once a
+    /// gateway pod serves all their ports.
     pub(super) pending: Option<Problem>,
     pub(super) warnings: Vec<Problem>,
 }
 
 impl Reachability {
-    /// Works out the addresses of a frontend from its Service and from the EndpointSlices of the
-    /// gateway's pods.
+    /// Finds the addresses of a Gateway or of the Ingresses. It reads their Service, and the
+    /// EndpointSlices that the gateway's pods have written for that Service.
     pub(crate) fn from_service_and_endpoint_slices(
         objects: &Objects,
         pods: &[GatewayPod],
@@ -183,8 +191,8 @@ pub(crate) fn explain_port_in_use(objects: &Objects, addresses: &[IpAddr], port:
 }
 
 impl WritePlanner<'_> {
-    /// Returns the writes for the Service and the EndpointSlices of a frontend. It deletes only
-    /// objects that the gateway manages.
+    /// Returns the API requests that create, update or delete the Service and the EndpointSlices of
+    /// a Gateway or of the Ingresses. Only objects that the gateway manages are deleted.
     pub(super) fn plan_service_and_slices(&self, frontend: &Key) -> Vec<PlannedWrite> {
         let key = frontend_service_key(frontend);
         let service = self.objects.get(&key).map(|service| service.value());
@@ -229,9 +237,9 @@ impl WritePlanner<'_> {
         writes
     }
 
-    /// Returns the EndpointSlices of terminating pods on nodes whose new pod has not yet written
-    /// its slice. These slices must be kept, because a node port leads only to the gateway pod on
-    /// the same node.
+    /// Returns the EndpointSlices of terminating gateway pods that are still needed. A node port
+    /// leads only to the gateway pod on the same node. So the slice of an old pod must stay until
+    /// the new pod on that node has written its own slice.
     fn slices_of_pods_being_replaced(&self, service: &Key) -> Vec<Key> {
         let lacks_slice = |pod: &&GatewayPod| {
             let mut slices = pod.addresses.iter().map(|address| slice_key(service, pod, *address));
@@ -251,12 +259,12 @@ impl WritePlanner<'_> {
         slices
     }
 
-    /// Returns the deletions of the EndpointSlices that contain an ownership record, which lists
-    /// the ports and hosts that a frontend owns.
+    /// Plans to delete the Service's EndpointSlices whose annotation lists the ports and host names
+    /// assigned to a Gateway or to the Ingresses.
     ///
-    /// Use this if the leader can no longer update the record, for example because a tenant has
-    /// relabelled or orphaned the Service. An outdated record would take hosts away from their new
-    /// owners.
+    /// Use this if the leader can no longer update that list. This happens, for example, if a user
+    /// has changed the Service's labels or has orphaned the Service. An outdated list would take
+    /// host names away from those who serve them now.
     fn plan_ownership_record_deletions(&self, service: &Key) -> Vec<PlannedWrite> {
         let mut slices = self.objects.endpoint_slices_of(service);
         slices.retain(|slice| {
@@ -361,8 +369,8 @@ fn is_managed_by_gateway(service: &Value) -> bool {
     meta::label(service, MANAGED_BY) == Some(NAME)
 }
 
-/// Returns whether the Service of any frontend still has an EndpointSlice of the gateway pod
-/// `pod_name`.
+/// Returns whether the gateway pod `pod_name` still has an EndpointSlice in the Service of any
+/// Gateway or of the Ingresses.
 pub(crate) fn pod_has_endpoint_slices(
     objects: &Objects,
     frontends: &[Frontend],
@@ -374,7 +382,8 @@ pub(crate) fn pod_has_endpoint_slices(
     })
 }
 
-/// Returns the keys that a gateway pod's EndpointSlices have for IPv4 and for IPv6.
+/// Returns the kind, namespace and name of the two EndpointSlices that a gateway pod can have for
+/// `service`: one for IPv4 and one for IPv6.
 fn slice_keys(service: &Key, pod_name: &str) -> [Key; 2] {
     [true, false].map(|is_ipv4| slice_key_of_family(service, pod_name, is_ipv4))
 }

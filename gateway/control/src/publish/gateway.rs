@@ -47,8 +47,9 @@ impl WritePlanner<'_> {
             Ok(requested) if !requested.is_empty() => {
                 requested.iter().map(ToString::to_string).collect()
             }
-            // List the cluster IP before the node addresses, because the cluster IP remains valid
-            // when another Gateway takes over the ports of the nodes.
+            // List the cluster IP before the node addresses, because it is more stable. A node
+            // address stops working for this Gateway if the node's port is later assigned to
+            // another Gateway.
             _ => [&*reach.balancer, &reach.cluster, &reach.nodes].concat(),
         };
         let serving = gateway

@@ -89,7 +89,8 @@ pub(super) fn node_of(pod: &Value) -> &str {
     pod["spec"]["nodeName"].text()
 }
 
-/// Plans the gateway's writes from a read-only view of the gateway's current state.
+/// Decides which Services, EndpointSlices, statuses and Events this gateway pod must write to the
+/// API server. It only reads the gateway's current state.
 pub(super) struct WritePlanner<'a> {
     pub(super) objects: &'a Objects,
     pub(super) model: &'a GatewayModel,
@@ -102,7 +103,9 @@ pub(super) struct WritePlanner<'a> {
 }
 
 impl WritePlanner<'_> {
-    /// Returns the writes that one object or frontend needs.
+    /// Returns the API requests that bring the status and the Events of the object `key` up to
+    /// date. For a Gateway, and for the key that stands for all Ingresses, the requests also update
+    /// the Service and its EndpointSlices.
     pub(super) fn plan_api_writes_for_object(&self, key: &Key) -> Vec<PlannedWrite> {
         let is_frontend = key.kind == Kind::Gateway || *key == Frontend::ingress_key();
         let mut writes = if is_frontend { self.plan_service_and_slices(key) } else { Vec::new() };

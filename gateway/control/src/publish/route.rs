@@ -79,8 +79,9 @@ pub(crate) fn mesh_writes_status(objects: &Objects, plan: &TrafficPolicyPlan) ->
             && targets.all(|target| target.is_some_and(|route| has_only_services(route.value()))))
 }
 
-/// Returns the desired status of a TrafficPolicy. `last_selectors` becomes the message of the
-/// condition [`LAST_SELECTORS`].
+/// Returns the desired status of a TrafficPolicy. `last_selectors` is JSON text with the last known
+/// pod selectors of the Services that the policy targets. If it is given, it is stored as the
+/// message of the condition [`LAST_SELECTORS`].
 pub(crate) fn traffic_policy_status(
     objects: &Objects,
     plan: &TrafficPolicyPlan,

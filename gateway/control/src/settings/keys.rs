@@ -1,4 +1,5 @@
-//! The supported keys of the settings, and the formats of their values.
+//! The keys that Skiff supports in the gateway's ConfigMap `kube-system/skiff-gateway`, and the
+//! formats of their values.
 
 use super::{parse_flag, parse_ip_ranges};
 
@@ -13,7 +14,8 @@ pub(super) enum Form {
     Text,
 }
 
-/// The keys that Skiff supports, grouped by the format of their values and separated by spaces.
+/// The keys of the gateway's ConfigMap that Skiff supports, grouped by the format of their values.
+/// The keys of a group are separated by spaces.
 pub(super) const OBEYED: [(Form, &str); 5] = [
     (
         Form::Flag,
@@ -50,16 +52,16 @@ pub(super) const OBEYED: [(Form, &str); 5] = [
     ),
 ];
 
-/// The prefixes of keys that only tune nginx's processes and buffers. Skiff ignores these keys
-/// without a warning.
+/// Some keys of ingress-nginx's ConfigMap only tune nginx's processes and buffers. Skiff ignores
+/// keys with these prefixes without a warning.
 const HARMLESS: &str = "worker- max-worker- map-hash- server-name-hash- proxy-headers-hash- \
     variables-hash- proxy-buffer proxy-busy-buffers- proxy-max-temp- client-body-buffer- \
     client-header-buffer- grpc-buffer- ssl-buffer- upstream-keepalive- lua-shared-dicts \
     reuse-port enable-multi-accept enable-aio-write enable-serial-reloads server-tokens \
     service-upstream";
 
-/// Keys that Skiff accepts without a warning only with the listed value, because that value
-/// describes what the gateway does anyway.
+/// ConfigMap keys of ingress-nginx whose behavior is fixed in Skiff, each with the value that
+/// describes this behavior. Skiff accepts that value, and warns about any other value.
 const FIXED: [(&str, &str); 7] = [
     ("annotations-risk-level", "Critical"),
     ("strict-validate-path-type", "false"),
@@ -70,11 +72,12 @@ const FIXED: [(&str, &str); 7] = [
     ("enable-ocsp", "false"),
 ];
 
-/// The keys that affect access control. If Skiff ignored one of them, it could accept requests that
-/// should be rejected.
+/// The keys of the gateway's ConfigMap that affect access control. If Skiff ignored one of them, it
+/// could accept requests that should be rejected.
 ///
-/// For example, behind a proxy, allow-lists would check the proxy's address instead of the client's
-/// address. If the gateway ignored `bind-address`, it would listen on other addresses too.
+/// For example, without `use-forwarded-headers`, an allow-list would check the address of a proxy
+/// instead of the client's address. Without `bind-address`, the gateway would listen on more
+/// addresses than the user wants.
 const GUARDS: &str = "whitelist-source-range allowlist-source-range denylist-source-range \
     block-cidrs block-user-agents block-referers enable-modsecurity enable-owasp-modsecurity-crs \
     proxy-real-ip-cidr use-forwarded-headers enable-real-ip allow-snippet-annotations bind-address";

@@ -37,8 +37,9 @@ pub(crate) enum IngressDefaults {
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Settings {
     values: BTreeMap<String, String>,
-    /// Whether the class `nginx` gets the defaults of ingress-nginx. An annotation on the namespace
-    /// records this when the cluster is created.
+    /// Whether Ingresses with the IngressClass `nginx` get the default settings of ingress-nginx.
+    /// This is read from an annotation on the gateway's namespace, which is set when the cluster is
+    /// created.
     has_nginx_defaults_annotation: bool,
     rejection_reason: Option<String>,
     pub(crate) warnings: Vec<Problem>,
@@ -50,8 +51,8 @@ impl Settings {
         Key::new(Kind::ConfigMap, NAMESPACE, NAME)
     }
 
-    /// Reads the settings from the ConfigMap and from its Namespace object. Pass `null` for an
-    /// object that does not exist.
+    /// Reads the gateway's settings from the ConfigMap `kube-system/skiff-gateway` and from the
+    /// Namespace object `kube-system`. Pass `null` for an object that does not exist.
     pub(crate) fn new(config_map: &Value, namespace: &Value) -> Self {
         let has_nginx_defaults_annotation =
             meta::annotation(namespace, NGINX_DEFAULTS) == Some("true");
@@ -60,8 +61,9 @@ impl Settings {
             settings.add_or_warn(name, value.text().trim());
         }
         let (edge, problem) = settings.front_proxy_settings();
-        // If no proxy is trusted, allow-lists and deny-lists would check the proxy's address
-        // instead of the client's address. So reject all requests in that case.
+        // The settings may say that a proxy in front of the gateway sends the client's address in a
+        // header. If no proxy is trusted, that header is ignored, and allow-lists and deny-lists
+        // would check the proxy's address instead. So reject all requests in that case.
         if edge.forwarded_address && edge.trusted.is_empty() && settings.rejection_reason.is_none()
         {
             settings.rejection_reason =
@@ -160,10 +162,11 @@ pub(crate) fn parse_flag(text: &str) -> Option<bool> {
     }
 }
 
-/// Returns whether a value clearly means "no".
+/// Returns whether the value of a setting or annotation clearly means "no", such as `false`, `off`
+/// or `disabled`.
 ///
-/// Use this for keys that are off by default in ingress-nginx. Skiff turns such a key on for any
-/// unknown value, so that a typing error does not disable a check.
+/// Use this for checks that ingress-nginx disables by default. Skiff enables such a check for every
+/// other value, even an unknown one, so that a typing error does not disable the check.
 pub(crate) fn means_no(text: &str) -> bool {
     parse_flag(text) == Some(false)
         || matches!(&*text.to_lowercase(), "no" | "n" | "none" | "disabled")

@@ -92,8 +92,8 @@ async fn satisfy_any_method(
     let auth = (&external.service, &external.options);
     let remote_check =
         Box::pin(external_auth::authenticate(&state.auth_responses, 0, auth, request, grant));
-    // If the password check returned 401 and the service also rejects the request, send that 401,
-    // so that the browser still prompts for the password.
+    // If the password check returned 401 and the external authentication service also rejects the
+    // request, send the password check's 401. The browser then still prompts for the password.
     let prompts_for_password = local_refusal.status == StatusCode::UNAUTHORIZED;
     remote_check.await.map_err(|remote_refusal| match remote_refusal.status.as_u16() {
         401 | 403 if prompts_for_password => local_refusal,

@@ -19,8 +19,9 @@ use crate::table::BasicAuth;
 
 const MAX_CREDENTIAL_BYTES: usize = 1024;
 
-/// The cache of correct credentials. Each key is a digest of a stored password hash and the
-/// credentials that matched it.
+/// A cache of successful password checks, so that the slow password hash is not computed for every
+/// request. Each key is a digest of a stored htpasswd hash and the user name and password that
+/// matched it.
 #[derive(Default)]
 pub(super) struct VerifiedPasswords(ResultCache<()>);
 

@@ -21,8 +21,9 @@ struct CircuitBreakerState {
 }
 
 impl CircuitBreakerStates {
-    /// Returns `true` if the circuit is closed, or if it is open and this request is the trial
-    /// request of the current period.
+    /// Returns whether the circuit breaker `name` lets a request through to its backend. After too
+    /// many failures in a row, it allows only one request in each period `settings.open_for`. That
+    /// request tests whether the backend has recovered.
     pub(super) fn allows_request(
         &self,
         name: &str,
@@ -54,8 +55,8 @@ impl CircuitBreakerStates {
             circuits.remove(&name).map_or(1, |circuit| circuit.failures.saturating_add(1));
         if failed {
             if failures == 1 {
-                // Forget circuits whose trial has been due for an hour, such as those of deleted
-                // routes.
+                // Remove the state of circuit breakers that have been unused for more than an hour,
+                // such as those of deleted routes.
                 circuits
                     .retain(|_, circuit| now.duration_since(circuit.next_trial).as_secs() < 3600);
             }

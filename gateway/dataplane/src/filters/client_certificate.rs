@@ -17,14 +17,16 @@ use crate::request::certificate::{CertificateVerdict, certificate_checks, verify
 use crate::table::Route;
 use crate::table::traffic::ClientCertificate;
 
-/// Replaces a response that is sent before authentication, such as a snippet's, by a rejection if
-/// the client's certificate is not accepted.
+/// The gateway sends some responses before it authenticates the client, such as redirects and CORS
+/// preflight responses. This function returns such an `early_response` only if the client passes
+/// the route's TLS certificate checks. Otherwise it returns a rejection.
 pub(super) fn reject_unless_client_certificate_accepted(
     route: &Route,
     request: &Request,
     early_response: RequestRefusal,
 ) -> RequestRefusal {
-    // A plain HTTP request has no certificate, but it may still be redirected to HTTPS.
+    // A client can send its certificate only over TLS. So skip the certificate check for redirects
+    // of plain HTTP requests, or the client could never be redirected to HTTPS.
     if !request.tls && early_response.status.is_redirection() {
         return early_response;
     }
@@ -64,8 +66,9 @@ impl ClientCertificate {
         if verdict.verified.is_ok() {
             request.user = Some(verdict.subject.clone());
         } else if !chain.is_empty() {
-            // The client sent a certificate that was not verified, so the response may still be
-            // personal. Mark the request as authenticated, with an empty user name.
+            // The client's certificate could not be verified, but the backend may still use it to
+            // return data for this client only. Mark the request as authenticated with an empty
+            // user name, so that the response is treated as private.
             request.user.get_or_insert_default();
         }
         Ok(())

@@ -1,4 +1,7 @@
-//! The encoder is flushed whenever the backend pauses, so that compression never delays data.
+//! Compresses response bodies with gzip.
+//!
+//! Whenever the backend pauses, the data that has been compressed so far is sent to the client. So
+//! compression never delays a streamed response.
 
 use std::io::Write as _;
 use std::pin::Pin;
@@ -32,7 +35,8 @@ pub(crate) struct Compressor {
 }
 
 impl Compressor {
-    /// Returns `None` if no policy turns compression on.
+    /// Creates the compressor for the response to a request, from the request's policies and its
+    /// `Accept-Encoding` header. Returns `None` if no policy turns compression on.
     pub(crate) fn for_request(policies: Policies<'_>, head: &http::request::Parts) -> Option<Self> {
         let (_, settings) =
             policies.most_specific_setting(|traffic| traffic.compression.as_ref()).or_else(

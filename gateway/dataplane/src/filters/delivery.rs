@@ -11,8 +11,9 @@ use crate::upstream::balance::{self, BalancingAlgorithm, EndpointPicker};
 use crate::upstream::retry::{RetryBudget, RetryRules};
 use crate::upstream::{RequestBuffering, UpstreamCall};
 
-/// Makes the request use the dialler that its policies specify, if there is one. Mirrored requests
-/// and authentication subrequests then use the same dialler.
+/// A dialler opens the connections to backends, for example with a certain TLS identity. If a
+/// policy specifies a dialler, this makes the request use it. Mirrored requests and calls to an
+/// authentication service then use it too.
 pub(crate) fn choose_dialler(policies: Policies<'_>, request: &mut Request) {
     if let Some(dialler) = policy_setting(policies, |traffic| traffic.delivery.dialler.as_ref()) {
         request.dialler = dialler.clone();

@@ -9,8 +9,11 @@ use crate::message::headers::is_editable;
 use crate::request::Request;
 use crate::table::{Filter, HeaderEdits, Match, PathRewrite, Redirect, Route};
 
-/// Responds to requests that need no credentials, such as CORS preflights and requests that are
-/// redirected to HTTPS. The response is returned as the error.
+/// Finds out whether the gateway answers the request itself, before it checks the client's
+/// credentials. It does so for CORS preflights and redirects to HTTPS, for example.
+///
+/// `Ok` means that the request continues. `Err` contains the response to send, which is not
+/// necessarily a failure.
 pub(crate) fn answer_preflight_or_redirect(
     route: &Route,
     request: &Request,

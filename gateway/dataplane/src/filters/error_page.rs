@@ -22,9 +22,11 @@ const ERROR_PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type ResponseOrRefusal = Result<Response<Body>, RequestRefusal>;
 
-/// Chooses the upstream of a request. This is the default backend if that has endpoints,
-/// `route_upstream` has none, and no policy makes the request wait for an endpoint. Otherwise it is
-/// `route_upstream`.
+/// Chooses the backend for a request. Normally this is the route's own backend, `route_upstream`.
+/// The default backend of the Ingress is used instead if all of these conditions are true:
+/// - The route's own backend has no endpoints.
+/// - The default backend has endpoints.
+/// - No policy makes the request wait for an endpoint.
 pub(crate) fn upstream_or_default_backend<'a>(
     route: &'a Arc<Route>,
     route_upstream: &'a Upstream,
@@ -48,8 +50,9 @@ pub(crate) fn upstream_or_default_backend<'a>(
     default
 }
 
-/// Returns the route's error-page settings if they replace this response or refusal, and otherwise
-/// `None`.
+/// Checks whether the route has a custom error page for the status of `outcome`. `outcome` is
+/// either the backend's response or an error that the gateway has generated. If there is such a
+/// page, returns the settings that configure it.
 pub(crate) fn find_error_page_settings<'a>(
     route: &'a Route,
     outcome: &ResponseOrRefusal,

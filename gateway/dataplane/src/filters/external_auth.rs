@@ -27,9 +27,11 @@ const MAX_DEPTH: u16 = 3;
 
 pub(super) type AuthResponseCache = ResultCache<Arc<Response<Bytes>>>;
 
-/// Authenticates a request with the external service. The service is not called if its response is
-/// in the cache, or is known from an earlier check of the same request. `policy_digest` is 0 if the
-/// settings have no digest.
+/// Authenticates a request with the external authentication service. The service is not called if
+/// its response is in the cache, or is known from an earlier check of the same request.
+///
+/// `policy_digest` is a hash of the policy's settings, or 0 if there is no such hash. The response
+/// from an earlier check is reused only if the hash has not changed.
 pub(super) async fn authenticate(
     response_cache: &AuthResponseCache,
     policy_digest: u128,
@@ -243,8 +245,9 @@ impl AuthCache {
     /// the `Authorization` header.
     fn cache_key(&self, subrequest: &Parts, request: &Request) -> Option<u128> {
         let headers = &request.head.headers;
-        // Variables contain text, so two different header values that are not UTF-8 could get the
-        // same key. Do not use the cache for such a request.
+        // The cache key for an authentication response is built from nginx variables, which contain
+        // header values as text. Two different values that are not valid UTF-8 could become the
+        // same text. So do not use the cache for such a request.
         if headers.values().any(|value| str::from_utf8(value.as_bytes()).is_err()) {
             return None;
         }
@@ -252,8 +255,10 @@ impl AuthCache {
         let values = Vec::from_iter(
             self.key_variables.iter().map(|name| variables.variable_value(request, name, None)),
         );
-        // Many services treat the header `api_key` like `api-key`, but the variable `$http_api_key`
-        // contains only `api-key`. So the key includes every header with an underscore in its name.
+        // Add every header with an underscore in its name to the cache key. Many authentication
+        // services treat the header `api_key` like `api-key`, but the nginx variable
+        // `$http_api_key` contains only `api-key`. Clients with different `api_key` headers would
+        // otherwise share a cached response.
         let is_part_of_key =
             |name: &HeaderName| name == AUTHORIZATION || name.as_str().contains('_');
         let credentials = headers.iter().filter(|(name, _)| is_part_of_key(name));
@@ -289,8 +294,8 @@ impl AuthCache {
 /// Copies a response, so that it no longer keeps the connection's read buffer alive. Returns the
 /// copy and its estimated size in bytes.
 fn copy_response(response: &Response<Bytes>) -> (Arc<Response<Bytes>>, usize) {
-    // The client sees the service's response body only if the request is rejected, so the body of a
-    // successful response is not kept.
+    // Drop the body if the authentication service has accepted the request. The client sees that
+    // body only if the request is rejected.
     let body = if response.status().is_success() { &[][..] } else { response.body() };
     let mut copy = Response::new(Bytes::copy_from_slice(body));
     let mut size_bytes = body.len();

@@ -38,8 +38,11 @@ struct KeySet {
 }
 
 impl JwtSettings {
-    /// Verifies the request's token, and sets the request's user and claims from it. If the request
-    /// was already checked under the same `policy_digest`, the earlier claims are reused.
+    /// Verifies the request's JWT. Then stores the token's payload (its claims) and its user name
+    /// in the request.
+    ///
+    /// `policy_digest` is a hash of the policy's settings. If the request was already checked with
+    /// the same settings, the earlier payload is reused, and the token is not verified again.
     pub(super) async fn authenticate(
         &self,
         policy_digest: u128,
@@ -86,7 +89,8 @@ impl JwtSettings {
     }
 
     fn check_standard_claims(&self, claims: &Value, now: f64) -> Result<(), RequestRefusal> {
-        // A missing time claim is accepted, but a time claim that is not a number is rejected.
+        // The token's fields `exp` and `nbf` say when it expires and when it becomes valid. They
+        // may be missing, but if such a field is not a number, the token is rejected.
         let fails = |claim, test: &dyn Fn(f64) -> bool| {
             claims.get(claim).is_some_and(|time: &Value| time.as_f64().is_none_or(test))
         };
@@ -107,8 +111,9 @@ impl JwtSettings {
 }
 
 impl ClaimRequirement {
-    /// Returns `true` if the claim has one of the required values, or if the requirement does not
-    /// apply to `method`.
+    /// A policy can require that a field of the JWT (a claim) has one of several values. Returns
+    /// `true` if the token's `claims` meet this requirement, or if the requirement does not apply
+    /// to the HTTP `method`.
     fn is_met(&self, claims: &Value, method: &str) -> bool {
         // A requirement for GET also covers HEAD, because backends serve HEAD with their GET
         // handler. Case is ignored, because some backends ignore the case of the method.
@@ -168,7 +173,8 @@ impl DownloadedJwtKeySets {
                 source.url, cause.reason
             ))
         })?;
-        // If the keys have not changed, they have already failed to verify this token.
+        // The old keys were already tried above, and failed. So verify the token again only if new
+        // keys have been downloaded since then.
         if known_keys.is_some_and(|known_keys| Arc::ptr_eq(&known_keys, &keys)) {
             return Ok(None);
         }

@@ -39,7 +39,8 @@ pub(crate) fn mirror_request(
             }
             let mut upstream = upstream.clone();
             if request.origin.is_some() {
-                // The mesh proxy sends the copy with the HTTP version that the client used.
+                // In the mesh proxy, send the mirrored request with the HTTP version that the
+                // client used.
                 upstream.http2 = head.version == http::Version::HTTP_2;
             }
             body = body.tee(callback_that_sends_to_mirror(request, upstream, head));
@@ -79,8 +80,9 @@ fn add_shadow_suffix(head: &mut Parts) {
     }
 }
 
-/// Returns a callback that takes the request body and sends the copy in the background. The copy is
-/// dropped if too many copies are in flight.
+/// Returns a callback that takes the request body, and sends a copy of the request to the mirror
+/// server `upstream` in the background. The callback sends nothing if too many mirrored requests
+/// are already running.
 fn callback_that_sends_to_mirror(
     request: &Request,
     upstream: Upstream,

@@ -45,7 +45,9 @@ use crate::request::Request;
 use crate::table::traffic::{Attribute, CircuitBreaker, Guards, Traffic};
 use crate::table::{Filter, Match, Policy, RateLimit, Upstream, Variable};
 
-/// The state of all policies and filters of the process. It is kept when the routing table changes.
+/// What the proxy remembers between requests in order to enforce TrafficPolicies and route filters,
+/// such as rate-limit counters, cached responses and JWT keys. This state is kept when the routing
+/// table changes.
 #[derive(Default)]
 pub(crate) struct FilterState {
     pub(crate) peers: Peers,
@@ -75,7 +77,8 @@ pub(crate) struct Policies<'a> {
 pub(crate) struct GrantedResources {
     slots: Vec<slots::ConcurrencySlot>,
     awake: Option<scale::OpenRequestGuard>,
-    /// The result of the rate limit that has the fewest requests left.
+    /// The rate-limit state to report in the response headers. If several rate limits apply, it
+    /// describes the limit with the fewest remaining requests.
     quota: Option<rate_limit::Verdict>,
     /// The cookies that authentication services have set. If the `bool` is `true`, the cookie is
     /// left out of error responses.
@@ -96,8 +99,9 @@ pub(crate) async fn apply_policies_and_filters(
     grant: &mut GrantedResources,
 ) -> Result<(), RequestRefusal> {
     snippet::edit_client_headers(request);
-    // Authorization rules apply to the authenticated request. If authentication cannot change their
-    // result, the rules are checked first, so that rejected clients do not use up any limit.
+    // Authorization rules can test values that authentication sets, such as the claims of a token.
+    // They must then run after authentication. Otherwise they run first, so that rejected requests
+    // do not count against the rate and concurrency limits.
     let guards = Guards(policies.gateway);
     let authenticates_first =
         guards.uses_attribute(|attribute| policies.is_set_by_authentication(attribute));
@@ -296,13 +300,16 @@ impl<'a> Policies<'a> {
         })
     }
 
-    /// Returns whether the clients are pods of the mesh. See `Delivery::serves_pods`.
+    /// Returns whether these policies apply to calls that pods make through the mesh, and not to
+    /// requests through the gateway. Caching, retries and circuit breakers work differently for
+    /// such calls.
     pub(crate) fn serve_mesh_pods(self) -> bool {
         self.traffic_settings().any(|traffic| traffic.delivery.serves_pods)
     }
 
-    /// Finds a setting of which only one can apply, together with the policy that contains it. The
-    /// route's policies take precedence over the backend's, and the backend's over the Gateway's.
+    /// Some settings, such as a timeout, can have only one value for a request. This returns the
+    /// value that takes effect, and the policy that contains it. A route's policy overrides a
+    /// backend's policy, which overrides a Gateway's policy.
     pub(crate) fn most_specific_setting<T>(
         self,
         setting: fn(&Traffic) -> Option<&T>,
@@ -320,8 +327,9 @@ impl FilterState {
         Arc::new(Self { scale_tx, ..Self::default() })
     }
 
-    /// Rejects the request with status 503 if the circuit has too many concurrent requests, or if
-    /// it is open.
+    /// Checks the circuit breaker named `circuit`, which protects a backend from overload. Rejects
+    /// the request with status 503 if the backend has too many concurrent requests, or if too many
+    /// recent requests have failed.
     pub(crate) fn check_circuit_breaker(
         &self,
         circuit: &str,

@@ -16,13 +16,13 @@ use crate::message::{RequestRefusal, truncated_sha256};
 use crate::request::Request;
 use crate::table::{Policy, RateLimit};
 
-/// The maximum number of counters. When it is reached, the counters with the lowest counts are
-/// removed.
+/// The maximum number of rate-limit counters in one gateway. When it is reached, the counters that
+/// have counted the fewest requests are removed.
 const MAX_COUNTERS: usize = 200_000;
 const MAX_PERIOD: Duration = Duration::from_secs(366 * 86_400);
 
-/// A message that asks the owner of a counter to count one request, and to say whether the request
-/// is allowed.
+/// Each rate-limit counter is kept by one gateway of the cluster. This message asks that gateway to
+/// count one request, and to say whether the limit allows the request.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Take {
     key: u128,
@@ -45,8 +45,9 @@ pub(crate) struct Verdict {
 pub(crate) struct Counters(Mutex<HashMap<u128, RateLimitCounter>>);
 
 struct RateLimitCounter {
-    /// For a fixed window, the end of the window. For a token bucket, the time at which the bucket
-    /// is full again.
+    /// The time at which this rate-limit counter is back at zero. For a limit without `burst`, this
+    /// is the end of the current counting period. A limit with `burst` uses a token bucket, and
+    /// this is the time at which the bucket is full again.
     expires: Instant,
     used: u32,
 }
@@ -81,8 +82,9 @@ pub(super) async fn enforce_rate_limits(
     Ok(())
 }
 
-/// Counts a request on the gateway that owns the counter. If this gateway is the owner, or if two
-/// calls fail, the request is counted locally.
+/// Sends the query to the gateway that keeps this rate-limit counter, and returns its decision. If
+/// that gateway cannot be reached, one more gateway is tried. The request is counted locally if
+/// both calls fail, or if this gateway keeps the counter itself.
 async fn count_request_at_responsible_gateway(
     state: &FilterState,
     count_request: &Take,
@@ -109,9 +111,11 @@ impl Counters {
         let period = request.per.min(MAX_PERIOD);
         let time_left = counter.expires.saturating_duration_since(now);
         let (limit, used, expires_in, reset) = match request.burst {
-            // The fixed window has ended, so a new window begins.
+            // A limit without `burst` counts requests in periods of fixed length. The last period
+            // has ended, so start a new period with a count of zero.
             None if time_left.is_zero() => (request.requests, 0, period, period),
-            // The fixed window is still running.
+            // The limit has no `burst`, and its current counting period has not ended yet. So
+            // continue with the existing count.
             None => (request.requests, counter.used, time_left, time_left),
             // A token bucket regains one token in each interval. The time until it is full again
             // therefore shows how many tokens are missing.

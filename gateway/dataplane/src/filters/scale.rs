@@ -23,8 +23,9 @@ use crate::message::RequestRefusal;
 use crate::table::traffic::ScaleToZero;
 use crate::table::{Port, Serves, Table, Upstream};
 
-/// While requests are waiting, the scale-up is repeated at this interval. An earlier scale-up may
-/// have failed, or may have raced with a scale-down.
+/// While HTTP requests wait for a Deployment that was scaled to zero, the gateway asks for a
+/// scale-up again at this interval. An earlier scale-up may have failed, or a concurrent scale-down
+/// may have undone it.
 const WAKE_PERIOD: Duration = Duration::from_secs(1);
 const MAX_WAITING_REQUESTS: usize = 4096;
 
@@ -69,8 +70,8 @@ struct RequestAndScalingActivity {
 pub(super) struct OpenRequestGuard(Arc<DeploymentActivity>);
 
 impl IdleTimers {
-    /// Ensures that exactly the Deployments for which the routing table configures `scaleToZero`
-    /// have an idle timer.
+    /// Starts an idle timer for each Deployment that has the setting `scaleToZero` in the routing
+    /// table. Stops the timers of all other Deployments.
     pub(crate) fn ensure_timers(&self, state: &Arc<FilterState>, runtime: &Handle, table: &Table) {
         let mut desired: HashMap<&DeploymentKey, Duration> = HashMap::new();
         for listener in table.ports().flat_map(Port::listeners) {
@@ -110,8 +111,9 @@ impl IdleTimers {
         }
     }
 
-    /// Records a request for the Deployment. If the Deployment has no ready endpoint, this scales
-    /// it up and waits for one.
+    /// Counts an HTTP request as activity of the Deployment, so that the Deployment is not scaled
+    /// to zero while the request is open. If the Deployment has no ready endpoint, this scales it
+    /// up and waits for one.
     pub(crate) async fn wake_deployment(
         &self,
         state: &FilterState,
@@ -130,8 +132,8 @@ impl IdleTimers {
         };
         grant.awake = Some(OpenRequestGuard(activity.clone()));
         activity.requested.notify_waiters();
-        // Right after a scale-down, the pods are still listed as ready, but they are about to stop.
-        // So wait a moment before using the list.
+        // Right after a scale-down, the Service's endpoints still include pods that are about to
+        // stop. So wait a moment, until the endpoints have been updated.
         if let Some(time) = last_scale_down
             .filter(|time| time.elapsed() < WAKE_PERIOD && upstream.endpoints.has_ready())
         {
@@ -227,7 +229,8 @@ impl DeploymentActivity {
         if usage.open_requests > 0 { Duration::ZERO } else { usage.last_request.elapsed() }
     }
 
-    /// Returns whether the next scale-up is due. If it is due, this also records the current time
+    /// Returns whether the gateway should now ask to scale this Deployment up from zero, which it
+    /// does at most once per `WAKE_PERIOD`. If the result is `true`, the current time is recorded
     /// as the time of the last scale-up.
     fn start_scale_up_if_due(&self) -> bool {
         let mut usage = self.usage.lock();

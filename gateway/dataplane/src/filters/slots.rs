@@ -9,11 +9,13 @@ use parking_lot::Mutex;
 #[derive(Clone, Default)]
 pub(super) struct ConcurrencySlots(Arc<Mutex<HashMap<String, u32>>>);
 
-/// Counts as one concurrent request for its key until it is dropped.
+/// A guard that counts as one running request in a concurrency limit, until it is dropped. The
+/// string identifies the counter, for example by policy and client address.
 pub(super) struct ConcurrencySlot(ConcurrencySlots, String);
 
 impl ConcurrencySlots {
-    /// Takes a slot for `key`, or returns `None` if `limit` slots are already in use.
+    /// Counts one more running request for `key`, and returns a guard that undoes this when it is
+    /// dropped. Returns `None` if `limit` requests are already running for this key.
     pub(super) fn try_acquire(&self, key: String, limit: u32) -> Option<ConcurrencySlot> {
         let mut counts = self.0.lock();
         let count = counts.get(&key).copied().unwrap_or(0);

@@ -1,5 +1,8 @@
-//! Edits request and response headers as the directives in nginx snippets specify. Only the blocks
-//! that the request entered during routing apply.
+//! Edits request and response headers according to nginx snippets, which are pieces of nginx
+//! configuration that users supply.
+//!
+//! A snippet can contain `location` and `if` blocks. The directives in such a block apply only if
+//! the request matched the block during routing.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -42,13 +45,14 @@ pub(crate) fn edit_backend_request_headers(request: &mut Request) {
     edit_request_headers(request, false);
 }
 
-/// Removes the hidden headers from the backend's response, and rewrites its redirects and cookies.
+/// Edits the backend's response as the nginx directives specify. Removes the headers that the
+/// client must not see (`proxy_hide_header`), and rewrites redirects and cookies.
 pub(crate) fn edit_backend_response_headers(request: &mut Request, headers: &mut HeaderMap) {
     with_header_editor(request, |mut editor| {
         let hidden = editor.lines.iter().flat_map(|lines| &lines.hidden);
         for name in hidden.filter(|name| is_editable(name.as_str())) {
-            // Save the value in a variable, because another directive may still refer to the hidden
-            // header.
+            // Remove the header from the response, but save its value in the variable
+            // `$upstream_http_NAME`, because another nginx directive may still read it.
             let variable = format!("upstream_http_{}", name.as_str().replace('-', "_"));
             if let Some(value) = headers.remove(name) {
                 editor.variables.set(&variable, String::from_utf8_lossy(value.as_bytes()).into());
@@ -89,7 +93,9 @@ pub(crate) fn edit_response_headers(
     });
 }
 
-/// Runs `action` with the request's snippet state. Does nothing if the request has no such state.
+/// Calls `action` with a [`HeaderEditor`], which contains the nginx directives and variables that
+/// apply to the request. Does nothing if no such directives or variables were prepared during
+/// routing.
 fn with_header_editor(request: &mut Request, action: impl FnOnce(HeaderEditor<'_>)) {
     if let Some(mut run) = request.snippets.take() {
         action(HeaderEditor { request, variables: &mut run.variables, lines: &run.lines });
@@ -105,9 +111,10 @@ fn edit_request_headers(request: &mut Request, is_before_authentication: bool) {
         {
             let value = variables.render(request, &header.value, None);
             let client_value = message::joined_header_values(&variables.headers, &header.name);
-            // Backends trust the header values that the gateway or authentication has set. If a
-            // variable is empty or repeats the client's value, the trusted value is kept as the
-            // first value, as in ingress-nginx.
+            // The gateway or authentication may already have set this header, and backends trust
+            // that value. A directive with a variable must not replace it with an empty value or
+            // with the client's own value. In that case, append instead, so that the existing value
+            // stays first, as in ingress-nginx.
             let keeps_trusted_value = header.name != HOST
                 && !header.value.0.is_literal()
                 && request.head.headers.contains_key(&header.name)
@@ -117,8 +124,9 @@ fn edit_request_headers(request: &mut Request, is_before_authentication: bool) {
             if header.name != HOST || !value.is_empty() {
                 let verb = if keeps_trusted_value { HeaderAction::Append } else { header.verb };
                 if is_before_authentication {
-                    // Also edit the headers from which variables are read. `$http_NAME` must have
-                    // the same value as the header, especially in `auth-cache-key`.
+                    // nginx variables such as `$http_NAME` are read from a separate copy of the
+                    // request headers. Edit that copy too, so that the variable matches the header.
+                    // This matters especially in `auth-cache-key`.
                     apply_header_edit(header, header.verb, value.clone(), &mut variables.headers);
                 }
                 apply_header_edit(header, verb, value, &mut request.head.headers);
@@ -224,8 +232,10 @@ impl HeaderEditor<'_> {
         parts.join(";")
     }
 
-    /// Rewrites `text` by the first matching rule, starting with the innermost block. Returns
-    /// `None` if no rule matches.
+    /// Rewrites the URL of a redirect, or the path or domain of a cookie. `rules` selects the nginx
+    /// directives to use, such as `proxy_redirect`. The first directive that matches `text` is
+    /// applied, and directives in inner configuration blocks are tried first. Returns `None` if no
+    /// directive matches.
     fn rewrite_by_first_matching_directive(
         &mut self,
         rules: fn(&BlockSettings) -> &[ReplacementRule],
@@ -240,9 +250,11 @@ impl HeaderEditor<'_> {
         Some([dot, &self.variables.render(self.request, to, None), rest].concat())
     }
 
-    /// Returns the part of `text` after the match, or `None` if `search` does not match. The
-    /// remainder is empty for a regular expression, and for a name (`is_name`), which must match as
-    /// a whole.
+    /// Matches `text` against the pattern `search`, and returns `None` if it does not match. If the
+    /// pattern is a plain prefix, the result is the rest of `text` after that prefix.
+    ///
+    /// In two cases, the result is the empty string: if the pattern is a regular expression, and if
+    /// `is_name` is true. `is_name` means that the whole text must match.
     fn strip_matching_pattern<'t>(
         &mut self,
         search: &SearchPattern,

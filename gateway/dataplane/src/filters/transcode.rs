@@ -25,8 +25,8 @@ const UNKNOWN: usize = 2;
 const NOT_FOUND: usize = 5;
 
 impl Transcoder {
-    /// Converts a REST request into a gRPC call. Returns the binding that matched the request, and
-    /// the new body.
+    /// Converts a REST request into a gRPC call. Returns the rule that maps the request's HTTP
+    /// method and path to a gRPC method, and the body of the gRPC call.
     pub(crate) async fn transcode_request(
         &self,
         head: &mut Parts,

@@ -49,8 +49,9 @@ impl Policies<'_> {
 }
 
 impl FixedResponse {
-    /// Builds the fixed response. It takes the place of a backend's response, so the request and
-    /// response templates of the policies apply as usual.
+    /// Builds the response that a policy's `fixedResponse` defines, without calling a backend.
+    /// Policies that rewrite the headers or bodies of requests and responses still apply, as if a
+    /// backend had sent this response.
     pub(crate) async fn build_response(
         &self,
         policies: Policies<'_>,
@@ -78,7 +79,9 @@ impl MessageTransform {
         self.headers.is_empty() && self.body.is_none() && self.method.is_none()
     }
 
-    /// Edits the request headers, so that the backend sends a response that this template can read.
+    /// A template that rewrites a response body needs the complete, uncompressed body. This edits
+    /// the request headers, so that the backend sends such a body. If the template expects XML, the
+    /// request also asks for XML.
     fn ask_backend_for_parsable_body(&self, request: &mut HeaderMap) {
         if self.body.is_some() {
             request.remove(ACCEPT_ENCODING);

@@ -20,8 +20,9 @@ const GATEWAY_SPIFFE_ID: &str = "spiffe://cluster.local/ns/kube-system/sa/skiff-
 pub(super) fn trusted_headers(request: &Request) -> Cow<'_, HeaderMap> {
     let mut headers = Cow::Borrowed(&request.head.headers);
     let Some(origin) = &request.origin else { return headers };
-    // Trust the gateway's headers only on a trunk. The gateway's other connections may belong to
-    // TCP routes, whose bytes it forwards without reading them.
+    // Keep the forwarding headers if Skiff's gateway sent this request over a pooled proxy-to-proxy
+    // connection. On its other connections, the gateway may only be copying a client's bytes for a
+    // TCP route, so the client could have forged the headers.
     if origin.is_trunk.load(Relaxed) && request.peer.identity.as_deref() == Some(GATEWAY_SPIFFE_ID)
     {
         return headers;

@@ -41,7 +41,7 @@ pub(crate) enum BodyError {
 #[derive(Default)]
 pub(crate) struct BodyLimits {
     pub(crate) max_bytes: Option<u64>,
-    /// The longest time to wait for the next frame.
+    /// The longest time to wait for the next piece of the body to arrive.
     pub(crate) idle: Option<Duration>,
     pub(crate) deadline: Option<Instant>,
     pub(crate) progress: Option<Arc<UploadProgress>>,
@@ -179,8 +179,9 @@ struct LimitedBody<B> {
     incoming: B,
     limits: BodyLimits,
     received_bytes: u64,
-    /// The timer for the time limits. It counts only while the body waits for the sender. The timer
-    /// is reused, because resetting it is cheaper than creating a new timer.
+    /// The timer that enforces `limits.idle` and `limits.deadline`. It is polled only while the
+    /// body waits for more data from the sender. The timer is reused, because resetting it is
+    /// cheaper than creating a new timer.
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
     deferred_error: Option<BodyError>,

@@ -24,7 +24,8 @@ const SMALL_BYTES: usize = 64 << 10;
 /// A body that pauses for this long is treated as a live stream. Buffering then stops, because the
 /// receiver is waiting for the data.
 const STREAM_PAUSE: Duration = Duration::from_secs(1);
-/// A body that is still incomplete after this time is also treated as a live stream.
+/// The longest time for which a slow body is buffered. A body that is still incomplete then is
+/// probably a live stream whose receiver is waiting for the data, so buffering stops.
 const STREAM_DURATION: Duration = Duration::from_secs(3);
 
 /// A copy of the frames that have been read from a body so far.
@@ -81,16 +82,17 @@ impl BodyPrefix {
         }
     }
 
-    /// Returns whether the copy has reached its size limit. A request also works without a copy, so
-    /// the limit drops to `SMALL_BYTES` as soon as half of the memory for all bodies is in use.
+    /// Returns whether no more of the body should be buffered. The limit is normally
+    /// `MAX_BUFFER_BYTES`. It drops to `SMALL_BYTES` when half of the memory for all bodies is in
+    /// use, because a request can also be forwarded without buffering.
     pub(crate) fn is_full(&self) -> bool {
         let is_memory_low = TOTAL_BYTES.load(Relaxed) > MAX_TOTAL_BYTES / 2;
         let limit = if is_memory_low { SMALL_BYTES } else { MAX_BUFFER_BYTES };
         self.data.0.len() > limit
     }
 
-    /// Returns the whole body again: the copied frames, and then `rest`. The copy counts toward
-    /// `MAX_TOTAL_BYTES` until it has been sent.
+    /// Returns the whole body again: first the buffered start of the body, and then the unread
+    /// `rest`. The buffered bytes count toward `MAX_TOTAL_BYTES` until they have been sent.
     pub(crate) fn followed_by(self, rest: Body) -> Body {
         let data = Bytes::from_owner(self.data);
         let trailers = self.trailers;

@@ -121,8 +121,8 @@ pub(crate) fn request_id(headers: &HeaderMap) -> HeaderValue {
             std::array::from_fn(|place| b"0123456789abcdef"[(random >> (4 * place)) as usize & 15]);
         HeaderValue::from_bytes(&digits).expect("hexadecimal digits are valid in a header")
     });
-    // A sensitive value is not added to the table of HTTP/2's header compression (HPACK). There,
-    // each unique id would push out values that do repeat.
+    // Mark the request id as sensitive, so that HTTP/2's header compression (HPACK) does not add it
+    // to its table. Each request id is unique, so it would only push out values that do repeat.
     id.set_sensitive(true);
     id
 }

@@ -20,8 +20,9 @@ use tokio::time::timeout;
 use super::body::{Body, BodyError, PolledFrame};
 use super::buffer::BodyPrefix;
 
-/// This many bytes at the start of a body are queued directly after the headers, without waiting
-/// for flow control. This saves a small body one wake-up of its task.
+/// The first bytes of a body, up to this size, are queued right after the headers, without waiting
+/// for HTTP/2 flow control. So the task that sends a small body does not have to sleep and be woken
+/// again.
 const EAGER_BYTES: usize = 16 << 10;
 /// A stream counts as stuck if flow control lets it send nothing for this long. Such a stream may
 /// have used up the window of the whole connection.
@@ -41,8 +42,9 @@ pub(crate) struct BodySender<B> {
     /// If present, receives a copy of each frame that is read from the body. The copy is dropped
     /// when it grows too large.
     pub(crate) copy: Option<BodyPrefix>,
-    /// A reference counter of stalls. While flow control blocks this stream, the sender keeps one
-    /// strong reference to it. By default, this field refers to nothing.
+    /// Lets the owner of the connection count the streams that HTTP/2 flow control has blocked for
+    /// too long. While this stream is blocked, the sender upgrades this `Weak`, which raises the
+    /// strong count by one. By default, the field refers to nothing, and nothing is counted.
     pub(crate) stalls: Weak<()>,
     /// Whether sending has ended, because the body is complete or the stream is closed.
     pub(crate) is_over: bool,
@@ -64,7 +66,8 @@ pub(crate) struct Http2Body {
 
 enum Http2BodySource {
     Direct(RecvStream),
-    /// The frames come from the task that runs `join_frames`.
+    /// The body's data comes from a separate task, which merges many small HTTP/2 frames into
+    /// larger ones. That task runs `join_frames`.
     Joined(mpsc::Receiver<NextFrame>),
     Ended,
 }
@@ -203,9 +206,11 @@ impl Http2Body {
     }
 }
 
-/// Reads a stream, and joins the frames that wait for a slow reader into one frame. In the queue of
-/// the `h2` crate, each frame needs hundreds of bytes, and too many queued frames close the whole
-/// connection.
+/// Reads an HTTP/2 stream without delay, and passes its data to `frame_tx`. If the receiver is
+/// slow, the data that arrives in the meantime is merged into one frame.
+///
+/// Small frames would otherwise pile up in the queue of the `h2` crate. There, each frame needs
+/// hundreds of bytes, and too many frames close the whole connection.
 async fn join_frames(mut stream: RecvStream, frame_tx: mpsc::Sender<NextFrame>) {
     let mut joined = BytesMut::new();
     let last = loop {

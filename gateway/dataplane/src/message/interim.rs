@@ -23,8 +23,8 @@ pub(crate) struct InterimResponseQueue {
 }
 
 impl InterimResponseQueue {
-    /// Creates a queue that also accepts `100 Continue`. Use it in a server that does not send
-    /// `100 Continue` itself.
+    /// Creates a queue of interim (1xx) responses that also passes the backend's `100 Continue` on
+    /// to the client. Use it in a server that does not send `100 Continue` itself.
     pub(crate) fn forwarding_100_continue() -> Self {
         Self { accepts_100_continue: true, ..Self::default() }
     }

@@ -40,7 +40,8 @@ pub(crate) fn is_unambiguous(path: &str) -> bool {
 /// than `MAX_READINGS` results.
 pub(crate) fn paths_a_backend_may_see(path: &str) -> Option<Vec<String>> {
     type Step = fn(&str) -> Option<String>;
-    // Each entry is a piece of text, and the step that is tried on paths that contain this text.
+    // The transformations that servers may apply to a path, in order. Each is paired with a trigger
+    // text. A transformation is applied only to paths that contain its trigger.
     const STEPS: [(&str, Step); 11] = [
         ("\\", |path| Some(path.replace('\\', "/"))),
         (";", strip_parameters),
@@ -112,8 +113,9 @@ fn strip_authority(path: &str) -> Option<String> {
     Some(rest.find('/').map_or("/", |start| &rest[start..]).to_owned())
 }
 
-/// Decodes the percent escapes of letters, digits and `-._~`, and keeps all other escapes. Returns
-/// `None` for an invalid escape, and for `%00`.
+/// Decodes the percent escapes in a URL path that stand for letters, digits and `-._~`, so that
+/// `%61` becomes `a`. All other escapes are kept. Returns `None` if the path contains an invalid
+/// escape or `%00`.
 fn decode_unreserved(path: &str) -> Option<String> {
     let mut pieces = path.split('%');
     let mut decoded = pieces.next()?.to_owned();

@@ -9,8 +9,9 @@ use http::Uri;
 use http::request::Parts;
 use percent_encoding::percent_encode_byte;
 
-/// The private-use character that replaces the byte 0. The byte `n` is replaced by the character
-/// `MASK + n`.
+/// hyper rejects some bytes in a request line, so the gateway temporarily replaces them by Unicode
+/// private-use characters. This is the first of these characters. The byte `n` is replaced by the
+/// character `MASK + n`.
 const MASK: u32 = 0x10_FE00;
 
 #[derive(Clone)]
@@ -19,9 +20,11 @@ struct RawTarget {
     raw: Vec<u8>,
 }
 
-/// Returns whether a byte must be replaced before hyper parses the request line. This includes all
-/// non-ASCII bytes, because they may be invalid UTF-8, or may encode one of the replacement
-/// characters.
+/// Returns whether a byte of a request line must be hidden from hyper's parser, which could reject
+/// it. Such a byte is temporarily replaced by a Unicode private-use character.
+///
+/// All non-ASCII bytes are hidden. They may be invalid UTF-8, or may themselves encode one of the
+/// private-use characters.
 pub(crate) fn must_hide_byte_from_parser(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | 0x80..)
 }

@@ -28,21 +28,22 @@ pub(crate) struct RequestRefusal {
     pub(crate) reason: String,
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     pub(crate) body: Option<Bytes>,
-    /// The reason why the server's response is missing. Only a mesh hop sets this field. The value
-    /// is later copied into the extensions of the response.
+    /// The reason why no response has arrived from the server. Only the mesh proxy sets this field.
+    /// The value is later copied into the extensions of the response.
     pub(crate) loss: Option<NoResponseReason>,
 }
 
-/// The reason why a mesh hop has no response from the server. The hop reproduces this failure on
-/// the client's connection instead of sending a 502. Clients retry after a failed connection, but
-/// they would treat a 502 as the server's own response.
+/// The reason why the mesh proxy got no response from the server.
+///
+/// The proxy makes the client's connection fail in the same way, instead of sending a 502. Clients
+/// retry after a failed connection, but they would treat a 502 as the server's own response.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum NoResponseReason {
-    /// The request has not reached any server.
+    /// The mesh proxy could not deliver the request to any server.
     Unsent,
     Closed,
     Reset,
-    /// The server has responded with bytes that the hop cannot parse.
+    /// The server has responded with bytes that the mesh proxy cannot parse.
     Unreadable,
 }
 

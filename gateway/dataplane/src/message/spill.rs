@@ -1,5 +1,5 @@
-//! Buffers an upload in a temporary file if it is too large for memory. The upload waits there
-//! until it is complete, so that its length is known.
+//! Buffers a request body in a temporary file if it is too large for memory. The gateway forwards
+//! the body only when it is complete, so that the backend gets a `Content-Length`.
 //!
 //! The files have no name, so the kernel deletes each file when its request ends or the process
 //! exits.

@@ -11,9 +11,12 @@ use serde_json::{Map, Value, json};
 
 use super::MalformedMessage;
 
-/// The maximum depth of an XML document, which also limits recursion. The same number limits the
-/// namespace prefixes of a document and the attributes of an element, because the parser needs
-/// quadratic time for both.
+/// The limit for three properties of an XML document:
+/// - The nesting depth, which bounds recursion.
+/// - The number of namespace prefixes in the document.
+/// - The number of attributes of one element.
+///
+/// The last two are limited because the parser needs quadratic time for them.
 const LIMIT: usize = 100;
 /// The characters that Windows-1252 assigns to the bytes 0x80 to 0x9f. All other bytes mean the
 /// same as in Latin-1.
@@ -152,7 +155,7 @@ pub(crate) fn soap_fault(document: &Value) -> Option<Value> {
         fault.get(soap11_name).or(fault.pointer(soap12_pointer)).unwrap_or(&Value::Null)
     };
     let text = |value: &Value| {
-        // A fault may have one text for each language. Use the first text.
+        // A SOAP error (a fault) may contain its message in several languages. Use the first one.
         let first = value.get(0).unwrap_or(value);
         super::json_to_plain_text(first.get("#text").unwrap_or(first)).trim().to_owned()
     };

@@ -1,5 +1,8 @@
-//! Normalizes and routes a request in the mesh proxy. The request is forwarded as the client sent
-//! it, unless that form could bypass a route or an access rule.
+//! Normalizes and routes a request in the mesh proxy.
+//!
+//! The request is normally forwarded exactly as the client sent it. But the proxy and the
+//! application could interpret an unusual path or header differently, which could bypass a route or
+//! an access rule. Such a request is normalized first.
 
 use http::Method;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, UPGRADE};
@@ -40,9 +43,9 @@ impl Request {
     ) -> Result<Found<'a>, RequestRefusal> {
         let guards = Guards(&destination.policies);
         let normalized = self.normalize_path();
-        // Authorization rules test every possible interpretation of a path, but an external
-        // authentication service sees only one. So a path with `..` or a leading `//` is forwarded
-        // in its normalized form.
+        // Servers disagree about the meaning of a path with `..` or a leading `//`. Authorization
+        // rules test all possible meanings, but an external authentication service sees only the
+        // normalized path. So forward the normalized path to the application too.
         if guards.asks_for_credentials() {
             normalized?;
             if path::has_dot_dot_segment(self.sent_target.path())

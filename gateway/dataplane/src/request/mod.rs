@@ -32,11 +32,12 @@ const MAX_TARGET_BYTES: usize = 16 << 10;
 pub(crate) struct Request {
     /// The request line and headers that are sent to the backend. Filters edit them.
     pub(crate) head: Parts,
-    /// The normalized path and query. They include the rewrites of nginx snippets, but not the
-    /// rewrites of filters.
+    /// The normalized path and query that are used for routing. A `rewrite` directive in an nginx
+    /// snippet changes them. The rewrites that happen after routing change only `head`.
     pub(crate) target: Uri,
-    /// The path and query as the client sent them. If that form could bypass an access rule, this
-    /// field contains the normalized form instead.
+    /// The path and query as the client sent them. An unusual path such as `/a/../admin` could mean
+    /// one thing to the access rules and another to the backend. If that is a risk, this field
+    /// contains the normalized path and query instead.
     pub(crate) sent_target: Uri,
     /// The host as the client sent it.
     pub(crate) authority: HeaderValue,
@@ -46,8 +47,8 @@ pub(crate) struct Request {
     /// is not used for routing.
     pub(crate) forwarded_host: Option<HeaderValue>,
     pub(crate) peer: Arc<Peer>,
-    /// Opens the connections to backends. This is the dialler of the client's connection, unless a
-    /// policy specifies another dialler.
+    /// The object that opens this request's connections to backends. It is taken from the client's
+    /// connection, unless a policy specifies another one.
     pub(crate) dialler: Dialler,
     /// The queue for interim (1xx) responses, or `None` if the client cannot receive such
     /// responses.

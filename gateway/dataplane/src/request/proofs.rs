@@ -7,19 +7,23 @@
 use std::any::Any;
 use std::sync::Arc;
 
-/// The digest of some authentication settings, and the result that these settings produced.
+/// A hash of some authentication settings, and what authenticating the request with these settings
+/// produced, such as the claims of a token or the response of an authentication service.
 type AuthResult = (u128, Arc<dyn Any + Send + Sync>);
 
 #[derive(Clone, Default)]
 pub(crate) struct AuthResults {
-    /// The results from the previous check of the request, or `None` during the first check.
+    /// An open request is authenticated again after each configuration change. These are the
+    /// results of its previous authentication, or `None` while it is authenticated for the first
+    /// time.
     earlier: Option<Vec<AuthResult>>,
     current: Vec<AuthResult>,
 }
 
 impl AuthResults {
-    /// Returns the state for the next check of the request. Only the results that the current check
-    /// has used are carried over.
+    /// Prepares for authenticating the same request again after a configuration change. The
+    /// returned value remembers only the authentication results that were used this time, so that
+    /// they can be reused.
     pub(crate) fn carry_over_for_reauthentication(&self) -> Self {
         Self { earlier: Some(self.current.clone()), current: Vec::new() }
     }

@@ -57,8 +57,8 @@ impl Request {
     /// Lists all ways in which a backend may interpret the normalized path. The first entry is the
     /// normalized path itself.
     pub(crate) fn possible_backend_paths(&self) -> Vec<String> {
-        // `path::readings` does not fail here, because `choose_forwarded_path` has already rejected
-        // the paths for which it fails.
+        // The default value is never used. Routing has already rejected every request for whose
+        // path the list of interpretations cannot be computed.
         path::paths_a_backend_may_see(self.target.path()).unwrap_or_default()
     }
 
@@ -88,8 +88,10 @@ impl Request {
         Ok(())
     }
 
-    /// Returns whether `path` can be forwarded on `matched_route` without a risk that the backend
-    /// interprets it as a path that is better protected or not exposed.
+    /// Returns whether it is safe to send `path` to the backend of `matched_route`.
+    ///
+    /// A backend may interpret an unusual path as a different path. That is unsafe if the different
+    /// path has stricter access rules than `matched_route`, or if no route exposes it.
     fn is_safe_to_forward(
         &self,
         path: &str,
@@ -100,8 +102,9 @@ impl Request {
         let Serves::Http(routes) = &listener.serves else { return true };
         let Some(readings) = path::paths_a_backend_may_see(path) else { return false };
         let climbs = path::has_dot_dot_segment(path);
-        // The route's own access rules see only the normalized path. They would miss what a backend
-        // makes of `..` or of a leading `//`.
+        // The route's access rules check only the normalized path, but a backend may interpret `..`
+        // or a leading `//` differently. So such a path is unsafe if any of these rules may depend
+        // on the path.
         let checks_paths = route_and_backend_filters(matched_route).any(is_access_filter)
             || listener
                 .policies
@@ -114,8 +117,8 @@ impl Request {
         readings.iter().all(|reading| match routes.find(&self.host, reading, &self.head) {
             Some(other) if std::ptr::eq(&**other.route, matched_route) => true,
             _ if pattern.is_some_and(|pattern| pattern.excludes_path(reading)) => false,
-            // With `..` in the path, the request may reach a path of this backend that no route
-            // exposes.
+            // This interpretation of the path belongs to a route with other backends. With `..`,
+            // the client could then reach a page of the matched backend that no route exposes.
             Some(other) if climbs && !forwards_to_same_backends(other.route, matched_route) => {
                 false
             }

@@ -1,6 +1,7 @@
-//! Runs the steps of nginx snippets, such as `rewrite` and `return`, while a request is routed.
+//! Runs nginx directives such as `rewrite` and `return` while a request is routed. The directives
+//! come from *snippets*, which are pieces of nginx configuration that users supply.
 //!
-//! As in nginx, the steps of the `server` block run before the steps of the `location` block. A
+//! As in nginx, the directives of the `server` block run before those of the `location` block. A
 //! rewritten path is routed again, so that the access rules of its new route apply.
 
 use std::sync::Arc;
@@ -24,24 +25,28 @@ pub(super) const URL: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'
 pub(super) const PATH: &AsciiSet = &URL.add(b'%').add(b'?').add(b'#').add(b'\\');
 const PARAMETER: &AsciiSet = &PATH.add(b'&').add(b'+').add(b';');
 
-/// The state that the nginx snippets build up while they run for one request.
+/// The state that builds up while the user's nginx directives (snippets) run for one request.
 #[derive(Clone)]
 pub(crate) struct NginxSnippetState {
     pub(crate) variables: NginxVariables,
-    /// The directives, other than steps, of each snippet block that the request has entered.
+    /// The settings of each nginx configuration block that applies to the request, such as header
+    /// edits and lists of allowed addresses. Directives that run during routing, such as `rewrite`,
+    /// are not included.
     pub(crate) lines: Vec<Arc<BlockSettings>>,
     /// Whether a snippet has run nginx's `break`. After `break`, nothing else rewrites the path.
     pub(crate) is_final: bool,
-    /// The IDs of the `server` snippets that have already run. Each runs only once for a request.
+    /// The IDs of the pieces of nginx configuration at `server` level that have already run. Each
+    /// runs only once for a request, even if the request is routed again.
     finished_servers: Vec<u128>,
     response: Option<RequestRefusal>,
 }
 
 impl Request {
-    /// Finds the request's route, and runs the route's nginx snippets.
+    /// Finds the request's route, and runs the nginx directives that are configured for that route.
     ///
-    /// If a snippet produces a response, the response is stored until `stop_if_nginx_snippet_responded`
-    /// returns it. In this way the response is counted for the route.
+    /// If a directive such as `return` produces a response, this function only stores it in the
+    /// request, and still returns the route. The response is sent later, so that it appears in the
+    /// metrics of this route.
     pub(crate) fn find_route_and_run_nginx_snippets<'a>(
         &mut self,
         listener: &'a Listener,
@@ -58,8 +63,8 @@ impl Request {
         found
     }
 
-    /// If a snippet has produced a response (for example with `return`), returns that response as
-    /// the error.
+    /// An nginx directive such as `return` may have produced a response during routing. If so, this
+    /// returns that response as `Err`, so that it is sent instead of calling the backend.
     pub(crate) fn stop_if_nginx_snippet_responded(&self) -> Result<(), RequestRefusal> {
         match self.snippets.as_ref().and_then(|run| run.response.clone()) {
             Some(response) => Err(response),
@@ -124,16 +129,19 @@ impl Request {
         self.sent_target = sent_target;
         self.target = target;
         self.head.uri = self.sent_target.clone();
-        // A snippet's `location` blocks must match against the same normalized path as routes do.
+        // Set nginx's `$uri` to the normalized path, so that `location` blocks and routes match
+        // against the same path.
         variables.path = percent_decoded(self.target.path());
         Ok(())
     }
 }
 
 impl NginxSnippetState {
-    /// Runs the route's snippets, and rejects the request if they would stop another interpretation
-    /// of its path. For example, `/metrics;x` must not reach a backend if a snippet blocks
-    /// `/metrics`.
+    /// Runs the route's nginx directives for the request's path.
+    ///
+    /// A backend may interpret an unusual path as a different path. So the directives are also
+    /// tried on each such path, and the request is rejected if they would block one of them. For
+    /// example, `/metrics;x` must not reach a backend if the directives block `/metrics`.
     fn run_snippets_and_reject_ambiguous_path(
         &mut self,
         request: &Request,
@@ -152,8 +160,8 @@ impl NginxSnippetState {
         }
     }
 
-    /// Runs the snippets of one route. Returns early if a `server` snippet rewrites the path,
-    /// because the new path must be routed again.
+    /// Runs the pieces of nginx configuration (snippets) that belong to one route. Returns early if
+    /// a directive at `server` level rewrites the path, because the new path must be routed again.
     fn run_nginx_directives_of_route(
         &mut self,
         request: &Request,
@@ -188,8 +196,9 @@ impl NginxSnippetState {
             if !snippet.is_server_level()
                 && let Err(response) = self.enter_nginx_config_block(request, snippet)
             {
-                // In nginx, all these snippets form one `location` block. So the headers of the
-                // later snippets also apply to this response.
+                // A directive has produced a response. In nginx, all of the route's snippets below
+                // `server` level form one `location` block. So the header directives of the
+                // remaining snippets also apply to this response.
                 let later = snippets_of_route(found)
                     .skip(position + 1)
                     .filter(|snippet| !snippet.is_server_level());
@@ -207,8 +216,9 @@ impl NginxSnippetState {
             let mut blocks = self.lines[start..].iter().rev().chain(outer_block);
             is_denied |= blocks.find_map(access) == Some(AllowOrDeny::Deny);
         }
-        // nginx matches the regular expression for `rewrite-target` last, so the route's capture
-        // groups are the ones that remain.
+        // Each regular expression that matches overwrites the variables `$1` to `$9`. nginx matches
+        // the route's expression for `rewrite-target` last, so restore the capture groups of that
+        // expression.
         if found.route.filters.iter().any(|filter| matches!(filter, Filter::RewritePath(_))) {
             self.use_route_capture_groups(request);
         }
@@ -222,9 +232,12 @@ impl NginxSnippetState {
         }
     }
 
-    /// Chooses the `location` block of `snippet` that matches `path`, as nginx does. The locations
-    /// of a `server` snippet compete with the route's own path, `rival`. Returns `None` if no
-    /// location wins.
+    /// Chooses the `location` block that matches `path` from a piece of nginx configuration, with
+    /// nginx's order of precedence.
+    ///
+    /// `rival` is the path of the route itself. If the configuration is at `server` level, that
+    /// path counts as one more `location`. Returns `None` if no block matches, or if `rival` takes
+    /// precedence.
     fn choose_location<'a>(
         &mut self,
         snippet: &'a Snippet,
@@ -279,8 +292,8 @@ impl NginxSnippetState {
         self.run_steps(request, block)
     }
 
-    /// Runs the steps of one block. Returns `true` if the steps that follow the block should run
-    /// too.
+    /// Runs directives such as `set`, `if`, `rewrite` and `return` of one nginx configuration
+    /// block, in order. Returns `true` if the directives after this block should run too.
     fn run_steps(&mut self, request: &Request, block: &Snippet) -> Result<bool, RequestRefusal> {
         let has_dead_end = matches!(block.steps.last(), Some(RoutingStep::DeadEnd(_)));
         let first_path = has_dead_end.then(|| self.variables.path.clone());
@@ -394,8 +407,9 @@ fn snippets_of_route<'a>(found: &Found<'a>) -> impl Iterator<Item = &'a Arc<Snip
 /// Returns whether the request is an ACME challenge on a route that has its own list of allowed
 /// addresses, such as the route of cert-manager's solver.
 ///
-/// That list replaces the list of the `server` snippet. Otherwise a host that allows only the home
-/// network could not renew its certificate.
+/// nginx directives at `server` level can restrict the client addresses for a whole host. For such
+/// a challenge, the route's own list replaces that restriction. Otherwise a host that allows only
+/// the home network could not renew its certificate.
 fn is_acme_challenge_with_allow_list(found: &Found<'_>, path: &str) -> bool {
     const CHALLENGES: &str = "/.well-known/acme-challenge/";
     path.starts_with(CHALLENGES)

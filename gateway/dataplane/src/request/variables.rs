@@ -55,7 +55,8 @@ pub(crate) struct NginxVariables {
 }
 
 impl Request {
-    /// Returns a copy of the snippet variables, or new variables if the route has no snippets.
+    /// Returns a copy of the request's nginx variables, such as `$uri`. If the route has no nginx
+    /// directives, the request has no such variables yet, and new ones are created.
     pub(crate) fn snippet_variables_or_new(&self, route: &Arc<Route>) -> NginxVariables {
         self.snippet_variables()
             .cloned()
@@ -74,11 +75,12 @@ impl Request {
         self.render_url_with(template, Self::variable_value)
     }
 
-    /// Renders a URL template, and reads the common variables with `read`.
+    /// Replaces the variables in a URL template with their values. `read` supplies the values of
+    /// the standard template variables, such as the host or a header.
     ///
     /// Values that contain free text, such as headers, are percent-encoded, so that they cannot add
-    /// path segments or query parameters. A snippet's variable may contain any part of a URL, so
-    /// its separators are not encoded.
+    /// path segments or query parameters. A variable from the user's nginx directives may contain
+    /// any part of a URL, so separators such as `/` and `?` are not encoded in it.
     pub(crate) fn render_url_with(&self, template: &Template, read: VariableReader) -> String {
         template.render_with_preceding_text(&mut |before, name| {
             let value = self.evaluate_variable(name, read, self.snippet_variables(), None);
@@ -110,10 +112,12 @@ impl Request {
         )
     }
 
-    /// Returns the value of a template variable or a snippet variable.
+    /// Returns the value of a variable that occurs in a template or in an nginx directive.
     ///
-    /// For a snippet variable, a value that a step has assigned takes precedence. Otherwise the
-    /// variable has its meaning in nginx, and otherwise its meaning in templates.
+    /// A variable in an nginx directive gets the first of these values that exists:
+    /// 1. The value that a directive such as `set` has assigned to it.
+    /// 2. The value that nginx defines for it.
+    /// 3. The value that it has in Skiff's templates.
     fn evaluate_variable(
         &self,
         name: &TemplateVariable,
@@ -205,8 +209,9 @@ impl NginxVariables {
         }
     }
 
-    /// Returns whether `text` matches the regular expression. If it matches, the capture groups are
-    /// stored as variables.
+    /// Returns whether `text` matches the regular expression of an nginx directive. If it matches,
+    /// the capture groups become the values of `$0` to `$9`, and each named group sets the variable
+    /// with its name.
     pub(crate) fn match_and_capture(
         &mut self,
         expression: &CapturingRegex,
@@ -259,8 +264,10 @@ impl NginxVariables {
         self.render_url(request, text, PATH)
     }
 
-    /// Replaces the variables in a part of a URL with their percent-encoded values. In values that
-    /// come from the decoded path, the characters in `path_escapes` are encoded.
+    /// Replaces the variables in a part of a URL with their percent-encoded values.
+    ///
+    /// `$uri` and the capture groups contain decoded text, so they need more encoding than other
+    /// variables. `path_escapes` lists the characters to encode in them.
     pub(super) fn render_url(
         &mut self,
         request: &Request,
@@ -301,9 +308,12 @@ impl NginxVariables {
         request.evaluate_variable(name, Request::variable_value, Some(self), response)
     }
 
-    /// Returns the value of a variable that exists in both snippets and templates. The variable has
-    /// nginx's meaning only if it is written with nginx's name. For example, `$best_http_host` and
-    /// `${http.host}` have the same value in both syntaxes.
+    /// Returns the value of a variable that nginx and Skiff's templates both know. `name` is the
+    /// name as the user wrote it.
+    ///
+    /// Headers, query parameters and cookies follow nginx's rules only if `name` starts with
+    /// `http_`, `arg_` or `cookie_`. With another name, such as `$best_http_host` or
+    /// `${http.host}`, they have the same value as in a template.
     fn common_variable_value(
         &self,
         request: &Request,
@@ -329,7 +339,8 @@ impl NginxVariables {
         }
     }
 
-    /// Returns the value of an nginx variable that does not exist in templates.
+    /// Returns the value of a built-in variable that only nginx directives can use, such as
+    /// `$server_port`. Skiff's own templates do not offer these variables.
     fn value_of_builtin_nginx_variable(
         &self,
         request: &Request,

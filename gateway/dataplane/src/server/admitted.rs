@@ -12,8 +12,9 @@ use crate::request::Request;
 use crate::table::traffic::Guards;
 use crate::upstream::balance;
 
-/// An open request that has passed its access rules. It contains the request as it was before
-/// routing, and the chosen route, so that the request can be checked again.
+/// A request that has passed its access rules and is still running, such as a WebSocket. It
+/// contains the request as it was before routing, and the chosen route. With these, the request can
+/// be checked again when the access rules change.
 pub(crate) struct AdmittedRequest {
     pub(super) request: Request,
     pub(super) routed: MatchedRoute,

@@ -42,8 +42,9 @@ pub(super) struct RequestResponseState {
     status: StatusCode,
     pub(super) reason: Option<String>,
     pub(super) sent_bytes: u64,
-    /// The data that is needed to check the request again after a configuration change. It is kept
-    /// for protocol upgrades, and for every request that enters a pod through the mesh.
+    /// A copy of the request and its route, with which the access rules can be checked again after
+    /// a configuration change. It is kept for protocol upgrades, and for every request that enters
+    /// a pod through the mesh.
     pub(super) admitted: Option<Box<AdmittedRequest>>,
     pub(super) in_flight: Option<Arc<InFlightTraffic>>,
     started: Instant,
@@ -166,8 +167,9 @@ impl RequestResponseState {
         let request = &mut self.request;
         let edge = connection.mesh_proxy_session().is_none().then(|| connection.shared.edge.read());
         if let Some(port) = connection.proxied_port {
-            // As in ingress-nginx, assume that the proxy in front has terminated TLS if the client
-            // connected to its port 443.
+            // A load balancer in front of the gateway has reported the port to which the client
+            // connected. If that port is 443, assume that the load balancer has terminated TLS, as
+            // ingress-nginx does.
             request.port = port;
             request.tls |= port == 443;
         }
@@ -390,9 +392,9 @@ impl Drop for RequestResponseState {
 }
 
 impl ReplyBody {
-    /// Returns the body. If the whole body is already in memory, the exchange is returned
-    /// separately. The caller can then send the body first, so that the client does not wait for
-    /// the metrics and the access log.
+    /// Returns the response body. If the whole body is already in memory, the request's state is
+    /// returned separately. Dropping that state updates the metrics and writes the access log. So
+    /// the caller can send the body first, and the client does not wait for that work.
     pub(super) fn into_body_and_request_state(self) -> (Body, Option<Box<RequestResponseState>>) {
         match self {
             Self { body: Body::Full(bytes), exchange: Some(mut exchange) } => {

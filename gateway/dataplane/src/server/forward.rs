@@ -30,7 +30,8 @@ pub(super) struct MatchedRoute {
     pub(super) gateway_policies: Vec<Arc<Policy>>,
 }
 
-/// The data for the remaining steps of a request after its backend has been chosen.
+/// Sends a request to its chosen backend. On the way, it applies templates, the response cache,
+/// gRPC conversion, scale to zero and the circuit breaker, if the policies configure them.
 struct BackendForwarder<'a> {
     shared: &'a StateSharedByWorkers,
     route: &'a Route,
@@ -106,8 +107,8 @@ pub(super) async fn forward_request(
     Ok(response)
 }
 
-/// Returns whether the settings require more than a plain send, such as a transformation or a
-/// cache. [`BackendForwarder::send_request_with_transformations`] runs these extra steps.
+/// Returns whether a policy needs more than just forwarding the request to the backend. It does if
+/// it configures templates, a cache, gRPC conversion, scale to zero or a circuit breaker.
 fn needs_more_than_forwarding(traffic: &Traffic) -> bool {
     !(traffic.request.is_empty() && traffic.response.is_empty())
         || traffic.cache.is_some()
@@ -118,9 +119,11 @@ fn needs_more_than_forwarding(traffic: &Traffic) -> bool {
 }
 
 impl BackendForwarder<'_> {
-    /// Transforms the request with its templates, sends it, and transforms the response. The
-    /// templates are applied outside the cache, so that the cache contains no data of an individual
-    /// user.
+    /// Rewrites the request with the templates of its policies, sends it, and rewrites the
+    /// response.
+    ///
+    /// The response is rewritten only after it was stored in the cache or read from there. So data
+    /// that a template adds for one user never gets into the cache.
     async fn send_request_with_transformations(
         &self,
         exchange: &mut RequestResponseState,

@@ -103,7 +103,8 @@ impl Edge {
             _ => {}
         }
         let host_header = origin.scheme.and(message::header_text(headers, http::header::HOST));
-        // Without a forwarded port, use the port that is part of the host.
+        // If the proxy has not sent `X-Forwarded-Port`, take the port from the host, such as 8443
+        // from `shop.test:8443`.
         let port_in_host = || {
             let (_, port) = host.or(host_header)?.rsplit_once(':')?;
             Some(port)
@@ -193,8 +194,9 @@ impl Edge {
         }
     }
 
-    /// Removes the reserved headers, including their spellings with underscores. The forwarded
-    /// address and host that the client sent are kept in `X-Original-Forwarded-*` headers.
+    /// Removes the headers that a client must not forge, which `RESERVED_HEADERS` lists. This
+    /// includes their spellings with underscores. The forwarded address and host that the client
+    /// sent are kept in `X-Original-Forwarded-*` headers.
     fn remove_untrusted_headers(&self, headers: &mut HeaderMap) {
         let originals = [
             ("x-original-forwarded-for", self.address_header.clone().unwrap_or(FOR)),

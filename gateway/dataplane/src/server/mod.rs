@@ -153,9 +153,9 @@ impl Proxy {
         *self.shared.dialler.write() = dialler;
     }
 
-    /// Accepts the connections that netfilter redirects to `socket`, and serves them as a hop of
-    /// the mesh. After each signal on `changes`, the open connections request their routes and
-    /// access rules from `hop` again.
+    /// Accepts the connections that netfilter redirects to `socket`, and serves them as the mesh
+    /// proxy. `hop` supplies their routes and access rules. After each signal on `changes`, the
+    /// open connections request these from `hop` again.
     pub fn serve(
         &self,
         socket: std::net::TcpListener,
@@ -178,8 +178,9 @@ impl Proxy {
         }
     }
 
-    /// Opens the admin port, and returns its address. Everyone can read the metrics there. Routing
-    /// explanations and shared counters require `token`.
+    /// Opens the admin port, and returns its address. Everyone can read the metrics there. A caller
+    /// needs `token` to ask how a request would be routed, or to use the rate-limit counters that
+    /// the gateways share.
     pub fn serve_admin(&self, bind: SocketAddr, token: String) -> io::Result<SocketAddr> {
         self.shared.filters.peers.set_token(&token)?;
         listen::open_admin_port(&self.shared, bind)
@@ -191,8 +192,8 @@ impl Proxy {
         self.shared.filters.peers.set_addresses(own_address, all);
     }
 
-    /// Sets the dialler that opens connections to peers. The dialler's TLS identity authenticates
-    /// the calls instead of the admin token.
+    /// Sets the object that opens connections to the other proxies of the cluster. These calls are
+    /// then authenticated by its TLS certificate, so they need no admin token.
     pub fn set_peer_dialler(&self, dialler: Dialler) {
         self.shared.filters.peers.set_dialler(dialler);
     }

@@ -56,8 +56,9 @@ pub(super) async fn relay_both_directions(
     }
 }
 
-/// Waits for the next routing table, and then returns `true`. Returns `false` if the tunnel must
-/// close because its listening socket was removed.
+/// Waits for the next routing table on behalf of a long-lived connection, such as a WebSocket, and
+/// then returns `true`. Returns `false` if the connection must close because its listening socket
+/// was removed.
 pub(super) async fn wait_for_routing_table_change(
     connection: &Connection,
     changes: &mut PortRx,
@@ -74,10 +75,12 @@ pub(super) async fn wait_for_routing_table_change(
     false
 }
 
-/// Returns whether a tunnel that was opened on the `old` route may stay open on the `new` route.
+/// Returns whether a long-lived connection, such as a WebSocket or a TCP stream, may stay open
+/// after its route has changed from `old` to `new`.
 ///
-/// Moving traffic to other backends does not close a tunnel. The tunnel must close if the route now
-/// belongs to another namespace, or if a backend became invalid or has other grants.
+/// Moving traffic to other backends does not close the connection. It must close if the route now
+/// belongs to another namespace, or if a backend became invalid. It must also close if the
+/// permissions that decide which addresses a backend may reach have changed.
 pub(super) fn connection_survives_route_change(
     old: (&Source, &[Backend]),
     new: (&Source, &[Backend]),

@@ -48,9 +48,9 @@ pub(super) async fn serve_upgraded_connection(
     Some(())
 }
 
-/// Relays an upgraded connection with [`tunnel::relay_both_directions`], and counts the bytes for
-/// the exchange and its route. Returns `Some(true)` if `revoked` closed the tunnel, and `None` if
-/// the exchange has no route.
+/// Copies bytes in both directions of an upgraded connection, such as a WebSocket. Counts the bytes
+/// for the route, and for the request that started the upgrade. Returns `Some(true)` if the future
+/// `revoked` ended the connection, and `None` if the request has no route.
 pub(super) async fn relay_connection_and_count_bytes(
     connection: &Connection,
     exchange: &mut RequestResponseState,

@@ -26,16 +26,17 @@ use crate::mesh::service::app_protocol;
 use crate::policies::Policies;
 use crate::services::tcp_ports;
 
-/// The lists of rules in a VirtualService, each with the protocol of the ports to which its rules
-/// do not apply.
+/// The names of a VirtualService's two rule lists. Each name is paired with the port protocol that
+/// its rules skip: `http` rules skip plain TCP ports, and `tcp` rules skip HTTP ports.
 const RULE_SECTIONS: [(&str, AppProtocol); 2] =
     [("http", AppProtocol::Opaque), ("tcp", AppProtocol::Http)];
 
 /// The routes that a VirtualService defines for one Service.
 pub(super) struct ServiceRoutes {
     pub(super) service: Key,
-    /// The number of wildcards in the most specific host that matches the Service. The lowest
-    /// number wins.
+    /// The number of wildcards in the entry of `spec.hosts` that matches the Service most exactly.
+    /// If several VirtualServices match the Service, those with the fewest wildcards take
+    /// precedence.
     pub(super) wildcard_count: usize,
     pub(super) attachments: Vec<Arc<RouteAttachment>>,
 }
@@ -83,8 +84,9 @@ impl VirtualServiceTranslator<'_> {
         Some(claims.collect())
     }
 
-    /// Returns the Services that `spec.hosts` matches. Each Service comes with the number of
-    /// wildcards in its most specific host, and with its object.
+    /// Returns the Services that the entries of the VirtualService's `spec.hosts` match. Each value
+    /// of the map contains a wildcard count and the Service object. If several entries match a
+    /// Service, the count is that of the entry with the fewest wildcards.
     fn find_services_matching_hosts(&mut self) -> BTreeMap<Key, (usize, Value)> {
         let reader = self.reader;
         let own_namespace = &self.reader.subject.namespace;
@@ -117,8 +119,10 @@ impl VirtualServiceTranslator<'_> {
         services
     }
 
-    /// Translates the `http` or `tcp` rules for one Service. Returns one attachment for each port
-    /// and match, in the order of the rules.
+    /// Translates a VirtualService's `http` or `tcp` rules into routes for one Service. Each
+    /// returned item contains one route, with the port and the clients to which the route applies.
+    /// There is one item for each port and each entry of a rule's `match` list, in the order of the
+    /// rules.
     fn plan_rule_section(
         &mut self,
         service: &Key,
@@ -172,8 +176,9 @@ impl VirtualServiceTranslator<'_> {
         attachments
     }
 
-    /// Returns an attachment without routes for the clients that the match selects on this port.
-    /// Returns `None` if the match cannot select any client.
+    /// Finds the clients that one entry of a rule's `match` list selects on a port of the Service.
+    /// Returns a [`RouteAttachment`] that describes these clients, but has no routes yet. Returns
+    /// `None` if the entry cannot select any client.
     fn select_clients_for_route(
         &self,
         matched: &Value,
@@ -190,9 +195,10 @@ impl VirtualServiceTranslator<'_> {
         let applies = self.is_for_mesh(matched)
             && positive_number(&matched["port"]).is_none_or(|only| only == u32::from(port))
             && !namespaces.as_ref().is_some_and(Vec::is_empty);
-        // VirtualServices rank after the routes of the Gateway API. Among VirtualServices, the
-        // client's namespace comes first, then the Service's namespace, and then the root
-        // namespace.
+        // If routes of several objects apply to a client, those with the lowest rank are used.
+        // Routes of the Gateway API have the ranks 0 and 1. They are followed by VirtualServices in
+        // the client's namespace, then in the Service's namespace, and then in Istio's namespace
+        // for mesh-wide configuration.
         let rank = match &*key.namespace {
             namespace if *namespace == *service.namespace => 3,
             ROOT_NAMESPACE => 4,
@@ -205,19 +211,20 @@ impl VirtualServiceTranslator<'_> {
         })
     }
 
-    /// Returns whether a match applies to the mesh. The match's `gateways` override those of the
-    /// whole object, and the default is the mesh.
+    /// Returns whether an entry of a rule's `match` list applies to traffic inside the mesh. That
+    /// is the case if its `gateways` list contains `mesh`. An entry without such a list uses the
+    /// list of the VirtualService. If neither has a list, the entry applies to the mesh.
     fn is_for_mesh(&self, matched: &Value) -> bool {
         let lists = [matched, self.spec].map(|part| part["gateways"].list());
         let effective_list = lists.iter().find(|gateways| !gateways.is_empty());
         effective_list.is_none_or(|gateways| gateways.contains(&json!("mesh")))
     }
 
-    /// Translates one match of a rule.
+    /// Translates one entry of a rule's `match` list into the conditions that a request must meet.
     ///
-    /// If the mesh cannot check the match, the result is `None`, so the match selects no request.
-    /// But a rule that rejects requests may be an access rule, so its match then selects all
-    /// requests.
+    /// The entry may be invalid, or contain a condition that the mesh cannot check. Usually the
+    /// result is then `None`, so the entry selects no request. But if the rule rejects requests,
+    /// the entry selects all requests instead, because the rule may exist to protect the Service.
     fn plan_request_match_conditions(
         &mut self,
         rule: &Value,
@@ -315,8 +322,12 @@ impl VirtualServiceTranslator<'_> {
         Ok(route)
     }
 
-    /// Resolves a destination to its upstream and its policy. If the destination specifies no port,
-    /// the Service's only port is used, or else the port that the client has `dialled`.
+    /// Finds the endpoints of the Service that a route's `destination` specifies, and the policy
+    /// for calls to them.
+    ///
+    /// If the destination specifies no port and the Service has exactly one port, that port is
+    /// used. If the Service has several, the port `dialled` is used, which is the port to which the
+    /// client connected.
     fn resolve_destination(
         &self,
         spec: &Value,

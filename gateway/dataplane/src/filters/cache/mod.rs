@@ -37,8 +37,9 @@ struct LruGenerations {
 }
 
 struct CachedResponse {
-    /// A digest of the route, the backend, and the request headers that the response's `Vary`
-    /// header lists. It distinguishes the responses for one URL.
+    /// One URL can have several cached responses, and this hash selects the right one for a
+    /// request. It covers the route, the backend, and the request headers that the response's
+    /// `Vary` header lists.
     variant: u128,
     status: StatusCode,
     headers: HeaderMap,
@@ -78,8 +79,9 @@ impl Cache {
         let authenticated = request.user.is_some()
             || !request.peer.certificates.is_empty()
             || request.head.headers.contains_key(AUTHORIZATION);
-        // The forwarded host and the port distinguish cached responses, because backends build
-        // links from them, and a trusted proxy may pass on values that its client chose.
+        // Make the forwarded host and the port part of the cache key. Backends put them into links,
+        // and a client may be able to choose them through a trusted proxy. One client could
+        // otherwise put wrong links into the responses of other clients.
         let forwarded = (&request.forwarded_host, request.port);
         let url = truncated_sha256(request.original_url().as_bytes());
         let scope = format!("{scope} {authenticated} {forwarded:?} {}", request.head.uri);
@@ -164,7 +166,9 @@ impl CacheMiss {
         response
     }
 
-    /// Builds a cache entry that has no body yet. The `bool` is `true` if the entry may be stored.
+    /// Builds a cached response from the status and headers of the backend's response. Its body is
+    /// still empty. The `bool` is `true` if HTTP's caching rules allow the gateway to cache this
+    /// response.
     fn cached_response_without_body(
         &self,
         status: StatusCode,
@@ -195,8 +199,8 @@ fn hash_of_vary_headers(scope: &str, request: &HeaderMap, response: &HeaderMap) 
     // Treat a compressed response as if it varied by `Accept-Encoding`, because some backends
     // compress without sending a `Vary` header.
     names.extend(response.contains_key(CONTENT_ENCODING).then(|| ACCEPT_ENCODING.to_string()));
-    // Always vary by these forwarding headers, because backends build links from them, and trusted
-    // proxies can set them.
+    // Always include these `X-Forwarded-*` headers in the hash, so that each of their values gets
+    // its own cached response. Backends build links from them, and trusted proxies can set them.
     names.extend(["host", "port", "prefix"].map(|part| format!("x-forwarded-{part}")));
     let mut text = scope.as_bytes().to_vec();
     for name in &names {

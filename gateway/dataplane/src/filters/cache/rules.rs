@@ -38,14 +38,19 @@ pub(super) fn freshness_lifetime(
     let can_validate = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
     match lifetime {
         Some(lifetime) if !lifetime.is_zero() && !has_directive("no-cache") => Some(lifetime),
-        // A response that is never fresh is useful only if the backend can validate it later.
+        // This response may not be reused without asking the backend first. Cache it only if it has
+        // an `ETag` or `Last-Modified` header, with which the backend can confirm that it is still
+        // valid.
         _ => can_validate.then_some(Duration::ZERO),
     }
 }
 
 /// Returns whether the request's cookies allow a response to be stored, or to be served from the
-/// cache. If the request has a cookie, the response must state a lifetime explicitly. Otherwise the
-/// response may be personal without saying so, and its `ETag` may still be the same for all users.
+/// cache.
+///
+/// A response to a request with a cookie may contain one user's data without being marked as
+/// private. Its `ETag` may even be the same for all users. So such a response is cached only if it
+/// states a lifetime explicitly.
 pub(super) fn cookies_allow_caching(request: &HeaderMap, response: &HeaderMap) -> bool {
     !request.contains_key(COOKIE)
         || freshness_lifetime(StatusCode::OK, response, false, None)

@@ -34,7 +34,8 @@ const COPY_BYTES: usize = 8 << 10;
 /// limit.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// The headers that are never sent as trailers, because RFC 9110 allows them only in a head.
+/// The header fields that are never sent as trailers after the body, because RFC 9110 allows them
+/// only before the body.
 const HEAD_ONLY: [HeaderName; 12] = [
     AUTHORIZATION,
     CACHE_CONTROL,
@@ -128,8 +129,9 @@ impl MessageEncoder {
                 self.state = EncoderState::Abandoned;
                 self.body = None;
             })?;
-            // Write the encoded bytes. Afterwards, the message has failed, is complete, or needs
-            // more frames from its body.
+            // Write the encoded bytes to the socket. If the write fails, give up the message.
+            // Otherwise, the message is complete if its body has ended, or the loop continues with
+            // the next frames.
             if ready!(self.output.poll_drain(cx, io)).is_err() {
                 *self = Self { state: EncoderState::Abandoned, ..Self::default() };
             } else if self.body.is_none() {
@@ -178,7 +180,8 @@ impl PendingOutput {
         if data.len() < COPY_BYTES {
             return self.tail.extend_from_slice(data);
         }
-        // Queue the bytes of `tail` first, because they must be sent before this frame.
+        // `tail` collects small pieces of output, and is always written after `parts`. So move its
+        // bytes to `parts` first, because they must be sent before this large frame.
         if !self.tail.is_empty() {
             self.parts.push_back(Bytes::copy_from_slice(&self.tail));
             self.tail.clear();
@@ -199,8 +202,8 @@ impl PendingOutput {
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            // Remove the bytes that were written. The write may have stopped in the middle of a
-            // part.
+            // Remove the written bytes from the queued buffers. The last of the written buffers may
+            // have been sent only partly.
             self.parts.retain_mut(|part| {
                 let length = sent.min(part.len());
                 part.advance(length);

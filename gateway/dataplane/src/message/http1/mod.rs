@@ -37,20 +37,21 @@ use super::{MalformedMessage, NoResponseReason};
 /// The maximum number of header fields in a response that the gateway receives outside the mesh. It
 /// is also the maximum number of trailers.
 pub(crate) const MAX_FIELDS: usize = 100;
-/// The maximum size of a response's head, and of trailers. In a mesh hop, it also limits a request
-/// head that is still incomplete.
+/// The maximum size of a response's status line and headers, and of trailers. The mesh proxy also
+/// applies this limit while it receives the request line and headers of a request.
 pub(crate) const MAX_HEAD_BYTES: usize = 128 << 10;
-/// The maximum number of header fields of a request or response in a mesh hop.
+/// The maximum number of header fields in a request or response that passes through the mesh proxy.
 pub(crate) const MAX_HOP_FIELDS: usize = 256;
 
 /// A response header that is used on a trunk, which is a pooled connection between two mesh hops.
 /// The header tells the receiving hop whether to keep the trunk open. The hops cannot use
 /// `Connection` for this, because they forward that header between the applications.
 pub(crate) const TRUNK_HEADER: HeaderName = HeaderName::from_static("skiff-trunk");
-/// The value of `skiff-trunk` that keeps the trunk open, even if an application has sent
-/// `Connection: close`.
+/// Two mesh proxies keep a pooled connection between them. This value of the header `skiff-trunk`
+/// keeps that connection open, even if an application has sent `Connection: close`.
 pub(crate) const TRUNK_STAYS: &str = "stays";
-/// The values of `skiff-trunk` that report why the application has not responded.
+/// A mesh proxy uses the response header `skiff-trunk` to tell the calling proxy why the
+/// application has not responded. These are the reasons, each with its header value.
 pub(crate) const TRUNK_LOSSES: [(NoResponseReason, &str); 3] = [
     (NoResponseReason::Unsent, "unsent"),
     (NoResponseReason::Closed, "unanswered"),

@@ -1,8 +1,8 @@
 //! Preserves the order and case of header names, which a `HeaderMap` does not keep.
 //!
-//! A mesh hop uses this module so that applications do not notice the proxy. Only the header names
-//! and the HTTP version are stored here. The values are written from the `HeaderMap`, so a header
-//! that a filter has removed is not sent.
+//! The mesh proxy uses this module so that applications do not notice the proxy. Only the header
+//! names and the HTTP version are stored here. The values are written from the `HeaderMap`, so a
+//! header that a filter has removed is not sent.
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
@@ -22,28 +22,28 @@ pub(crate) struct OriginalHeaderLayout {
 struct OriginalField {
     name: HeaderName,
     spelling: Bytes,
-    /// The number of earlier fields with this name.
+    /// The number of headers with the same name that come before this one in the received message.
     position: usize,
 }
 
 impl OriginalHeaderLayout {
-    /// Creates a value without header names. Use it for a message that the proxy has created
-    /// itself, because such a message has no original spelling.
+    /// Records only the HTTP version, and no header names. Use it for a message that the proxy has
+    /// created itself, because there is no received order or case of header names to preserve.
     pub(crate) fn without_fields(version: Version) -> Self {
         Self { version, fields: Vec::new() }
     }
 
-    /// Returns the original spelling and the header map for the fields that `httparse` has parsed
-    /// from `head`. The fields in `parsed` must be slices of `head`. Returns `None` if a field is
-    /// invalid.
+    /// Converts the headers that `httparse` has parsed from the bytes `head`. Returns a record of
+    /// the order and the upper or lower case of their names, together with a `HeaderMap`. The
+    /// fields in `parsed` must be slices of `head`. Returns `None` if a field is invalid.
     pub(crate) fn from_parsed_fields(
         head: &[u8],
         version: Version,
         parsed: &[httparse::Header<'_>],
     ) -> Option<(Self, HeaderMap)> {
-        // Copy the head once, and let all names and values share that copy. Line breaks become
-        // spaces. This turns a value that spans several lines into one line, and keeps every byte
-        // at its offset.
+        // Copy the received header bytes once, and let all names and values share that copy. Line
+        // breaks become spaces. This turns a value that spans several lines into one line, and
+        // keeps every byte at its offset.
         let unfolded =
             head.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte });
         let copy = Bytes::from_iter(unfolded);
@@ -90,8 +90,9 @@ impl OriginalHeaderLayout {
             framing.is_some() && matches!(*name, CONTENT_LENGTH | TRANSFER_ENCODING)
         };
 
-        // Write the original fields in their order and spelling, but with their current values.
-        // After the loop, `added` is the number of values that were not in the original head.
+        // Write the headers of the received message in their original order and case, but with
+        // their current values. After the loop, `added` is the number of header values that the
+        // proxy has added to the message.
         let mut added = headers.len();
         for OriginalField { name, spelling, position } in &self.fields {
             let mut value = headers.get_all(name).iter().nth(*position).map(HeaderValue::as_bytes);
@@ -108,15 +109,15 @@ impl OriginalHeaderLayout {
             }
         }
 
-        // Write the values that the proxy has added.
+        // Append the headers that the proxy has added to the message to `output`.
         for name in headers.keys().filter(|name| added > 0 && !is_replaced(name)) {
             for value in headers.get_all(name).iter().skip(count_fields_named(&self.fields, name)) {
                 write_field(output, name, value.as_bytes());
             }
         }
 
-        // Write the framing header, unless the first loop has already written it in place of an
-        // original field.
+        // Write `Content-Length` or `Transfer-Encoding`, unless it was already written above in
+        // place of the received header with that name.
         if let Some((name, value)) = declared {
             write_field(output, &name, value);
         }

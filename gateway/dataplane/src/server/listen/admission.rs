@@ -67,7 +67,8 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// Returns one more permit for the same client, or `None` if that would exceed a limit.
+    /// Counts one more connection of the same client, and returns the permit for it. Returns `None`
+    /// if that would exceed the proxy's connection limit, in total or for this client.
     pub(super) fn try_admit_again(&self) -> Option<Self> {
         self.limiter.try_admit(self.client, self.is_proxy)
     }

@@ -66,15 +66,16 @@ pub(crate) struct TlsHandshakeSettings {
     pub(crate) has_requested_certificate: bool,
 }
 
-/// Counts one open request of a connection. The client's timeout is suspended while the request
-/// waits for a backend.
+/// A guard that counts as one open request of a connection. The proxy normally disconnects a client
+/// that is inactive for too long. While this request waits for a backend, that does not happen,
+/// because the delay is not the client's fault.
 pub(crate) struct ActiveRequest {
     pub(crate) connection: Arc<Connection>,
     /// Whether the request is within the connection limit.
     is_within_limit: bool,
     is_waiting: bool,
-    /// Aborts only this HTTP/2 stream, not the whole connection. It is set only in an inbound hop
-    /// of the mesh.
+    /// Aborts only this HTTP/2 stream, not the whole connection. It is set only in the mesh proxy,
+    /// for requests that enter a pod.
     pub(crate) abort: Option<AbortHandle>,
     _permit: Option<ConnectionPermit>,
 }
@@ -129,7 +130,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns the connection's state in the mesh proxy, or `None` for a connection of the gateway.
+    /// Returns the extra state that the mesh proxy keeps for this connection, such as its
+    /// destination. Returns `None` for a connection of the gateway.
     pub(crate) fn mesh_proxy_session(&self) -> Option<&HopSession> {
         self.hop_session.as_deref()
     }
@@ -143,9 +145,9 @@ impl Connection {
             .map_or_else(|| self.shared.dialler.read().clone(), |session| session.dialler.clone())
     }
 
-    /// Returns a receiver that signals each change of [`Self::port`], or `None` if the socket is
-    /// not in the routing table. All changes since the socket was opened still count as unseen for
-    /// this receiver.
+    /// Returns a receiver that signals each change of the settings that [`Self::port`] returns. If
+    /// they have already changed since the listening socket was opened, the receiver signals at
+    /// once. Returns `None` if the socket is not in the routing table.
     pub(crate) fn port_changes(&self) -> Option<PortRx> {
         if let SocketRole::Traffic(port_rx) = &self.role { Some(port_rx.clone()) } else { None }
     }
@@ -173,8 +175,8 @@ impl Connection {
         }
     }
 
-    /// Returns the newest configuration of the gateway's port, or `None` for a connection to the
-    /// mesh proxy or the admin port.
+    /// Returns the current listeners and routes of the gateway port on which this connection was
+    /// accepted. Returns `None` if the connection belongs to the mesh proxy or to the admin port.
     pub(super) fn port(&self) -> Option<Arc<Port>> {
         if let SocketRole::Traffic(port_rx) = &self.role {
             Some(port_rx.borrow().clone())
@@ -187,8 +189,9 @@ impl Connection {
     /// read from the stream.
     pub(super) async fn serve_http(self, mut io: Box<dyn Io>, mut early: Vec<u8>) {
         let this = Arc::new(self);
-        // The watchdog runs in a separate task, so that its timers are not polled for every
-        // request.
+        // Start a watchdog, which detects that the client is inactive for too long or that the
+        // connection must stop. It runs in a separate task, so that its timers are not polled for
+        // every request.
         let watching = guard(
             Work::Connection,
             || "the timeout watchdog of a connection".into(),
@@ -210,8 +213,9 @@ impl Connection {
         };
         let has_stalled = matches!(watchdog_result, Ok(Ok(true)));
         this.shutdown.store(true, Relaxed);
-        // Even if the client has stalled, a request that arrived at the last moment may still
-        // finish.
+        // If the client was inactive for too long, close the connection after a short delay. A new
+        // request may have arrived just as the timeout expired. If that request is waiting for a
+        // backend, let it finish first.
         if has_stalled
             && (timeout(CLOSE_DELAY, &mut serving).await.is_ok()
                 || this.waiting_requests.load(Relaxed) == 0)
