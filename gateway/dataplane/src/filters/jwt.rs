@@ -227,7 +227,7 @@ async fn download_keys(
     .await?;
     if !response.status().is_success() {
         return Err(RequestRefusal::bad_gateway(format!(
-            "the key server answered {}",
+            "the key server answered {} to the request for the JWT verification keys",
             response.status()
         )));
     }

@@ -167,7 +167,11 @@ impl MessageTransform {
         let bytes: &[u8] = &plain;
         let without_bom = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
         match &self.from_xml {
-            _ if bytes.len() > MAX_JSON_BYTES => Err("the body is too large for a template".into()),
+            _ if bytes.len() > MAX_JSON_BYTES => {
+                Err("the body is too large for a template; a policy can rewrite request and \
+                     response bodies only up to 1 MiB"
+                    .into())
+            }
             Some(_) if bytes.is_empty() => Ok(Value::Null),
             Some(types) => types.xml_to_json(bytes, content_type(headers)),
             None => Ok(serde_json::from_slice(without_bom)

@@ -103,7 +103,8 @@ impl Request {
             if found.route.source.namespace != run.variables.route.source.namespace {
                 return Err(RequestRefusal::new(
                     StatusCode::NOT_FOUND,
-                    "a snippet's rewrite leads to a route in another namespace",
+                    "a snippet's rewrite leads to a route in another namespace; an nginx \
+                     rewrite directive may only lead to routes of its own namespace",
                 ));
             }
             run.variables.route = found.route.clone();
@@ -154,7 +155,10 @@ impl NginxSnippetState {
         });
         self.run_nginx_directives_of_route(request, found)?;
         if is_bypass {
-            Err(RequestRefusal::bad_request("the path is ambiguous, so it could bypass a snippet"))
+            Err(RequestRefusal::bad_request(
+                "the path is ambiguous, so it could bypass a snippet: the backend may interpret \
+                 it as a path that the route's nginx directives block",
+            ))
         } else {
             Ok(())
         }
