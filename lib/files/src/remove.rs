@@ -139,7 +139,7 @@ pub(crate) mod tests {
     ];
 
     #[test]
-    fn no_mount_is_entered() {
+    fn removing_a_tree_keeps_mounted_files() {
         if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
             return;
         }
@@ -164,7 +164,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn no_link_is_followed() {
+    fn removing_a_tree_keeps_symlink_targets() {
         for (implementation, remove) in REMOVE_IMPLEMENTATIONS.iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let path_of = |name| dir.path().join(name);

@@ -45,21 +45,25 @@ impl Thresholds {
 
     /// Returns the disk space that a write to `path` may use. The path does not have to exist yet.
     pub fn room(&self, path: &Path) -> io::Result<Room> {
-        self.room_above_floor(path, |free, threshold| {
-            free_space_floor(free, threshold).max(threshold)
+        self.writable_space_keeping_reserve(path, |free, threshold| {
+            bytes_to_keep_free(free, threshold).max(threshold)
         })
     }
 
     /// Like [`Self::room`], but for a write of API objects. Such a write gets some space even if
     /// the disk's free space is already below the threshold.
     pub fn room_for_objects(&self, path: &Path) -> io::Result<Room> {
-        self.room_above_floor(path, free_space_floor)
+        self.writable_space_keeping_reserve(path, bytes_to_keep_free)
     }
 
-    fn room_above_floor(&self, path: &Path, floor_for: fn(u64, u64) -> u64) -> io::Result<Room> {
-        let disk = DiskSpace::containing(path)?;
+    fn writable_space_keeping_reserve(
+        &self,
+        path: &Path,
+        floor_for: fn(u64, u64) -> u64,
+    ) -> io::Result<Room> {
+        let disk = DiskSpace::measure_disk_of_path(path)?;
         let is_on_disk = |dir: &Path| {
-            DiskSpace::containing(dir).is_ok_and(|other| other.shares_space_with(&disk))
+            DiskSpace::measure_disk_of_path(dir).is_ok_and(|other| other.shares_space_with(&disk))
         };
         let highest =
             self.0.iter().filter(|(dir, _)| is_on_disk(dir)).map(|(_, bytes)| *bytes).max();
@@ -173,7 +177,7 @@ impl<T: Seek> Seek for Guarded<T> {
 
 /// Returns the number of free bytes at which a write must stop. A nearly full disk still accepts a
 /// small write, such as a backup that is made before the disk is repaired.
-fn free_space_floor(free: u64, threshold: u64) -> u64 {
+fn bytes_to_keep_free(free: u64, threshold: u64) -> u64 {
     match free.checked_sub(threshold) {
         Some(spare) => threshold + (threshold / 2).min(spare / 2).min(MAX_MARGIN_BYTES),
         None => free - (free / 2).min(MAX_MARGIN_BYTES),
@@ -189,7 +193,7 @@ struct DiskSpace {
 
 impl DiskSpace {
     /// Measures the disk that contains `path`, or its nearest existing ancestor.
-    fn containing(path: &Path) -> io::Result<Self> {
+    fn measure_disk_of_path(path: &Path) -> io::Result<Self> {
         use rustix::fs::{Mode, OFlags, fstatvfs, open};
         let open = |dir: &Path| open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
         let handle = std::path::absolute(path)?.ancestors().find_map(open);
@@ -216,7 +220,7 @@ impl DiskSpace {
         let info = std::fs::read_to_string("/proc/meminfo").ok()?;
         let kib = info.split_once("MemAvailable:")?.1.split_whitespace().next()?;
         let available = kib.parse::<u64>().ok()? << 10;
-        Some(available - free_space_floor(available, RESERVED_MEMORY_BYTES))
+        Some(available - bytes_to_keep_free(available, RESERVED_MEMORY_BYTES))
     }
 }
 
@@ -234,14 +238,14 @@ mod tests {
             ("below", 4000, 5000, 3744),
             ("nearly full", 10, 5000, 5),
         ] {
-            assert_eq!(free_space_floor(free << 20, threshold << 20) >> 20, expected, "{case}");
+            assert_eq!(bytes_to_keep_free(free << 20, threshold << 20) >> 20, expected, "{case}");
         }
     }
 
     #[test]
     fn the_threshold_of_the_node_replaces_the_default() {
         let dir = tempfile::tempdir().unwrap();
-        let free = DiskSpace::containing(dir.path()).unwrap().free;
+        let free = DiskSpace::measure_disk_of_path(dir.path()).unwrap().free;
         let file = dir.path().join("new/file");
         let room = |bytes| Thresholds::around(dir.path()).with(dir.path(), bytes).room(&file);
         let mut tight = room(free / 2).unwrap();

@@ -12,17 +12,17 @@ use hyper::body::{Body, Buf as _, Bytes, Frame, SizeHint};
 type BoxError = Box<dyn Error + Send + Sync>;
 type FramePoll = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
-pub(crate) struct AnyBody(pub(crate) Pin<Box<dyn ErasedBody>>);
+pub(crate) struct AnyBody(pub(crate) Pin<Box<dyn BoxableHttpBody>>);
 
 /// A version of the trait [`Body`] without associated types, so that any body can be boxed as the
 /// same type.
-pub(crate) trait ErasedBody: Send {
+pub(crate) trait BoxableHttpBody: Send {
     fn poll_bytes(self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll;
     fn has_ended(&self) -> bool;
     fn remaining_size(&self) -> SizeHint;
 }
 
-impl<B: Body<Error: Into<BoxError>> + Send> ErasedBody for B {
+impl<B: Body<Error: Into<BoxError>> + Send> BoxableHttpBody for B {
     fn poll_bytes(self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll {
         // If the data already has the type `Bytes`, `copy_to_bytes` does not copy it.
         let to_bytes = |mut data: B::Data| data.copy_to_bytes(data.remaining());

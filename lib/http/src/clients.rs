@@ -8,7 +8,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
-use crate::x509::chain::{self, Purpose};
+use crate::x509::chain::{self, CertificatePurpose};
 use crate::x509::{PROVIDER, handshake, signature_algorithms};
 
 /// A verifier that requests a client certificate from one of the listed certificate authorities,
@@ -97,12 +97,12 @@ impl ClientCertVerifier for KnownClient {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.rustls_verifier.verify_client_cert(leaf, intermediates, now).or_else(|error| {
-            chain::recheck_with_go_rules(
+            chain::recheck_certificates_with_go_rules(
                 error,
                 leaf,
                 intermediates,
                 &self.roots,
-                Purpose::Client,
+                CertificatePurpose::Client,
                 now,
             )?;
             Ok(ClientCertVerified::assertion())

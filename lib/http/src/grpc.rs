@@ -93,7 +93,7 @@ impl Client {
                     // Remove the compression header. If it is present, `tonic` rejects the response
                     // even if its messages are not compressed.
                     response.headers_mut().remove("grpc-encoding");
-                    hyper::Result::Ok(response.map(mark_server_status_in_trailers))
+                    hyper::Result::Ok(response.map(mark_grpc_trailers_as_from_server))
                 }
             });
             let response = tonic::client::Grpc::with_origin(service, origin)
@@ -129,7 +129,7 @@ impl Answers {
     }
 }
 
-fn mark_server_status_in_trailers(body: hyper::body::Incoming) -> Body {
+fn mark_grpc_trailers_as_from_server(body: hyper::body::Incoming) -> Body {
     Body::new(body.map_frame(|mut frame| {
         frame.trailers_mut().map(mark_server_status);
         frame

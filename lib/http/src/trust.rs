@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-use crate::x509::chain::{self, Purpose};
+use crate::x509::chain::{self, CertificatePurpose};
 use crate::x509::{self, handshake, signature_algorithms};
 
 /// A function that receives a certificate in DER format, and returns true if it accepts the
@@ -63,22 +63,26 @@ impl ServerCertVerifier for Trust {
         match self {
             Self::Bundle(_, listed) if listed.contains(leaf) => {
                 check_name()?;
-                chain::check_single_certificate(&x509::parse(leaf)?, Purpose::Server, now)?;
+                chain::check_single_certificate(
+                    &x509::parse(leaf)?,
+                    CertificatePurpose::Server,
+                    now,
+                )?;
             }
             Self::Bundle(roots, listed) => {
-                check_chain(leaf, intermediates, roots, now)?;
+                verify_server_certificate_chain(leaf, intermediates, roots, now)?;
                 if let Some(valid_roots) = roots_without_expired(listed, now) {
-                    check_chain(leaf, intermediates, &valid_roots, now)
+                    verify_server_certificate_chain(leaf, intermediates, &valid_roots, now)
                         .map_err(|_| CertificateError::Expired)?;
                 }
                 check_name()?;
             }
             Self::Roots(roots) => {
-                check_chain(leaf, intermediates, roots, now)?;
+                verify_server_certificate_chain(leaf, intermediates, roots, now)?;
                 check_name()?;
             }
             Self::RootsAndNames(roots, has_name) => {
-                check_chain(leaf, intermediates, roots, now)?;
+                verify_server_certificate_chain(leaf, intermediates, roots, now)?;
                 if !has_name(leaf) {
                     return Err(CertificateError::NotValidForName.into());
                 }
@@ -87,7 +91,7 @@ impl ServerCertVerifier for Trust {
                 let authority = intermediates.iter().find(|certificate| is_pinned(certificate));
                 let mut roots = RootCertStore::empty();
                 roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone())?;
-                check_chain(leaf, &[], &roots, now)?;
+                verify_server_certificate_chain(leaf, &[], &roots, now)?;
                 check_name()?;
             }
             Self::AnyCertificate | Self::Unchecked => {}
@@ -132,7 +136,7 @@ impl fmt::Debug for Trust {
 
 /// Checks the signatures, validity periods and purposes of all certificates from `leaf` up to one
 /// of `roots`.
-fn check_chain(
+fn verify_server_certificate_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     roots: &RootCertStore,
@@ -155,7 +159,14 @@ fn check_chain(
             )
         })
         .or_else(|error| {
-            chain::recheck_with_go_rules(error, leaf, intermediates, roots, Purpose::Server, now)
+            chain::recheck_certificates_with_go_rules(
+                error,
+                leaf,
+                intermediates,
+                roots,
+                CertificatePurpose::Server,
+                now,
+            )
         })
 }
 

@@ -13,7 +13,7 @@ pub(crate) struct MergedValue(pub(crate) Value);
 
 impl<'de> Deserialize<'de> for MergedValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(MergingVisitor).map(Self)
+        deserializer.deserialize_any(MergeDuplicateKeysVisitor).map(Self)
     }
 }
 
@@ -26,9 +26,9 @@ fn insert_or_merge(map: &mut Map<String, Value>, key: String, value: Value) {
     }
 }
 
-struct MergingVisitor;
+struct MergeDuplicateKeysVisitor;
 
-impl<'de> Visitor<'de> for MergingVisitor {
+impl<'de> Visitor<'de> for MergeDuplicateKeysVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

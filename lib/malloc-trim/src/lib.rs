@@ -47,7 +47,7 @@ mod glibc {
         }
     }
 
-    pub(super) fn trim() {
+    pub(super) fn return_free_memory_to_os() {
         // SAFETY: `malloc_trim` takes no pointer. It touches only the allocator's free pages, while
         // it holds the allocator's locks.
         unsafe { libc::malloc_trim(0) };
@@ -67,7 +67,7 @@ pub fn limit_arenas() {
 /// this function after rare work that needed a lot of memory.
 pub fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    glibc::trim();
+    glibc::return_free_memory_to_os();
 }
 
 /// Records that a request or response allocates `bytes` bytes for a short time. After a burst of

@@ -30,7 +30,7 @@ pub fn install() {
         }
         UNWINDING.set(Some(panic.to_string()));
     }));
-    planted::plant_from_environment();
+    planted::load_test_panics_from_environment();
 }
 
 /// Calls `run`, and returns an error if it panics. For the log, `object` returns the name of the
@@ -42,16 +42,16 @@ pub fn catch<T>(
 ) -> Result<T, Panicked> {
     let mut run = Some(run);
     let mut output = None;
-    catch_and_log(work, &object, &mut || output = run.take().map(|run| run()));
+    catch_and_log_panic(work, &object, &mut || output = run.take().map(|run| run()));
     output.ok_or(Panicked)
 }
 
 /// Does the work of [`catch`] without generics, so that this code is compiled only once and not for
 /// each caller.
-fn catch_and_log(work: Work, object: &dyn Fn() -> String, run: &mut dyn FnMut()) {
-    let _scope = PanicBoundaryScope::enter(true);
+fn catch_and_log_panic(work: Work, object: &dyn Fn() -> String, run: &mut dyn FnMut()) {
+    let _scope = PanicCatchingOverride::set_for_current_thread(true);
     let caught = catch_unwind(AssertUnwindSafe(|| {
-        planted::panic_if_planted(work, object);
+        planted::panic_if_requested_by_test(work, object);
         run();
     }));
     match caught {
@@ -99,7 +99,7 @@ pub fn spawn_blocking<T: Send + 'static>(
 /// Runs a change that must never be left half done. If `run` panics, the process aborts, even
 /// inside [`catch`] or [`guard`].
 pub fn fatal<T>(run: impl FnOnce() -> T) -> T {
-    let _scope = PanicBoundaryScope::enter(false);
+    let _scope = PanicCatchingOverride::set_for_current_thread(false);
     run()
 }
 
@@ -125,17 +125,17 @@ impl<O: Fn() -> String, F: Future> Future for Guarded<O, F> {
 }
 
 /// Sets `IS_GUARDED`, and restores the previous value when it is dropped.
-struct PanicBoundaryScope {
+struct PanicCatchingOverride {
     was_guarded: bool,
 }
 
-impl PanicBoundaryScope {
-    fn enter(is_guarded: bool) -> Self {
+impl PanicCatchingOverride {
+    fn set_for_current_thread(is_guarded: bool) -> Self {
         Self { was_guarded: IS_GUARDED.replace(is_guarded) }
     }
 }
 
-impl Drop for PanicBoundaryScope {
+impl Drop for PanicCatchingOverride {
     fn drop(&mut self) {
         IS_GUARDED.set(self.was_guarded);
     }

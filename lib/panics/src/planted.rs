@@ -19,22 +19,22 @@ static PLANTED: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
 /// Injects a panic for a test. The next step of this kind of work panics if the name of its object
 /// contains `text`.
 pub fn plant(work: Work, text: &str) {
-    add_planted_panic(work.metric_label(), text);
+    register_test_panic(work.metric_label(), text);
 }
 
-pub(crate) fn plant_from_environment() {
+pub(crate) fn load_test_panics_from_environment() {
     let entries = std::env::var("SKIFF_TEST_PANICS").unwrap_or_default();
     for (label, text) in entries.split(',').filter_map(|entry| entry.split_once('=')) {
-        add_planted_panic(label, text);
+        register_test_panic(label, text);
     }
 }
 
-fn add_planted_panic(label: &str, text: &str) {
+fn register_test_panic(label: &str, text: &str) {
     PLANTED.lock().push((label.into(), text.into()));
     IS_ANY_PLANTED.store(true, Relaxed);
 }
 
-pub(crate) fn panic_if_planted(work: Work, object: &dyn Fn() -> String) {
+pub(crate) fn panic_if_requested_by_test(work: Work, object: &dyn Fn() -> String) {
     if !IS_ANY_PLANTED.load(Relaxed) {
         return;
     }

@@ -35,7 +35,7 @@ pub use encoding::decode;
 pub use error::Error;
 pub use node::{Content, Node};
 pub use scalar::Scalar;
-use tree::{Dialect, Tree, TreeSize};
+use tree::{Dialect, ParsedYaml, TreeSize};
 pub use write::write;
 
 /// The maximum size of a YAML document from an API client, after its aliases are expanded. The
@@ -58,15 +58,19 @@ pub fn read(text: &str) -> Result<Value, Error> {
     {
         return Ok(value);
     }
-    Tree::parse(text, TreeSize::limit_for_file(text))?.single_document()?.to_value()
+    ParsedYaml::parse(text, TreeSize::size_limit_for_user_file(text))?.single_document()?.to_value()
 }
 
 /// Parses a single document by the rules of YAML 1.2, as released versions of Skiff do. With these
 /// rules, `yes`, `0440` and `1_000` are strings.
 pub fn read_as_1_2(text: &str) -> Result<Value, Error> {
-    Tree::parse_in_dialect(text, TreeSize::limit_for_file(text), Dialect::Yaml12)?
-        .single_document()?
-        .to_value()
+    ParsedYaml::parse_with_yaml_dialect(
+        text,
+        TreeSize::size_limit_for_user_file(text),
+        Dialect::Yaml12,
+    )?
+    .single_document()?
+    .to_value()
 }
 
 /// Parses all documents of a YAML or JSON text, as `kubectl -f` does. Empty documents are left out.
@@ -98,7 +102,11 @@ fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     if dialect == Dialect::Kubernetes && !text.ends_with('\n') {
         text.push('\n');
     }
-    let tree = match Tree::parse_in_dialect(&text, TreeSize::limit_for_file(&text), dialect) {
+    let tree = match ParsedYaml::parse_with_yaml_dialect(
+        &text,
+        TreeSize::size_limit_for_user_file(&text),
+        dialect,
+    ) {
         Ok(tree) => tree,
         // A JSON patch may contain escape sequences that YAML rejects, so try to parse the text as
         // JSON.
@@ -113,7 +121,7 @@ fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
 /// `serde::Deserializer`. A field that expects a string receives a scalar exactly as it was
 /// written.
 pub fn read_settings(text: &str) -> Result<Node, Error> {
-    let mut tree = Tree::parse(text, TreeSize::limit_for_file(text))?;
+    let mut tree = ParsedYaml::parse(text, TreeSize::size_limit_for_user_file(text))?;
     match std::mem::take(&mut tree.duplicates).into_iter().next() {
         Some(duplicate) => Err(duplicate),
         None => Ok(Node::clone(&*tree.single_document()?)),
@@ -136,7 +144,8 @@ pub struct Document {
 pub fn read_untrusted(bytes: &[u8]) -> Result<Document, Error> {
     let text = decode(bytes).map_err(Error::without_column_and_hint)?;
     reject_slow_to_parse_text(&text)?;
-    let tree = Tree::parse(&text, UNTRUSTED_SIZE_LIMIT).map_err(Error::without_column_and_hint)?;
+    let tree =
+        ParsedYaml::parse(&text, UNTRUSTED_SIZE_LIMIT).map_err(Error::without_column_and_hint)?;
     let duplicates = tree.duplicates.iter().map(Error::to_string).collect();
     Ok(Document { value: tree.single_document()?.to_value()?, duplicates })
 }

@@ -13,7 +13,7 @@ const BACKSLASH_MARKER: char = '\u{fdd1}';
 
 /// Returns the text with markers that hide the syntax that libyaml rejects. Returns `None` if no
 /// marker is needed, or if the text may already contain the marker characters.
-pub(crate) fn insert_markers(text: &str) -> Option<String> {
+pub(crate) fn insert_libyaml_workaround_chars(text: &str) -> Option<String> {
     let lower = text.to_ascii_lowercase();
     if text.contains([AFTER_COLON_MARKER, BACKSLASH_MARKER])
         || lower.contains("\\ufdd")
@@ -35,7 +35,7 @@ pub(crate) fn insert_markers(text: &str) -> Option<String> {
 }
 
 /// Removes the marker characters from a parsed scalar, and restores the text that was meant.
-pub(crate) fn remove_markers(scalar: &str, double_quoted: bool) -> String {
+pub(crate) fn remove_libyaml_workaround_chars(scalar: &str, double_quoted: bool) -> String {
     scalar
         .replace(AFTER_COLON_MARKER, "")
         .replace(BACKSLASH_MARKER, if double_quoted { "" } else { "\\" })

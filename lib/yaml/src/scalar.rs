@@ -46,7 +46,7 @@ impl Scalar {
     /// Determines the type and value of a scalar that has a tag, such as `!!int`. A scalar with an
     /// unknown tag is a string. For the tag `!!binary`, `text` is replaced by its base64-decoded
     /// content.
-    pub(crate) fn from_tagged_text(
+    pub(crate) fn parse_with_yaml_type_tag(
         text: &mut String,
         tag: &str,
         line: usize,

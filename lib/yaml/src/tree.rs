@@ -31,14 +31,14 @@ pub(crate) struct TreeSize {
 impl TreeSize {
     /// Returns the size limit for a user's own file. The limit is so high that a file can reach it
     /// only with aliases of aliases.
-    pub(crate) fn limit_for_file(text: &str) -> Self {
+    pub(crate) fn size_limit_for_user_file(text: &str) -> Self {
         Self { nodes: 2 * text.len() + 1_000_000, text_bytes: 2 * text.len() + (256 << 20) }
     }
 }
 
 /// The parsed documents of a YAML text.
 #[derive(Default)]
-pub(crate) struct Tree {
+pub(crate) struct ParsedYaml {
     pub(crate) documents: Vec<Rc<Node>>,
     /// An error for each key that occurs more than once in an object. This includes keys that a
     /// merge (`<<`) has inserted.
@@ -59,12 +59,12 @@ pub(crate) enum Dialect {
     Yaml12,
 }
 
-impl Tree {
+impl ParsedYaml {
     pub(crate) fn parse(text: &str, limit: TreeSize) -> Result<Self, Error> {
-        Self::parse_in_dialect(text, limit, Dialect::Kubernetes)
+        Self::parse_with_yaml_dialect(text, limit, Dialect::Kubernetes)
     }
 
-    pub(crate) fn parse_in_dialect(
+    pub(crate) fn parse_with_yaml_dialect(
         text: &str,
         limit: TreeSize,
         dialect: Dialect,
@@ -75,7 +75,7 @@ impl Tree {
             // These two errors may come from syntax that only Kubernetes' parser accepts.
             let masking_may_help =
                 matches!(&*error.why, "found unexpected ':'" | "found unknown escape character");
-            if masking_may_help && let Some(masked) = mask::insert_markers(text) {
+            if masking_may_help && let Some(masked) = mask::insert_libyaml_workaround_chars(text) {
                 return Self::build_from_events(&masked, builder(true));
             }
             Err(error)
@@ -85,7 +85,7 @@ impl Tree {
     fn build_from_events(text: &str, mut builder: TreeBuilder) -> Result<Self, Error> {
         match events::for_each_event(text, |event| builder.handle_event(event)) {
             Ok(()) => Ok(builder.tree),
-            Err(error) => Err(builder.add_open_collection_hint(error)),
+            Err(error) => Err(builder.add_enclosing_list_or_object_hint(error)),
         }
     }
 
@@ -103,14 +103,14 @@ impl Tree {
 
 /// A completely parsed node, with the size and height that it has when its aliases are expanded.
 #[derive(Clone)]
-struct CompletedNode {
+struct ParsedNodeWithSize {
     node: Rc<Node>,
     size: TreeSize,
     height: usize,
 }
 
 /// A list or an object whose end the parser has not reached yet.
-struct OpenCollection {
+struct UnfinishedListOrObject {
     line: usize,
     is_list: bool,
     anchor: Option<usize>,
@@ -131,12 +131,12 @@ struct ChildNode {
 
 #[derive(Default)]
 struct TreeBuilder {
-    tree: Tree,
-    open_collections: Vec<OpenCollection>,
+    tree: ParsedYaml,
+    open_collections: Vec<UnfinishedListOrObject>,
     /// Maps the name of each anchor to the index of its latest node in `anchored_nodes`.
     anchors: HashMap<String, usize>,
     /// The nodes that have an anchor. An entry is `None` until its node has been parsed completely.
-    anchored_nodes: Vec<Option<CompletedNode>>,
+    anchored_nodes: Vec<Option<ParsedNodeWithSize>>,
     size: TreeSize,
     limit: TreeSize,
     dialect: Dialect,
@@ -156,8 +156,8 @@ impl TreeBuilder {
             EventKind::List | EventKind::Object => {
                 let is_list = matches!(kind, EventKind::List);
                 let before = self.size;
-                self.count_against_limits(line, size, 1)?;
-                self.open_collections.push(OpenCollection {
+                self.add_size_and_check_document_limits(line, size, 1)?;
+                self.open_collections.push(UnfinishedListOrObject {
                     line,
                     is_list,
                     anchor,
@@ -169,21 +169,22 @@ impl TreeBuilder {
             EventKind::End => self.close_collection()?,
             EventKind::Alias(name) => {
                 let built = self.resolve_alias(&name, line)?;
-                self.count_against_limits(line, built.size, built.height)?;
+                self.add_size_and_check_document_limits(line, built.size, built.height)?;
                 self.add_to_parent(built, None, line, false);
             }
             EventKind::Scalar { mut text, plain, double_quoted } => {
                 if self.is_masked {
-                    text = mask::remove_markers(&text, double_quoted);
+                    text = mask::remove_libyaml_workaround_chars(&text, double_quoted);
                 }
-                let is_merge_key = text == "<<" && has_merge_key_style(plain, tag.as_deref());
+                let is_merge_key =
+                    text == "<<" && is_unquoted_or_tagged_as_merge(plain, tag.as_deref());
                 let scalar = match tag {
-                    Some(tag) => Scalar::from_tagged_text(&mut text, &tag, line)?,
+                    Some(tag) => Scalar::parse_with_yaml_type_tag(&mut text, &tag, line)?,
                     None if self.dialect == Dialect::Yaml12 && is_string_in_yaml_1_2(&text) => {
                         Scalar::Text
                     }
                     None if self.dialect == Dialect::Kustomize
-                        && self.is_string_for_kustomize(&text) =>
+                        && self.kustomize_reads_value_as_string(&text) =>
                     {
                         Scalar::Text
                     }
@@ -193,10 +194,10 @@ impl TreeBuilder {
                 // Count the text only after decoding, because a decoded `!!binary` value can be
                 // longer than its source.
                 size.text_bytes += text.len();
-                self.count_against_limits(line, size, 0)?;
+                self.add_size_and_check_document_limits(line, size, 0)?;
                 let node = Rc::new(Node { line, content: Content::Scalar(scalar, text) });
                 self.add_to_parent(
-                    CompletedNode { node, size, height: 0 },
+                    ParsedNodeWithSize { node, size, height: 0 },
                     anchor,
                     line,
                     is_merge_key,
@@ -208,8 +209,8 @@ impl TreeBuilder {
 
     /// Returns true if Kustomize treats the next scalar, which is written as `text`, as a string
     /// regardless of its usual type.
-    fn is_string_for_kustomize(&self, text: &str) -> bool {
-        let is_in_field = |open: &OpenCollection, key: &str| {
+    fn kustomize_reads_value_as_string(&self, text: &str) -> bool {
+        let is_in_field = |open: &UnfinishedListOrObject, key: &str| {
             let last = open.children.last().map(|child| &child.node.content);
             matches!(last, Some(Content::Scalar(_, text)) if text == key)
         };
@@ -227,7 +228,7 @@ impl TreeBuilder {
     }
 
     /// Adds a node's size to the total, and fails if the size limit or the depth limit is exceeded.
-    fn count_against_limits(
+    fn add_size_and_check_document_limits(
         &mut self,
         line: usize,
         size: TreeSize,
@@ -246,7 +247,7 @@ impl TreeBuilder {
         Err(Error::new(line, why))
     }
 
-    fn resolve_alias(&self, name: &str, line: usize) -> Result<CompletedNode, Error> {
+    fn resolve_alias(&self, name: &str, line: usize) -> Result<ParsedNodeWithSize, Error> {
         let unknown = || Error::new(line, format!("unknown anchor '{name:.100}' referenced"));
         let cyclic = || Error::new(line, format!("anchor '{name:.100}' value contains itself"));
         let index = *self.anchors.get(name).ok_or_else(unknown)?;
@@ -258,7 +259,7 @@ impl TreeBuilder {
     /// a document.
     fn add_to_parent(
         &mut self,
-        built: CompletedNode,
+        built: ParsedNodeWithSize,
         anchor: Option<usize>,
         line: usize,
         is_merge_key: bool,
@@ -274,8 +275,14 @@ impl TreeBuilder {
     }
 
     fn close_collection(&mut self) -> Result<(), Error> {
-        let Some(OpenCollection { line, is_list, anchor, size_before: before, height, children }) =
-            self.open_collections.pop()
+        let Some(UnfinishedListOrObject {
+            line,
+            is_list,
+            anchor,
+            size_before: before,
+            height,
+            children,
+        }) = self.open_collections.pop()
         else {
             return Ok(());
         };
@@ -289,7 +296,7 @@ impl TreeBuilder {
             text_bytes: self.size.text_bytes - before.text_bytes,
         };
         let node = Rc::new(Node { line, content });
-        self.add_to_parent(CompletedNode { node, size, height }, anchor, line, false);
+        self.add_to_parent(ParsedNodeWithSize { node, size, height }, anchor, line, false);
         Ok(())
     }
 
@@ -317,7 +324,7 @@ impl TreeBuilder {
                 // The merged copies also count against the limits. Otherwise, nested merges could
                 // multiply the copies without a limit.
                 let text = merged.iter().map(|(key, _)| key.len()).sum();
-                self.count_against_limits(
+                self.add_size_and_check_document_limits(
                     value.line,
                     TreeSize { nodes: merged.len(), text_bytes: text },
                     0,
@@ -357,7 +364,7 @@ impl TreeBuilder {
 
     /// Adds a hint to a syntax error that has no hint yet. The hint says where the innermost open
     /// list or object begins.
-    fn add_open_collection_hint(&self, mut error: Error) -> Error {
+    fn add_enclosing_list_or_object_hint(&self, mut error: Error) -> Error {
         if let Some(open) = self.open_collections.last()
             && error.column.is_some()
         {
@@ -372,7 +379,7 @@ impl TreeBuilder {
 
 /// Returns true if the scalar `<<` is the merge key when it is written with this style and tag.
 /// `plain` means that it has no quotes.
-fn has_merge_key_style(plain: bool, tag: Option<&str>) -> bool {
+fn is_unquoted_or_tagged_as_merge(plain: bool, tag: Option<&str>) -> bool {
     tag.map_or(plain, |tag| tag == "!" || tag.strip_prefix(STANDARD_TAG_PREFIX) == Some("merge"))
 }
 

@@ -23,19 +23,19 @@ const MAX_INTERMEDIATES: usize = 6;
 
 /// Specifies whether a certificate is used to authenticate a client or a server.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Purpose {
+pub(crate) enum CertificatePurpose {
     Client,
     Server,
 }
 
 /// Checks a certificate chain again by Go's rules, after rustls has rejected it with the error
 /// `refusal`. Only errors about the form or purpose of a certificate lead to this second check.
-pub(crate) fn recheck_with_go_rules(
+pub(crate) fn recheck_certificates_with_go_rules(
     refusal: Error,
     leaf: &[u8],
     intermediates: &[CertificateDer<'_>],
     roots: &RootCertStore,
-    purpose: Purpose,
+    purpose: CertificatePurpose,
     now: UnixTime,
 ) -> Result<(), Error> {
     use CertificateError::{InvalidPurposeContext, Other, UnknownIssuer};
@@ -68,7 +68,7 @@ pub(crate) fn recheck_with_go_rules(
 /// signature.
 pub(crate) fn check_single_certificate(
     certificate: &X509Certificate<'_>,
-    purpose: Purpose,
+    purpose: CertificatePurpose,
     now: UnixTime,
 ) -> Result<(), CertificateError> {
     use ParsedExtension as Is;
@@ -82,8 +82,8 @@ pub(crate) fn check_single_certificate(
     certificate.extensions().iter().try_for_each(|extension| match extension.parsed_extension() {
         Is::ExtendedKeyUsage(usage) => {
             let allows_purpose = match purpose {
-                Purpose::Client => usage.client_auth,
-                Purpose::Server => usage.server_auth,
+                CertificatePurpose::Client => usage.client_auth,
+                CertificatePurpose::Server => usage.server_auth,
             };
             if allows_purpose || usage.any { Ok(()) } else { Err(CertificateError::InvalidPurpose) }
         }

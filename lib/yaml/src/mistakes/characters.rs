@@ -7,18 +7,18 @@
 use crate::Error;
 
 /// Returns all invisible and typographic characters in `text`, with their byte offsets.
-pub(super) fn all_lookalikes(text: &str) -> impl Iterator<Item = (usize, char)> {
-    text.char_indices().filter(|(_, letter)| classify_lookalike(*letter).is_some())
+pub(super) fn all_confusable_characters(text: &str) -> impl Iterator<Item = (usize, char)> {
+    text.char_indices().filter(|(_, letter)| classify_confusable_character(*letter).is_some())
 }
 
-pub(super) fn first_lookalike(text: &str) -> Option<(usize, char)> {
-    all_lookalikes(text).next()
+pub(super) fn first_confusable_character(text: &str) -> Option<(usize, char)> {
+    all_confusable_characters(text).next()
 }
 
 /// Returns the text with typographic characters replaced by plain characters, and with invisible
 /// characters removed.
-pub(super) fn replace_lookalikes(text: &str) -> String {
-    let plain_form = |character: char| match classify_lookalike(character) {
+pub(super) fn replace_confusable_characters(text: &str) -> String {
+    let plain_form = |character: char| match classify_confusable_character(character) {
         Some((_, replacement)) => replacement,
         None => Some(character),
     };
@@ -27,19 +27,27 @@ pub(super) fn replace_lookalikes(text: &str) -> String {
 
 /// Builds the error for the invisible or typographic character `letter`. `before` is the part of
 /// the line that precedes the character.
-pub(super) fn lookalike_error(line: usize, before: &str, letter: char) -> Error {
-    let why = format!("found {}; {}", describe_lookalike(letter), fix_for_lookalike(letter));
+pub(super) fn confusable_character_error(line: usize, before: &str, letter: char) -> Error {
+    let why = format!(
+        "found {}; {}",
+        describe_confusable_character(letter),
+        fix_for_confusable_character(letter)
+    );
     Error { column: Some(before.chars().count() + 1), ..Error::new(line, why) }
 }
 
 /// Describes an invisible or typographic character for a message, for example as
 /// `a no-break space (U+00A0)`.
-pub(super) fn describe_lookalike(letter: char) -> String {
-    format!("{} (U+{:04X})", classify_lookalike(letter).unwrap_or_default().0, u32::from(letter))
+pub(super) fn describe_confusable_character(letter: char) -> String {
+    format!(
+        "{} (U+{:04X})",
+        classify_confusable_character(letter).unwrap_or_default().0,
+        u32::from(letter)
+    )
 }
 
-pub(super) fn fix_for_lookalike(letter: char) -> String {
-    match classify_lookalike(letter).unwrap_or_default().1 {
+pub(super) fn fix_for_confusable_character(letter: char) -> String {
+    match classify_confusable_character(letter).unwrap_or_default().1 {
         None => "delete it".into(),
         Some(' ') => "replace it with a plain space".into(),
         Some('-') => "replace it with a plain hyphen (-)".into(),
@@ -50,7 +58,7 @@ pub(super) fn fix_for_lookalike(letter: char) -> String {
 
 /// Returns the name of an invisible or typographic character, and the plain character that should
 /// replace it, if any. Returns `None` for an ordinary character.
-fn classify_lookalike(letter: char) -> Option<(&'static str, Option<char>)> {
+fn classify_confusable_character(letter: char) -> Option<(&'static str, Option<char>)> {
     Some(match letter {
         '\u{a0}' | '\u{202f}' => ("a no-break space", Some(' ')),
         '\u{2000}'..='\u{200a}' | '\u{205f}' | '\u{3000}' => ("a typographic space", Some(' ')),

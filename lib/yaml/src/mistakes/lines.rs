@@ -29,7 +29,10 @@ const SHELL_WORDS: [&str; 13] =
 
 /// Returns the first mistake in the lines whose line numbers are in `numbers`. The first of these
 /// lines must not be the continuation of a multi-line value.
-pub(super) fn first_mistake(lines: &[String], numbers: RangeInclusive<usize>) -> Option<Error> {
+pub(super) fn first_yaml_syntax_mistake(
+    lines: &[String],
+    numbers: RangeInclusive<usize>,
+) -> Option<Error> {
     let indent_of = |line: &str| line.len() - line.trim_start_matches(' ').len();
     let margin =
         lines.iter().map(String::as_str).find(|line| !line.trim().is_empty()).map_or(0, indent_of);
@@ -43,11 +46,11 @@ pub(super) fn first_mistake(lines: &[String], numbers: RangeInclusive<usize>) ->
         if content.is_empty() || content.starts_with('#') || continues_value {
             continue;
         }
-        let plain = characters::replace_lookalikes(line);
+        let plain = characters::replace_confusable_characters(line);
         let parts = LineParts::from_line(&plain);
-        let mistake = explain_pasted_line(plain.trim(), &parts, indent <= margin)
+        let mistake = explain_non_yaml_line(plain.trim(), &parts, indent <= margin)
             .map(|why| Error::new(number, why))
-            .or_else(|| find_lookalike_in_structure(lines, number, line, &parts))
+            .or_else(|| find_confusable_char_in_yaml_syntax(lines, number, line, &parts))
             .or_else(|| {
                 parts.lacks_space_after_colon().then(|| Error::new(number, NO_SPACE_AFTER_COLON))
             });
@@ -140,7 +143,7 @@ fn looks_like_field_name(key: &str) -> bool {
 
 /// Returns an explanation if a line is not YAML but was pasted from Markdown, a shell or a
 /// template.
-fn explain_pasted_line(
+fn explain_non_yaml_line(
     content: &str,
     parts: &LineParts<'_>,
     is_at_margin: bool,
@@ -163,19 +166,19 @@ fn explain_pasted_line(
 
 /// Returns an error if the line has an invisible or typographic character outside its value and its
 /// comment.
-fn find_lookalike_in_structure(
+fn find_confusable_char_in_yaml_syntax(
     lines: &[String],
     number: usize,
     line: &str,
     parts: &LineParts<'_>,
 ) -> Option<Error> {
-    let (offset, letter) = characters::first_lookalike(line)?;
+    let (offset, letter) = characters::first_confusable_character(line)?;
     let before = &line[..offset];
     let is_only_dashes = parts.value_offset == 0
         && parts.has_value()
         && parts.value().chars().all(|character| character == '-');
     if is_only_dashes && parts.value() != "---" {
-        let name = characters::describe_lookalike(letter);
+        let name = characters::describe_confusable_character(letter);
         return Some(Error::new(number, format!("found {name}; separate documents with ---")));
     }
     let is_in_value = offset >= parts.value_offset && parts.has_value() && !is_only_dashes;
@@ -188,5 +191,5 @@ fn find_lookalike_in_structure(
         1 => Some("1 later line has the same character".to_owned()),
         _ => Some(format!("{later_lines} later lines have the same character")),
     };
-    Some(Error { hint, ..characters::lookalike_error(number, before, letter) })
+    Some(Error { hint, ..characters::confusable_character_error(number, before, letter) })
 }

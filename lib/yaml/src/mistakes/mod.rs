@@ -37,12 +37,12 @@ pub fn in_text(text: &str) -> Option<Error> {
         return Some(mistake);
     }
     let Err(error) = read_all(&text) else {
-        return lines::first_mistake(&all_lines, 1..=usize::MAX);
+        return lines::first_yaml_syntax_mistake(&all_lines, 1..=usize::MAX);
     };
     let error_line = error.line?;
-    let mut mistake = lines::first_mistake(&all_lines, 1..=error_line)
-        .or_else(|| find_tab_or_template(&all_lines, error_line, error.column))
-        .or_else(|| find_lookalike_by_repair(&all_lines, error_line))?;
+    let mut mistake = lines::first_yaml_syntax_mistake(&all_lines, 1..=error_line)
+        .or_else(|| explain_tab_or_helm_template_error(&all_lines, error_line, error.column))
+        .or_else(|| find_confusable_char_by_reparsing(&all_lines, error_line))?;
     // A mistake on an earlier line may not be the cause, so also report the parser's error.
     if mistake.line < Some(error_line - 1) {
         let parser_note = format!("reading stopped at {}", error.without_column_and_hint());
@@ -77,7 +77,11 @@ fn detect_html_or_rtf(text: &str) -> Option<Error> {
 
 /// Returns an error if the parser stopped at a tab or at an unrendered template. `number` and
 /// `column` are the position of the parser's error.
-fn find_tab_or_template(lines: &[String], number: usize, column: Option<usize>) -> Option<Error> {
+fn explain_tab_or_helm_template_error(
+    lines: &[String],
+    number: usize,
+    column: Option<usize>,
+) -> Option<Error> {
     let line = lines.get(number - 1)?;
     if column.and_then(|column| line.chars().nth(column - 1)) == Some('\t') {
         let why = "found a tab; indent with spaces, not tabs";
@@ -87,37 +91,44 @@ fn find_tab_or_template(lines: &[String], number: usize, column: Option<usize>) 
     // mistake. So blame the template only if the parser gets further without it.
     let (before, rest) = line.split_once("{{")?;
     let rendered = format!("{before}x{}", rest.rsplit_once("}}")?.1);
-    parses_further_with_line(lines, number - 1, &rendered, number)
+    replacing_line_fixes_parse_error(lines, number - 1, &rendered, number)
         .then(|| Error::new(number, UNRENDERED_TEMPLATE))
 }
 
 /// Looks for an invisible or typographic character that caused the parse error on the line
 /// `stopped_at`. A character in a value is reported only if the parser gets further after the
 /// character is replaced.
-fn find_lookalike_by_repair(lines: &[String], stopped_at: usize) -> Option<Error> {
+fn find_confusable_char_by_reparsing(lines: &[String], stopped_at: usize) -> Option<Error> {
     let lines_backwards = lines.iter().enumerate().take(stopped_at).rev();
     let mut suspects = lines_backwards
-        .filter(|(_, line)| characters::first_lookalike(line).is_some())
+        .filter(|(_, line)| characters::first_confusable_character(line).is_some())
         .take(MAX_TRIAL_REPAIRS);
-    let helps = |index, line: &str| parses_further_with_line(lines, index, line, stopped_at);
-    let (index, line) =
-        suspects.find(|(index, line)| helps(*index, &characters::replace_lookalikes(line)))?;
+    let helps =
+        |index, line: &str| replacing_line_fixes_parse_error(lines, index, line, stopped_at);
+    let (index, line) = suspects
+        .find(|(index, line)| helps(*index, &characters::replace_confusable_characters(line)))?;
     // The line may contain other typographic characters that are intentional, like the dash in
     // `"a – b”`. A character is harmless if the repair also works when that character is kept.
     let is_harmless = |letter: char| {
-        let pieces = Vec::from_iter(line.split(letter).map(characters::replace_lookalikes));
+        let pieces =
+            Vec::from_iter(line.split(letter).map(characters::replace_confusable_characters));
         helps(index, &pieces.join(letter.to_string().as_str()))
     };
-    let culprit = characters::all_lookalikes(line)
+    let culprit = characters::all_confusable_characters(line)
         .take(MAX_TRIAL_REPAIRS)
         .find(|(_, letter)| !is_harmless(*letter));
-    let (offset, letter) = culprit.or_else(|| characters::first_lookalike(line))?;
-    Some(characters::lookalike_error(index + 1, &line[..offset], letter))
+    let (offset, letter) = culprit.or_else(|| characters::first_confusable_character(line))?;
+    Some(characters::confusable_character_error(index + 1, &line[..offset], letter))
 }
 
 /// Returns true if the parser gets past the line number `stopped_at` when the line at `index` is
 /// replaced by `line`.
-fn parses_further_with_line(lines: &[String], index: usize, line: &str, stopped_at: usize) -> bool {
+fn replacing_line_fixes_parse_error(
+    lines: &[String],
+    index: usize,
+    line: &str,
+    stopped_at: usize,
+) -> bool {
     let mut lines = Vec::from_iter(lines.iter().map(String::as_str));
     lines[index] = line;
     read_all(&lines.join("\n")).err().is_none_or(|error| error.line > Some(stopped_at))

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use serde_json::Value;
 
 use super::{UNRENDERED_TEMPLATE, characters, lines, normalize_line_breaks};
-use crate::tree::{Dialect, Tree, TreeSize};
+use crate::tree::{Dialect, ParsedYaml, TreeSize};
 use crate::{Content, Error, Node, Scalar};
 
 const TEXT: &str = "text";
@@ -59,8 +59,12 @@ impl Written {
         let text = normalize_line_breaks(text);
         let lines: Rc<[String]> = text.lines().map(String::from).collect();
         let dialect = if as_kustomize { Dialect::Kustomize } else { Dialect::Kubernetes };
-        let tree = Tree::parse_in_dialect(&text, TreeSize::limit_for_file(&text), dialect)
-            .unwrap_or_default();
+        let tree = ParsedYaml::parse_with_yaml_dialect(
+            &text,
+            TreeSize::size_limit_for_user_file(&text),
+            dialect,
+        )
+        .unwrap_or_default();
         let documents = tree.documents.iter().filter(|node| !node.is_null());
         let written = |node: &Rc<Node>| Self {
             lines: Rc::clone(&lines),
@@ -104,7 +108,7 @@ impl Written {
     pub fn misread(&self) -> Option<Error> {
         let identifying_paths =
             ["", "apiVersion", "kind", "metadata", "metadata.name", "metadata.namespace"];
-        lines::first_mistake(&self.lines, self.node.line..=self.last_line)
+        lines::first_yaml_syntax_mistake(&self.lines, self.node.line..=self.last_line)
             .or_else(|| {
                 detect_non_manifest_file(&self.value()).map(|(path, why)| self.at(path, why))
             })
@@ -172,10 +176,10 @@ impl Written {
                 return Some(Error::new(line, why));
             }
             (NUMBER_OR_TEXT, ..) => return None,
-            (NUMBER | BOOLEAN, ..) => match characters::first_lookalike(text) {
+            (NUMBER | BOOLEAN, ..) => match characters::first_confusable_character(text) {
                 Some((_, letter)) => format!(
                     "it has {}, so delete that character",
-                    characters::describe_lookalike(letter)
+                    characters::describe_confusable_character(letter)
                 ),
                 None if text.contains("{{") => return Some(Error::new(line, UNRENDERED_TEMPLATE)),
                 None if wanted == NUMBER => "write only digits".into(),
@@ -326,11 +330,11 @@ fn find_mistake_in_scalar(line: usize, name: &str, text: &str) -> Option<Error> 
     if text.contains("{{") {
         return Some(Error::new(line, UNRENDERED_TEMPLATE));
     }
-    let (_, letter) = characters::first_lookalike(text)?;
+    let (_, letter) = characters::first_confusable_character(text)?;
     let why = format!(
         "{name} has {}; {}",
-        characters::describe_lookalike(letter),
-        characters::fix_for_lookalike(letter)
+        characters::describe_confusable_character(letter),
+        characters::fix_for_confusable_character(letter)
     );
     Some(Error::new(line, why))
 }
