@@ -1,4 +1,5 @@
-//! Completes the commands in a message with the settings of the running command.
+//! Makes the commands that a message suggests ready to copy and run. It adds `sudo`, the binary's
+//! path, and flags such as `--data-dir` that select the same cluster as the running command.
 
 use std::sync::OnceLock;
 
@@ -22,7 +23,9 @@ const SYSTEM_COMMANDS: Scope = Scope {
 
 static DECLARED_SCOPES: OnceLock<Vec<Scope>> = OnceLock::new();
 
-/// A group of commands that act on the same cluster, lab or lesson as the running command.
+/// Describes what to add to some commands when a message suggests them to the user: flags, and
+/// `sudo` if they need root. With these additions, a suggested command acts on the same cluster,
+/// lab or lesson as the running command.
 #[derive(Debug)]
 pub struct Scope {
     commands: &'static [&'static str],
@@ -31,9 +34,10 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Creates a scope. Each entry of `commands` is the start of a command line, such as
-    /// `skiff lab`. Each entry of `flags` is either empty or has the form that
-    /// [`PathFlag::with`](crate::PathFlag::with) returns, such as `" --dir /tmp/lab"`.
+    /// Creates a rule that adds `flags`, and `sudo` if needed, to commands that messages suggest.
+    /// The rule applies to command lines that start with one of `commands`, such as `skiff lab`.
+    /// Each flag is either empty or has the form that [`PathFlag::with`](crate::PathFlag::with)
+    /// returns, such as `" --dir /tmp/lab"`.
     pub fn new(commands: &'static [&'static str], needs_root: bool, flags: Vec<String>) -> Self {
         Self { commands, needs_root, flags }
     }
@@ -43,15 +47,17 @@ impl Scope {
         !command.contains('\n') && remainders.any(|rest| rest.is_empty() || rest.starts_with(' '))
     }
 
-    /// Adds the scope's flags to `arguments`, unless they are already there. The flags are inserted
-    /// before a nested command (` -- `) or a redirection (` > `).
+    /// Adds each flag in `self.flags` to the `arguments` of a suggested command, unless the flag is
+    /// already there. The flags are inserted before a nested command (` -- `) or a redirection
+    /// (` > `).
     fn add_missing_flags(&self, arguments: &str) -> String {
         let end =
             [" -- ", " > "].into_iter().filter_map(|separator| arguments.find(separator)).min();
         let (command_arguments, tail) = arguments.split_at(end.unwrap_or(arguments.len()));
         let mut line = command_arguments.to_owned();
         for flag in &self.flags {
-            // A flag starts with a space, so its name is the second part.
+            // Extract `--dir` from a text such as `" --dir /tmp/lab"`. Because of the leading
+            // space, the flag's name is the second part.
             let flag_name = flag.split(' ').nth(1);
             if !command_arguments.split(' ').any(|word| Some(word) == flag_name) {
                 line += flag;
@@ -61,20 +67,22 @@ impl Scope {
     }
 }
 
-/// Sets the scopes that [`complete`] uses in this process. Calls after the first call are ignored.
+/// Registers which flags this process must add to the commands that its messages suggest, and which
+/// of these commands need root. [`complete`] uses this information. Only the first call has an
+/// effect.
 pub fn declare(scopes: Vec<Scope>) {
     let _ = DECLARED_SCOPES.set(scopes);
 }
 
-/// Adds sudo, the binary's path and missing flags to each command in `message` that is in backticks
-/// and belongs to a declared scope.
+/// Makes the commands that `message` suggests in backticks ready to copy and run. It adds `sudo`,
+/// the binary's path and missing flags, as registered with [`declare`].
 pub fn complete(message: &str) -> String {
     let Some(declared) = DECLARED_SCOPES.get() else { return message.to_owned() };
     complete_quoted_commands(message, declared, command_prefix)
 }
 
-/// Like [`complete`], but for a fix that `skiffctl trace` suggests. Such a text can also contain
-/// commands without backticks.
+/// Adds `sudo`, the binary's path and missing flags to the commands in a fix that `skiffctl trace`
+/// suggests. Unlike [`complete`], this also handles `skiffctl` commands that are not in backticks.
 pub fn complete_remedy(remedy: &str) -> String {
     let Some(declared) = DECLARED_SCOPES.get() else { return remedy.to_owned() };
     complete(&complete_unquoted_commands(remedy, declared, command_prefix))
@@ -90,8 +98,9 @@ fn command_prefix(name: &str, needs_root: bool) -> String {
     }
 }
 
-/// Adds the scope's flags to each `skiffctl` command that is not in backticks, so that the command
-/// uses the scope's cluster.
+/// Rewrites each `skiffctl` command in `remedy` that is not in backticks, so that it uses the same
+/// cluster as the running command. The flags for this come from the entry of `scopes` that applies
+/// to `skiffctl`.
 ///
 /// The end of such a command is unknown, so the flags are inserted directly after `skiffctl`. The
 /// flag `-n` is left out, because the command already specifies its namespace.
@@ -119,9 +128,9 @@ fn complete_unquoted_commands(
     Vec::from_iter(parts).join("`")
 }
 
-/// Completes each command in backticks that belongs to one of `scopes` or is a known system
-/// command. `prefix_for` returns the words that run a binary, given its name and whether it needs
-/// root.
+/// Adds `sudo`, the binary's path and missing flags to the commands that `message` has in
+/// backticks. Only known system commands and the commands listed in `scopes` are changed.
+/// `prefix_for` returns the words that run a binary, given its name and whether it needs root.
 fn complete_quoted_commands(
     message: &str,
     scopes: &[Scope],

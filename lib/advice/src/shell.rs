@@ -45,11 +45,11 @@ impl PathFlag {
         Path::new(self.default)
     }
 
-    /// Returns the text to append to a command so that it uses `path`, such as `" --dir /tmp/lab"`.
-    /// The text is empty if the command would use `path` by default.
+    /// Formats this flag with the value `path`, for appending to a suggested command, such as
+    /// `" --dir /tmp/lab"`. The result is empty if the command would use `path` by default.
     ///
-    /// The environment variable cannot replace the flag, because the variable is not set under sudo
-    /// or in a new terminal.
+    /// The flag is needed even if its environment variable, such as `SKIFF_LAB_DIR`, contains
+    /// `path`. That variable is not set under sudo or in a new terminal.
     pub fn with(self, path: &Path) -> String {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let is_overridden =
@@ -97,7 +97,8 @@ pub fn needs_sudo() -> bool {
 /// running binary. Returns only `name` if there is no such file.
 pub fn program(name: &str) -> PathBuf {
     let current_exe = env::current_exe().unwrap_or_default();
-    // A downloaded `skiff` binary may have a version number in its file name.
+    // Treat the running binary as `skiff` unless its file is called `skiffctl`. The file need not
+    // be called `skiff`, because a downloaded binary may have a version number in its name.
     let is_current_exe = name == "skiff" && !current_exe.ends_with("skiffctl");
     let file = if is_current_exe { current_exe } else { current_exe.with_file_name(name) };
     if file.is_absolute() && file.exists() { file } else { name.into() }
@@ -193,8 +194,8 @@ fn name_or_full_path(program: &Path, search_path: &OsStr) -> String {
     let name = program.file_name().unwrap_or_default();
     let first_match =
         env::split_paths(search_path).map(|dir| dir.join(name)).find(|file| file.is_file());
-    // In the shell of a lesson, `skiffctl` is a link to `skiff`, so the running binary also counts
-    // as a match.
+    // The short name is enough if the search path leads to `program` or to the running binary. The
+    // second case occurs in the shell of `skiff learn`, where `skiffctl` is a link to `skiff`.
     let current_exe = env::current_exe().unwrap_or_default();
     match first_match
         .is_some_and(|file| is_same_place(&file, program) || is_same_place(&file, &current_exe))

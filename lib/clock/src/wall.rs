@@ -61,8 +61,8 @@ impl WallTimer {
         static START_WATCH_THREAD: Once = Once::new();
         START_WATCH_THREAD.call_once(|| {
             let baseline = (Timestamp::now(), Instant::now());
-            // If the thread cannot start, jumps go unnoticed, but timers still fire by the
-            // monotonic clock.
+            // Start the thread that detects sudden changes of the system time. If it cannot start,
+            // such changes go unnoticed, but timers still fire by the monotonic clock.
             let _ = std::thread::Builder::new()
                 .name("clock".into())
                 .spawn(move || watch_for_clock_jumps(baseline));

@@ -33,7 +33,8 @@ impl ClockWatch {
         Ok(Self(timer?))
     }
 
-    /// Waits until the clock is set.
+    /// Waits until the system time is changed abruptly, for example by a user or by a time
+    /// synchronization.
     pub async fn was_set(&self) -> io::Result<()> {
         loop {
             let mut ready = self.0.readable().await?;

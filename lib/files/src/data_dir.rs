@@ -94,8 +94,11 @@ pub fn entries(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
 /// neither a symbolic link nor a mount point.
 ///
 /// The lock file is deleted last, so that a data directory can still be recognized after an
-/// interrupted purge. If the store is behind a symbolic link or a mount, the store is kept. Its
-/// keys, its records and the lock file are then kept too.
+/// interrupted purge.
+///
+/// If the store is behind a symbolic link or a mount, the store is kept. The lock file is then kept
+/// too, and so are the files that a master needs to start with this store, such as its private keys
+/// and `cluster.json`.
 pub fn purge(data_dir: &Path) -> io::Result<()> {
     let (needed_by_store, others): (Vec<_>, Vec<_>) =
         entries(data_dir)?.into_iter().partition(|entry| {

@@ -54,8 +54,9 @@ impl Output {
             .prefix(TEMP_FILE_PREFIX)
             .suffix(TEMP_FILE_SUFFIX)
             .tempfile_in(dir)?;
-        // Ignore a failure to lock. On a file system without locks, no file is ever treated as
-        // abandoned.
+        // Lock the temporary file, because other runs delete every such file that they can lock.
+        // Ignore a failure: on a file system without locks, other runs cannot lock the file either,
+        // so they do not delete it.
         let _ = part.as_file().try_lock();
         Ok(part)
     }

@@ -58,8 +58,8 @@ impl Drop for Progress {
     }
 }
 
-/// Formats a number of bytes with the binary units that Kubernetes uses for storage, such as
-/// `1.5Gi`.
+/// Formats a size in bytes as human-readable text, such as `1.5Gi`. It uses the same binary units
+/// as Kubernetes.
 pub fn size(bytes: u64) -> String {
     let mut units = [(40, "Ti"), (30, "Gi"), (20, "Mi"), (10, "Ki")].into_iter();
     match units.find(|&(shift, _): &(u32, &str)| bytes >> shift > 0) {

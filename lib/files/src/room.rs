@@ -14,8 +14,10 @@ use crate::progress::size;
 /// The number of bytes that are written between two checks of the free disk space. A write that is
 /// smaller than this is never rejected.
 const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
-/// The largest safety margin, in bytes, that a write leaves above a disk's threshold. It is also
-/// the largest write to a disk whose free space is already below the threshold.
+/// A node evicts pods when a disk's free space falls below a threshold. A large write stops a
+/// little earlier, to leave a safety margin. This is the largest margin, in bytes.
+///
+/// If the free space is already below the threshold, this is also the most that one write may use.
 const MAX_MARGIN_BYTES: u64 = 256 << 20;
 /// The memory that a write to a tmpfs must leave available. It is twice the default eviction
 /// threshold for memory.
@@ -27,16 +29,18 @@ const RESERVED_MEMORY_BYTES: u64 = 200 << 20;
 pub struct Thresholds(Vec<(PathBuf, Option<u64>)>);
 
 impl Thresholds {
-    /// Uses the default eviction threshold for the disks that contain `data_dir`, the store and
-    /// Docker's data.
+    /// Creates the free space limits that keep a large write from causing pod evictions. The disks
+    /// that contain `data_dir`, the store and Docker's data must each keep the default amount of
+    /// space free.
     pub fn around(data_dir: &Path) -> Self {
         let docker = Some(PathBuf::from("/var/lib/docker")).filter(|dir| dir.exists());
         let dirs = [data_dir.to_owned(), data_dir.join("store")].into_iter().chain(docker);
         Self(dirs.map(|dir| (dir, None)).collect())
     }
 
-    /// Adds a node's configured threshold for the disk that contains `dir`. It replaces the default
-    /// threshold. If a disk has several configured thresholds, the highest applies.
+    /// Returns these limits with one more: the disk that contains `dir` must keep `bytes` free.
+    /// This value comes from a node's eviction settings, and replaces the default for that disk. If
+    /// a disk has several configured values, the highest applies.
     #[must_use]
     pub fn with(mut self, dir: &Path, bytes: u64) -> Self {
         self.0.push((dir.to_owned(), Some(bytes)));
@@ -50,8 +54,9 @@ impl Thresholds {
         })
     }
 
-    /// Like [`Self::room`], but for a write of API objects. Such a write gets some space even if
-    /// the disk's free space is already below the threshold.
+    /// Returns the disk space that may be used to write API objects to `path`. Unlike
+    /// [`Self::room`], this allows a small write even if the disk is already so full that the node
+    /// evicts pods.
     pub fn room_for_objects(&self, path: &Path) -> io::Result<Room> {
         self.writable_space_keeping_reserve(path, bytes_to_keep_free)
     }
@@ -69,9 +74,10 @@ impl Thresholds {
             self.0.iter().filter(|(dir, _)| is_on_disk(dir)).map(|(_, bytes)| *bytes).max();
         let threshold = match highest {
             Some(Some(configured)) => configured,
-            // The default threshold is 10% of the disk, but at most 5 GiB.
+            // By default, 10% of the disk must stay free, but not more than 5 GiB.
             Some(None) => (disk.total / 10).min(5 << 30),
-            // Neither a node nor a store uses this disk.
+            // Neither a node nor a store uses the destination disk, so no space has to stay free on
+            // it.
             None => 0,
         };
         // A tmpfs may report more free space than the available memory can provide.
@@ -82,13 +88,15 @@ impl Thresholds {
     }
 }
 
-/// The free disk space that one write may use.
+/// Limits how much disk space the writing of a large file, such as a backup, may use, so that the
+/// disk does not become too full.
 #[derive(Debug)]
 pub struct Room {
     disk: File,
     /// The number of bytes that must remain free on the disk.
     floor: u64,
-    /// The number of bytes that were counted since the free space was last checked.
+    /// The number of bytes that were written to the disk, as reported to `take`, since the disk's
+    /// free space was last checked.
     unchecked_bytes: u64,
 }
 
@@ -105,7 +113,8 @@ impl Room {
     pub fn check(&self, bytes: u64) -> io::Result<()> {
         let disk = rustix::fs::fstatvfs(&self.disk)?;
         let free = disk.f_bavail * disk.f_frsize;
-        // Some network file systems report no size.
+        // Allow the write if it is small or if it fits. Also allow it if the disk's total size is
+        // 0, which some network file systems report, because the free space is then unknown.
         if bytes < CHECK_INTERVAL_BYTES
             || disk.f_blocks == 0
             || free.saturating_sub(self.floor) >= bytes
@@ -136,8 +145,8 @@ impl Room {
         Ok(())
     }
 
-    /// Wraps the writer or reader `inner`, so that all bytes that pass through it count against
-    /// this disk space.
+    /// Wraps a writer, so that writing fails before the disk becomes too full. `inner` can also be
+    /// a reader whose data will be written to this disk.
     pub fn guard<T>(self, inner: T) -> Guarded<T> {
         Guarded { inner, room: self }
     }
@@ -175,8 +184,11 @@ impl<T: Seek> Seek for Guarded<T> {
     }
 }
 
-/// Returns the number of free bytes at which a write must stop. A nearly full disk still accepts a
-/// small write, such as a backup that is made before the disk is repaired.
+/// Returns how many bytes a write must leave free on a disk. Normally this is `threshold` plus a
+/// safety margin.
+///
+/// If `free` is already below `threshold`, the result is somewhat less than `free`. This still
+/// permits a small write, such as a backup that is made before the disk is repaired.
 fn bytes_to_keep_free(free: u64, threshold: u64) -> u64 {
     match free.checked_sub(threshold) {
         Some(spare) => threshold + (threshold / 2).min(spare / 2).min(MAX_MARGIN_BYTES),

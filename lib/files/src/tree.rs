@@ -15,13 +15,14 @@ use std::path::Path;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, openat, statat};
 use rustix::io::Errno;
 
-/// A file or directory that the walk has found.
+/// A file or directory that [`walk`] has found while it traverses a directory tree.
 pub struct Entry<'a> {
     /// The open directory that contains the entry.
     pub parent: BorrowedFd<'a>,
     /// The entry's name in the directory `parent`.
     pub name: &'a CStr,
-    /// The entry's metadata, which may be outdated.
+    /// The metadata of this file or directory. It may be outdated, because on a network file system
+    /// it comes from the local cache.
     pub stat: Stat,
 }
 
@@ -36,9 +37,9 @@ impl Entry<'_> {
 struct AncestorDir {
     /// The directory's device number and inode number.
     id: (u64, u64),
-    /// The name of the subdirectory that the walk has entered from this directory.
+    /// The name of this directory's subdirectory that is currently being traversed.
     entered_child: CString,
-    /// The subdirectories that the walk has not visited yet.
+    /// The names of this directory's subdirectories that still have to be traversed.
     unvisited: Vec<CString>,
 }
 
@@ -108,8 +109,8 @@ fn visit_dir_entries(
         if name == c"." || name == c".." {
             continue;
         }
-        // The entry may be the mount point of a network file system. `STATX_DONT_SYNC` keeps the
-        // walk from waiting for that file system's server.
+        // Read the file's metadata. The file may be the mount point of a network file system. With
+        // `STATX_DONT_SYNC`, this call does not wait for that file system's server.
         let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC) {
             Err(Errno::INVAL) => statat(dir, name, AtFlags::SYMLINK_NOFOLLOW),
             stat => stat,

@@ -1,6 +1,7 @@
-//! Sends HTTP requests over an open stream, or over a pool of streams.
+//! Helpers for HTTP clients. They send requests over a connection that the caller has already
+//! opened, or over a pool of reusable connections.
 //!
-//! A background task drives each connection until the connection is no longer used.
+//! A background task reads and writes each connection until the connection is no longer used.
 
 use std::error::Error;
 use std::pin::Pin;

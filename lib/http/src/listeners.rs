@@ -20,11 +20,12 @@ impl From<TcpListener> for Listeners {
 }
 
 impl Listeners {
-    /// Listens on the machine's `private` address in addition to the socket `first`, if `first` is
-    /// bound to one specific other address.
+    /// Returns the listening socket `first`, together with a second socket on the same port at the
+    /// machine's `private` IP address. No second socket is opened if `first` already listens on
+    /// that address or on all addresses.
     ///
-    /// A failure is only logged, because several servers on one machine may use the same port and
-    /// differ only in their addresses.
+    /// If the second socket cannot be opened, the failure is only logged. The reason is that
+    /// several servers on one machine may use the same port, and differ only in their addresses.
     pub fn with_private(first: TcpListener, private: IpAddr) -> Self {
         let excludes_private =
             |bound: &SocketAddr| !bound.ip().is_unspecified() && bound.ip() != private;
@@ -48,7 +49,7 @@ impl Listeners {
         }
     }
 
-    /// Returns the one or two listening sockets.
+    /// Returns the server's first listening socket, followed by its second socket if it has one.
     pub fn into_sockets(self) -> impl Iterator<Item = TcpListener> {
         std::iter::once(self.0).chain(self.1)
     }

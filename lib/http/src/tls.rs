@@ -13,8 +13,11 @@ use crate::connection::Stream;
 use crate::trust::Trust;
 use crate::x509::PROVIDER;
 
-/// Builds the configuration of a TLS client that verifies servers as `trust` specifies. The client
-/// presents `identity` to servers that request a certificate, and offers `protocols` through ALPN.
+/// Builds the configuration of a TLS client.
+/// - `trust` decides which server certificates the client accepts.
+/// - `identity` provides the client's own certificate, for servers that request one.
+/// - `protocols` are the application protocols, such as `h2`, that the client offers in the
+///   handshake (ALPN).
 pub fn client_config(
     trust: Trust,
     identity: Option<Arc<dyn ResolvesClientCert>>,

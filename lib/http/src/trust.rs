@@ -21,7 +21,9 @@ pub enum Trust {
     /// The certificate must be signed by one of these certificate authorities, be valid now, and
     /// contain the server's name.
     Roots(Arc<RootCertStore>),
-    /// Like `Roots`, but the predicate decides whether the names in the certificate are acceptable.
+    /// The certificate must be signed by one of these certificate authorities and be valid now. It
+    /// is not compared with the server's name. Instead, the function decides whether the names in
+    /// the certificate are acceptable.
     RootsAndNames(Arc<RootCertStore>, CertificatePredicate),
     /// Like `Roots`, but a certificate that is itself in the list needs no signature. Many webhooks
     /// use a single self-signed certificate that is marked as a certificate authority, and Go
@@ -33,8 +35,10 @@ pub enum Trust {
     Pinned(CertificatePredicate),
     /// Any certificate is accepted, if the server proves that it has the certificate's private key.
     AnyCertificate,
-    /// Any server is accepted, even if the `ring` library cannot check its type of key. This is
-    /// meant for servers in pods, whose names and certificate authorities are unknown.
+    /// The server is not verified at all. It does not even have to prove that it has its
+    /// certificate's private key, so this also works with key types that the cryptography library
+    /// `ring` does not support. This is meant for servers in pods, whose names and certificate
+    /// authorities are unknown.
     Unchecked,
 }
 

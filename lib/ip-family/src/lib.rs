@@ -49,8 +49,8 @@ impl Family {
         self.pick("IPv4", "IPv6")
     }
 
-    /// Returns the name that nftables uses for this family's tables and packet header: `ip` or
-    /// `ip6`.
+    /// Returns the keyword for this IP family in nftables rules: `ip` for IPv4, or `ip6` for IPv6.
+    /// nftables uses it both for tables and for fields of the packet header.
     pub fn nft(self) -> &'static str {
         self.pick("ip", "ip6")
     }
@@ -120,8 +120,8 @@ impl<T: Copy + Into<IpNet>> PerFamily<T> {
         Some(Self::from(values.next()?).with(values))
     }
 
-    /// Adds the first of `values` that belongs to the other IP family, unless there already is a
-    /// secondary value.
+    /// Returns a copy that has a value for both IPv4 and IPv6, if possible. If `self` has a value
+    /// for only one IP family, the first of `values` that belongs to the other family is added.
     #[must_use]
     pub fn with(self, values: impl IntoIterator<Item = T>) -> Self {
         let of_other_family =

@@ -22,8 +22,8 @@ use serde_json::{Deserializer, Result, Value};
 pub use binary::{base64, bytes};
 pub use unicode::{lossy, well_formed};
 
-/// Parses JSON that Go would decode without a specific type, such as a custom resource or a
-/// manifest in `kubectl`.
+/// Parses JSON for which Kubernetes has no Go struct, such as a custom resource or a manifest in
+/// `kubectl`. As in Kubernetes, a number such as `3.0` becomes the integer 3.
 pub fn read(json: &[u8]) -> Result<Value> {
     parse_repairing_unicode(json).map(with_whole_floats_as_integers)
 }
@@ -43,8 +43,8 @@ pub fn read_raw(json: &[u8]) -> Result<Value> {
     parse_repairing_unicode(json)
 }
 
-/// Parses an object of a built-in kind. If a key is repeated, the objects under that key are
-/// merged.
+/// Parses JSON as Kubernetes does for built-in kinds such as Pod, which it decodes into typed Go
+/// structs. If a key occurs twice and both values are objects, these objects are merged.
 pub fn read_typed(json: &[u8]) -> Result<Value> {
     parse_repairing_unicode(json).map(|typed::MergedValue(value)| value)
 }

@@ -8,7 +8,8 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// A JSON value that was parsed so that the objects under a repeated key are merged.
+/// A JSON value that is parsed with Go's handling of duplicate keys. For example,
+/// `{"a": {"x": 1}, "a": {"y": 2}}` becomes `{"a": {"x": 1, "y": 2}}`.
 pub(crate) struct MergedValue(pub(crate) Value);
 
 impl<'de> Deserialize<'de> for MergedValue {

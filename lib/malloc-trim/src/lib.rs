@@ -13,13 +13,16 @@ use std::time::Duration;
 
 pub use compat::{Allocator, with_thread_cache};
 
-/// A burst of allocations begins when this many bytes have been recorded.
+/// Callers report their short-lived allocations to `record_work`. When these add up to this many
+/// bytes, a background thread starts. It waits until the process is quiet again, and may then
+/// return freed memory to the operating system.
 const BURST_START_BYTES: u64 = 1 << 20;
-/// Memory is trimmed when the bursts since the last trim add up to this many bytes.
+/// Freed memory is returned to the operating system only after callers have reported this many
+/// bytes of short-lived allocations since the last time.
 const TRIM_AFTER_BYTES: u64 = 16 << 20;
 
-/// A burst of allocations is over when fewer than [`QUIET_BYTES`] bytes were recorded within this
-/// period.
+/// Freed memory is returned to the operating system only when the process is quiet. It counts as
+/// quiet if callers report fewer than [`QUIET_BYTES`] bytes of allocations within this period.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 const QUIET_BYTES: u64 = 1 << 20;
 

@@ -61,7 +61,8 @@ impl Family {
         self.append_sample("", labels, &value);
     }
 
-    /// Adds a sample and returns the family, so that calls can be chained.
+    /// Adds a sample with these labels and this value to the metric. Returns the metric, so that
+    /// calls can be chained.
     pub fn with(mut self, labels: Labels<'_>, value: impl Display) -> Self {
         self.add(labels, value);
         self

@@ -1,4 +1,5 @@
-//! Collects the metrics that masters and agents report about their own process.
+//! Collects the Prometheus metrics that a master or an agent reports about its own process, such as
+//! its memory use, CPU time and version.
 
 use std::time::Duration;
 

@@ -28,8 +28,8 @@ impl Backoff {
         pause
     }
 
-    /// Returns true if the last panic is so recent that another panic would get a longer delay than
-    /// the first.
+    /// Returns true if the last panic happened less than five minutes ago. During that time, each
+    /// further panic doubles the delay before the next retry, up to a limit.
     pub fn is_recent(&self) -> bool {
         self.last_panic.is_some_and(|(panicked_at, _)| panicked_at.elapsed() < LONGEST_DELAY * 5)
     }

@@ -124,7 +124,9 @@ impl<O: Fn() -> String, F: Future> Future for Guarded<O, F> {
     }
 }
 
-/// Sets `IS_GUARDED`, and restores the previous value when it is dropped.
+/// While this value exists, it decides whether a panic on this thread is caught or aborts the
+/// process. The setting is stored in the thread-local flag `IS_GUARDED`. Dropping this value
+/// restores the previous setting.
 struct PanicCatchingOverride {
     was_guarded: bool,
 }

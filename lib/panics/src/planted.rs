@@ -12,12 +12,14 @@ use crate::report::Work;
 
 /// Whether a test has ever injected a panic. While it is false, there is no need to lock `PLANTED`.
 static IS_ANY_PLANTED: AtomicBool = AtomicBool::new(false);
-/// The injected panics that have not happened yet. Each entry has the label of a kind of work, and
-/// a text that the object's name must contain.
+/// The panics that tests have requested, and that have not happened yet. Each entry is a pair such
+/// as `("pod", "shop/web")`. The first text names a variant of `Work`, and the second must occur in
+/// the name of the object that is being processed.
 static PLANTED: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
 
-/// Injects a panic for a test. The next step of this kind of work panics if the name of its object
-/// contains `text`.
+/// Lets a test cause one panic. `work` selects the activity that will panic, such as handling a
+/// request or running a pod. The panic happens the next time that this activity processes an object
+/// whose name contains `text`.
 pub fn plant(work: Work, text: &str) {
     register_test_panic(work.metric_label(), text);
 }

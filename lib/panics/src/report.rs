@@ -9,16 +9,18 @@ pub const METRIC: &str = "skiff_panics_total";
 /// The message that is logged when a panic is caught.
 pub const LOG_MESSAGE: &str = "recovered from a panic; please report this bug";
 
-/// The kind of work that was running when a panic was caught. Only that piece of work fails.
+/// Says what Skiff was doing when it caught a panic, such as handling a request or running a
+/// controller. Only that activity fails, and the process keeps running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// A request to the API server, an agent or cluster DNS.
+    /// The panic happened while the API server, an agent or cluster DNS was handling a request.
     Request,
-    /// A reconcile pass or a watch of a controller.
+    /// The panic happened while a controller was reconciling or watching objects.
     Controller,
     /// A decision of the scheduler.
     Scheduling,
-    /// A pod's admission to a node, its pod worker, or one of its probes.
+    /// The panic happened while a node was admitting a pod, managing it, or running one of its
+    /// probes.
     Pod,
     /// A connection or request that is proxied.
     Connection,
@@ -43,8 +45,8 @@ impl Work {
 pub struct Panicked;
 
 impl Panicked {
-    /// Continues to unwind the stack up to the next panic boundary, which does not count the panic
-    /// again.
+    /// Continues the panic, so that an enclosing `catch` or `guard` also fails. The panic is not
+    /// added to the metric `skiff_panics_total` a second time.
     pub fn resume(self) -> ! {
         std::panic::resume_unwind(Box::new(self))
     }

@@ -1,5 +1,5 @@
-//! Keeps the names that released versions of this crate export for the standard library's `sort_by`
-//! and `collect`. Skiff itself does not use them.
+//! Wrappers around the standard library's `sort_by` and `collect`. Skiff itself does not use them.
+//! They remain only because released versions of this crate export them.
 
 use std::cmp::Ordering;
 

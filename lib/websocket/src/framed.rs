@@ -43,8 +43,10 @@ impl FramePosition {
     fn advance(&mut self, bytes: &[u8]) -> usize {
         let missing_header = self.header.iter_mut().skip(self.offset);
         missing_header.zip(bytes).for_each(|(place, byte)| *place = *byte);
-        // Header bytes that have not arrived yet are zero. So the calculated frame length is never
-        // too large, and it is exact as soon as the header is complete.
+        // Read the frame's length from its header. The header may have been written only partly so
+        // far, and its missing bytes are 0 in `self.header`. They can only make the length too
+        // small, so the position never moves past the real end of the frame. With a complete
+        // header, the length is exact.
         let [first, second, extended_length @ ..] = self.header;
         let length = match second & 0x7f {
             126 => 4 + u64::from(u16::from_be_bytes([extended_length[0], extended_length[1]])),

@@ -15,9 +15,12 @@ use crate::{Error, Scalar};
 /// YAML 1.2 read them as strings.
 pub fn write_config(value: &Value) -> Result<String, Error> {
     let text = serde_yaml::to_string(&with_quotes_forced(value)).map_err(Error::custom)?;
-    // Remove the NUL characters that were appended to force quotes. The pattern matches only at the
-    // end of such a string, because a quote inside the string is escaped with a backslash, and all
-    // other strings contain no quote or backslash.
+    // `with_quotes_forced` appended a NUL character to some strings, so that `serde_yaml` puts them
+    // in double quotes. Now remove each NUL, which is written as `\0` just before the closing
+    // quote.
+    //
+    // The pattern cannot match anywhere else. A quote inside a quoted string always follows a
+    // backslash, and unquoted strings contain no quote or backslash.
     Ok(text.replace(r#"\0""#, "\""))
 }
 

@@ -39,8 +39,9 @@ pub(crate) enum EventKind {
     Alias(String),
 }
 
-/// Parses `text` and calls `handle_event` for each event. Stops at the end of the text, at a syntax
-/// error, or when `handle_event` returns an error.
+/// Parses the YAML `text`, and calls `handle_event` for each element that the parser finds, such as
+/// a value or the start of a list. Parsing stops early if there is a syntax error, or if
+/// `handle_event` returns an error.
 pub(crate) fn for_each_event(
     text: &str,
     mut handle_event: impl FnMut(Event) -> Result<(), Error>,

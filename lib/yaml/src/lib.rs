@@ -46,9 +46,10 @@ const UNTRUSTED_SIZE_LIMIT: TreeSize = TreeSize { nodes: 200_000, text_bytes: 3 
 /// is needed because the parser reads these lines again for each directive and each tag.
 const MAX_TAG_DIRECTIVE_BYTES: usize = 1024;
 
-/// The maximum number of consecutive bytes of white space in a document from an API client. The
-/// limit is needed because, inside a scalar, the parser clears a buffer of that size after each
-/// word.
+/// The maximum number of consecutive bytes of white space in a YAML document from an API client.
+///
+/// Without this limit, parsing could be very slow. The parser copies white space inside a value
+/// into a buffer, and then clears that whole buffer again after every following word.
 const MAX_WHITESPACE_RUN_BYTES: usize = 10_000;
 
 /// Parses a single document in YAML or JSON. If a key is repeated, its last value is used.
@@ -117,9 +118,9 @@ fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()
 }
 
-/// Parses a settings file, in which no key may be repeated. The returned [`Node`] is a
-/// `serde::Deserializer`. A field that expects a string receives a scalar exactly as it was
-/// written.
+/// Parses a YAML settings file, and fails if a key is repeated. The returned [`Node`] is a
+/// `serde::Deserializer`, so a settings struct can be read from it. A string field of that struct
+/// gets its value exactly as it was written, even if the value looks like a number.
 pub fn read_settings(text: &str) -> Result<Node, Error> {
     let mut tree = ParsedYaml::parse(text, TreeSize::size_limit_for_user_file(text))?;
     match std::mem::take(&mut tree.duplicates).into_iter().next() {
@@ -156,8 +157,9 @@ fn looks_like_json_object(text: &str) -> bool {
     text.trim_start().starts_with('{')
 }
 
-/// Rejects a text that would keep the YAML parser busy for a long time between two parser events,
-/// where the size limits cannot stop it.
+/// Rejects a YAML text that would take very long to parse, because it has too many `%TAG`
+/// directives or too much white space in a row. The normal size limits cannot prevent this, because
+/// they are checked only after the parser has returned the next value.
 fn reject_slow_to_parse_text(text: &str) -> Result<(), Error> {
     let lines = text.trim_start_matches('\u{feff}');
     let lines = lines.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);

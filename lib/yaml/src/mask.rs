@@ -5,14 +5,19 @@
 //! every occurrence with a marker character before parsing, and removes the markers from the parsed
 //! scalars. The markers are Unicode noncharacters, which are reserved for internal use.
 
-/// The marker that is inserted after a colon if the next character is `,`, `]` or `}`.
+/// libyaml rejects a colon that is directly followed by `,`, `]` or `}`, as in `{a:}`, but
+/// Kubernetes accepts it. This placeholder character is inserted after such a colon so that libyaml
+/// accepts it too, and is removed after parsing.
 const AFTER_COLON_MARKER: char = '\u{fdd0}';
 
-/// The marker that replaces the backslash in the escape sequence `\'`.
+/// libyaml rejects the escape sequence `\'` in double quotes, but Kubernetes accepts it. This
+/// placeholder character replaces the backslash during parsing, so that libyaml sees no escape
+/// sequence.
 const BACKSLASH_MARKER: char = '\u{fdd1}';
 
-/// Returns the text with markers that hide the syntax that libyaml rejects. Returns `None` if no
-/// marker is needed, or if the text may already contain the marker characters.
+/// Rewrites YAML that Kubernetes accepts but libyaml rejects, such as `{a:}`, by inserting
+/// placeholder characters that make it valid for libyaml. Returns `None` if nothing needs to be
+/// rewritten, or if the text may already contain these characters.
 pub(crate) fn insert_libyaml_workaround_chars(text: &str) -> Option<String> {
     let lower = text.to_ascii_lowercase();
     if text.contains([AFTER_COLON_MARKER, BACKSLASH_MARKER])
@@ -34,7 +39,8 @@ pub(crate) fn insert_libyaml_workaround_chars(text: &str) -> Option<String> {
     (masked.len() > text.len()).then_some(masked)
 }
 
-/// Removes the marker characters from a parsed scalar, and restores the text that was meant.
+/// Restores the intended text of a parsed YAML value. It removes the placeholder characters that
+/// were inserted before parsing, so that libyaml would accept syntax such as `{a:}`.
 pub(crate) fn remove_libyaml_workaround_chars(scalar: &str, double_quoted: bool) -> String {
     scalar
         .replace(AFTER_COLON_MARKER, "")

@@ -20,15 +20,16 @@ pub enum Scalar {
     Bool(bool),
     /// An integer within the range of `i64` or `u64`.
     Int(i128),
-    /// A number that is not such an integer. This includes `.inf` and `.nan`.
+    /// A floating-point number, including `.inf` and `.nan`. An integer that is too large for `i64`
+    /// or `u64` is also stored here.
     Float(f64),
     /// A string. Its value is the scalar's text.
     Text,
 }
 
 impl Scalar {
-    /// Determines the type and value of a scalar that is written as `text`, without quotes or a
-    /// tag.
+    /// Interprets an unquoted YAML value as null, a boolean, a number or a string. For example,
+    /// `yes` is a boolean. The value must not have a type tag such as `!!int`.
     pub fn of(text: &str) -> Self {
         match text {
             "" | "~" | "null" | "Null" | "NULL" => Self::Null,

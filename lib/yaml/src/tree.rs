@@ -29,8 +29,9 @@ pub(crate) struct TreeSize {
 }
 
 impl TreeSize {
-    /// Returns the size limit for a user's own file. The limit is so high that a file can reach it
-    /// only with aliases of aliases.
+    /// Returns the maximum number of values and bytes to which a user's own YAML file may expand. A
+    /// YAML alias (`*name`) repeats another part of the file. The limit is so high that a file can
+    /// reach it only if the repeated parts contain further aliases.
     pub(crate) fn size_limit_for_user_file(text: &str) -> Self {
         Self { nodes: 2 * text.len() + 1_000_000, text_bytes: 2 * text.len() + (256 << 20) }
     }
@@ -50,9 +51,10 @@ pub(crate) struct ParsedYaml {
 pub(crate) enum Dialect {
     #[default]
     Kubernetes,
-    /// Kustomize's rules. A key is kept as it is written, and a merge (`<<`) never overrides an
-    /// object's own keys. Words such as `yes`, and the values of labels and annotations, are
-    /// strings.
+    /// YAML is interpreted as Kustomize does it:
+    /// - A key is kept as it is written.
+    /// - A merge (`<<`) never overrides an object's own keys.
+    /// - Words such as `yes`, and the values of labels and annotations, are strings.
     Kustomize,
     /// The rules of YAML 1.2. A key is kept as it is written. Booleans and numbers that exist only
     /// in YAML 1.1 are strings.
@@ -72,7 +74,9 @@ impl ParsedYaml {
         let builder =
             |is_masked| TreeBuilder { limit, dialect, is_masked, ..TreeBuilder::default() };
         Self::build_from_events(text, builder(false)).or_else(|error| {
-            // These two errors may come from syntax that only Kubernetes' parser accepts.
+            // libyaml reports these two errors for some syntax that Kubernetes accepts, such as
+            // `{a:}`. In that case, hide (mask) this syntax with placeholder characters, and parse
+            // the text again.
             let masking_may_help =
                 matches!(&*error.why, "found unexpected ':'" | "found unknown escape character");
             if masking_may_help && let Some(masked) = mask::insert_libyaml_workaround_chars(text) {
@@ -101,7 +105,9 @@ impl ParsedYaml {
     }
 }
 
-/// A completely parsed node, with the size and height that it has when its aliases are expanded.
+/// A YAML value (a scalar, a list or an object) that has been parsed to its end. `size` is its
+/// total size, and `height` is the number of nested levels in it. Both include everything that its
+/// aliases repeat.
 #[derive(Clone)]
 struct ParsedNodeWithSize {
     node: Rc<Node>,
@@ -114,7 +120,8 @@ struct UnfinishedListOrObject {
     line: usize,
     is_list: bool,
     anchor: Option<usize>,
-    /// The total size of all nodes that come before this list or object.
+    /// The total size of the YAML values that had been parsed when this list or object began. It is
+    /// needed to compute the size of this list or object at its end.
     size_before: TreeSize,
     height: usize,
     /// The items of a list, or the alternating keys and values of an object.
@@ -123,8 +130,8 @@ struct UnfinishedListOrObject {
 
 struct ChildNode {
     node: Rc<Node>,
-    /// The line on which the child is written. For an alias, this is the line of the alias and not
-    /// of its anchor.
+    /// The line of the YAML text on which this list item, key or value is written. For an alias
+    /// (`*name`), this is the line of the alias, not the line of the value that it repeats.
     line: usize,
     is_merge_key: bool,
 }
@@ -135,7 +142,8 @@ struct TreeBuilder {
     open_collections: Vec<UnfinishedListOrObject>,
     /// Maps the name of each anchor to the index of its latest node in `anchored_nodes`.
     anchors: HashMap<String, usize>,
-    /// The nodes that have an anchor. An entry is `None` until its node has been parsed completely.
+    /// The YAML values that are labelled with an anchor (`&name`), so that an alias can repeat
+    /// them. An entry is `None` until its value has been parsed to the end.
     anchored_nodes: Vec<Option<ParsedNodeWithSize>>,
     size: TreeSize,
     limit: TreeSize,
@@ -227,7 +235,8 @@ impl TreeBuilder {
         }
     }
 
-    /// Adds a node's size to the total, and fails if the size limit or the depth limit is exceeded.
+    /// Adds the `size` of one YAML value to the total size of everything parsed so far. Fails if
+    /// that total is too large, or if the value would make the document too deeply nested.
     fn add_size_and_check_document_limits(
         &mut self,
         line: usize,
@@ -251,7 +260,8 @@ impl TreeBuilder {
         let unknown = || Error::new(line, format!("unknown anchor '{name:.100}' referenced"));
         let cyclic = || Error::new(line, format!("anchor '{name:.100}' value contains itself"));
         let index = *self.anchors.get(name).ok_or_else(unknown)?;
-        // If the anchor's node is not complete yet, the alias is inside that node.
+        // An alias (`*name`) repeats the value that is labelled `&name`. If that value has not been
+        // parsed to its end yet, the alias is inside it, so the value would contain itself.
         self.anchored_nodes[index].clone().ok_or_else(cyclic)
     }
 
@@ -321,8 +331,9 @@ impl TreeBuilder {
                 let why = "map merge requires map or sequence of maps as the value";
                 let merged =
                     entries_to_merge(&value.node).ok_or_else(|| Error::new(value.line, why))?;
-                // The merged copies also count against the limits. Otherwise, nested merges could
-                // multiply the copies without a limit.
+                // The merge key `<<` copies the entries of other objects into this object. Count
+                // these copies towards the document's size limit, because nested merges could
+                // otherwise multiply them without end.
                 let text = merged.iter().map(|(key, _)| key.len()).sum();
                 self.add_size_and_check_document_limits(
                     value.line,

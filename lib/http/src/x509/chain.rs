@@ -52,8 +52,9 @@ pub(crate) fn recheck_certificates_with_go_rules(
             return if root.name_constraints.is_some() { Err(refusal) } else { Ok(()) };
         }
         let issuer = unused.iter().position(|issuer| {
-            // Require version 3 for an intermediate. Otherwise, any user's version 1 certificate
-            // would count as a certificate authority.
+            // Accept an intermediate certificate authority only if its certificate has X.509
+            // version 3. Version 1 has no field that says whether a certificate may sign others, so
+            // any user's version 1 certificate would count as a certificate authority.
             issuer.version() == X509Version::V3
                 && may_sign_certificates(issuer, intermediates_below)
                 && issuer.subject().as_raw() == current.issuer().as_raw()
@@ -173,8 +174,11 @@ pub(crate) fn may_sign_certificates(
             .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
 }
 
-/// Returns true if `root` has issued and signed `certificate`. A `TrustAnchor` stores its subject
-/// and public key without their outer DER headers, so they cannot be used directly.
+/// Returns true if the certificate authority `root` has issued and signed `certificate`.
+///
+/// A `TrustAnchor` stores its subject and public key without their outer DER headers. So this
+/// function removes that header from the certificate's issuer before comparing, and parses the key
+/// from its two parts.
 fn is_issued_by_root(certificate: &X509Certificate<'_>, root: &TrustAnchor<'_>) -> bool {
     let key = || {
         let (rest, algorithm) =

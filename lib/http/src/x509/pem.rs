@@ -28,7 +28,8 @@ pub enum PemError {
 pub struct PemBlock {
     /// The type of the block, which follows the word `BEGIN`. An example is `CERTIFICATE`.
     pub label: String,
-    /// Whether the block has header lines, such as `Proc-Type: …`, before its content.
+    /// Whether this PEM block has header lines, such as `Proc-Type: …`, between its `BEGIN` line
+    /// and its Base64 content.
     pub has_headers: bool,
     /// The block's content after Base64 decoding.
     pub der: Vec<u8>,

@@ -3,8 +3,9 @@
 use x509_parser::asn1_rs::{Any, Tag};
 use x509_parser::x509::X509Name;
 
-/// The type of the common name attribute. Each attribute type here is given as the last number N of
-/// its object identifier 2.5.4.N.
+/// Identifies the common name (CN) in a certificate's subject. X.509 identifies each attribute of a
+/// subject by a code of the form 2.5.4.N. This constant and the following ones contain only the
+/// number N.
 const COMMON_NAME: u8 = 3;
 const SERIAL_NUMBER: u8 = 5;
 const ORGANIZATION: u8 = 10;
@@ -23,7 +24,9 @@ impl Subject {
     pub fn read(name: &X509Name<'_>) -> Option<Self> {
         let mut attributes = Vec::new();
         for kind in ATTRIBUTE_TYPES {
-            // The byte 0x55 is the DER encoding of the prefix 2.5 of the object identifier.
+            // Select the subject's attributes of this type. X.509 identifies the type by the code
+            // `2.5.4.kind`. A certificate stores that code as three bytes, of which 0x55 stands for
+            // `2.5`.
             let of_this_kind = name
                 .iter_attributes()
                 .filter(|attribute| attribute.attr_type().as_bytes() == [0x55, 4, kind]);

@@ -1,8 +1,8 @@
 //! Recognizes invisible and typographic characters, which word processors and web pages put into
 //! text.
 //!
-//! These characters are called lookalikes, because they look like a plain character or like nothing
-//! at all.
+//! These characters are called *confusable*, because they look like a plain character or like
+//! nothing at all.
 
 use crate::Error;
 

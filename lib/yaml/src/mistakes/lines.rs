@@ -64,15 +64,15 @@ pub(super) fn first_yaml_syntax_mistake(
 
 /// The parts of a YAML line such as `  - name: web`: the dash, the key and the value.
 struct LineParts<'a> {
-    /// The byte offset of the key in the line. If there is no key, it is the offset of the dash or
-    /// of the text.
+    /// The byte offset of the key in a YAML line, such as `name` in `- name: web`. If the line has
+    /// no key, this is the offset of its first character after the indentation.
     column: usize,
     /// The byte offset of the value in the line.
     value_offset: usize,
     is_list_item: bool,
     key: Option<&'a str>,
-    /// The text after the key's colon. If there is no key, it is the text after the dash or the
-    /// indentation.
+    /// The part of a YAML line after the colon of its key, such as ` web` in `- name: web`. If the
+    /// line has no key, this is everything after the indentation and after the `- ` of a list item.
     rest: &'a str,
 }
 
@@ -164,8 +164,8 @@ fn explain_non_yaml_line(
         .then_some(PASTED_SHELL_TEXT)
 }
 
-/// Returns an error if the line has an invisible or typographic character outside its value and its
-/// comment.
+/// Returns an error if a YAML line has an invisible or typographic character in its indentation,
+/// list dash, key or colon. Such characters are allowed in the line's value and in a `#` comment.
 fn find_confusable_char_in_yaml_syntax(
     lines: &[String],
     number: usize,

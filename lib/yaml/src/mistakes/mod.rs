@@ -21,8 +21,8 @@ pub use written::Written;
 
 use crate::{Error, read_all};
 
-/// The maximum number of trial repairs in one search for the cause of a parse error. Each trial
-/// parses the whole text again.
+/// To find the cause of a parse error, Skiff replaces suspicious characters and parses the whole
+/// text again. One search makes at most this many such attempts.
 const MAX_TRIAL_REPAIRS: usize = 20;
 
 const UNRENDERED_TEMPLATE: &str = "found {{ of a template that is not rendered; \
@@ -43,7 +43,8 @@ pub fn in_text(text: &str) -> Option<Error> {
     let mut mistake = lines::first_yaml_syntax_mistake(&all_lines, 1..=error_line)
         .or_else(|| explain_tab_or_helm_template_error(&all_lines, error_line, error.column))
         .or_else(|| find_confusable_char_by_reparsing(&all_lines, error_line))?;
-    // A mistake on an earlier line may not be the cause, so also report the parser's error.
+    // If the mistake that was found is more than one line above the line where parsing failed, it
+    // may not be the reason for that failure. So add the parser's own error as a hint.
     if mistake.line < Some(error_line - 1) {
         let parser_note = format!("reading stopped at {}", error.without_column_and_hint());
         mistake.hint = Some(match mistake.hint.take() {
@@ -87,8 +88,9 @@ fn explain_tab_or_helm_template_error(
         let why = "found a tab; indent with spaces, not tabs";
         return Some(Error { column, ..Error::new(number, why) });
     }
-    // The braces may be intentional, as in a Prometheus rule, and the line may have a different
-    // mistake. So blame the template only if the parser gets further without it.
+    // `{{` often comes from a Helm template that was not rendered, but it can also be intentional,
+    // as in a Prometheus rule. So replace `{{...}}` with a plain letter and parse again. Report a
+    // template only if this line then causes no error.
     let (before, rest) = line.split_once("{{")?;
     let rendered = format!("{before}x{}", rest.rsplit_once("}}")?.1);
     replacing_line_fixes_parse_error(lines, number - 1, &rendered, number)
@@ -96,8 +98,9 @@ fn explain_tab_or_helm_template_error(
 }
 
 /// Looks for an invisible or typographic character that caused the parse error on the line
-/// `stopped_at`. A character in a value is reported only if the parser gets further after the
-/// character is replaced.
+/// `stopped_at`. Such a character may be intentional in a value. So it is replaced and the text is
+/// parsed again. The character is reported only if the error then disappears or moves to a later
+/// line.
 fn find_confusable_char_by_reparsing(lines: &[String], stopped_at: usize) -> Option<Error> {
     let lines_backwards = lines.iter().enumerate().take(stopped_at).rev();
     let mut suspects = lines_backwards
@@ -107,8 +110,9 @@ fn find_confusable_char_by_reparsing(lines: &[String], stopped_at: usize) -> Opt
         |index, line: &str| replacing_line_fixes_parse_error(lines, index, line, stopped_at);
     let (index, line) = suspects
         .find(|(index, line)| helps(*index, &characters::replace_confusable_characters(line)))?;
-    // The line may contain other typographic characters that are intentional, like the dash in
-    // `"a – b”`. A character is harmless if the repair also works when that character is kept.
+    // Replacing all typographic characters in this line fixes the error, but some of them may be
+    // intentional, like the dash in `"a – b”`. A character is harmless if replacing only the other
+    // characters also fixes the error.
     let is_harmless = |letter: char| {
         let pieces =
             Vec::from_iter(line.split(letter).map(characters::replace_confusable_characters));
@@ -121,8 +125,9 @@ fn find_confusable_char_by_reparsing(lines: &[String], stopped_at: usize) -> Opt
     Some(characters::confusable_character_error(index + 1, &line[..offset], letter))
 }
 
-/// Returns true if the parser gets past the line number `stopped_at` when the line at `index` is
-/// replaced by `line`.
+/// Tests whether a corrected line fixes a parse error. It replaces the line at `index` with `line`,
+/// and parses the text again. Returns true if there is now no error up to and including the line
+/// number `stopped_at`.
 fn replacing_line_fixes_parse_error(
     lines: &[String],
     index: usize,

@@ -98,13 +98,18 @@ impl Written {
         self.find_node_and_line(path).map_or(self.node.line, |(_, line)| line)
     }
 
-    /// Creates an error with the message `why` at the [`line`](Self::line) of the field `path`.
+    /// Creates an error that points at the line of the YAML text where the field `path` is written
+    /// (see [`line`](Self::line)). `why` is the error's message.
     pub fn at(&self, path: &str, why: &str) -> Error {
         Error::new(self.line(path), why)
     }
 
-    /// Looks for a mistake that could explain any kind of failure. It checks the structure of the
-    /// lines, whether the file is meant for another tool, and the fields that identify the object.
+    /// Looks for a typing or pasting mistake that may have made Skiff misread this object, whatever
+    /// error followed. It looks for:
+    /// - broken YAML syntax, such as a missing space after a colon,
+    /// - a file that is meant for another tool, such as Docker Compose,
+    /// - invisible or typographic characters and unrendered templates in the object's `apiVersion`,
+    ///   `kind`, name and namespace.
     pub fn misread(&self) -> Option<Error> {
         let identifying_paths =
             ["", "apiVersion", "kind", "metadata", "metadata.name", "metadata.namespace"];
