@@ -50,8 +50,8 @@ pub enum RequestError {
     /// Skiff does not support the request's algorithm. The request may still be valid, and another
     /// signer may be able to sign it.
     #[error(
-        "the request's algorithm is not supported; use RSA with 2048 to 8192 bits, Ed25519, or \
-         P-256 or P-384 with SHA-256"
+        "the request's algorithm is not supported; create a new certificate signing request, \
+         and use RSA with 2048 to 8192 bits, Ed25519, or P-256 or P-384 with SHA-256"
     )]
     Unsupported,
 }
