@@ -9,7 +9,7 @@ use super::{FilterState, GrantedResources, external_auth, issuers};
 use crate::message::{self, RequestRefusal, headers, truncated_sha256};
 use crate::request::Request;
 use crate::table::Policy;
-use crate::table::traffic::{Addresses, ApiKeys, Subrequest};
+use crate::table::traffic::{Addresses, ApiKeyAuthSettings, Subrequest};
 
 pub(super) async fn authenticate(
     state: &FilterState,
@@ -109,7 +109,7 @@ impl Addresses {
     }
 }
 
-impl ApiKeys {
+impl ApiKeyAuthSettings {
     fn authenticate(&self, request: &mut Request) -> Result<(), RequestRefusal> {
         let in_header = message::header_text(&request.head.headers, &self.header)
             .map(|key| key.trim_start_matches("Bearer ").into());

@@ -37,7 +37,7 @@ fn check_for_response_before_authentication(
                     && !request.target.path().starts_with("/.well-known/acme-challenge/") =>
             {
                 let location = format!("https://{}{}", request.public_host(), request.sent_target);
-                let status = route.edit_settings().find_map(|edits| edits.https_status);
+                let status = route.edits_from_policies().find_map(|edits| edits.https_status);
                 return Err(RequestRefusal::redirect(
                     status.unwrap_or(StatusCode::PERMANENT_REDIRECT),
                     location,
@@ -94,7 +94,7 @@ pub(crate) fn finish_response_headers(
     // Add HSTS only if the gateway itself terminated TLS. If a proxy in front of the gateway
     // terminates TLS, that proxy decides about HSTS.
     if request.peer.tls
-        && let Some(hsts) = route.edit_settings().find_map(|edits| edits.hsts.as_ref())
+        && let Some(hsts) = route.edits_from_policies().find_map(|edits| edits.hsts.as_ref())
     {
         headers.insert(STRICT_TRANSPORT_SECURITY, hsts.clone());
     }

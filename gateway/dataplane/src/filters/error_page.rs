@@ -32,7 +32,8 @@ pub(crate) fn upstream_or_default_backend<'a>(
     route_upstream: &'a Upstream,
     request: &mut Request,
 ) -> &'a Upstream {
-    let Some(default) = route.edit_settings().find_map(|edits| edits.default_backend.as_ref())
+    let Some(default) =
+        route.edits_from_policies().find_map(|edits| edits.default_backend.as_ref())
     else {
         return route_upstream;
     };
@@ -57,7 +58,7 @@ pub(crate) fn find_error_page_settings<'a>(
     route: &'a Route,
     outcome: &ResponseOrRefusal,
 ) -> Option<&'a Edits> {
-    route.edit_settings().find(|edits| match outcome {
+    route.edits_from_policies().find(|edits| match outcome {
         Ok(response) => {
             !edits.keeps_backend_errors && edits.error_statuses.contains(&response.status())
         }
@@ -144,7 +145,7 @@ static DESCRIBING_HEADERS: LazyLock<[(&str, TemplateVariable); 7]> = LazyLock::n
         ("x-service-port", "service_port"),
         ("x-request-id", "req_id"),
     ]
-    .map(|(header, variable)| (header, TemplateVariable::from_snippet_name(variable)))
+    .map(|(header, variable)| (header, TemplateVariable::from_nginx_variable_name(variable)))
 });
 
 fn headers_for_default_backend(

@@ -46,7 +46,7 @@ pub(crate) fn mirror_request(
             body = body.tee(callback_that_sends_to_mirror(request, upstream, head));
         }
     }
-    let mirror = route.edit_settings().find_map(|edits| edits.mirror.as_ref());
+    let mirror = route.edits_from_policies().find_map(|edits| edits.mirror.as_ref());
     let Some(mirror) = mirror.filter(|_| !request.head.headers.contains_key(MIRRORED_HEADER))
     else {
         return body;

@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{FilterState, GrantedResources};
 use crate::message::RequestRefusal;
-use crate::table::traffic::ScaleToZero;
+use crate::table::traffic::ScaleToZeroSettings;
 use crate::table::{Port, Serves, Table, Upstream};
 
 /// While HTTP requests wait for a Deployment that was scaled to zero, the gateway asks for a
@@ -117,7 +117,7 @@ impl IdleTimers {
     pub(crate) async fn wake_deployment(
         &self,
         state: &FilterState,
-        settings: &ScaleToZero,
+        settings: &ScaleToZeroSettings,
         upstream: &Upstream,
         grant: &mut GrantedResources,
     ) -> Result<(), RequestRefusal> {
@@ -157,7 +157,7 @@ impl IdleTimers {
     pub(crate) async fn keep_deployment_scaled_up_during<T>(
         &self,
         state: &FilterState,
-        settings: &ScaleToZero,
+        settings: &ScaleToZeroSettings,
         upstream: &Upstream,
         work: impl Future<Output = T>,
     ) -> T {
@@ -165,7 +165,7 @@ impl IdleTimers {
         let mut work = std::pin::pin!(work);
         loop {
             let wake = async {
-                upstream.endpoints.wait_until_none_ready().await;
+                upstream.endpoints.wait_until_no_endpoint_ready().await;
                 let is_due = self
                     .0
                     .lock()

@@ -14,13 +14,13 @@ use crate::message::headers::is_editable;
 use crate::message::{self, headers};
 use crate::request::{NginxVariables, Request};
 use crate::table::snippet::{
-    BlockSettings, HeaderAction, HeaderEdit, ReplacementRule, SearchPattern,
+    HeaderAction, HeaderEdit, NginxBlockSettings, ReplacementRule, SearchPattern,
 };
 
 struct HeaderEditor<'a> {
     request: &'a mut Request,
     variables: &'a mut NginxVariables,
-    lines: &'a [Arc<BlockSettings>],
+    lines: &'a [Arc<NginxBlockSettings>],
 }
 
 /// Sets the variables that `auth_request_set` directives define, from the response of the external
@@ -238,7 +238,7 @@ impl HeaderEditor<'_> {
     /// directive matches.
     fn rewrite_by_first_matching_directive(
         &mut self,
-        rules: fn(&BlockSettings) -> &[ReplacementRule],
+        rules: fn(&NginxBlockSettings) -> &[ReplacementRule],
         text: &str,
         is_name: bool,
     ) -> Option<String> {

@@ -15,7 +15,7 @@ use super::grpc_web::{grpc_frame, set_grpc_headers};
 use super::transform::{MAX_JSON_BYTES, set_headers_for_new_body};
 use crate::message::body::{Body, BodyError};
 use crate::message::{self, RequestRefusal};
-use crate::table::traffic::grpc_binding::{HttpBinding, Transcoder, grpc_path, to_json};
+use crate::table::traffic::grpc_binding::{RestToGrpcMapping, Transcoder, grpc_path, to_json};
 
 /// The HTTP status for each gRPC status code.
 const HTTP_STATUS_BY_GRPC_CODE: [u16; 17] =
@@ -31,7 +31,7 @@ impl Transcoder {
         &self,
         head: &mut Parts,
         body: Body,
-    ) -> Result<(&HttpBinding, Body), RequestRefusal> {
+    ) -> Result<(&RestToGrpcMapping, Body), RequestRefusal> {
         let candidates = self.0.iter().rev().filter(|binding| binding.matches_request(head));
         let binding = candidates.max_by_key(|binding| binding.literal_bytes);
         let binding = binding
@@ -53,7 +53,7 @@ impl Transcoder {
     }
 }
 
-impl HttpBinding {
+impl RestToGrpcMapping {
     /// Turns the gRPC response into JSON.
     pub(crate) async fn transcode_response(
         &self,

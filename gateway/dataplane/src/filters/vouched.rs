@@ -57,7 +57,7 @@ mod tests {
 
     use super::*;
     use crate::request::Peer;
-    use crate::upstream::HopClientState;
+    use crate::upstream::ProxiedClientState;
 
     #[test]
     fn only_the_gateway_may_name_another_client() {
@@ -76,7 +76,7 @@ mod tests {
                 ..Peer::new(peer_address.parse().unwrap())
             };
             let mut request = Request::from_peer(head, peer.into(), 80);
-            let origin = Arc::<HopClientState>::default();
+            let origin = Arc::<ProxiedClientState>::default();
             origin.is_trunk.store(is_trunk, Relaxed);
             request.origin = Some(origin);
             let seen = trusted_headers(&request);

@@ -24,7 +24,7 @@ pub(crate) use variables::NginxVariables;
 
 use crate::message::{self, InterimResponseQueue, MalformedMessage, RequestRefusal, headers, path};
 use crate::table::Dialler;
-use crate::upstream::HopClientState;
+use crate::upstream::ProxiedClientState;
 
 const MAX_TARGET_BYTES: usize = 16 << 10;
 
@@ -55,7 +55,7 @@ pub(crate) struct Request {
     pub(crate) interim: Option<Arc<InterimResponseQueue>>,
     /// The state that this request shares with the client's connection in the mesh proxy. It is
     /// `None` in the gateway.
-    pub(crate) origin: Option<Arc<HopClientState>>,
+    pub(crate) origin: Option<Arc<ProxiedClientState>>,
     /// The client's address. It comes from the connection, or from the headers of a trusted proxy.
     /// The same is true for the fields `tls` and `port`.
     pub(crate) client: IpAddr,

@@ -33,7 +33,7 @@ impl Request {
         let found =
             routes.find(&self.host, path, &self.head).ok_or_else(route_not_found_response)?;
         if self.head.method == Method::TRACE
-            && found.route.edit_settings().any(|edits| edits.refuses_trace)
+            && found.route.edits_from_policies().any(|edits| edits.refuses_trace)
         {
             return Err(RequestRefusal::new(
                 StatusCode::METHOD_NOT_ALLOWED,
@@ -43,7 +43,7 @@ impl Request {
         if let Some(pattern) = found.pattern
             && pattern.regex.captures_len() > 1
         {
-            self.captures = pattern.path_groups(path);
+            self.captures = pattern.capture_groups_in_path(path);
         }
         Ok(found)
     }
@@ -144,7 +144,7 @@ fn may_depend_on_path(policy: &Policy) -> bool {
     policy.traffic.as_ref().is_some_and(|traffic| {
         traffic.authenticates()
             || traffic.cache.is_some()
-            || traffic.edits.snippets.iter().any(|snippet| snippet.has_steps())
+            || traffic.edits.snippets.iter().any(|snippet| snippet.has_routing_steps())
     })
 }
 

@@ -14,7 +14,7 @@ use super::variables::NginxVariables;
 use super::{Request, path};
 use crate::message::RequestRefusal;
 use crate::table::snippet::{
-    AllowOrDeny, BlockSettings, IfCondition, LocationMatch, RewriteDirective, RewriteFlag,
+    AllowOrDeny, IfCondition, LocationMatch, NginxBlockSettings, RewriteDirective, RewriteFlag,
     RoutingStep, Snippet, Text,
 };
 use crate::table::{Filter, Found, Listener, PathMatch};
@@ -32,7 +32,7 @@ pub(crate) struct NginxSnippetState {
     /// The settings of each nginx configuration block that applies to the request, such as header
     /// edits and lists of allowed addresses. Directives that run during routing, such as `rewrite`,
     /// are not included.
-    pub(crate) lines: Vec<Arc<BlockSettings>>,
+    pub(crate) lines: Vec<Arc<NginxBlockSettings>>,
     /// Whether a snippet has run nginx's `break`. After `break`, nothing else rewrites the path.
     pub(crate) is_final: bool,
     /// The IDs of the pieces of nginx configuration at `server` level that have already run. Each
@@ -172,7 +172,8 @@ impl NginxSnippetState {
         found: &Found<'_>,
     ) -> Result<(), RequestRefusal> {
         let path = self.variables.path.clone();
-        let servers = || snippets_of_route(found).filter(|snippet| snippet.is_server_level());
+        let servers =
+            || snippets_of_route(found).filter(|snippet| snippet.is_outside_location_block());
         self.lines = servers().map(|server| server.lines.clone()).collect();
         self.lines.sort_by_key(|lines| lines.depth);
         let server_block_count = self.lines.len();
@@ -182,7 +183,7 @@ impl NginxSnippetState {
                 self.run_steps(request, server)?;
             }
         }
-        let access = |lines: &Arc<BlockSettings>| lines.access_for_client(request.client);
+        let access = |lines: &Arc<NginxBlockSettings>| lines.access_for_client(request.client);
         if self.lines[server_block_count..]
             .iter()
             .any(|branch| access(branch) == Some(AllowOrDeny::Deny))
@@ -197,7 +198,7 @@ impl NginxSnippetState {
         for (position, snippet) in snippets_of_route(found).enumerate() {
             self.use_route_capture_groups(request);
             let start = self.lines.len();
-            if !snippet.is_server_level()
+            if !snippet.is_outside_location_block()
                 && let Err(response) = self.enter_nginx_config_block(request, snippet)
             {
                 // A directive has produced a response. In nginx, all of the route's snippets below
@@ -205,7 +206,7 @@ impl NginxSnippetState {
                 // remaining snippets also apply to this response.
                 let later = snippets_of_route(found)
                     .skip(position + 1)
-                    .filter(|snippet| !snippet.is_server_level());
+                    .filter(|snippet| !snippet.is_outside_location_block());
                 self.lines.extend(later.map(|snippet| snippet.lines.clone()));
                 return Err(response);
             }
@@ -214,8 +215,8 @@ impl NginxSnippetState {
             }
             // The `allow` and `deny` list of an inner block replaces the list of the block around
             // it.
-            let is_replaced =
-                snippet.is_server_level() && is_acme_challenge_with_allow_list(found, &path);
+            let is_replaced = snippet.is_outside_location_block()
+                && is_acme_challenge_with_allow_list(found, &path);
             let outer_block = (!is_replaced).then_some(&snippet.lines);
             let mut blocks = self.lines[start..].iter().rev().chain(outer_block);
             is_denied |= blocks.find_map(access) == Some(AllowOrDeny::Deny);
@@ -248,7 +249,7 @@ impl NginxSnippetState {
         path: &str,
         rival: &PathMatch,
     ) -> Result<Option<&'a Snippet>, RequestRefusal> {
-        let rival = Some(rival).filter(|_| snippet.is_server_level());
+        let rival = Some(rival).filter(|_| snippet.is_outside_location_block());
         let min_length =
             rival.map_or(0, |rival| rival.required_prefix().trim_end_matches('/').len());
         // In nginx, a `^~` prefix takes precedence over a regular expression of any length.
@@ -405,7 +406,7 @@ impl NginxSnippetState {
 }
 
 fn snippets_of_route<'a>(found: &Found<'a>) -> impl Iterator<Item = &'a Arc<Snippet>> {
-    found.route.edit_settings().flat_map(|edits| &edits.snippets)
+    found.route.edits_from_policies().flat_map(|edits| &edits.snippets)
 }
 
 /// Returns whether the request is an ACME challenge on a route that has its own list of allowed

@@ -24,7 +24,7 @@ use crate::message::{self, InterimResponseQueue, RequestRefusal, headers};
 use crate::request::Request;
 use crate::table::{Backend, Listener, Port, Protocol, Route, Source};
 use crate::telemetry::access_log::AccessLogEntry;
-use crate::telemetry::consumers::ConsumerNaming;
+use crate::telemetry::consumers::ClientMetricNamePolicy;
 use crate::telemetry::observer::{Flow, Notes, Outcome};
 use crate::upstream::balance::ChosenEndpoint;
 
@@ -38,7 +38,7 @@ pub(super) struct RequestResponseState {
     pub(super) route: Option<Arc<Route>>,
     pub(super) endpoint: Option<ChosenEndpoint>,
     pub(super) compressor: Option<Compressor>,
-    pub(super) naming: ConsumerNaming,
+    pub(super) naming: ClientMetricNamePolicy,
     status: StatusCode,
     pub(super) reason: Option<String>,
     pub(super) sent_bytes: u64,
@@ -86,7 +86,7 @@ pub(super) async fn serve_request(
         route: None,
         endpoint: None,
         compressor: None,
-        naming: ConsumerNaming::default(),
+        naming: ClientMetricNamePolicy::default(),
         status: message::CLIENT_CLOSED,
         reason: None,
         sent_bytes: 0,
@@ -361,7 +361,7 @@ impl Drop for RequestResponseState {
             (_, Some(route)) => {
                 let status = self.status;
                 let by_gateway = self.reason.is_some();
-                shared.metrics.record_route(
+                shared.metrics.count_request_for_route(
                     route,
                     consumer,
                     status,
@@ -370,7 +370,11 @@ impl Drop for RequestResponseState {
                     elapsed,
                 );
             }
-            (_, None) => shared.metrics.record_for_source(&Source::default(), self.status, elapsed),
+            (_, None) => shared.metrics.count_request_for_route_object(
+                &Source::default(),
+                self.status,
+                elapsed,
+            ),
         }
         if let Some(log) = &shared.access_log {
             let connection = &self.active_request.connection;

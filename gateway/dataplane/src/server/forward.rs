@@ -17,7 +17,7 @@ use crate::message::{self, RequestRefusal};
 use crate::request::Request;
 use crate::table::traffic::Traffic;
 use crate::table::{Policy, Route, Upstream};
-use crate::telemetry::consumers::ConsumerNaming;
+use crate::telemetry::consumers::ClientMetricNamePolicy;
 use crate::upstream::{UpstreamCall, balance};
 
 /// The result of routing a request: the only part of the routing table that the request still
@@ -50,7 +50,7 @@ pub(super) async fn forward_request(
     let request = &mut exchange.request;
     let policies = Policies::new(&routed.gateway_policies, &route.policies);
     exchange.compressor = Compressor::for_request(policies, &request.head);
-    exchange.naming = ConsumerNaming::from_policies(policies);
+    exchange.naming = ClientMetricNamePolicy::from_policies(policies);
     filters::delivery::choose_dialler(policies, request);
     let backend = balance::select_backend(route, &request.head);
     let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);

@@ -137,7 +137,7 @@ impl Proxy {
         let StateSharedByWorkers { filters, workers, .. } = &*self.shared;
         filters.sleepers.ensure_timers(filters, &workers[0], table);
         let addresses = sockets.apply_table(&self.shared, table);
-        self.shared.metrics.prune_if_grown(table);
+        self.shared.metrics.prune_route_counters_if_grown(table);
         *self.shared.table.lock() = table.clone();
         addresses
     }
@@ -166,7 +166,7 @@ impl Proxy {
         self.sockets.lock().serve_mesh_proxy_socket(
             &self.shared,
             socket.into(),
-            listen::HopListener { side, hop, changes },
+            listen::MeshProxyListener { side, hop, changes },
         )
     }
 

@@ -23,7 +23,7 @@ pub(super) fn start_proxy_worker_thread(
     let allow_loopback = options.allow_loopback_names;
     std::thread::Builder::new().name("gateway".into()).spawn(move || {
         upstream::resolve::ALLOW_LOOPBACK.set(allow_loopback);
-        runtime.block_on(stop.run_until_cancelled(upstream::pool::run_sweeper()));
+        runtime.block_on(stop.run_until_cancelled(upstream::pool::run_connection_pool_cleanup()));
     })?;
     Ok(handle)
 }

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use tokio::sync::watch;
 
-use super::load::LoadsByClient;
+use super::load::PoolLimitersByClient;
 use super::per_client::PerClient;
 use super::{Address, Endpoint, Fence, Policy};
 
@@ -24,11 +24,11 @@ pub struct Endpoints {
     /// The policies of a TCP or UDP route, which are stored here in a placeholder backend. See
     /// `StreamRoute::guarded`.
     pub(super) stream_policies: Vec<Arc<Policy>>,
-    pub(crate) retry_debts: PerClient<RetryDebt>,
+    pub(crate) retry_debts: PerClient<RetryBudgetUsage>,
     /// For each client, the token of the endpoint that the client last used. Only `Balance::Client`
     /// needs this.
     pub(crate) sessions: PerClient<Option<u64>>,
-    pub(crate) loads: LoadsByClient,
+    pub(crate) loads: PoolLimitersByClient,
 }
 
 /// A snapshot of the endpoint list. Each update of the list creates a new snapshot.
@@ -64,7 +64,7 @@ pub(crate) struct EndpointHealth {
 
 /// The part of a retry budget that one client has used up.
 #[derive(Default)]
-pub(crate) struct RetryDebt {
+pub(crate) struct RetryBudgetUsage {
     /// The used part of the retry budget, in hundredths of a retry. Each retry adds 100, and each
     /// later request subtracts the budget's percentage.
     pub(crate) hundredths: u32,
@@ -139,7 +139,7 @@ impl Endpoints {
     }
 
     /// Waits until no endpoint is ready.
-    pub(crate) async fn wait_until_none_ready(&self) {
+    pub(crate) async fn wait_until_no_endpoint_ready(&self) {
         self.wait_for(|members| !members.has_ready).await;
     }
 
@@ -150,14 +150,20 @@ impl Endpoints {
 
     /// Finds the endpoint with this token among the endpoints that are not ready. Such endpoints
     /// are recorded only while no endpoint is ready or serving.
-    pub(crate) fn find_unready_by_token(&self, token: u64) -> Option<Endpoint> {
-        self.members.borrow().unready.iter().find(|endpoint| endpoint.token() == token).cloned()
+    pub(crate) fn find_unready_endpoint_by_hash(&self, token: u64) -> Option<Endpoint> {
+        self.members
+            .borrow()
+            .unready
+            .iter()
+            .find(|endpoint| endpoint.identity_hash() == token)
+            .cloned()
     }
 
     /// Waits until a client has no endpoint left to use: the list is empty, and the client's last
     /// endpoint, which `token` identifies, no longer exists.
-    pub(crate) async fn wait_until_none_usable(&self, token: &AtomicU64) {
-        let is_other = |endpoint: &Endpoint| endpoint.token() != token.load(Ordering::Relaxed);
+    pub(crate) async fn wait_until_no_endpoint_usable(&self, token: &AtomicU64) {
+        let is_other =
+            |endpoint: &Endpoint| endpoint.identity_hash() != token.load(Ordering::Relaxed);
         self.wait_for(|members| members.list.is_empty() && members.unready.iter().all(is_other))
             .await;
     }
@@ -182,7 +188,7 @@ impl Endpoints {
             Some(&state) => state.clone(),
             None => Arc::new(EndpointState { token, ..EndpointState::default() }),
         };
-        let states = list.iter().map(Endpoint::token).map(state).collect();
+        let states = list.iter().map(Endpoint::identity_hash).map(state).collect();
         let mut pods: Vec<(usize, usize)> = Vec::new();
         for (index, endpoint) in list.iter().enumerate() {
             match pods.last_mut() {
@@ -203,7 +209,7 @@ impl Endpoints {
 impl Endpoint {
     /// Returns a hash that identifies the endpoint, and that is the same on all gateways. Clients
     /// store this token in their session cookies.
-    pub(crate) fn token(&self) -> u64 {
+    pub(crate) fn identity_hash(&self) -> u64 {
         BuildHasherDefault::<DefaultHasher>::new().hash_one((&self.address, &self.pod))
     }
 

@@ -141,7 +141,7 @@ impl Routes {
 
     /// Builds the index. This function is not generic, so that it is compiled as part of this
     /// crate, which is optimized for speed.
-    fn build_index(routes: &[(&str, &Arc<Route>)], first_reserve: usize) -> Self {
+    fn build_index(routes: &[(&str, &Arc<Route>)], first_fallback_index: usize) -> Self {
         let mut index = Self { entries: Vec::with_capacity(routes.len()), ..Self::default() };
         for (nth, &(host, route)) in routes.iter().enumerate() {
             index.has_single_labels |= route.single_label_wildcard;
@@ -151,7 +151,7 @@ impl Routes {
                     route,
                     position,
                     matched,
-                    nth >= first_reserve,
+                    nth >= first_fallback_index,
                 );
             }
         }
@@ -211,13 +211,13 @@ impl Routes {
             search.takes_reserves = !search.namespaces.is_empty();
             search.is_deep =
                 !pattern.is_empty() && host[..host.len() - pattern.len()].contains('.');
-            match self.best_entry(search) {
+            match self.find_best_route_entry(search) {
                 Some(entry) if entry.kind == PathKind::Regex => {
-                    return Some(self.review_regex_match(entry, search));
+                    return Some(self.choose_route_after_regex_match(entry, search));
                 }
                 Some(entry) => return Some(entry.to_found()),
                 None if search.namespaces.is_empty() => {
-                    search.namespaces = self.oldest_owner(search)
+                    search.namespaces = self.oldest_namespace_owning_host(search)
                 }
                 None => {}
             }
@@ -226,11 +226,11 @@ impl Routes {
     }
 
     /// Returns the matching entry of the searched host pattern that has the highest precedence.
-    fn best_entry(&self, search: RouteSearch<'_>) -> Option<&IndexEntry> {
+    fn find_best_route_entry(&self, search: RouteSearch<'_>) -> Option<&IndexEntry> {
         let path = search.decoded;
         let probe = |kind, end: usize| {
             self.entries_with_key(search.host, (kind, &path[..end]))
-                .find(|entry| search.accepts_entry(entry))
+                .find(|entry| search.entry_matches_request(entry))
         };
         let best_prefix_or_regex = || {
             let fitting = self.prefixes.partition_point(|(end, _)| *end <= path.len());
@@ -250,7 +250,7 @@ impl Routes {
 
     /// Returns the oldest namespace that owns the searched host, as a slice of one element. The
     /// slice is empty if the host has no owner.
-    fn oldest_owner(&self, search: RouteSearch<'_>) -> &[Arc<str>] {
+    fn oldest_namespace_owning_host(&self, search: RouteSearch<'_>) -> &[Arc<str>] {
         // A wildcard of an Ingress matches only one label, so its owner does not own deeper names.
         if search.is_deep && self.has_single_labels {
             return &[];
@@ -260,7 +260,7 @@ impl Routes {
 
     /// Double-checks an entry whose regular expression won the lookup because of its length. The
     /// result may instead be a route of an older namespace, or the route that rejects the request.
-    fn review_regex_match<'a>(
+    fn choose_route_after_regex_match<'a>(
         &'a self,
         entry: &'a IndexEntry,
         search: RouteSearch<'_>,
@@ -274,11 +274,11 @@ impl Routes {
             owners.iter().position(|owner| *owner == entry.route.source.namespace)
             && search.namespaces.is_empty()
             && let Some(older) =
-                self.best_entry(RouteSearch { namespaces: &owners[..rank], ..search })
+                self.find_best_route_entry(RouteSearch { namespaces: &owners[..rank], ..search })
             && older.kind != PathKind::Any
-            && captures_whole_prefix(pattern, older.route_match().path.required_prefix())
+            && regex_covers_path_prefix(pattern, older.route_match().path.required_prefix())
         {
-            return self.review_regex_match(older, search);
+            return self.choose_route_after_regex_match(older, search);
         }
         if pattern.uses_backtracking()
             && pattern.try_match_path(search.path, search.decoded).is_err()
@@ -332,7 +332,7 @@ pub fn host_patterns(host: &str) -> impl Iterator<Item = &str> {
 }
 
 impl RouteSearch<'_> {
-    fn accepts_entry(&self, entry: &IndexEntry) -> bool {
+    fn entry_matches_request(&self, entry: &IndexEntry) -> bool {
         !(self.is_deep && entry.route.single_label_wildcard)
             && (self.namespaces.is_empty()
                 || self.namespaces.contains(&entry.route.source.namespace))
@@ -418,7 +418,7 @@ fn match_precedence(matched: &Match) -> (usize, bool, usize, usize) {
 
 /// Returns whether a regular expression would take over a whole path prefix. This is assumed if it
 /// matches the prefix itself, or `PREFIX/~`, a path that nobody would list on purpose.
-fn captures_whole_prefix(pattern: &Pattern, prefix: &str) -> bool {
+fn regex_covers_path_prefix(pattern: &Pattern, prefix: &str) -> bool {
     pattern.is_match(prefix) || pattern.is_match(&format!("{}/~", prefix.trim_end_matches('/')))
 }
 

@@ -18,10 +18,10 @@ use super::traffic::ConnectionPool;
 /// The load that each client puts on one backend. The key is only a hash of the client's dialler
 /// and limits, because storing the dialler would keep its pod's network namespace alive.
 #[derive(Default)]
-pub(crate) struct LoadsByClient(Mutex<HashMap<u64, Weak<ClientLoad>>>);
+pub(crate) struct PoolLimitersByClient(Mutex<HashMap<u64, Weak<ClientPoolLimiter>>>);
 
 /// The permits that one client has left for one backend.
-pub(crate) struct ClientLoad {
+pub(crate) struct ClientPoolLimiter {
     connections: Arc<Semaphore>,
     pending: Arc<Semaphore>,
     requests: Arc<Semaphore>,
@@ -29,7 +29,7 @@ pub(crate) struct ClientLoad {
 
 /// Counts one request or connection against a client's pool limits, until it is dropped.
 pub(crate) struct PoolPermit {
-    load: Arc<ClientLoad>,
+    load: Arc<ClientPoolLimiter>,
     _connection: Option<OwnedSemaphorePermit>,
     _request: Option<OwnedSemaphorePermit>,
 }
@@ -44,8 +44,12 @@ pub(crate) enum ExceededLimit {
     Open,
 }
 
-impl LoadsByClient {
-    pub(crate) fn for_client(&self, client: &Dialler, limits: &ConnectionPool) -> Arc<ClientLoad> {
+impl PoolLimitersByClient {
+    pub(crate) fn for_client(
+        &self,
+        client: &Dialler,
+        limits: &ConnectionPool,
+    ) -> Arc<ClientPoolLimiter> {
         let key = BuildHasherDefault::<DefaultHasher>::new().hash_one((client, limits));
         let mut loads = self.0.lock();
         loads.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -54,7 +58,7 @@ impl LoadsByClient {
                     let limit = limit.map_or(usize::MAX, |limit| limit as usize);
                     Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)))
                 });
-            let load = Arc::new(ClientLoad { connections, pending, requests });
+            let load = Arc::new(ClientPoolLimiter { connections, pending, requests });
             loads.retain(|_, load| load.strong_count() > 0);
             loads.insert(key, Arc::downgrade(&load));
             load
@@ -62,7 +66,7 @@ impl LoadsByClient {
     }
 }
 
-impl ClientLoad {
+impl ClientPoolLimiter {
     /// Reserves a connection for a TCP stream without HTTP. Returns `None` if the client has
     /// reached its connection limit.
     pub(crate) fn admit_stream(self: Arc<Self>) -> Option<PoolPermit> {
@@ -89,7 +93,7 @@ impl ClientLoad {
 impl PoolPermit {
     /// Counts the request as pending while its connection is being opened. Returns `None` if too
     /// many requests are already pending.
-    pub(crate) fn try_count_as_pending(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn try_count_request_as_pending(&self) -> Option<OwnedSemaphorePermit> {
         try_acquire_permit(&self.load.pending)
     }
 }
@@ -112,7 +116,7 @@ mod tests {
             max_requests: Some(2),
             max_requests_per_connection: None,
         };
-        let loads = LoadsByClient::default();
+        let loads = PoolLimitersByClient::default();
         let process = Dialler::PROCESS;
         let pod = Dialler::new(Dialler::default());
         let connect = |client, is_http2| {
@@ -127,7 +131,7 @@ mod tests {
         drop(stream);
         // When the limit of pending requests is reached, only requests that need a new connection
         // are rejected.
-        assert!(connect(process, true).unwrap().try_count_as_pending().is_none());
+        assert!(connect(process, true).unwrap().try_count_request_as_pending().is_none());
         assert!(connect(&pod, false).is_ok());
         drop(first);
         assert!(second.now_or_never().unwrap().is_ok());

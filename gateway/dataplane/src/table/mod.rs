@@ -34,7 +34,7 @@ pub use destination::AppProtocol as Speaks;
 pub use destination::{AppProtocol, Destination};
 pub use dialler::{Dial, Dialler};
 pub use endpoints::Endpoints;
-pub(crate) use endpoints::{EndpointHealth, EndpointSnapshot, EndpointState, RetryDebt};
+pub(crate) use endpoints::{EndpointHealth, EndpointSnapshot, EndpointState, RetryBudgetUsage};
 pub use error::{ConfigError, ConfigResult, Within};
 pub use fence::Fence;
 pub use filter::*;

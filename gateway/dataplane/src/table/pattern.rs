@@ -40,7 +40,7 @@ pub struct Pattern {
 /// The error for a match that exceeded the backtracking limits, so that its result is unknown. An
 /// access rule must not treat this as "no match".
 #[derive(Debug, PartialEq)]
-pub(crate) struct MatchUndecided;
+pub(crate) struct BacktrackLimitExceeded;
 
 #[derive(Clone, Debug)]
 pub(crate) enum RegexEngine {
@@ -103,10 +103,10 @@ impl Pattern {
 
     /// Returns the whole match, followed by each capture group. The list is empty if the text does
     /// not match.
-    pub(crate) fn search_groups(&self, text: &str) -> Result<Vec<String>, MatchUndecided> {
+    pub(crate) fn search_groups(&self, text: &str) -> Result<Vec<String>, BacktrackLimitExceeded> {
         let text = text.as_bytes();
         let spans = if self.try_match(text)? {
-            self.group_ranges(text).ok_or(MatchUndecided)?
+            self.group_ranges(text).ok_or(BacktrackLimitExceeded)?
         } else {
             Vec::new()
         };
@@ -125,7 +125,7 @@ impl Pattern {
         &self,
         path: &str,
         decoded: &[u8],
-    ) -> Result<bool, MatchUndecided> {
+    ) -> Result<bool, BacktrackLimitExceeded> {
         if self.uses_backtracking() {
             let text = if self.matches_escaped_path() { path.as_bytes() } else { decoded };
             return self.try_match(text);
@@ -147,7 +147,7 @@ impl Pattern {
 
     /// Returns the whole match, followed by each capture group. The texts keep the percent escapes
     /// that they have in `path`. A group that did not take part in the match is empty.
-    pub(crate) fn path_groups(&self, path: &str) -> Vec<String> {
+    pub(crate) fn capture_groups_in_path(&self, path: &str) -> Vec<String> {
         let escaped_spans =
             self.matches_escaped_path().then(|| self.group_ranges(path.as_bytes())).flatten();
         let spans = escaped_spans.or_else(|| {
@@ -170,7 +170,7 @@ impl Pattern {
         !matches!(&self.regex, RegexEngine::Backtracking(regex) if !regex.as_str().contains('%'))
     }
 
-    fn try_match(&self, text: &[u8]) -> Result<bool, MatchUndecided> {
+    fn try_match(&self, text: &[u8]) -> Result<bool, BacktrackLimitExceeded> {
         let prefix = self.required_prefix.as_bytes();
         let has_prefix =
             || text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
@@ -180,9 +180,11 @@ impl Pattern {
             RegexEngine::Linear(regex) => Ok(regex.is_match(text)),
             RegexEngine::Backtracking(_) if text.len() > MAX_BACKTRACKED_BYTES => {
                 // The text is too long to backtrack, so only a missing prefix gives a result.
-                if has_prefix() { Err(MatchUndecided) } else { Ok(false) }
+                if has_prefix() { Err(BacktrackLimitExceeded) } else { Ok(false) }
             }
-            RegexEngine::Backtracking(regex) => regex.is_match(text).or(Err(MatchUndecided)),
+            RegexEngine::Backtracking(regex) => {
+                regex.is_match(text).or(Err(BacktrackLimitExceeded))
+            }
         }
     }
 
@@ -341,10 +343,10 @@ fn common_literal_prefix(expression: &str) -> Box<str> {
     let common_prefix = |a: String, b: String| -> String {
         a.chars().zip(b.chars()).map_while(|(a, b)| (a == b).then_some(a)).collect()
     };
-    alternatives.map(literal_start).reduce(common_prefix).unwrap_or_default().into()
+    alternatives.map(literal_prefix_of_regex).reduce(common_prefix).unwrap_or_default().into()
 }
 
-fn literal_start(alternative: &str) -> String {
+fn literal_prefix_of_regex(alternative: &str) -> String {
     let mut rest = alternative.trim_start_matches("(?i)").trim_start_matches('^').chars();
     let mut start = String::new();
     loop {
@@ -383,7 +385,7 @@ mod tests {
                 Ok(expected.is_some()),
                 "{path}"
             );
-            assert_eq!(pattern.path_groups(path).pop().as_deref(), expected, "{path}");
+            assert_eq!(pattern.capture_groups_in_path(path).pop().as_deref(), expected, "{path}");
         }
     }
 

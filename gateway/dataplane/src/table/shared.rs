@@ -80,7 +80,7 @@ impl Port {
     /// the port to itself.
     pub(crate) fn is_selected_by_sni(&self, server_name: &str, listener: &Listener) -> bool {
         let all_listeners = self.listeners();
-        let ranges = self.frontend_index().into_iter().flat_map(|index| &index.parts);
+        let ranges = self.shared_port_host_index().into_iter().flat_map(|index| &index.parts);
         let mut frontends = ranges.map(|range| &all_listeners[range.clone()]);
         let same_frontend =
             frontends.find(|frontend| frontend.as_ptr_range().contains(&ptr::from_ref(listener)));
@@ -90,7 +90,7 @@ impl Port {
         selected.is_some_and(|selected| ptr::eq(selected, listener))
     }
 
-    fn frontend_index(&self) -> Option<&FrontendIndex> {
+    fn shared_port_host_index(&self) -> Option<&FrontendIndex> {
         let Serves::Http(first) = &self.listeners().first()?.serves else { return None };
         first.frontend_index.as_deref()
     }
@@ -99,7 +99,7 @@ impl Port {
     /// it. If the port is not shared, this returns all listeners.
     pub(super) fn listeners_for_host(&self, host: &str) -> Option<&[Listener]> {
         let all_listeners = self.listeners();
-        let Some(index) = self.frontend_index() else { return Some(all_listeners) };
+        let Some(index) = self.shared_port_host_index() else { return Some(all_listeners) };
         let (pattern, share) =
             host_patterns(host).find_map(|pattern| Some((pattern, index.hosts.get(pattern)?)))?;
         let is_deep = host[..host.len() - pattern.len()].contains('.');

@@ -89,7 +89,8 @@ impl Template {
     ) -> ConfigResult<Self> {
         let template = Self::split_at_variables(text, &|name| {
             let snippet_name = Some(name.to_ascii_lowercase()).filter(|name| is_known(name));
-            let snippet_variable = snippet_name.as_deref().map(TemplateVariable::from_snippet_name);
+            let snippet_variable =
+                snippet_name.as_deref().map(TemplateVariable::from_nginx_variable_name);
             let identity = (name == "client_identity").then_some(TemplateVariable::Identity);
             variable_by_name(name).map(TemplateVariable::Common).or(snippet_variable).or(identity)
         })?;
@@ -134,7 +135,7 @@ impl Template {
     /// further variables.
     pub fn render(&self, value: &dyn Fn(&Variable) -> String) -> String {
         self.render_with_preceding_text(&mut |_, name| {
-            name.as_common_variable().map(value).unwrap_or_default()
+            name.as_request_variable().map(value).unwrap_or_default()
         })
     }
 
@@ -155,7 +156,7 @@ impl Template {
 
     /// Iterates over the variables.
     pub fn variables(&self) -> impl Iterator<Item = &Variable> {
-        self.all_variables().filter_map(TemplateVariable::as_common_variable)
+        self.all_variables().filter_map(TemplateVariable::as_request_variable)
     }
 
     pub(crate) fn all_variables(&self) -> impl Iterator<Item = &TemplateVariable> {
@@ -168,7 +169,7 @@ impl Template {
 
     /// Returns the variable if the template consists of exactly one variable and no other text.
     pub fn only_variable(&self) -> Option<&Variable> {
-        self.only_template_variable()?.as_common_variable()
+        self.only_template_variable()?.as_request_variable()
     }
 
     pub(crate) fn only_template_variable(&self) -> Option<&TemplateVariable> {
@@ -181,11 +182,11 @@ impl Template {
 
 impl TemplateVariable {
     /// Creates the snippet variable with this name. `name` must be in lower case.
-    pub(crate) fn from_snippet_name(name: &str) -> Self {
+    pub(crate) fn from_nginx_variable_name(name: &str) -> Self {
         Self::OfSnippet(name.to_owned(), variable_by_name(name))
     }
 
-    fn as_common_variable(&self) -> Option<&Variable> {
+    fn as_request_variable(&self) -> Option<&Variable> {
         match self {
             Self::Common(variable) => Some(variable),
             Self::OfSnippet(..) | Self::Identity => None,

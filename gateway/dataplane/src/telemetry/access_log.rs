@@ -29,7 +29,7 @@ const KEPT_BYTES: usize = 64 << 10;
 const MAX_VALUE_BYTES: usize = 1024;
 
 pub(crate) struct AccessLog {
-    pending: Arc<Mutex<RecordBatch>>,
+    pending: Arc<Mutex<AccessLogBatch>>,
     wake_tx: mpsc::SyncSender<()>,
     dropped: AtomicU64,
 }
@@ -49,7 +49,7 @@ pub(crate) struct AccessLogEntry<'a> {
 }
 
 #[derive(Default)]
-struct RecordBatch {
+struct AccessLogBatch {
     records: Vec<LogRecord>,
     /// The text values of all records, joined into one string. The values are copied, because
     /// references to the originals would keep read buffers and old routing tables in memory.
@@ -85,7 +85,7 @@ impl AccessLog {
         let log = Self { pending: Arc::default(), wake_tx, dropped: 0.into() };
         let pending = log.pending.clone();
         std::thread::Builder::new().name("access-log".into()).spawn(move || {
-            let mut spare = RecordBatch::default();
+            let mut spare = AccessLogBatch::default();
             for () in wake_rx {
                 std::thread::sleep(BATCH_PERIOD);
                 write_pending_records(&pending, &mut spare);
@@ -137,17 +137,17 @@ impl AccessLog {
     }
 
     pub(crate) fn flush(&self) {
-        write_pending_records(&self.pending, &mut RecordBatch::default());
+        write_pending_records(&self.pending, &mut AccessLogBatch::default());
     }
 }
 
-fn write_pending_records(pending: &Mutex<RecordBatch>, spare: &mut RecordBatch) {
+fn write_pending_records(pending: &Mutex<AccessLogBatch>, spare: &mut AccessLogBatch) {
     let mut stdout = io::stdout().lock();
     std::mem::swap(&mut *pending.lock(), spare);
     spare.drain_to(&mut stdout);
 }
 
-impl RecordBatch {
+impl AccessLogBatch {
     /// Appends a value, which is truncated if it is too long. Returns the number of bytes that were
     /// appended.
     fn add_value(&mut self, value: &str) -> u16 {
@@ -187,7 +187,7 @@ impl LogRecord {
                 value
             });
         let time = jiff::Timestamp::try_from(self.time).unwrap_or_default();
-        let start = format_or_reuse(&mut previous.time, time.as_millisecond(), || {
+        let start = cached_text_for_key(&mut previous.time, time.as_millisecond(), || {
             format!("{{\"time\":\"{time:.3}\"")
         });
         line.extend_from_slice(start.as_bytes());
@@ -195,7 +195,7 @@ impl LogRecord {
         write_json_string_field(
             line,
             "client",
-            format_or_reuse(&mut previous.client, self.client, || self.client.to_string()),
+            cached_text_for_key(&mut previous.client, self.client, || self.client.to_string()),
         );
         write_json_string_field(line, "method", method);
         write_json_string_field(line, "host", host);
@@ -226,7 +226,7 @@ impl LogRecord {
     }
 }
 
-fn format_or_reuse<K: PartialEq>(
+fn cached_text_for_key<K: PartialEq>(
     last: &mut Option<(K, String)>,
     key: K,
     format: impl Fn() -> String,
@@ -252,7 +252,7 @@ fn write_json_string_field(line: &mut Vec<u8>, name: &str, value: &str) {
 mod tests {
     use super::*;
 
-    fn add_record(batch: &mut RecordBatch, path: &str, agent: &str) {
+    fn add_record(batch: &mut AccessLogBatch, path: &str, agent: &str) {
         let values =
             ["7", "GET", "shop.test", path, "default", "shop", "shop-0", "", agent, "late"];
         let record = LogRecord {
@@ -269,7 +269,7 @@ mod tests {
         batch.records.push(record);
     }
 
-    fn drain_to_string(batch: &mut RecordBatch) -> String {
+    fn drain_to_string(batch: &mut AccessLogBatch) -> String {
         let mut output = Vec::new();
         batch.drain_to(&mut output);
         String::from_utf8(output).unwrap()
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_clients_text_stays_within_its_field() {
-        let mut batch = RecordBatch::default();
+        let mut batch = AccessLogBatch::default();
         add_record(&mut batch, "/a", "\"}\n");
         let expected = concat!(
             r#"{"time":"1970-01-01T00:00:01.500Z","id":"7","client":"10.0.0.1","method":"GET","#,
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn each_line_of_a_large_batch_has_its_own_values() {
-        let mut batch = RecordBatch::default();
+        let mut batch = AccessLogBatch::default();
         let paths = Vec::from_iter((1..1000).map(|length| "€".repeat(length)));
         paths.iter().for_each(|path| add_record(&mut batch, path, "curl"));
         let output = drain_to_string(&mut batch);

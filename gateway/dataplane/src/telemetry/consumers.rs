@@ -30,9 +30,9 @@ pub struct ConsumerStats {
 /// The settings of the policy that publishes the name of a request's consumer, if such a policy
 /// exists.
 #[derive(Default)]
-pub(crate) struct ConsumerNaming(Option<Arc<Traffic>>);
+pub(crate) struct ClientMetricNamePolicy(Option<Arc<Traffic>>);
 
-impl ConsumerNaming {
+impl ClientMetricNamePolicy {
     pub(crate) fn from_policies(policies: Policies<'_>) -> Self {
         let by_template = policies.most_specific_setting(|traffic| traffic.consumer.as_ref());
         let by_key =

@@ -95,30 +95,30 @@ impl Explanation {
         let Some(listener) = port.listener(&request.host) else {
             return Ok(format!("no listener on port {} serves {}", port.number, request.host));
         };
-        self.add_step("Listener", format!("{}, port {}", listener.name, port.number));
+        self.add_explanation_step("Listener", format!("{}, port {}", listener.name, port.number));
         if let Serves::Streams(routes) = &listener.serves {
             let Some((_, route)) = most_specific_for_host(routes, &request.host, |(host, _)| host)
             else {
                 return Ok("no route matches; the connection is closed".into());
             };
-            self.add_step("Route", route.source.to_string());
-            self.add_backend_steps(&route.backends, None, None, |_| None)?;
+            self.add_explanation_step("Route", route.source.to_string());
+            self.explain_backends_and_endpoints(&route.backends, None, None, |_| None)?;
             return Ok("the connection is forwarded".into());
         }
         let Found { route, matched, .. } = request.find_route_and_run_nginx_snippets(listener)?;
-        self.add_step("Route", format!("{}, rule {}", route.source, route.rule));
-        self.add_step("Match", describe_match(matched));
+        self.add_explanation_step("Route", format!("{}, rule {}", route.source, route.rule));
+        self.add_explanation_step("Match", describe_match(matched));
         edit::answer_preflight_or_redirect(route, request)?;
         for policy in listener.policies.iter().chain(&route.policies) {
-            self.add_step(
+            self.add_explanation_step(
                 "Policy",
                 format!("{}: {}", policy.name, policy.list_enabled_policy_features()),
             );
             policy.check_valid()?;
         }
-        let pinned = balance::pinned_backend(route, &request.head);
+        let pinned = balance::backend_from_override_or_session(route, &request.head);
         for filter in &route.filters {
-            self.add_step("Filter", describe_filter(filter));
+            self.add_explanation_step("Filter", describe_filter(filter));
             edit::apply_request_filter(filter, matched, request)?;
         }
         let policies = Policies::new(&listener.policies, &route.policies);
@@ -129,9 +129,10 @@ impl Explanation {
         }
         crate::filters::snippet::edit_backend_request_headers(request);
         let session = balance::session_token(route, &request.head.headers);
-        let ready = self.add_backend_steps(&route.backends, pinned, session, |backend| {
-            balance::fallback_backend(route, backend)
-        });
+        let ready =
+            self.explain_backends_and_endpoints(&route.backends, pinned, session, |backend| {
+                balance::fallback_backend(route, backend)
+            });
         if ready.is_err()
             && policies.traffic_settings().any(|traffic| traffic.scale_to_zero.is_some())
         {
@@ -146,7 +147,7 @@ impl Explanation {
 
     /// Adds a step for each backend and endpoint that could receive the request. Returns an error
     /// if none of them can respond.
-    fn add_backend_steps<'a>(
+    fn explain_backends_and_endpoints<'a>(
         &mut self,
         backends: &'a [Backend],
         pinned: Option<&Backend>,
@@ -175,18 +176,19 @@ impl Explanation {
                 None => (backend, share),
             };
             let name = describe_backend(backend);
-            self.add_step("Backend", format!("{name}, {share}"));
+            self.add_explanation_step("Backend", format!("{name}, {share}"));
             backend
                 .filters
                 .iter()
-                .for_each(|filter| self.add_step("Filter", describe_filter(filter)));
+                .for_each(|filter| self.add_explanation_step("Filter", describe_filter(filter)));
             let Ok(upstream) = &backend.upstream else { continue };
             outcome = outcome
                 .map_err(|_| RequestRefusal::unavailable(format!("{name} has no ready endpoint")));
             let endpoints = upstream.endpoints.get();
-            let sticky = endpoints.iter().find(|endpoint| Some(endpoint.token()) == session);
+            let sticky =
+                endpoints.iter().find(|endpoint| Some(endpoint.identity_hash()) == session);
             for Endpoint { address, pod } in sticky.map_or(&*endpoints, std::slice::from_ref) {
-                self.add_step(
+                self.add_explanation_step(
                     "Endpoint",
                     if pod.is_empty() {
                         address.to_string()
@@ -200,7 +202,7 @@ impl Explanation {
         outcome
     }
 
-    fn add_step(&mut self, stage: &str, description: String) {
+    fn add_explanation_step(&mut self, stage: &str, description: String) {
         self.steps.push((stage.to_owned(), description));
     }
 }

@@ -57,7 +57,12 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn record_for_source(&self, source: &Source, status: StatusCode, elapsed: Duration) {
+    pub(crate) fn count_request_for_route_object(
+        &self,
+        source: &Source,
+        status: StatusCode,
+        elapsed: Duration,
+    ) {
         let shared_counters = self.counters_for_source(source);
         let mut counters = shared_counters.lock();
         counters.count_request(None, status, elapsed.as_secs_f64());
@@ -69,7 +74,7 @@ impl Metrics {
         });
     }
 
-    pub(crate) fn record_route(
+    pub(crate) fn count_request_for_route(
         &self,
         route: &Route,
         consumer: Option<AuthenticatedClient>,
@@ -90,7 +95,7 @@ impl Metrics {
 
     /// Removes the counters of deleted routes, but only if the number of counted routes has grown a
     /// lot. This limits memory use without scanning the routing table after every change.
-    pub(crate) fn prune_if_grown(&self, table: &Table) {
+    pub(crate) fn prune_route_counters_if_grown(&self, table: &Table) {
         if self.routes.lock().len() > 2 * self.routes_after_pruning.load(Relaxed) + 100 {
             self.prune_deleted_routes(table);
         }

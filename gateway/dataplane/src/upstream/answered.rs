@@ -15,7 +15,7 @@ const STALL_LIMIT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 
 
 /// Runs an upload until it ends, or until it makes no progress for `STALL_LIMIT`. Call this in a
 /// separate task, because every wake-up of the task counts as progress.
-pub(super) async fn finish_unless_stalled(mut upload: Pin<&mut impl Future>) {
+pub(super) async fn finish_upload_unless_stalled(mut upload: Pin<&mut impl Future>) {
     let mut stall = pin!(sleep(STALL_LIMIT));
     poll_fn(|cx| {
         if stall.is_elapsed() || upload.as_mut().poll(cx).is_ready() {

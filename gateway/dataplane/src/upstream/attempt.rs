@@ -34,7 +34,8 @@ impl UpstreamCall<'_> {
         // new, but the endpoint's hop may still refuse it. So count it as reused, which allows
         // another attempt.
         let is_early = |connection: &Connection| {
-            !self.is_tied_to_client() && connection.link().identity.is_some()
+            !self.is_connection_reserved_for_client()
+                && connection.connection_info().identity.is_some()
         };
         let dedicated = self
             .take_dedicated_connection(&key)
@@ -43,7 +44,7 @@ impl UpstreamCall<'_> {
         // Without a free connection, the request counts as pending while a new connection opens.
         let ticket_if_waiting = ticket.filter(|_| free.is_none());
         let pending = ticket_if_waiting
-            .map(|ticket| ticket.try_count_as_pending().ok_or(AttemptFailure::QueueFull))
+            .map(|ticket| ticket.try_count_request_as_pending().ok_or(AttemptFailure::QueueFull))
             .transpose()?;
         let mut connection = match free {
             Some(connection) => connection,
@@ -109,8 +110,8 @@ impl UpstreamCall<'_> {
 
     /// Returns whether the backend connection belongs to one client of a mesh hop, and closes
     /// together with that client's connection.
-    pub(super) fn is_tied_to_client(&self) -> bool {
-        self.origin.is_some_and(|origin| origin.is_tied(self.wants_http2()))
+    pub(super) fn is_connection_reserved_for_client(&self) -> bool {
+        self.origin.is_some_and(|origin| origin.has_own_server_connection(self.wants_http2()))
     }
 
     pub(super) fn wants_http2(&self) -> bool {
@@ -147,13 +148,15 @@ impl UpstreamCall<'_> {
         key: &PoolKey,
         may_share: bool,
     ) -> io::Result<Option<Connection>> {
-        if may_share && let Some(shared) = pool::take_when_open(key).await {
+        if may_share && let Some(shared) = pool::wait_for_opening_http2_connection(key).await {
             return Ok(Some(shared));
         }
-        let _opening = pool::announce_opening(key);
+        let _opening = pool::mark_http2_connection_as_opening(key);
         let opened = self.connect(key, "h2").await?;
-        let client =
-            self.origin.filter(|_| self.is_tied_to_client()).map(|origin| origin.closing.clone());
+        let client = self
+            .origin
+            .filter(|_| self.is_connection_reserved_for_client())
+            .map(|origin| origin.closing.clone());
         // Use the timeout for responses here too, because a busy backend may send its HTTP/2
         // settings as late as a response.
         let handshake = http2::Connection::handshake(opened, self.upstream.tls.is_some(), client);
@@ -166,7 +169,8 @@ impl UpstreamCall<'_> {
     }
 
     async fn connect(&self, key: &PoolKey, alpn: &'static str) -> io::Result<OpenedStream> {
-        let purpose = ConnectionPurpose::Http { alpn, is_shared: !self.is_tied_to_client() };
+        let purpose =
+            ConnectionPurpose::Http { alpn, is_shared: !self.is_connection_reserved_for_client() };
         connect_to_endpoint(
             self.upstream,
             &key.address,

@@ -61,7 +61,8 @@ pub(crate) struct ChosenEndpoint(Arc<EndpointSnapshot>, usize, Option<Box<PoolPe
 /// Selects the route's backend for a request. A canary rule or the client's session decides first.
 /// Otherwise the choice is random, by weight.
 pub(crate) fn select_backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
-    let chosen = pinned_backend(route, head).or_else(|| by_weight(&route.backends))?;
+    let chosen = backend_from_override_or_session(route, head)
+        .or_else(|| pick_backend_by_weight(&route.backends))?;
     Some(fallback_backend(route, chosen).unwrap_or(chosen))
 }
 
@@ -77,7 +78,10 @@ pub(crate) fn fallback_backend<'a>(route: &'a Route, chosen: &Backend) -> Option
 }
 
 /// Returns the backend that a canary rule or the client's session selects.
-pub(crate) fn pinned_backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
+pub(crate) fn backend_from_override_or_session<'a>(
+    route: &'a Route,
+    head: &Parts,
+) -> Option<&'a Backend> {
     if let Some((_, index)) = route.overrides.iter().find(|(condition, _)| condition.holds(head)) {
         return route.backends.get(*index);
     }
@@ -89,7 +93,7 @@ pub(crate) fn pinned_backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a B
     })
 }
 
-pub(crate) fn by_weight(backends: &[Backend]) -> Option<&Backend> {
+pub(crate) fn pick_backend_by_weight(backends: &[Backend]) -> Option<&Backend> {
     if let [only] = backends {
         return (only.weight > 0).then_some(only);
     }
@@ -215,7 +219,7 @@ impl EndpointPicker<'_> {
     /// Prefers the endpoint to which a mesh hop has already connected before the request arrived.
     /// Otherwise the connection and the request would each advance the round-robin counter. With
     /// two endpoints, one would then get all connections, and the other all requests.
-    pub(super) fn preferring_dialled_endpoint(
+    pub(super) fn prefer_already_connected_endpoint(
         self,
         endpoints: &Endpoints,
         dialled: Option<SocketAddr>,
@@ -226,7 +230,11 @@ impl EndpointPicker<'_> {
         );
         let token = || {
             let address = Address::Ip(dialled.filter(|_| may_choose_freely)?);
-            endpoints.get().iter().find(|endpoint| endpoint.address == address).map(Endpoint::token)
+            endpoints
+                .get()
+                .iter()
+                .find(|endpoint| endpoint.address == address)
+                .map(Endpoint::identity_hash)
         };
         Self { session: self.session.or_else(token), ..self }
     }
@@ -248,12 +256,12 @@ impl ChosenEndpoint {
 
     /// Stores the ticket of the connection pool, so that the request counts toward the pool's
     /// limits until this endpoint is dropped.
-    pub(crate) fn keep_pool_ticket(&mut self, ticket: Option<Box<PoolPermit>>) {
+    pub(crate) fn keep_connection_pool_permit(&mut self, ticket: Option<Box<PoolPermit>>) {
         self.2 = ticket;
     }
 
     /// Records the result of an attempt, and ejects the endpoint after too many failures in a row.
-    pub(super) fn record_result(
+    pub(super) fn record_success_or_failure(
         &self,
         ejection: &Ejection,
         client: &Dialler,
@@ -297,7 +305,7 @@ pub(crate) fn start_session(
     tls: bool,
     headers: &mut HeaderMap,
 ) {
-    let token = format!("{:016x}", endpoint.token());
+    let token = format!("{:016x}", endpoint.identity_hash());
     match affinity {
         Affinity::Cookie { name, attributes } => {
             let secure = if tls && !attributes.contains("; Secure") { "; Secure" } else { "" };
@@ -390,8 +398,8 @@ mod tests {
         let endpoints = Endpoints::new(list.into());
         let requests = [(); 4].map(|()| {
             let dialled = addresses[pick_round_robin(&endpoints).unwrap().1];
-            let choice =
-                EndpointPicker::default().preferring_dialled_endpoint(&endpoints, Some(dialled));
+            let choice = EndpointPicker::default()
+                .prefer_already_connected_endpoint(&endpoints, Some(dialled));
             choice.pick_endpoint(&endpoints, Dialler::PROCESS, &[]).unwrap().1
         });
         assert_eq!(requests, [0, 1, 0, 1]);
@@ -460,8 +468,13 @@ mod tests {
             for results in ["x.x", "xx", ".xx", "xxx"] {
                 let chosen = pick_round_robin(&endpoints).unwrap();
                 for result in results.chars() {
-                    chosen.record_result(&ejection, Dialler::PROCESS, TrafficKind::Stream, false);
-                    chosen.record_result(
+                    chosen.record_success_or_failure(
+                        &ejection,
+                        Dialler::PROCESS,
+                        TrafficKind::Stream,
+                        false,
+                    );
+                    chosen.record_success_or_failure(
                         &ejection,
                         Dialler::PROCESS,
                         TrafficKind::Request,

@@ -81,7 +81,8 @@ pub(super) async fn connect_to_endpoint(
 ) -> io::Result<OpenedStream> {
     let opening = async {
         let addresses =
-            super::resolve::resolve_and_check(address, upstream.endpoints.fence()).await?;
+            super::resolve::resolve_and_check_backend_address(address, upstream.endpoints.fence())
+                .await?;
         let (stream, to) = connect_to_first_reachable(dialler, &addresses).await?;
         let reset = TcpResetFlag::default();
         let (alpn, is_shared) = match purpose {

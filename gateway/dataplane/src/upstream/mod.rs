@@ -29,7 +29,7 @@ use http::header::{EXPECT, HOST, TRAILER, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode, Version};
 use http_body::Body as _;
-pub(crate) use origin::HopClientState;
+pub(crate) use origin::ProxiedClientState;
 use retry::{AttemptCounts, AttemptOutcome, RetryRules};
 use tokio::time::{Instant, timeout_at};
 
@@ -59,7 +59,7 @@ pub(crate) struct UpstreamCall<'a> {
     pub(crate) interim: Option<&'a InterimResponseQueue>,
     /// The state of the client's connection, which is present only in a mesh hop. A hop preserves
     /// the request's HTTP version and its hop-by-hop headers.
-    pub(crate) origin: Option<&'a Arc<HopClientState>>,
+    pub(crate) origin: Option<&'a Arc<ProxiedClientState>>,
     /// Whether the client of a mesh hop has chosen this upstream itself by connecting to it, so
     /// that no route was involved.
     pub(crate) is_unrouted: bool,
@@ -122,7 +122,7 @@ pub(crate) async fn fetch_whole_response(
 pub(crate) async fn ensure_http2_connection(
     upstream: &Upstream,
     dialler: &Dialler,
-    origin: &Arc<HopClientState>,
+    origin: &Arc<ProxiedClientState>,
 ) -> io::Result<()> {
     let (mut head, ()) = Request::new(()).into_parts();
     head.version = Version::HTTP_2;
@@ -206,7 +206,7 @@ impl<'a> UpstreamCall<'a> {
             None => None,
         };
         if let Some(budget) = self.rules.budget {
-            budget.credit_request();
+            budget.add_request_to_retry_budget();
         }
         let started = Instant::now();
         let endpoints = &self.upstream.endpoints;
@@ -240,24 +240,25 @@ impl<'a> UpstreamCall<'a> {
                 .as_ref()
                 .filter(|_| outcome == AttemptOutcome::Refused || self.retries_grpc());
             let copy = copy.or_else(|| recorded?.get().cloned());
-            let is_final = self.is_tied_to_client()
+            let is_final = self.is_connection_reserved_for_client()
                 && outcome == AttemptOutcome::Unreachable { timed_out: false };
             let retry_body = unsent.or_else(|| copy.map(Body::Full)).filter(|_| !is_final);
             let next_attempt = retry_body.and_then(|body| {
                 // Without a retry rule, a mesh hop repeats a request only if the hop's own
                 // connection pool may have caused the failure.
-                let is_tied = self.origin.is_some_and(|origin| origin.is_tied(false));
+                let is_tied =
+                    self.origin.is_some_and(|origin| origin.has_own_server_connection(false));
                 let may_be_stale =
                     reused && !is_tied && outcome != AttemptOutcome::Broken { reused: false };
                 let is_idempotent =
                     self.head.method.is_idempotent() && (may_be_stale || self.origin.is_none());
                 let elapsed = || started.elapsed();
                 let pause =
-                    attempts.plan_next_attempt(&self.rules, outcome, is_idempotent, elapsed)?;
+                    attempts.plan_request_retry(&self.rules, outcome, is_idempotent, elapsed)?;
                 Some((body, pause))
             });
             let Some((next_body, pause)) = next_attempt else {
-                chosen.keep_pool_ticket(ticket);
+                chosen.keep_connection_pool_permit(ticket);
                 return result.or_else(|err| self.respond_to_final_failure(err));
             };
             drop(result);
@@ -284,12 +285,13 @@ impl<'a> UpstreamCall<'a> {
         let dialled = self
             .origin
             .and_then(|origin| Some(origin.dedicated_connection.lock().as_ref()?.link.to));
-        let choice = self.choice.preferring_dialled_endpoint(endpoints, dialled);
+        let choice = self.choice.prefer_already_connected_endpoint(endpoints, dialled);
         let origin = self.origin.filter(|_| self.is_unrouted && self.rules.wait.is_none());
         // If no endpoint is ready, fall back to the client's previous endpoint. Without the mesh,
         // an open connection would also remain with its pod when that pod becomes unready.
         let unready = || {
-            let last = endpoints.find_unready_by_token(origin?.last_endpoint.load(Relaxed))?;
+            let last =
+                endpoints.find_unready_endpoint_by_hash(origin?.last_endpoint.load(Relaxed))?;
             balance::pick_round_robin(&Endpoints::new(vec![last]))
         };
         let Some(chosen) = choice.pick_endpoint(endpoints, self.dialler, failed).or_else(unready)
@@ -459,7 +461,7 @@ impl<'a> UpstreamCall<'a> {
         {
             let is_excused = ejection.only_gateway_errors
                 && matches!(outcome, AttemptOutcome::Status(..502 | 505..));
-            endpoint.record_result(
+            endpoint.record_success_or_failure(
                 ejection,
                 self.dialler,
                 TrafficKind::Request,
@@ -476,7 +478,7 @@ impl<'a> UpstreamCall<'a> {
         &self,
         failure: AttemptFailure,
     ) -> Result<Response<Body>, RequestRefusal> {
-        let loss = self.origin.and(failure.response_loss());
+        let loss = self.origin.and(failure.why_response_is_missing());
         let reason = match failure {
             AttemptFailure::Reset(reason) if self.passes_resets => reason,
             AttemptFailure::Refused(_) if self.passes_resets => Reason::REFUSED_STREAM,
@@ -530,7 +532,7 @@ impl AttemptFailure {
         }
     }
 
-    fn response_loss(&self) -> Option<NoResponseReason> {
+    fn why_response_is_missing(&self) -> Option<NoResponseReason> {
         match self {
             // The backend's certificate or protocol is wrong, which does not count as a failed
             // connection.

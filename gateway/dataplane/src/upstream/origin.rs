@@ -18,7 +18,7 @@ use crate::socket::TcpResetFlag;
 /// The state of a client's connection to a mesh hop. A change of the flags does not have to wake
 /// any task, because in HTTP/1 the same task reads from the client and forwards the request.
 #[derive(Default)]
-pub(crate) struct HopClientState {
+pub(crate) struct ProxiedClientState {
     /// Whether the client has connected to one specific server, so that no other endpoint can
     /// replace that server.
     pub(crate) is_direct: bool,
@@ -45,7 +45,7 @@ pub(crate) struct HopClientState {
     pub(crate) last_endpoint: AtomicU64,
 }
 
-impl HopClientState {
+impl ProxiedClientState {
     pub(crate) fn new(is_direct: bool, closing: CancellationToken) -> Self {
         Self { is_direct, closing, ..Self::default() }
     }
@@ -55,13 +55,13 @@ impl HopClientState {
     ///
     /// An HTTP/1 trunk is never tied. It outlives the connections to the server, each of which may
     /// close after one request.
-    pub(crate) fn is_tied(&self, is_http2: bool) -> bool {
+    pub(crate) fn has_own_server_connection(&self, is_http2: bool) -> bool {
         self.is_direct && (is_http2 || !self.is_trunk.load(Relaxed))
     }
 
     /// Forwards a reset from the client: its HTTP/1 connections to the server will send a TCP reset
     /// when they are closed.
-    pub(crate) fn forward_reset(&self) {
+    pub(crate) fn reset_server_connections_on_close(&self) {
         self.in_flight.lock().iter().for_each(TcpResetFlag::reset_on_drop);
         self.dedicated_connection
             .lock()

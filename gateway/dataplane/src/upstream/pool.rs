@@ -63,7 +63,7 @@ struct Pool {
     /// that were closed for their age in that period.
     turns: HashMap<Address, (Instant, u8), foldhash::fast::RandomState>,
     last_change: Option<Instant>,
-    /// Wakes the task that runs `run_sweeper` when the pool changes.
+    /// Wakes the task that runs `run_connection_pool_cleanup` when the pool changes.
     changed: Rc<Notify>,
 }
 
@@ -97,7 +97,7 @@ pub(super) fn take_connection(key: &PoolKey) -> Option<Connection> {
         let list = pool.connections.get_mut(key)?;
         let cx = &mut Context::from_waker(Waker::noop());
         let mut is_usable = |connection: &mut Connection| {
-            connection.is_open(cx) && connection.link().is_current(&key.dialler)
+            connection.is_open(cx) && connection.connection_info().is_current(&key.dialler)
         };
         if !key.http2 {
             return std::iter::from_fn(|| list.pop())
@@ -116,7 +116,7 @@ pub(super) fn take_connection(key: &PoolKey) -> Option<Connection> {
 
 /// Records that an HTTP/2 connection is being opened, so that a burst of requests opens only one
 /// connection. The other requests wait until the returned guard is dropped.
-pub(super) fn announce_opening(key: &PoolKey) -> DropGuard {
+pub(super) fn mark_http2_connection_as_opening(key: &PoolKey) -> DropGuard {
     let opened = CancellationToken::new();
     edit_pool_and_wake_sweeper(|pool, _| _ = pool.opening.insert(key.clone(), opened.clone()));
     opened.drop_guard()
@@ -124,7 +124,7 @@ pub(super) fn announce_opening(key: &PoolKey) -> DropGuard {
 
 /// Waits for an HTTP/2 connection that another request is opening, and returns it if it has room
 /// for another stream. Returns `None` if no such connection becomes available in time.
-pub(super) async fn take_when_open(key: &PoolKey) -> Option<Connection> {
+pub(super) async fn wait_for_opening_http2_connection(key: &PoolKey) -> Option<Connection> {
     let waiting = async {
         loop {
             let opening = POOL.with_borrow(|pool| pool.opening.get(key).cloned());
@@ -175,7 +175,7 @@ pub(crate) fn remove_connections_of(dialler: &Dialler) {
 
 /// Removes closed and expired connections from this thread's pool, and never returns. A sweep runs
 /// when the pool changes, when a connection closes, or when an entry expires.
-pub(crate) async fn run_sweeper() {
+pub(crate) async fn run_connection_pool_cleanup() {
     let changed = POOL.with_borrow(|pool| pool.changed.clone());
     loop {
         let next_expiry = POOL.with_borrow_mut(|pool| pool.remove_expired(Instant::now()));
@@ -233,7 +233,7 @@ impl PooledConnection {
             {
                 HOP_IDLE_TIMEOUT
             }
-            Connection::Http2(shared) if shared.is_tied() => return None,
+            Connection::Http2(shared) if shared.is_reserved_for_open_client() => return None,
             _ => IDLE_TIMEOUT,
         };
         Some(after(self.last_use, limit))
@@ -241,7 +241,7 @@ impl PooledConnection {
 }
 
 impl Connection {
-    pub(super) fn link(&self) -> ConnectionInfo {
+    pub(super) fn connection_info(&self) -> ConnectionInfo {
         match self {
             Self::Http1(connection) => connection.link,
             Self::Http2(connection) => connection.link,

@@ -19,7 +19,7 @@ thread_local! {
 
 /// Resolves `address` to at least one socket address, with IPv4 addresses first. Fails with
 /// `PermissionDenied` if the backend address check rejects all addresses.
-pub(crate) async fn resolve_and_check(
+pub(crate) async fn resolve_and_check_backend_address(
     address: &Address,
     fence: Option<&Fence>,
 ) -> io::Result<Vec<SocketAddr>> {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::table::per_client::PerClient;
 use crate::table::traffic::Failover;
-use crate::table::{Dialler, Retry, RetryDebt};
+use crate::table::{Dialler, Retry, RetryBudgetUsage};
 
 /// The default number of additional endpoints that a request tries if it cannot connect.
 const FAILOVERS: u32 = 3;
@@ -63,7 +63,7 @@ pub(crate) struct RetryRules<'a> {
 pub(crate) struct RetryBudget<'a> {
     /// The allowed retries as a percentage of the requests, or `None` for the default budget.
     pub(crate) percent: Option<u32>,
-    pub(crate) debts: &'a PerClient<RetryDebt>,
+    pub(crate) debts: &'a PerClient<RetryBudgetUsage>,
     pub(crate) client: &'a Dialler,
 }
 
@@ -89,7 +89,7 @@ impl RetryRules<'_> {
 
 impl AttemptCounts {
     /// Returns the pause before the next attempt, or `None` if `outcome` is final.
-    pub(super) fn plan_next_attempt(
+    pub(super) fn plan_request_retry(
         &mut self,
         rules: &RetryRules<'_>,
         outcome: AttemptOutcome,
@@ -101,7 +101,8 @@ impl AttemptCounts {
         self.breaks += u32::from(is_broken);
         let repeats_by_default =
             is_broken && is_idempotent && rules.retry.is_none() && rules.failover.is_none();
-        let in_budget = || rules.budget.is_none_or(|budget| budget.try_take_retry(Instant::now()));
+        let in_budget =
+            || rules.budget.is_none_or(|budget| budget.try_spend_budget_on_retry(Instant::now()));
         let fails_over = match rules.failover.filter(|_| rules.retry.is_none()) {
             _ if outcome == AttemptOutcome::Refused => {
                 try_count_attempt(&mut self.refusals, MAX_REFUSALS)
@@ -150,13 +151,13 @@ impl AttemptCounts {
 
 impl RetryBudget<'_> {
     /// Counts one request, which earns a fraction of a retry.
-    pub(super) fn credit_request(self) {
+    pub(super) fn add_request_to_retry_budget(self) {
         let debt = &mut self.debts.lock_for_client(self.client).hundredths;
         *debt = debt.saturating_sub(self.percent.unwrap_or(DEFAULT_PERCENT));
     }
 
     /// Takes one retry from the budget. Returns `false` if the budget is used up.
-    fn try_take_retry(self, now: Instant) -> bool {
+    fn try_spend_budget_on_retry(self, now: Instant) -> bool {
         let mut debt = self.debts.lock_for_client(self.client);
         if debt.hundredths + 100 <= RESERVE * 100 {
             debt.hundredths += 100;
@@ -205,7 +206,7 @@ mod tests {
     fn count_attempts(rules: &RetryRules<'_>, outcome: AttemptOutcome, is_idempotent: bool) -> u64 {
         let mut used = AttemptCounts::default();
         let is_last = |count: &u64| {
-            used.plan_next_attempt(rules, outcome, is_idempotent, || Duration::from_secs(*count))
+            used.plan_request_retry(rules, outcome, is_idempotent, || Duration::from_secs(*count))
                 .is_none()
         };
         (1..100).find(is_last).unwrap()
@@ -257,7 +258,7 @@ mod tests {
         let rules =
             RetryRules { retry: Some(&retry), budget: Some(budget), ..RetryRules::default() };
         let retries = (0..=1000).map(|_| {
-            budget.credit_request();
+            budget.add_request_to_retry_budget();
             count_attempts(&rules, TimedOut, true) - 1
         });
         assert_eq!(retries.sum::<u64>(), 210);
@@ -269,9 +270,9 @@ mod tests {
         let start = Instant::now();
         let budget = RetryBudget { percent: None, debts: &debts, client: Dialler::PROCESS };
         let granted = [(0, 0), (1, 0), (1, 10), (3600, 0)].map(|(seconds, requests)| {
-            (0..requests).for_each(|_| budget.credit_request());
+            (0..requests).for_each(|_| budget.add_request_to_retry_budget());
             (0..1000)
-                .filter(|_| budget.try_take_retry(start + Duration::from_secs(seconds)))
+                .filter(|_| budget.try_spend_budget_on_retry(start + Duration::from_secs(seconds)))
                 .count()
         });
         assert_eq!(granted, [110, 10, 2, 100]);

@@ -67,10 +67,15 @@ pub(crate) async fn connect_to_upstream(
         )
         .await;
         if let Some(ejection) = choice.ejection {
-            chosen.record_result(ejection, dialler, TrafficKind::Stream, opened.is_err());
+            chosen.record_success_or_failure(
+                ejection,
+                dialler,
+                TrafficKind::Stream,
+                opened.is_err(),
+            );
         }
         if opened.is_ok() {
-            chosen.keep_pool_ticket(ticket);
+            chosen.keep_connection_pool_permit(ticket);
             return opened;
         }
         error = opened.err();

@@ -17,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::admission::ConnectionPermit;
-use super::hop::HopSession;
-use super::linger::LingeringStream;
+use super::hop::MeshClientSession;
+use super::linger::DrainOnCloseStream;
 use super::{ConnectionConfig, PortRx, SocketRole, http1, http2};
 use crate::message::RequestRefusal;
 use crate::server::{Peer, StateSharedByWorkers};
@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     pub(super) role: SocketRole,
     /// The connection's state in the mesh proxy. It is set when the destination is known, and is
     /// always `None` in the gateway.
-    pub(super) hop_session: Option<Arc<HopSession>>,
+    pub(super) hop_session: Option<Arc<MeshClientSession>>,
     permit: ConnectionPermit,
     open_requests: AtomicU32,
     waiting_requests: AtomicU32,
@@ -132,7 +132,7 @@ impl Connection {
 
     /// Returns the extra state that the mesh proxy keeps for this connection, such as its
     /// destination. Returns `None` for a connection of the gateway.
-    pub(crate) fn mesh_proxy_session(&self) -> Option<&HopSession> {
+    pub(crate) fn mesh_proxy_session(&self) -> Option<&MeshClientSession> {
         self.hop_session.as_deref()
     }
 
@@ -202,7 +202,7 @@ impl Connection {
             detected = http2::detect_http2(&mut io, &mut early) => detected,
             _ = &mut watchdog => return,
         };
-        let io = LingeringStream::new(io, early.into(), this.clone());
+        let io = DrainOnCloseStream::new(io, early.into(), this.clone());
         let mut serving = match detected {
             Ok(true) => http2::serve_http2(&this, io).map(drop).boxed(),
             Ok(false) => http1::serve_http1(&this, io).boxed(),

@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// `secret`.
 ///
 /// Also returns a future, which offers the socket to later gateways until the future is dropped.
-pub(super) fn bind_or_take_over(
+pub(super) fn bind_or_take_over_socket(
     secret: Option<&str>,
     (address, is_udp): (SocketAddr, bool),
     bind: impl Fn() -> io::Result<Socket>,
@@ -45,7 +45,7 @@ pub(super) fn bind_or_take_over(
         format!("skiff-gateway/{:.32x}", Sha256::digest(format!("{secret} {address} {is_udp}")));
     let (socket, listener) = match bind() {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            match receive_offered_socket(&name) {
+            match receive_socket_from_old_gateway(&name) {
                 Ok((socket, listener)) => (socket, Ok(listener)),
                 // The other gateway may have stopped just now and freed the port, so try to bind again.
                 Err(_) => (bind()?, listen_on_abstract_socket(&name)),
@@ -55,7 +55,7 @@ pub(super) fn bind_or_take_over(
     };
     let copy = socket.try_clone()?;
     let offering = async move {
-        if let Err(error) = async { offer_socket(&copy, listener?).await }.await {
+        if let Err(error) = async { offer_socket_to_new_gateways(&copy, listener?).await }.await {
             tracing::warn!(%address, %error, "cannot offer this port to the next gateway, so that gateway cannot take the \
                  port over");
         }
@@ -68,7 +68,7 @@ fn listen_on_abstract_socket(name: &str) -> io::Result<UnixListener> {
     UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(name)?)
 }
 
-async fn offer_socket(socket: &Socket, listener: UnixListener) -> io::Result<()> {
+async fn offer_socket_to_new_gateways(socket: &Socket, listener: UnixListener) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let listener = tokio::net::UnixListener::from_std(listener)?;
     loop {
@@ -85,7 +85,7 @@ async fn offer_socket(socket: &Socket, listener: UnixListener) -> io::Result<()>
     }
 }
 
-fn receive_offered_socket(name: &str) -> io::Result<(Socket, UnixListener)> {
+fn receive_socket_from_old_gateway(name: &str) -> io::Result<(Socket, UnixListener)> {
     let stream = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
@@ -130,11 +130,15 @@ mod tests {
         let first = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = first.local_addr().unwrap();
         let open = |secret| {
-            bind_or_take_over(secret, (address, false), || Ok(TcpListener::bind(address)?.into()))
+            bind_or_take_over_socket(secret, (address, false), || {
+                Ok(TcpListener::bind(address)?.into())
+            })
         };
         let (mut socket, offering) =
-            bind_or_take_over(Some("ours"), (address, false), || Ok(first.try_clone()?.into()))
-                .unwrap();
+            bind_or_take_over_socket(Some("ours"), (address, false), || {
+                Ok(first.try_clone()?.into())
+            })
+            .unwrap();
         drop(first);
         // Send signals that interrupt this thread while it waits to receive the first offered
         // socket.

@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::linger::LingeringStream;
+use super::linger::DrainOnCloseStream;
 use super::request_lines::RequestLineScanner;
 use super::{ActiveRequest, Connection};
 use crate::message::body::{Body, BodyLimits};
@@ -27,7 +27,7 @@ use crate::socket::{Polled, read_from_memory};
 /// queued for a slow client.
 const MAX_BUFFER_BYTES: usize = 128 << 10;
 
-pub(super) async fn serve_http1(connection: &Arc<Connection>, io: LingeringStream) {
+pub(super) async fn serve_http1(connection: &Arc<Connection>, io: DrainOnCloseStream) {
     let interim = &Arc::new(InterimResponseQueue::default());
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
         let active_request = ActiveRequest::new(connection.clone());
@@ -71,7 +71,7 @@ pub(super) async fn serve_http1(connection: &Arc<Connection>, io: LingeringStrea
 /// The stream between a client and hyper. It masks the bytes in request lines that hyper would
 /// reject, and writes interim responses.
 struct ClientStream {
-    io: LingeringStream,
+    io: DrainOnCloseStream,
     lines: RequestLineScanner,
     /// The input that was already masked, but that hyper has not read yet.
     masked: Bytes,
@@ -102,7 +102,7 @@ impl AsyncRead for ClientStream {
         if self.masked.is_empty() {
             let start = buffer.filled().len();
             ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
-            let Some(masked) = self.lines.mask_request_lines(&buffer.filled()[start..]) else {
+            let Some(masked) = self.lines.escape_request_lines(&buffer.filled()[start..]) else {
                 return Poll::Ready(Ok(()));
             };
             buffer.set_filled(start);

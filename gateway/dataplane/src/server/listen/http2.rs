@@ -19,7 +19,7 @@ use http_body::Body as _;
 use skiff_panics::{Work, guard};
 use tokio::io::AsyncReadExt;
 
-use super::linger::LingeringStream;
+use super::linger::DrainOnCloseStream;
 use super::{ActiveRequest, Connection};
 use crate::message::body::{Body, BodyLimits};
 use crate::message::http2::{BodySender, Http2Body};
@@ -50,7 +50,7 @@ pub(super) async fn detect_http2(io: &mut Box<dyn Io>, read: &mut Vec<u8>) -> io
 
 pub(super) async fn serve_http2(
     connection: &Arc<Connection>,
-    io: LingeringStream,
+    io: DrainOnCloseStream,
 ) -> Result<(), h2::Error> {
     let max_streams =
         if connection.mesh_proxy_session().is_some() { MAX_HOP_STREAMS } else { MAX_STREAMS };
@@ -145,7 +145,7 @@ async fn serve_stream(
     if let Some(reason) = head
         .extensions
         .get()
-        .and_then(|loss| reset_code_for_lost_server(&connection, *loss, is_grpc))
+        .and_then(|loss| choose_reset_code_for_server_failure(&connection, *loss, is_grpc))
     {
         client.send_reset(reason);
         return Ok(());
@@ -172,14 +172,14 @@ async fn serve_stream(
 ///
 /// If the request reached no server, this function also closes the connection, so that the client
 /// resolves the server's name again.
-fn reset_code_for_lost_server(
+fn choose_reset_code_for_server_failure(
     connection: &Connection,
     loss: NoResponseReason,
     is_grpc: bool,
 ) -> Option<Reason> {
     connection
         .mesh_proxy_session()
-        .filter(|session| session.passes_on_server_failures(&connection.peer))?;
+        .filter(|session| session.disconnects_client_on_server_failure(&connection.peer))?;
     match loss {
         NoResponseReason::Unsent => {
             connection.close();

@@ -27,7 +27,7 @@ const HOP_LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A stream whose shutdown reads and discards input until the client closes the connection or a
 /// timeout expires.
-pub(super) struct LingeringStream {
+pub(super) struct DrainOnCloseStream {
     io: Pin<Box<dyn Io>>,
     /// The bytes that were read to detect the protocol. The next reads return them again.
     early: Bytes,
@@ -35,13 +35,13 @@ pub(super) struct LingeringStream {
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl LingeringStream {
+impl DrainOnCloseStream {
     pub(super) fn new(io: Box<dyn Io>, early: Bytes, connection: Arc<Connection>) -> Self {
         Self { io: Box::into_pin(io), early, connection, deadline: None }
     }
 }
 
-impl AsyncWrite for LingeringStream {
+impl AsyncWrite for DrainOnCloseStream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
         let Self { io, connection, deadline, .. } = self.get_mut();
         if deadline.is_none() {
@@ -86,7 +86,7 @@ impl AsyncWrite for LingeringStream {
     }
 }
 
-impl AsyncRead for LingeringStream {
+impl AsyncRead for DrainOnCloseStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

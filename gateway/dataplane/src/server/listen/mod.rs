@@ -29,7 +29,7 @@ use futures::FutureExt;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use hop::fuzzing as hop_fuzzing;
 pub use hop::{Hop, Side};
-pub(super) use hop::{HopListener, InFlightTraffic};
+pub(super) use hop::{InFlightTraffic, MeshProxyListener};
 pub(super) use role::ConnectionConfig;
 use role::SocketRole;
 use skiff_panics::{Work, guard};
@@ -127,7 +127,7 @@ impl ListeningSockets {
         &self,
         shared: &Arc<StateSharedByWorkers>,
         socket: socket2::Socket,
-        listener: HopListener,
+        listener: MeshProxyListener,
     ) -> io::Result<Serving> {
         let _runtime = shared.workers[0].enter();
         socket.set_nonblocking(true)?;
@@ -152,7 +152,7 @@ pub(super) fn open_admin_port(
     let _runtime = shared.workers[0].enter();
     let secret = shared.options.handover_secret.as_deref();
     let (socket, offering) =
-        handover::bind_or_take_over(secret, (bind, false), || listen_tcp(bind))?;
+        handover::bind_or_take_over_socket(secret, (bind, false), || listen_tcp(bind))?;
     let listener = register_with_runtime(socket)?;
     let address = listener.get_ref().local_addr()?;
     tokio::spawn(
@@ -183,7 +183,7 @@ fn open_listening_socket(
     let SocketKey { bind, udp, .. } = socket_key(socket);
     let secret = shared.options.handover_secret.as_deref();
     let bind_anew = || if udp { bind_udp(bind) } else { listen_tcp(bind) };
-    let (socket, offering) = handover::bind_or_take_over(secret, (bind, udp), bind_anew)?;
+    let (socket, offering) = handover::bind_or_take_over_socket(secret, (bind, udp), bind_anew)?;
     let (address, serve) = if udp {
         let udp = std::net::UdpSocket::from(socket);
         (

@@ -40,7 +40,7 @@ enum LineKind {
 impl RequestLineScanner {
     /// Scans the next bytes of the stream. Returns a masked copy of `input`, or `None` if no byte
     /// needs a mask.
-    pub(super) fn mask_request_lines(&mut self, input: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn escape_request_lines(&mut self, input: &[u8]) -> Option<Vec<u8>> {
         let mut output = Vec::new();
         let mut copied = 0;
         let mut start = 0;
@@ -148,7 +148,7 @@ mod tests {
                 let mut lines = RequestLineScanner::default();
                 let pieces = stream.as_bytes().chunks(size);
                 let output = pieces.flat_map(|piece| {
-                    lines.mask_request_lines(piece).unwrap_or_else(|| piece.to_vec())
+                    lines.escape_request_lines(piece).unwrap_or_else(|| piece.to_vec())
                 });
                 let output = String::from_utf8(output.collect()).unwrap();
                 assert_eq!(output, stream.replace('<', "\u{10FE3C}"), "{size}");

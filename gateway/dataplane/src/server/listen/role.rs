@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use super::{HopListener, PortRx};
+use super::{MeshProxyListener, PortRx};
 use crate::request::Peer;
 use crate::table::{Destination, Port};
 
 #[derive(Clone)]
 pub(super) enum SocketRole {
     Traffic(PortRx),
-    Hop(HopListener),
+    Hop(MeshProxyListener),
     Admin,
 }
 

@@ -158,7 +158,11 @@ async fn forward_stream(connection: &Connection, client: TunnelEnd) -> Option<()
     let backend =
         Box::pin(connect_to_backend(&route, connection.client(), &connection.dialler())).await;
     let status = if backend.is_some() { StatusCode::OK } else { StatusCode::BAD_GATEWAY };
-    connection.shared.metrics.record_for_source(&route.source, status, started.elapsed());
+    connection.shared.metrics.count_request_for_route_object(
+        &route.source,
+        status,
+        started.elapsed(),
+    );
     let is_still_valid = |new: Arc<StreamRoute>| {
         tunnel::connection_survives_route_change(
             (&route.source, &route.backends),
@@ -213,7 +217,7 @@ async fn connect_to_backend(
     client: IpAddr,
     dialler: &Dialler,
 ) -> Option<Box<dyn Io>> {
-    let upstream = balance::by_weight(&route.backends)?.upstream.as_ref().ok()?;
+    let upstream = balance::pick_backend_by_weight(&route.backends)?.upstream.as_ref().ok()?;
     let opened =
         upstream::stream::connect_to_upstream(upstream, &[], client, dialler, &mut None).await;
     opened

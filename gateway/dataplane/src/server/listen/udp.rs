@@ -66,7 +66,7 @@ pub(super) async fn serve_udp_socket(
             continue;
         }
         let needs_new_flow = flows.get(&client).is_none_or(|(target, datagram_tx)| {
-            datagram_tx.is_closed() || !route_has_target(route, target)
+            datagram_tx.is_closed() || !route_still_has_endpoint(route, target)
         });
         if needs_new_flow {
             flows.remove(&client);
@@ -77,7 +77,11 @@ pub(super) async fn serve_udp_socket(
             let Some(permit) = shared.connection_limiter.try_admit(client.ip(), false) else {
                 continue;
             };
-            shared.metrics.record_for_source(&route.source, http::StatusCode::OK, Duration::ZERO);
+            shared.metrics.count_request_for_route_object(
+                &route.source,
+                http::StatusCode::OK,
+                Duration::ZERO,
+            );
             // The queue has room for the datagrams that this task reads before it yields to other
             // tasks. If the queue is full, datagrams are dropped.
             let (datagram_tx, datagram_rx) = mpsc::channel(128);
@@ -95,14 +99,14 @@ pub(super) async fn serve_udp_socket(
 }
 
 fn choose_endpoint(route: &StreamRoute) -> Option<(Address, Option<Fence>)> {
-    let upstream = balance::by_weight(&route.backends)?.upstream.as_ref().ok()?;
+    let upstream = balance::pick_backend_by_weight(&route.backends)?.upstream.as_ref().ok()?;
     Some((
         balance::pick_round_robin(&upstream.endpoints)?.address.clone(),
         upstream.endpoints.fence().cloned(),
     ))
 }
 
-fn route_has_target(route: &StreamRoute, (address, fence_id): &FlowTarget) -> bool {
+fn route_still_has_endpoint(route: &StreamRoute, (address, fence_id): &FlowTarget) -> bool {
     let mut upstreams = route.backends.iter().flat_map(|backend| &backend.upstream);
     upstreams.any(|upstream| {
         upstream.endpoints.fence().map(Fence::id) == *fence_id
@@ -117,7 +121,7 @@ async fn relay_flow(
     fence: Option<Fence>,
     mut datagram_rx: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
-    let address = resolve::resolve_and_check(&address, fence.as_ref()).await?[0];
+    let address = resolve::resolve_and_check_backend_address(&address, fence.as_ref()).await?[0];
     let unspecified: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let backend_socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).await?;
@@ -151,7 +155,8 @@ mod tests {
         let upstream = Ok(Upstream { endpoints, ..Upstream::default() });
         let backends = vec![Backend { weight: 1, upstream, filters: Vec::new() }];
         let route = StreamRoute { backends, ..StreamRoute::default() };
-        let lasts = |rights| route_has_target(&route, &(address.clone(), Some(fence(rights).id())));
+        let lasts =
+            |rights| route_still_has_endpoint(&route, &(address.clone(), Some(fence(rights).id())));
         assert_eq!(["new", "old"].map(lasts), [true, false]);
     }
 }

@@ -10,7 +10,7 @@ use http::StatusCode;
 
 use super::text::{is_set_after_routing, is_set_during_routing};
 use super::{
-    BlockSettings, CapturingRegex, Context, Directive, IfCondition, LocationMatch,
+    CapturingRegex, Context, Directive, IfCondition, LocationMatch, NginxBlockSettings,
     RewriteDirective, RewriteFlag, RoutingStep, Snippet, Text,
 };
 use crate::message::truncated_sha256;
@@ -46,7 +46,7 @@ impl Compiler {
         let directives = Directive::parse(text);
         let mut snippet = self.compile(directives.as_deref().unwrap_or_default(), context);
         if let Err(error) = directives {
-            self.reject_block_requests(&mut snippet, error);
+            self.make_snippet_reject_requests(&mut snippet, error);
         }
         Snippet { id: Some(truncated_sha256(text.as_bytes())), ..snippet }
     }
@@ -70,13 +70,17 @@ impl Compiler {
 
     fn compile_block(&mut self, directives: &[Directive], depth: u8, is_top: bool) -> Snippet {
         let mut snippet = Snippet::default();
-        let mut lines = BlockSettings { depth, ..BlockSettings::default() };
+        let mut lines = NginxBlockSettings { depth, ..NginxBlockSettings::default() };
         let mut limit_except_steps = Vec::new();
-        for directive in directives.iter().filter(|directive| !directive.is_needless()) {
+        for directive in directives.iter().filter(|directive| !directive.can_be_ignored_silently())
+        {
             let words = directive.words();
             let outcome = match (&words[..], &directive.block) {
                 (["location", name], Some(_)) if name.starts_with('@') => {
-                    self.report_ignored(&words, "Skiff never routes requests to a named location");
+                    self.report_ignored_directive(
+                        &words,
+                        "Skiff never routes requests to a named location",
+                    );
                     Ok(())
                 }
                 (["location", place @ ..], Some(inner)) if is_top => {
@@ -105,9 +109,9 @@ impl Compiler {
             match outcome {
                 Err(error) if directive.may_guard() => {
                     let message = describe_problem(&words, &error.message);
-                    self.reject_block_requests(&mut snippet, message);
+                    self.make_snippet_reject_requests(&mut snippet, message);
                 }
-                Err(error) => self.report_ignored(&words, &error.message),
+                Err(error) => self.report_ignored_directive(&words, &error.message),
                 Ok(()) => {}
             }
         }
@@ -166,7 +170,7 @@ impl Compiler {
             ["limit_except", methods @ ..] => {
                 let methods = methods.join("|").to_uppercase().replace("GET", "GET|HEAD");
                 let test = IfCondition::IsAmong(methods.split('|').map(str::to_owned).collect());
-                Ok((self.parse_step_argument("$request_method")?, test, true))
+                Ok((self.parse_routing_directive_argument("$request_method")?, test, true))
             }
             _ => return Err("Skiff does not support this directive or its arguments".into()),
         };
@@ -179,7 +183,7 @@ impl Compiler {
             })),
             Err(error) if inner.iter().any(Directive::may_guard) => Err(error),
             Err(error) => {
-                self.report_ignored(words, &error.message);
+                self.report_ignored_directive(words, &error.message);
                 Ok(None)
             }
         }
@@ -195,36 +199,43 @@ impl Compiler {
         };
         let test = match (value.starts_with('$'), operator) {
             (true, "") => IfCondition::IsSet,
-            (true, "=" | "!=") => IfCondition::Equals(self.parse_step_argument(other)?),
+            (true, "=" | "!=") => {
+                IfCondition::Equals(self.parse_routing_directive_argument(other)?)
+            }
             (true, "~" | "~*" | "!~" | "!~*") => {
                 IfCondition::Matches(self.compile_regex(other, operator.ends_with('*'))?)
             }
             _ => return Err("the condition is not supported".into()),
         };
-        Ok((self.parse_step_argument(value)?, test, operator.starts_with('!')))
+        Ok((self.parse_routing_directive_argument(value)?, test, operator.starts_with('!')))
     }
 
     fn compile_step(&mut self, words: &[&str]) -> ConfigResult<RoutingStep> {
         Ok(match *words {
             ["set", name, value] => {
                 if name.starts_with("$proxy_") && name.ends_with("upstream_name") {
-                    self.report_ignored(
+                    self.report_ignored_directive(
                         words,
                         "this variable has no effect, because the rules of the Ingress choose \
                          the backend",
                     );
                 }
-                RoutingStep::Set(self.declare_variable(name)?, self.parse_step_argument(value)?)
+                RoutingStep::Set(
+                    self.declare_variable(name)?,
+                    self.parse_routing_directive_argument(value)?,
+                )
             }
             ["rewrite", from, to] => self.compile_rewrite(from, to, "")?,
             ["rewrite", from, to, flag] => self.compile_rewrite(from, to, flag)?,
-            ["return", url] if is_url(url) => {
-                RoutingStep::Return(StatusCode::FOUND, Some(self.parse_step_argument(url)?))
-            }
+            ["return", url] if is_url(url) => RoutingStep::Return(
+                StatusCode::FOUND,
+                Some(self.parse_routing_directive_argument(url)?),
+            ),
             ["return", code] => RoutingStep::Return(parse_status(code)?, None),
-            ["return", code, text] => {
-                RoutingStep::Return(parse_status(code)?, Some(self.parse_step_argument(text)?))
-            }
+            ["return", code, text] => RoutingStep::Return(
+                parse_status(code)?,
+                Some(self.parse_routing_directive_argument(text)?),
+            ),
             ["break"] => RoutingStep::Break,
             _ => return Err("the number of arguments is wrong".into()),
         })
@@ -247,8 +258,8 @@ impl Compiler {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         Ok(RoutingStep::Rewrite(RewriteDirective {
             from: self.compile_regex(from, false)?,
-            path: self.parse_step_argument(path)?,
-            query: self.parse_step_argument(query)?,
+            path: self.parse_routing_directive_argument(path)?,
+            query: self.parse_routing_directive_argument(query)?,
             keeps_query: target == to,
             flag,
         }))
@@ -287,7 +298,7 @@ impl Compiler {
 
     /// Parses an argument of a routing step. It may use only variables that already have a value
     /// during routing.
-    fn parse_step_argument(&self, text: &str) -> ConfigResult<Text> {
+    fn parse_routing_directive_argument(&self, text: &str) -> ConfigResult<Text> {
         Text::parse_with_variables(text, &|name| self.is_known_during_routing(name))
     }
 
@@ -307,16 +318,16 @@ impl Compiler {
     /// be passed on instead.
     pub(super) fn header_value_or_empty(&mut self, text: &str) -> Text {
         self.value(text).unwrap_or_else(|error| {
-            self.report_ignored(&[text], &format!("{error}, so the header is removed"));
+            self.report_ignored_directive(&[text], &format!("{error}, so the header is removed"));
             Text::default()
         })
     }
 
-    pub(super) fn report_ignored(&mut self, words: &[&str], why: &str) {
+    pub(super) fn report_ignored_directive(&mut self, words: &[&str], why: &str) {
         self.notes.push(Note { message: describe_problem(words, why), closes: false });
     }
 
-    fn reject_block_requests(&mut self, snippet: &mut Snippet, message: String) {
+    fn make_snippet_reject_requests(&mut self, snippet: &mut Snippet, message: String) {
         snippet.steps.insert(0, RoutingStep::FailClosed(message.clone()));
         self.notes.push(Note { message, closes: true });
     }

@@ -16,7 +16,7 @@ const ADD_HEADER_STATUSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 
 
 /// The compiled directives of one block, except for its routing steps and nested locations.
 #[derive(Default)]
-pub(crate) struct BlockSettings {
+pub(crate) struct NginxBlockSettings {
     /// The nesting depth of the block: the numeric value of the snippet's `Context`, plus one for
     /// each level of nesting within the snippet.
     pub(crate) depth: u8,
@@ -80,7 +80,7 @@ pub(crate) enum SearchPattern {
     Regex(CapturingRegex),
 }
 
-impl BlockSettings {
+impl NginxBlockSettings {
     pub(super) fn add_directive(
         &mut self,
         compiler: &mut Compiler,
@@ -99,8 +99,8 @@ impl BlockSettings {
                     compiler.header_value_or_empty(value),
                 ));
             }
-            ["proxy_set_header" | "grpc_set_header", _, _] if self.is_server_level() => {
-                compiler.report_ignored(
+            ["proxy_set_header" | "grpc_set_header", _, _] if self.is_outside_location_block() => {
+                compiler.report_ignored_directive(
                     words,
                     "as in ingress-nginx, this directive works only in a location block",
                 );
@@ -113,7 +113,7 @@ impl BlockSettings {
                 )?);
             }
             ["more_set_input_headers" | "more_clear_input_headers", _, ..] => {
-                let edits = parse_headers_more(words, &mut |value| {
+                let edits = parse_header_edit_directive(words, &mut |value| {
                     Ok(compiler.header_value_or_empty(value))
                 })?;
                 for edit in edits {
@@ -126,8 +126,9 @@ impl BlockSettings {
                 }
             }
             ["more_set_headers" | "more_clear_headers", _, ..] => {
-                self.response
-                    .extend(parse_headers_more(words, &mut |value| Ok(compiler.value(value)?))?);
+                self.response.extend(parse_header_edit_directive(words, &mut |value| {
+                    Ok(compiler.value(value)?)
+                })?);
             }
             ["add_header", name, value] | ["add_header", name, value, "always"] => {
                 let statuses =
@@ -167,7 +168,7 @@ impl BlockSettings {
         Ok(())
     }
 
-    pub(super) fn is_server_level(&self) -> bool {
+    pub(super) fn is_outside_location_block(&self) -> bool {
         self.depth < Context::Location as u8
     }
 
@@ -204,7 +205,7 @@ fn new_header_edit(verb: HeaderAction, name: &str, value: Text) -> ConfigResult<
 
 /// Parses a directive of nginx's headers-more module, such as
 /// `more_set_headers -s '404 500' 'Name: value'`.
-fn parse_headers_more(
+fn parse_header_edit_directive(
     words: &[&str],
     parse_value: &mut dyn FnMut(&str) -> ConfigResult<Text>,
 ) -> ConfigResult<Vec<HeaderEdit>> {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 pub use compile::{Compiler, Note};
 use http::StatusCode;
 pub(crate) use lines::{
-    AllowOrDeny, BlockSettings, HeaderAction, HeaderEdit, ReplacementRule, SearchPattern,
+    AllowOrDeny, HeaderAction, HeaderEdit, NginxBlockSettings, ReplacementRule, SearchPattern,
 };
 pub use syntax::Directive;
 pub(crate) use text::CapturingRegex;
@@ -31,7 +31,7 @@ pub struct Snippet {
     /// snippet, and the digest ensures that it runs only once.
     pub(crate) id: Option<u128>,
     pub(crate) steps: Vec<RoutingStep>,
-    pub(crate) lines: Arc<BlockSettings>,
+    pub(crate) lines: Arc<NginxBlockSettings>,
     pub(crate) locations: Vec<(LocationMatch, Snippet)>,
 }
 
@@ -115,11 +115,11 @@ impl Snippet {
             })
     }
 
-    pub(crate) fn has_steps(&self) -> bool {
+    pub(crate) fn has_routing_steps(&self) -> bool {
         !(self.steps.is_empty() && self.locations.is_empty())
     }
 
-    pub(crate) fn is_server_level(&self) -> bool {
-        self.lines.is_server_level()
+    pub(crate) fn is_outside_location_block(&self) -> bool {
+        self.lines.is_outside_location_block()
     }
 }

@@ -40,7 +40,7 @@ impl Text {
     ) -> ConfigResult<Self> {
         let known = |name: &str| Some(name.to_ascii_lowercase()).filter(|name| is_known(name));
         Template::split_at_variables(text, &|name| {
-            known(name).as_deref().map(TemplateVariable::from_snippet_name)
+            known(name).as_deref().map(TemplateVariable::from_nginx_variable_name)
         })
         .map(Self)
     }

@@ -46,16 +46,16 @@ impl Directive {
             [word] if self.block.is_none() => is_listed("allow deny internal auth*", word),
             [name, "off"] if !is_listed("allow deny return proxy_pass_request*", name) => false,
             _ => {
-                !self.is_needless()
+                !self.can_be_ignored_silently()
                     && (!is_listed(NON_BLOCKING_DIRECTIVES, self.name())
-                        || self.may_hide_access_rule())
+                        || self.contains_access_directive_name())
             }
         }
     }
 
     /// Returns whether the directive can be ignored without a warning, because it only tunes nginx,
     /// or requests something that the gateway does anyway.
-    pub(super) fn is_needless(&self) -> bool {
+    pub(super) fn can_be_ignored_silently(&self) -> bool {
         match self.words()[..] {
             ["proxy_pass" | "grpc_pass", url] => url.ends_with("://upstream_balancer"),
             ["proxy_pass_request_headers", "on"]
@@ -66,13 +66,15 @@ impl Directive {
                 .cycle()
                 .zip(names)
                 .all(|(expected, name)| is_listed(expected, name)),
-            _ => is_listed(TUNING_DIRECTIVES, self.name()) && !self.may_hide_access_rule(),
+            _ => {
+                is_listed(TUNING_DIRECTIVES, self.name()) && !self.contains_access_directive_name()
+            }
         }
     }
 
     /// Returns whether one of the directive's words is the name of an access rule. If a semicolon
     /// was forgotten, the next directive becomes arguments of this one.
-    fn may_hide_access_rule(&self) -> bool {
+    fn contains_access_directive_name(&self) -> bool {
         let access_directives =
             "allow deny return rewrite internal if location limit_except auth_*";
         self.words.iter().any(|word| is_listed(access_directives, word))

@@ -14,7 +14,7 @@ use super::{CRYPTO_PROVIDER, Certificate};
 /// Certificates by host name. They are stored in numbered groups, and all certificates of a group
 /// share one private key.
 #[derive(Debug, Default)]
-pub struct Issued(RwLock<BTreeMap<u8, CertificateGroup>>);
+pub struct Issued(RwLock<BTreeMap<u8, CertificatesWithSharedKey>>);
 
 // This type is unwind safe in the released API. The locks of `parking_lot` do not implement these
 // traits, so they are implemented explicitly.
@@ -22,7 +22,7 @@ impl std::panic::UnwindSafe for Issued {}
 impl std::panic::RefUnwindSafe for Issued {}
 
 #[derive(Debug)]
-struct CertificateGroup {
+struct CertificatesWithSharedKey {
     key: Arc<dyn SigningKey>,
     chain: Vec<CertificateDer<'static>>,
     by_host: HashMap<String, Vec<u8>>,
@@ -35,8 +35,11 @@ impl Issued {
     pub fn set(&self, number: u8, key: &[u8], chain: &[u8], by_host: HashMap<String, Vec<u8>>) {
         let key =
             read_key(key).and_then(|key| CRYPTO_PROVIDER.key_provider.load_private_key(key).ok());
-        let group =
-            key.map(|key| CertificateGroup { key, chain: read_certificates(chain), by_host });
+        let group = key.map(|key| CertificatesWithSharedKey {
+            key,
+            chain: read_certificates(chain),
+            by_host,
+        });
         let mut groups = self.0.write();
         groups.remove(&number);
         groups.extend(group.map(|group| (number, group)));

@@ -18,7 +18,7 @@ impl ClientAuthoritiesByHost {
         for (host, route) in routes {
             let settings = route.policies.iter().flat_map(|policy| &policy.traffic);
             for check in settings.flat_map(|traffic| &traffic.access.client_certificate) {
-                let known = issuers.authorities_entry(host);
+                let known = issuers.authorities_for_host_mut(host);
                 if known.iter().all(|authorities| authorities.id != check.authorities.id) {
                     known.push(check.authorities.clone());
                 }
@@ -29,13 +29,13 @@ impl ClientAuthoritiesByHost {
         // hosts.
         if issuers.0.keys().any(|host| host.is_empty() || host.starts_with('.')) {
             for (host, _) in routes {
-                issuers.authorities_entry(host);
+                issuers.authorities_for_host_mut(host);
             }
         }
         issuers
     }
 
-    fn authorities_entry(&mut self, host: &str) -> &mut Vec<Arc<Authorities>> {
+    fn authorities_for_host_mut(&mut self, host: &str) -> &mut Vec<Arc<Authorities>> {
         self.0.entry(host.trim_start_matches('*').into()).or_default()
     }
 }

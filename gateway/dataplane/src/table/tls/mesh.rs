@@ -82,7 +82,7 @@ impl MeshIdentity {
 
     /// Sets the certificate and the trusted CA certificates that future handshakes use.
     pub fn install(&self, certificate: Certificate, roots_pem: &[u8]) -> Result<(), String> {
-        if only_spiffe_id(&certificate.names) != Some(&self.id) {
+        if spiffe_id_from_alt_names(&certificate.names) != Some(&self.id) {
             return Err(format!("the certificate is not issued for {}", self.id));
         }
         *self.keys.0.write() = Some((certificate.key, parse_root_store(roots_pem)?));
@@ -132,10 +132,10 @@ impl MeshIdentity {
 /// Returns the SPIFFE id in a certificate. The id proves nothing unless a TLS handshake has
 /// verified the certificate.
 pub fn spiffe_id(leaf_der: &[u8]) -> Option<String> {
-    only_spiffe_id(&subject_alt_names(leaf_der)).map(str::to_owned)
+    spiffe_id_from_alt_names(&subject_alt_names(leaf_der)).map(str::to_owned)
 }
 
-fn only_spiffe_id(names: &[AltName]) -> Option<&str> {
+fn spiffe_id_from_alt_names(names: &[AltName]) -> Option<&str> {
     match names {
         [AltName::Uri(id)] if id.starts_with("spiffe://") => Some(id),
         _ => None,

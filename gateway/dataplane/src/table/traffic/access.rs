@@ -172,7 +172,7 @@ impl AuthCache {
         // Use each variable only once, which limits the size of a cache key.
         let names = BTreeSet::from_iter(key.variable_names())
             .into_iter()
-            .map(TemplateVariable::from_snippet_name);
+            .map(TemplateVariable::from_nginx_variable_name);
         Self { id: rand::random(), key_variables: names.collect(), lifetimes }
     }
 

@@ -125,7 +125,7 @@ impl BodyTemplate {
             }
             Self::Xml(root, _) => {
                 let mut text = r#"<?xml version="1.0" encoding="utf-8"?>"#.to_owned();
-                root.write_element(&mut values, &mut text)?;
+                root.write_xml_element(&mut values, &mut text)?;
                 if !text.chars().all(xml::is_valid_xml_char) {
                     return Err("a value has a character that XML cannot hold".into());
                 }
@@ -255,7 +255,7 @@ impl XmlTemplateElement {
         values: &mut RenderContext<'a>,
         out: &mut String,
     ) -> Result<(), MalformedMessage> {
-        let Some(path) = self.each.as_deref() else { return self.write_element(values, out) };
+        let Some(path) = self.each.as_deref() else { return self.write_xml_element(values, out) };
         let items: &[Value] = match values.body_field(path) {
             Value::Null => &[],
             Value::Array(items) => items,
@@ -263,13 +263,13 @@ impl XmlTemplateElement {
         };
         for item in items {
             values.scopes.push((path, item));
-            self.write_element(values, out)?;
+            self.write_xml_element(values, out)?;
             values.scopes.pop();
         }
         Ok(())
     }
 
-    fn write_element<'a>(
+    fn write_xml_element<'a>(
         &'a self,
         values: &mut RenderContext<'a>,
         out: &mut String,

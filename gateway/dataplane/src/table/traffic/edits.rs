@@ -71,7 +71,7 @@ impl Edits {
 }
 
 impl Route {
-    pub(crate) fn edit_settings(&self) -> impl Iterator<Item = &Edits> {
+    pub(crate) fn edits_from_policies(&self) -> impl Iterator<Item = &Edits> {
         self.policies.iter().filter_map(|policy| Some(&policy.traffic.as_ref()?.edits))
     }
 }

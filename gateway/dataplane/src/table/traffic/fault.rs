@@ -13,7 +13,7 @@ use crate::table::ConfigResult;
 /// independently of each other.
 pub(crate) struct FaultInjection {
     pub(crate) delay: Option<InjectedDelay>,
-    pub(crate) abort: Option<InjectedAbort>,
+    pub(crate) abort: Option<InjectedErrorResponse>,
 }
 
 pub(crate) struct InjectedDelay {
@@ -21,7 +21,7 @@ pub(crate) struct InjectedDelay {
     pub(crate) percent: f64,
 }
 
-pub(crate) struct InjectedAbort {
+pub(crate) struct InjectedErrorResponse {
     pub(crate) status: StatusCode,
     /// The status code for gRPC clients. If it is `None`, the code is derived from the HTTP status.
     pub(crate) grpc_status: Option<u16>,
@@ -40,11 +40,11 @@ impl FaultInjection {
 fn parse_delay(spec: &Value) -> ConfigResult<InjectedDelay> {
     Ok(InjectedDelay {
         duration: parse_duration(&spec["duration"])?,
-        percent: percent_or_all(spec),
+        percent: parse_affected_request_percent(spec),
     })
 }
 
-fn parse_abort(spec: &Value) -> ConfigResult<InjectedAbort> {
+fn parse_abort(spec: &Value) -> ConfigResult<InjectedErrorResponse> {
     let code = |name: &str| u16::try_from(spec[name].as_u64()?).ok();
     let grpc_status = code("grpcStatus");
     let status = match code("status") {
@@ -54,9 +54,9 @@ fn parse_abort(spec: &Value) -> ConfigResult<InjectedAbort> {
             .or(Some(StatusCode::SERVICE_UNAVAILABLE)),
     };
     let status = status.ok_or("the status must be between 200 and 599")?;
-    Ok(InjectedAbort { status, grpc_status, percent: percent_or_all(spec) })
+    Ok(InjectedErrorResponse { status, grpc_status, percent: parse_affected_request_percent(spec) })
 }
 
-fn percent_or_all(spec: &Value) -> f64 {
+fn parse_affected_request_percent(spec: &Value) -> f64 {
     spec["percent"].as_f64().unwrap_or(100.0)
 }

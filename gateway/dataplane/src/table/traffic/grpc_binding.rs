@@ -16,7 +16,7 @@ use crate::table::{ConfigResult, Pattern, invalid};
 const MAX_FIELD_DEPTH: usize = 16;
 
 /// The mappings from REST requests to gRPC methods for all methods in a protobuf descriptor set.
-pub(crate) struct Transcoder(pub(crate) Vec<HttpBinding>);
+pub(crate) struct Transcoder(pub(crate) Vec<RestToGrpcMapping>);
 
 impl Transcoder {
     /// Creates the bindings for the methods of the listed `services`. If the list is empty, all
@@ -48,7 +48,7 @@ impl Transcoder {
                 let implicit = json!({"post": grpc_path(&method), "body": "*"});
                 let additional = rule["additionalBindings"].as_array().into_iter().flatten();
                 for rule in [&rule, &implicit].into_iter().chain(additional) {
-                    bindings.extend(HttpBinding::new(&method, rule)?);
+                    bindings.extend(RestToGrpcMapping::new(&method, rule)?);
                 }
             }
         }
@@ -57,7 +57,7 @@ impl Transcoder {
 }
 
 /// Maps one HTTP method and path template to a gRPC method.
-pub(crate) struct HttpBinding {
+pub(crate) struct RestToGrpcMapping {
     pub(crate) method: MethodDescriptor,
     /// The JSON name of the field that is returned as the whole response body, if the rule
     /// specifies one.
@@ -78,7 +78,7 @@ pub(crate) fn grpc_path(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 
-impl HttpBinding {
+impl RestToGrpcMapping {
     /// Compiles a `google.api.HttpRule`. Returns `None` if the rule has no path.
     fn new(method: &MethodDescriptor, rule: &Value) -> ConfigResult<Option<Self>> {
         let standard = ["get", "put", "post", "delete", "patch"]
@@ -141,7 +141,7 @@ impl HttpBinding {
             // are not meant for the backend.
             let _ = set_message_field(&mut input, &descriptor, &name, &text);
         }
-        let groups = self.path.path_groups(uri.path());
+        let groups = self.path.capture_groups_in_path(uri.path());
         for (field, group) in self.path_fields.iter().zip(groups.iter().skip(1)) {
             let text = percent_encoding::percent_decode_str(group).decode_utf8_lossy();
             set_message_field(&mut input, &descriptor, field, &text).ok_or_else(|| {

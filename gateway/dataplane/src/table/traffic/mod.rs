@@ -50,7 +50,7 @@ pub struct Traffic {
     /// A digest of the TrafficPolicy's spec without `targetRefs`, and of the data in the Secrets
     /// and ConfigMaps that the spec refers to.
     pub(crate) digest: u128,
-    pub(crate) api_keys: Option<ApiKeys>,
+    pub(crate) api_keys: Option<ApiKeyAuthSettings>,
     pub(crate) jwt: Option<JwtSettings>,
     pub(crate) request: MessageTransform,
     pub(crate) response: MessageTransform,
@@ -60,7 +60,7 @@ pub struct Traffic {
     pub(crate) cache: Option<CacheSettings>,
     pub(crate) grpc_web: bool,
     pub(crate) transcoder: Option<Transcoder>,
-    pub(crate) scale_to_zero: Option<ScaleToZero>,
+    pub(crate) scale_to_zero: Option<ScaleToZeroSettings>,
     pub(crate) circuit_breaker: Option<CircuitBreaker>,
     pub(crate) retry: Option<Retry>,
     pub(crate) wait_for_backend: Option<Duration>,
@@ -70,7 +70,7 @@ pub struct Traffic {
     pub(crate) upstream_policies: Option<(String, Vec<Arc<Policy>>)>,
 }
 
-pub(crate) struct ApiKeys {
+pub(crate) struct ApiKeyAuthSettings {
     pub(crate) header: HeaderName,
     pub(crate) parameter: Option<String>,
     /// The name of each API key, by the digest of the key. Digests are looked up instead of keys,
@@ -105,7 +105,7 @@ pub(crate) struct CacheSettings {
     pub(crate) default_ttl: Option<Duration>,
 }
 
-pub(crate) struct ScaleToZero {
+pub(crate) struct ScaleToZeroSettings {
     /// The namespace and the name of the Deployment to scale.
     pub(crate) deployment: (String, String),
     pub(crate) idle: Duration,

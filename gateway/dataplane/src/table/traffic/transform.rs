@@ -39,7 +39,7 @@ pub(crate) struct FixedResponse {
 
 impl MessageTransform {
     pub(super) fn from_request_spec(spec: &Value) -> ConfigResult<Self> {
-        let transform = Self::parse_common_fields(spec, false)?;
+        let transform = Self::parse_header_and_body_templates(spec, false)?;
         let method = optional_field(spec, "method", |name| {
             str_or_empty(name).parse::<Method>().map_err(|error| invalid!("{error}"))
         })?;
@@ -52,8 +52,10 @@ impl MessageTransform {
     pub(super) fn from_response_spec(spec: &Value, request: &Self) -> ConfigResult<Self> {
         let sends_xml = matches!(request.body, Some(BodyTemplate::Xml(..)));
         let has = |name: &str| spec.get(name).is_some();
-        let mut transform =
-            Self::parse_common_fields(spec, has("fault") || (sends_xml && has("body")))?;
+        let mut transform = Self::parse_header_and_body_templates(
+            spec,
+            has("fault") || (sends_xml && has("body")),
+        )?;
         if transform.from_xml.is_some() {
             let default = BodyTemplate::parse_json(&json!({"error": "$body"}))?;
             transform.fault =
@@ -63,7 +65,7 @@ impl MessageTransform {
         Ok(transform)
     }
 
-    fn parse_common_fields(spec: &Value, is_xml: bool) -> ConfigResult<Self> {
+    fn parse_header_and_body_templates(spec: &Value, is_xml: bool) -> ConfigResult<Self> {
         let mut headers = Vec::new();
         for (name, value) in spec["headers"].as_object().into_iter().flatten() {
             headers.push((editable_header_name(name)?, Template::parse(str_or_empty(value))?));
@@ -98,7 +100,7 @@ impl FixedResponse {
     pub(super) fn from_spec(spec: &Value) -> ConfigResult<Self> {
         let mut content = MessageTransform {
             keeps_literal_dollar_amounts: true,
-            ..MessageTransform::parse_common_fields(spec, false)?
+            ..MessageTransform::parse_header_and_body_templates(spec, false)?
         };
         // A string body is normally treated as a text template. A JSON template would send a page
         // in quotes, and would not escape its values for the page's content type.

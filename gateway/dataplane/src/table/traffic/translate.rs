@@ -16,9 +16,9 @@ use super::access::{Access, JwksSource, Subrequest};
 use super::grpc_binding::Transcoder;
 use super::jwt_keys::VerificationKey;
 use super::{
-    ApiKeys, Authorization, CacheSettings, CircuitBreaker, ClaimRequirement, Compression, Delivery,
-    FaultInjection, FixedResponse, JwtKeys, JwtSettings, MessageTransform, MutualTls, ScaleToZero,
-    Traffic,
+    ApiKeyAuthSettings, Authorization, CacheSettings, CircuitBreaker, ClaimRequirement,
+    Compression, Delivery, FaultInjection, FixedResponse, JwtKeys, JwtSettings, MessageTransform,
+    MutualTls, ScaleToZeroSettings, Traffic,
 };
 use crate::message::headers::is_editable;
 use crate::message::truncated_sha256;
@@ -102,7 +102,7 @@ fn parse_policy(namespace: &str, spec: &Value, read: Read<'_>) -> ConfigResult<P
             parse_grpc_transcoding(spec, read)
         })?,
         scale_to_zero: optional_field(spec, "scaleToZero", |spec| {
-            parse_scale_to_zero(namespace, spec, wake_timeout)
+            parse_scale_to_zero_settings(namespace, spec, wake_timeout)
         })?,
         wait_for_backend: wait.or(spec.get("scaleToZero").map(|_| wake_timeout)),
         circuit_breaker: optional_field(spec, "circuitBreaker", parse_circuit_breaker)?,
@@ -152,10 +152,10 @@ fn parse_basic_auth(spec: &Value, read: Read<'_>) -> ConfigResult<BasicAuth> {
     Ok(BasicAuth::from_htpasswd(realm, &String::from_utf8_lossy(&file))?)
 }
 
-fn parse_api_keys(spec: &Value, read: Read<'_>) -> ConfigResult<ApiKeys> {
+fn parse_api_keys(spec: &Value, read: Read<'_>) -> ConfigResult<ApiKeyAuthSettings> {
     let mut keys = read_referenced_data(read, "Secret", &spec["secretRef"])?;
     keys.retain(|_, key| !key.trim_ascii().is_empty());
-    Ok(ApiKeys {
+    Ok(ApiKeyAuthSettings {
         header: editable_header_name(spec["header"].as_str().unwrap_or("x-api-key"))?,
         parameter: spec["queryParameter"].as_str().map(str::to_owned),
         names: keys.keys().cloned().collect(),
@@ -276,8 +276,12 @@ fn parse_grpc_transcoding(spec: &Value, read: Read<'_>) -> ConfigResult<Transcod
     Transcoder::new(&descriptors.ok_or_else(missing)?, &services)
 }
 
-fn parse_scale_to_zero(namespace: &str, spec: &Value, wait: Duration) -> ConfigResult<ScaleToZero> {
-    Ok(ScaleToZero {
+fn parse_scale_to_zero_settings(
+    namespace: &str,
+    spec: &Value,
+    wait: Duration,
+) -> ConfigResult<ScaleToZeroSettings> {
+    Ok(ScaleToZeroSettings {
         deployment: (namespace.to_owned(), str_or_empty(&spec["deployment"]).to_owned()),
         idle: optional_field(spec, "idleAfter", parse_duration)?
             .unwrap_or(Duration::from_secs(300))

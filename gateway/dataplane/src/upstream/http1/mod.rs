@@ -48,7 +48,8 @@ use tokio::time::Instant;
 
 use super::pool::{self, PoolKey};
 use super::{
-    AttemptFailure, CLOSED_WITHOUT_RESPONSE, ConnectionInfo, HopClientState, OpenedStream, answered,
+    AttemptFailure, CLOSED_WITHOUT_RESPONSE, ConnectionInfo, OpenedStream, ProxiedClientState,
+    answered,
 };
 use crate::message::body::{Body, BodyError, BodyLimits, PolledFrame};
 use crate::message::http1::{
@@ -67,7 +68,7 @@ pub(super) struct Connection {
     pub(super) key: PoolKey,
     pub(super) link: ConnectionInfo,
     /// In a mesh hop, the client that sent the latest request on this connection.
-    pub(super) origin: Option<Arc<HopClientState>>,
+    pub(super) origin: Option<Arc<ProxiedClientState>>,
     pub(super) opened_at: Instant,
     is_half_closed: bool,
     io: Box<dyn Io>,
@@ -131,7 +132,9 @@ impl Connection {
         limits: BodyLimits,
         interim: Option<&'a InterimResponseQueue>,
     ) -> impl Future<Output = Result<Response<Body>, AttemptFailure>> + 'a {
-        self.upload.start(body, |output, length| request::write_head(output, head, length));
+        self.upload.start(body, |output, length| {
+            request::write_backend_request_head(output, head, length)
+        });
         if let Some(origin) = &self.origin {
             *origin.in_flight.lock() = Some(self.reset.clone());
         }
@@ -315,13 +318,13 @@ impl Connection {
                 if is_uploaded {
                     self.release_for_reuse();
                 } else if self.keeps_alive || self.origin.is_some() {
-                    self.detach_upload();
+                    self.finish_upload_in_background();
                 }
                 Body::Full(body)
             }
             // The body is still arriving, so it owns the connection until it ends.
             decoder => {
-                let upload_failed = (!is_uploaded).then(|| self.detach_upload());
+                let upload_failed = (!is_uploaded).then(|| self.finish_upload_in_background());
                 Body::with_limits(
                     ResponseBody { connection: Some(self), decoder, upload_failed },
                     limits,
@@ -333,7 +336,7 @@ impl Connection {
 
     /// Sends the rest of the request in a separate task, because the client may not read the
     /// response until it has sent everything. Returns a flag that is set if the upload fails.
-    fn detach_upload(&mut self) -> Arc<AtomicBool> {
+    fn finish_upload_in_background(&mut self) -> Arc<AtomicBool> {
         let io = std::mem::replace(&mut self.io, Box::new(tokio::io::empty()));
         let (reader, mut writer) = tokio::io::split(io);
         self.io = Box::new(tokio::io::join(reader, tokio::io::sink()));
@@ -354,7 +357,7 @@ impl Connection {
         tokio::spawn(guard(Work::Connection, name, async move {
             tokio::select! {
                 () = sending.as_mut() => {}
-                _ = response_ended_rx => answered::finish_unless_stalled(sending.as_mut()).await,
+                _ = response_ended_rx => answered::finish_upload_unless_stalled(sending.as_mut()).await,
             }
         }));
         failed
@@ -386,7 +389,8 @@ impl Connection {
         if !self.keeps_alive || is_spent || !self.input.is_empty() {
             return;
         }
-        if let Some(origin) = self.origin.take_if(|origin| origin.is_tied(false)) {
+        if let Some(origin) = self.origin.take_if(|origin| origin.has_own_server_connection(false))
+        {
             *origin.dedicated_connection.lock() = Some(self.into_stream());
             return;
         }

@@ -10,7 +10,11 @@ use crate::message::http1::{Framing, MAX_FIELDS, OriginalHeaderLayout, write_fie
 /// Writes the request line and the headers, and returns the framing that they declare. Nothing
 /// needs escaping, because the types of the `http` crate allow no line break anywhere, and no space
 /// in the parts of the request line.
-pub(super) fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>) -> Framing {
+pub(super) fn write_backend_request_head(
+    output: &mut Vec<u8>,
+    head: &Parts,
+    length: Option<u64>,
+) -> Framing {
     let target = message::raw_target::target_for_request_line(head);
     let verbatim = head.extensions.get();
     // HTTP/1.0 has no chunked encoding, so keep the original version only if the length is known.

@@ -125,7 +125,7 @@ impl Connection {
 
     /// Returns whether the connection is tied to a client's connection that is still open. It must
     /// then remain open, even without requests.
-    pub(super) fn is_tied(&self) -> bool {
+    pub(super) fn is_reserved_for_open_client(&self) -> bool {
         self.client.as_ref().is_some_and(|closing| !closing.is_cancelled())
     }
 

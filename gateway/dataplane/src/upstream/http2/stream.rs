@@ -31,7 +31,7 @@ use crate::upstream::{AttemptFailure, answered};
 
 /// Counts as one open stream of the connection until it is dropped. The upload and the response
 /// body share this value, so it is dropped when both have ended.
-struct StreamSlot {
+struct OpenStreamGuard {
     _streams: Arc<()>,
 }
 
@@ -40,7 +40,7 @@ struct ResponseBody {
     /// Cancels the upload of the request's body. It is present only if the upload was still running
     /// when the response began.
     cancel_tx: Option<oneshot::Sender<()>>,
-    _slot: Arc<StreamSlot>,
+    _slot: Arc<OpenStreamGuard>,
 }
 
 impl Connection {
@@ -85,8 +85,9 @@ impl Connection {
             Err(err) => return Err(classify_stream_error(upload, &err)),
         };
         self.health.response_received.notify_waiters();
-        let slot = Arc::new(StreamSlot { _streams: self.streams });
-        let cancel_tx = (!upload.is_over).then(|| detach_upload(upload, slot.clone()));
+        let slot = Arc::new(OpenStreamGuard { _streams: self.streams });
+        let cancel_tx =
+            (!upload.is_over).then(|| finish_upload_in_background(upload, slot.clone()));
         let download =
             ResponseBody { body: Http2Body::new(stream, &head.headers), cancel_tx, _slot: slot };
         Ok(Response::from_parts(head, Body::with_limits(download, limits)))
@@ -121,7 +122,10 @@ impl Connection {
 
 /// Sends the rest of the request's body in a separate task, because the client may not read the
 /// response until it has sent everything. Returns a channel that cancels the upload.
-fn detach_upload(mut upload: BodySender<Body>, slot: Arc<StreamSlot>) -> oneshot::Sender<()> {
+fn finish_upload_in_background(
+    mut upload: BodySender<Body>,
+    slot: Arc<OpenStreamGuard>,
+) -> oneshot::Sender<()> {
     let (cancel_tx, cancel_rx) = oneshot::channel();
     let name = || "an upload".to_owned();
     upload.copy = None;
@@ -133,7 +137,7 @@ fn detach_upload(mut upload: BodySender<Body>, slot: Arc<StreamSlot>) -> oneshot
             biased;
             _ = sending.as_mut() => {}
             cancelled = cancel_rx => if cancelled.is_err() {
-                answered::finish_unless_stalled(sending.as_mut()).await;
+                answered::finish_upload_unless_stalled(sending.as_mut()).await;
             },
         }
         drop(slot);

@@ -45,11 +45,11 @@ pub fn hop(data: &[u8]) -> usize {
     let Some(([mode, sizes @ ..], input)) = data.split_first_chunk::<5>() else { return 0 };
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async {
-        let whole = parse_with_hop_parser(input, &[usize::MAX], mode % 2 == 1).await;
+        let whole = parse_with_mesh_proxy_parser(input, &[usize::MAX], mode % 2 == 1).await;
         let sizes = sizes.map(|size| usize::from(size).max(1));
         assert_eq!(
             whole,
-            parse_with_hop_parser(input, &sizes, mode % 2 == 1).await,
+            parse_with_mesh_proxy_parser(input, &sizes, mode % 2 == 1).await,
             "in pieces of {sizes:?}"
         );
         for (request, (method, body)) in whole.iter().zip(parse_with_hyper(input).await) {
@@ -66,7 +66,7 @@ pub fn hop(data: &[u8]) -> usize {
 
 /// Parses `input` with the mesh proxy's parser. Each read returns one piece of `input`, and the
 /// sizes of the pieces cycle through `sizes`.
-async fn parse_with_hop_parser(
+async fn parse_with_mesh_proxy_parser(
     input: &[u8],
     sizes: &[usize],
     must_read: bool,

@@ -31,8 +31,8 @@ use hyper::ext::ReasonPhrase;
 use tokio::io::{AsyncWriteExt, WriteHalf};
 use tokio::time::{sleep, timeout};
 
-use super::HopSession;
-use super::requests::{RequestReader, UnparsableRequest, pass_reset_to_server};
+use super::MeshClientSession;
+use super::requests::{RequestReader, UnparsableRequest, reset_server_after_client_error};
 use super::stream::{self, UpstreamConnection};
 use crate::message::body::Body;
 use crate::message::http1::{
@@ -56,7 +56,7 @@ const BAD_REQUEST: &[u8] =
 
 struct Http1Server<'a> {
     connection: &'a Arc<Connection>,
-    session: &'a HopSession,
+    session: &'a MeshClientSession,
     requests: RequestReader,
     writer: WriteHalf<Box<dyn Io>>,
     encoder: MessageEncoder,
@@ -79,7 +79,7 @@ struct RequestInfo {
 
 /// The next step for an HTTP/1 connection, such as another request or a close.
 #[derive(PartialEq)]
-enum NextStep {
+enum NextConnectionStep {
     Request,
     Close,
     Upgrade,
@@ -91,7 +91,7 @@ enum NextStep {
 /// tunnel or as opaque TCP.
 pub(super) async fn serve_http1(
     connection: &Arc<Connection>,
-    session: &HopSession,
+    session: &MeshClientSession,
     client: TunnelEnd,
 ) -> Option<()> {
     let (reader, writer) = tokio::io::split(client.0);
@@ -110,14 +110,14 @@ pub(super) async fn serve_http1(
     // Serve requests. If an error occurs, the connection is reset.
     let next = server.serve_requests().await.inspect_err(|error| {
         session.reset.reset_on_drop();
-        pass_reset_to_server(error, origin);
+        reset_server_after_client_error(error, origin);
     });
     let next = next.ok()?;
     let idle_upstream = origin.dedicated_connection.lock().take();
 
     // To close, shut down the sending side of both connections. Then read whatever the client still
     // sends.
-    if next == NextStep::Close {
+    if next == NextConnectionStep::Close {
         let _ = server.writer.shutdown().await;
         if let Some(mut upstream) = idle_upstream {
             let _ = upstream.io.shutdown().await;
@@ -132,7 +132,7 @@ pub(super) async fn serve_http1(
     // Otherwise relay the rest of the connection, beginning with the bytes that are already
     // buffered.
     let client = (server.requests.io.unsplit(server.writer), server.requests.input.into());
-    if next == NextStep::Upgrade {
+    if next == NextConnectionStep::Upgrade {
         let (mut exchange, backend) = server.upgraded?;
         session.reset_client_and_upstream();
         session.mark_as_tunnel(exchange.in_flight.as_ref()?).await;
@@ -155,7 +155,7 @@ pub(super) async fn serve_http1(
 
 impl Http1Server<'_> {
     /// Serves requests until the connection must be closed, upgraded or relayed as opaque TCP.
-    async fn serve_requests(&mut self) -> io::Result<NextStep> {
+    async fn serve_requests(&mut self) -> io::Result<NextConnectionStep> {
         let connection = self.connection;
         let session = self.session;
         let must_read = || session.destination(&connection.peer).must_parse_requests();
@@ -170,11 +170,11 @@ impl Http1Server<'_> {
                         "the request is malformed or too large",
                     );
                     write_and_flush(&mut self.writer, BAD_REQUEST).await?;
-                    NextStep::Close
+                    NextConnectionStep::Close
                 }
-                Err(UnparsableRequest) => NextStep::Opaque,
+                Err(UnparsableRequest) => NextConnectionStep::Opaque,
             };
-            if next != NextStep::Request {
+            if next != NextConnectionStep::Request {
                 return Ok(next);
             }
         }
@@ -186,7 +186,7 @@ impl Http1Server<'_> {
     /// If the proxy closed an idle connection, the client might be sending its next request at the
     /// same moment. So during a graceful shutdown, the proxy waits as long as possible for the
     /// client to close the connection.
-    async fn wait_for_input(&mut self) -> io::Result<NextStep> {
+    async fn wait_for_input(&mut self) -> io::Result<NextConnectionStep> {
         let Self { connection, session, requests, writer, is_trunk, .. } = self;
         let is_idle_trunk = *is_trunk && requests.input.is_empty();
         let closing = async {
@@ -200,17 +200,21 @@ impl Http1Server<'_> {
             if !session.lacks_endpoints.load(Relaxed) {
                 sleep(connection.shared.options.client_timeout).await;
             }
-            Ok(NextStep::Close)
+            Ok(NextConnectionStep::Close)
         };
         tokio::select! {
             biased;
-            server_event = session.origin.wait_for_server_activity(), if session.origin.is_tied(false) => server_event?,
-            read = requests.read_more() => return Ok(if read? { NextStep::Request } else { NextStep::Close }),
+            server_event = session.origin.wait_for_server_activity(), if session.origin.has_own_server_connection(false) => server_event?,
+            read = requests.read_more() => return Ok(if read? { NextConnectionStep::Request } else { NextConnectionStep::Close }),
             closed = closing => return closed,
         }
         // The server has sent data or closed the connection. A server may announce its close with a
         // 408 response, which is relayed if possible.
-        Ok(if self.may_relay_unparsed_bytes() { NextStep::Opaque } else { NextStep::Close })
+        Ok(if self.may_relay_unparsed_bytes() {
+            NextConnectionStep::Opaque
+        } else {
+            NextConnectionStep::Close
+        })
     }
 
     /// Returns whether the server has sent bytes that the hop cannot parse, and whether the routes
@@ -219,11 +223,15 @@ impl Http1Server<'_> {
         let Self { connection, session, .. } = self;
         session.origin.has_unread_server_bytes()
             && !session.destination(&connection.peer).must_parse_requests()
-            && stream::check_opaque_stream_allowed(connection, session).is_ok()
+            && stream::check_raw_tcp_allowed(connection, session).is_ok()
     }
 
     /// Forwards one request and sends its response.
-    async fn serve_one_request(&mut self, head: Parts, body: Body) -> io::Result<NextStep> {
+    async fn serve_one_request(
+        &mut self,
+        head: Parts,
+        body: Body,
+    ) -> io::Result<NextConnectionStep> {
         // Route and forward the request, and wait for the head of the response.
         let mut request = RequestInfo {
             version: head.version,
@@ -240,27 +248,26 @@ impl Http1Server<'_> {
         // If the server sent no valid response, the client may get the same result as without the
         // mesh: the server's raw bytes, a close or a reset.
         if loss == Some(NoResponseReason::Unreadable) && self.may_relay_unparsed_bytes() {
-            return Ok(NextStep::Opaque);
+            return Ok(NextConnectionStep::Opaque);
         }
         // Keep an idle upstream connection only if it is tied to this client and has received no
         // unexpected bytes.
-        origin
-            .dedicated_connection
-            .lock()
-            .take_if(|upstream| !origin.is_tied(false) || !upstream.early.is_empty());
+        origin.dedicated_connection.lock().take_if(|upstream| {
+            !origin.has_own_server_connection(false) || !upstream.early.is_empty()
+        });
         let verbatim = head.extensions.remove::<OriginalHeaderLayout>();
         if verbatim.is_none() && head.status == CLIENT_CLOSED {
-            return Ok(NextStep::Close);
+            return Ok(NextConnectionStep::Close);
         }
         let known_loss = TRUNK_LOSSES.iter().find(|(known, _)| Some(*known) == loss);
         let failure = known_loss.map(|(_, header_value)| *header_value);
         if failure.is_some()
             && !self.is_trunk
-            && self.session.passes_on_server_failures(&self.connection.peer)
+            && self.session.disconnects_client_on_server_failure(&self.connection.peer)
         {
             let reset = Err(io::ErrorKind::ConnectionReset.into());
             return if loss == Some(NoResponseReason::Closed) {
-                Ok(NextStep::Close)
+                Ok(NextConnectionStep::Close)
             } else {
                 reset
             };
@@ -279,8 +286,8 @@ impl Http1Server<'_> {
         let verbatim =
             verbatim.unwrap_or_else(|| OriginalHeaderLayout::without_fields(request.version));
         let next = match framing {
-            _ if head.status == StatusCode::SWITCHING_PROTOCOLS => NextStep::Upgrade,
-            Some(Framing::Undeclared) => NextStep::Close,
+            _ if head.status == StatusCode::SWITCHING_PROTOCOLS => NextConnectionStep::Upgrade,
+            Some(Framing::Undeclared) => NextConnectionStep::Close,
             _ => self.decide_keep_alive(&request, verbatim.version, failure, &mut head.headers),
         };
         let is_framed = !matches!(framing, Some(Framing::Undeclared));
@@ -320,7 +327,7 @@ impl Http1Server<'_> {
             // connection.
             let may_close_normally = is_framed && !origin.is_server_reset.load(Relaxed);
             return if may_close_normally {
-                Ok(NextStep::Close)
+                Ok(NextConnectionStep::Close)
             } else {
                 Err(io::Error::other(error))
             };
@@ -331,11 +338,11 @@ impl Http1Server<'_> {
 
         // Prepare the next step. An upgrade needs the server's stream. Before another request, the
         // rest of this request's body must be read.
-        if next == NextStep::Upgrade {
+        if next == NextConnectionStep::Upgrade {
             self.upgraded = exchange.zip(head.extensions.remove());
         }
-        if next == NextStep::Request && self.requests.finish_upload().await.is_err() {
-            return Ok(NextStep::Close);
+        if next == NextConnectionStep::Request && self.requests.finish_upload().await.is_err() {
+            return Ok(NextConnectionStep::Close);
         }
         Ok(next)
     }
@@ -390,7 +397,7 @@ impl Http1Server<'_> {
         version: Version,
         failure: Option<&'static str>,
         headers: &mut http::HeaderMap,
-    ) -> NextStep {
+    ) -> NextConnectionStep {
         let both_want_keep_alive = request.keeps_alive && keeps_alive(version, headers);
         // A client that got no `100 Continue` may never send its body, so the proxy cannot know
         // where the next request starts. A connection that is shutting down also closes, unless
@@ -401,13 +408,19 @@ impl Http1Server<'_> {
         // applications' `Connection` header stays unchanged.
         let (name, value, next) = match (self.is_trunk, must_close) {
             (true, _) if must_close || failure.is_some() => {
-                (TRUNK_HEADER, failure.unwrap_or("closes"), NextStep::Close)
+                (TRUNK_HEADER, failure.unwrap_or("closes"), NextConnectionStep::Close)
             }
             (true, false) if !both_want_keep_alive || headers.contains_key(TRUNK_HEADER) => {
-                (TRUNK_HEADER, TRUNK_STAYS, NextStep::Request)
+                (TRUNK_HEADER, TRUNK_STAYS, NextConnectionStep::Request)
             }
-            (false, true) => (CONNECTION, "close", NextStep::Close),
-            _ => return if both_want_keep_alive { NextStep::Request } else { NextStep::Close },
+            (false, true) => (CONNECTION, "close", NextConnectionStep::Close),
+            _ => {
+                return if both_want_keep_alive {
+                    NextConnectionStep::Request
+                } else {
+                    NextConnectionStep::Close
+                };
+            }
         };
         headers.insert(name, HeaderValue::from_static(value));
         next

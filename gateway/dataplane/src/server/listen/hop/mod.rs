@@ -45,8 +45,8 @@ use tokio_rustls::server::StartHandshake;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::detect::DetectedProtocol;
-pub(crate) use self::session::{HopSession, InFlightTraffic};
-use super::linger::LingeringStream;
+pub(crate) use self::session::{InFlightTraffic, MeshClientSession};
+use super::linger::DrainOnCloseStream;
 use super::{Connection, http2};
 use crate::request::Peer;
 use crate::server::tunnel::TunnelEnd;
@@ -114,7 +114,7 @@ pub trait Hop: Send + Sync {
 
 /// The settings of one listening socket of a hop.
 #[derive(Clone)]
-pub(crate) struct HopListener {
+pub(crate) struct MeshProxyListener {
     pub(crate) side: Side,
     pub(crate) hop: Arc<dyn Hop>,
     pub(crate) changes: watch::Receiver<()>,
@@ -122,7 +122,7 @@ pub(crate) struct HopListener {
 
 /// Serves a redirected connection until it ends.
 pub(super) async fn serve_redirected_connection(
-    listener: HopListener,
+    listener: MeshProxyListener,
     mut connection: Connection,
     stream: TcpStream,
 ) -> io::Result<()> {
@@ -133,14 +133,15 @@ pub(super) async fn serve_redirected_connection(
     let io =
         Box::new(Socket::for_proxied_connection(stream, &reset, listener.side == Side::Outbound)?);
     listener.hop.ready(&connection.peer).await;
-    let session = HopSession::new(listener, &connection, reset.clone()).inspect_err(|reason| {
-        tracing::debug!(
-            client = %connection.peer.address,
-            reason,
-            "refused a redirected connection"
-        );
-        reset.reset_on_drop();
-    });
+    let session =
+        MeshClientSession::new(listener, &connection, reset.clone()).inspect_err(|reason| {
+            tracing::debug!(
+                client = %connection.peer.address,
+                reason,
+                "refused a redirected connection"
+            );
+            reset.reset_on_drop();
+        });
     let session = Arc::new(session.map_err(io::Error::other)?);
     connection.hop_session = Some(session.clone());
 
@@ -158,7 +159,7 @@ pub(super) async fn serve_redirected_connection(
         _ = &mut serving => {}
         () = session.wait_until_reset_needed(&peer) => session.reset_client_and_upstream(),
     }
-    session.close_private_upstreams();
+    session.close_unshared_server_connections();
     Ok(())
 }
 
@@ -166,7 +167,7 @@ pub(super) async fn serve_redirected_connection(
 /// handshake, the detection is repeated on the decrypted stream.
 async fn detect_protocol_and_serve(
     mut connection: Connection,
-    session: &HopSession,
+    session: &MeshClientSession,
     mut client: TunnelEnd,
 ) -> Option<()> {
     loop {
@@ -219,7 +220,7 @@ async fn detect_protocol_and_serve(
 /// a sign that the server is ready.
 async fn connect_and_serve_http2(
     connection: &Arc<Connection>,
-    session: &HopSession,
+    session: &MeshClientSession,
     (io, early): TunnelEnd,
 ) {
     let destination = session.destination(&connection.peer);
@@ -237,16 +238,18 @@ async fn connect_and_serve_http2(
             return session.reset.reset_on_drop();
         }
     }
-    let _ =
-        http2::serve_http2(connection, LingeringStream::new(io, early.into(), connection.clone()))
-            .await;
+    let _ = http2::serve_http2(
+        connection,
+        DrainOnCloseStream::new(io, early.into(), connection.clone()),
+    )
+    .await;
 }
 
 /// Completes a mutual TLS handshake, and records the client's identity. This is the only way in
 /// which a client gets an identity.
 async fn accept_mtls(
     connection: &mut Connection,
-    session: &HopSession,
+    session: &MeshClientSession,
     hello: Accepted,
     io: Box<dyn Io>,
 ) -> io::Result<Box<dyn Io>> {

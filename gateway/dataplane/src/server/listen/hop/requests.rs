@@ -34,7 +34,7 @@ use crate::message::http1::{
 };
 use crate::message::{self, raw_target};
 use crate::socket::Io;
-use crate::upstream::HopClientState;
+use crate::upstream::ProxiedClientState;
 
 const HEAD_READ_BYTES: usize = 4 << 10;
 const BODY_READ_BYTES: usize = 64 << 10;
@@ -97,7 +97,7 @@ impl RequestReader {
         let has_usual_target = parsed
             .path
             .is_some_and(|target| target.starts_with(['/', '*']) && !target.contains('#'));
-        let request = to_head_and_decoder(&input[..length], &parsed)
+        let request = to_request_head_and_body_decoder(&input[..length], &parsed)
             .filter(|_| has_usual_target || must_read());
         let (head, decoder) = request.ok_or(UnparsableRequest)?;
         self.input.advance(length);
@@ -161,14 +161,16 @@ impl RequestReader {
     /// closed its sending side.
     pub(super) async fn read_until_client_closes(
         &mut self,
-        origin: &HopClientState,
+        origin: &ProxiedClientState,
     ) -> io::Result<()> {
         // Pass the reset on to the server now. When the error is returned, the request and its
         // upstream connection are dropped.
-        self.read_ahead(origin).await.inspect_err(|error| pass_reset_to_server(error, origin))
+        self.buffer_client_input(origin)
+            .await
+            .inspect_err(|error| reset_server_after_client_error(error, origin))
     }
 
-    async fn read_ahead(&mut self, origin: &HopClientState) -> io::Result<()> {
+    async fn buffer_client_input(&mut self, origin: &ProxiedClientState) -> io::Result<()> {
         self.finish_upload().await?;
         while self.input.len() < MAX_HEAD_BYTES {
             if !self.read_more().await? {
@@ -182,16 +184,16 @@ impl RequestReader {
 
 /// After an error on the client's connection, makes the connection to the server end with a reset.
 /// If the client merely closed its connection too early, no reset is sent.
-pub(super) fn pass_reset_to_server(error: &io::Error, origin: &HopClientState) {
+pub(super) fn reset_server_after_client_error(error: &io::Error, origin: &ProxiedClientState) {
     if error.kind() != io::ErrorKind::UnexpectedEof {
-        origin.forward_reset();
+        origin.reset_server_connections_on_close();
     }
 }
 
 /// Converts httparse's result into a request head and a decoder for the body. Returns `None` for an
 /// unsupported request, including any request whose body framing servers interpret differently (RFC
 /// 9112, section 6.3).
-fn to_head_and_decoder(
+fn to_request_head_and_body_decoder(
     raw: &[u8],
     parsed: &httparse::Request<'_, '_>,
 ) -> Option<(Parts, BodyDecoder)> {

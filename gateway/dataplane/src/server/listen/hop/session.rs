@@ -22,13 +22,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use super::{Hop, HopListener, Side, stream};
+use super::{Hop, MeshProxyListener, Side, stream};
 use crate::request::Peer;
 use crate::server::admitted::AdmittedRequest;
 use crate::server::listen::Connection;
 use crate::socket::TcpResetFlag;
 use crate::table::{Destination, Dialler};
-use crate::upstream::{HopClientState, pool};
+use crate::upstream::{ProxiedClientState, pool};
 
 /// The time that the connections of a terminated pod get to close by themselves. The agent waits a
 /// little longer before it removes the pod's network.
@@ -40,10 +40,10 @@ const RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// concurrently, because each may wait for an authentication service.
 const PARALLEL_CHECKS: usize = 64;
 
-pub(crate) struct HopSession {
+pub(crate) struct MeshClientSession {
     pub(crate) hop: Arc<dyn Hop>,
     pub(crate) dialler: Dialler,
-    pub(crate) origin: Arc<HopClientState>,
+    pub(crate) origin: Arc<ProxiedClientState>,
     pub(super) side: Side,
     /// The switch that makes the client's socket close with a TCP reset.
     pub(super) reset: TcpResetFlag,
@@ -76,11 +76,11 @@ pub(crate) struct InFlightTraffic {
     abort: Option<AbortHandle>,
 }
 
-impl HopSession {
+impl MeshClientSession {
     /// Creates the session for a new connection. Returns the reason as an error if the hop rejects
     /// the connection.
     pub(super) fn new(
-        HopListener { side, hop, mut changes }: HopListener,
+        MeshProxyListener { side, hop, mut changes }: MeshProxyListener,
         connection: &Connection,
         reset: TcpResetFlag,
     ) -> Result<Self, String> {
@@ -96,7 +96,7 @@ impl HopSession {
         // A direct connection gets a separate dialler, so that other clients cannot use its pooled
         // upstream connections.
         let dialler = if is_direct { Dialler::new(hop.dialler(peer)) } else { hop.dialler(peer) };
-        let origin = Arc::new(HopClientState::new(is_direct, closing));
+        let origin = Arc::new(ProxiedClientState::new(is_direct, closing));
         Ok(Self {
             hop,
             dialler,
@@ -130,7 +130,7 @@ impl HopSession {
     /// Returns whether the client sees a lost server as a closed or reset connection, as it would
     /// without the mesh. If the destination has routes, the client gets an HTTP error status
     /// instead, as the Gateway API requires.
-    pub(crate) fn passes_on_server_failures(&self, peer: &Peer) -> bool {
+    pub(crate) fn disconnects_client_on_server_failure(&self, peer: &Peer) -> bool {
         self.destination(peer).routes.is_none()
     }
 
@@ -183,7 +183,10 @@ impl HopSession {
                 self.origin.closing.cancel();
                 sleep(DRAIN_TIMEOUT).await;
                 if self.is_inbound()
-                    && self.open_in_flight_entries().iter().any(|entry| entry.request.is_some())
+                    && self
+                        .unfinished_requests_and_streams()
+                        .iter()
+                        .any(|entry| entry.request.is_some())
                 {
                     sleep(RESPONSE_DRAIN_TIMEOUT).await;
                 }
@@ -199,7 +202,7 @@ impl HopSession {
                 let upstream = destination
                     .required_upstream()
                     .filter(|_| !self.lacks_endpoints.load(Relaxed))?;
-                upstream.endpoints.wait_until_none_usable(&self.origin.last_endpoint).await;
+                upstream.endpoints.wait_until_no_endpoint_usable(&self.origin.last_endpoint).await;
                 Some(())
             };
             // Every arm is cancel-safe.
@@ -217,11 +220,11 @@ impl HopSession {
     /// Makes the client's connection and its upstream connections close with a TCP reset.
     pub(super) fn reset_client_and_upstream(&self) {
         self.reset.reset_on_drop();
-        self.origin.forward_reset();
+        self.origin.reset_server_connections_on_close();
     }
 
     /// Closes the upstream connections that no other client can use.
-    pub(super) fn close_private_upstreams(&self) {
+    pub(super) fn close_unshared_server_connections(&self) {
         self.origin.closing.cancel();
         // Drop the client's idle upstream connection explicitly. Pooled connections and requests
         // still refer to `origin`, and would otherwise keep that connection open.
@@ -231,14 +234,14 @@ impl HopSession {
         }
     }
 
-    fn open_in_flight_entries(&self) -> Vec<Arc<InFlightTraffic>> {
+    fn unfinished_requests_and_streams(&self) -> Vec<Arc<InFlightTraffic>> {
         self.in_flight.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Checks all open requests and streams against the newest access rules. Returns `true` if one
     /// of them is rejected and can be stopped only by resetting the whole connection.
     async fn reauthorize_all(&self) -> bool {
-        let verdicts = futures::stream::iter(self.open_in_flight_entries())
+        let verdicts = futures::stream::iter(self.unfinished_requests_and_streams())
             .map(|entry| self.reauthorize(entry));
         verdicts.buffer_unordered(PARALLEL_CHECKS).any(ready).await
     }
@@ -255,8 +258,9 @@ impl HopSession {
                 .recheck_access_with_current_routes(connection)
                 .await
                 .map_err(|refusal| refusal.reason),
-            None => stream::check_opaque_stream_allowed(connection, self)
-                .map_err(|error| error.to_string()),
+            None => {
+                stream::check_raw_tcp_allowed(connection, self).map_err(|error| error.to_string())
+            }
         };
         // Ignore a rejection if the request has ended during the check. In that case, `entry` is
         // the only remaining reference.

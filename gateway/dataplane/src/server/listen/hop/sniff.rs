@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::detect::{self, DetectedProtocol};
 use super::stream::{self, UpstreamConnection};
-use super::{HopSession, Side};
+use super::{MeshClientSession, Side};
 use crate::message::MAX_HEAD_BYTES;
 use crate::server::listen::Connection;
 use crate::server::tunnel::TunnelEnd;
@@ -34,7 +34,7 @@ pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// during the detection. Returns `None` if reading from the client fails.
 pub(super) async fn sniff_protocol(
     connection: &Connection,
-    session: &HopSession,
+    session: &MeshClientSession,
     client: &mut TunnelEnd,
 ) -> Option<(DetectedProtocol, Option<UpstreamConnection>)> {
     let destination = session.destination(&connection.peer);
@@ -55,7 +55,7 @@ pub(super) async fn sniff_protocol(
     };
     let detection_timeout =
         if is_trunk || destination.must_parse_requests() { long_timeout } else { SHORT_TIMEOUT };
-    let mut detecting = pin!(read_and_detect(client, detection_timeout, |read| {
+    let mut detecting = pin!(read_until_protocol_detected(client, detection_timeout, |read| {
         match if may_be_mesh { detect::detect_mesh_tls(read)? } else { DetectedProtocol::Opaque } {
             DetectedProtocol::Opaque if may_be_http => detect::detect_http(read),
             detected => Some(detected),
@@ -82,11 +82,11 @@ pub(super) async fn sniff_protocol(
     // treated as opaque TCP, unless the server speaks HTTP/2.
     let mut has_failed = false;
     let server_greeting = async {
-        has_failed = !upstream.read_greeting().await;
+        has_failed = !upstream.read_first_server_bytes().await;
         if has_failed {
             sleep(wait_after_upstream_failure(connection, &destination, &upstream)).await;
         } else if destination.speaks != AppProtocol::Opaque
-            && detect::is_http2_server(upstream.greeting())
+            && detect::is_http2_server(upstream.first_server_bytes())
         {
             // A gRPC server sends its SETTINGS frame first, but its client does not wait for that
             // frame. So keep waiting for the client.
@@ -122,7 +122,7 @@ fn wait_after_upstream_failure(
 /// Reads from the client until `detect` recognizes the protocol. There is no time limit for the
 /// first byte. If the protocol is still unknown `detection_timeout` after the first byte, the
 /// connection is treated as opaque TCP.
-async fn read_and_detect(
+async fn read_until_protocol_detected(
     (io, read): &mut TunnelEnd,
     detection_timeout: Duration,
     detect: impl Fn(&[u8]) -> Option<DetectedProtocol>,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::io::AsyncReadExt;
 
-use super::HopSession;
+use super::MeshClientSession;
 use crate::server::listen::Connection;
 use crate::server::tunnel::{self, TunnelEnd};
 use crate::table::traffic::Guards;
@@ -29,7 +29,7 @@ pub(super) struct UpstreamConnection {
 /// endpoints.
 pub(super) async fn connect_upstream(
     connection: &Connection,
-    session: &HopSession,
+    session: &MeshClientSession,
 ) -> UpstreamConnection {
     let destination = session.destination(&connection.peer);
     let mut endpoint = None;
@@ -38,8 +38,8 @@ pub(super) async fn connect_upstream(
         None => (&destination.route.source, &destination.route.backends),
     };
     let connecting = async {
-        check_opaque_stream_allowed(connection, session)?;
-        let backend = balance::by_weight(backends)
+        check_raw_tcp_allowed(connection, session)?;
+        let backend = balance::pick_backend_by_weight(backends)
             .ok_or_else(|| io::Error::other("the route has no backend"))?;
         let upstream =
             backend.upstream.as_ref().map_err(|reason| io::Error::other(reason.as_str()))?;
@@ -66,16 +66,16 @@ impl UpstreamConnection {
 
     /// Waits for the server's first bytes. Returns `false` if the connection has failed, or was
     /// closed without any bytes. This method is cancel-safe.
-    pub(super) async fn read_greeting(&mut self) -> bool {
+    pub(super) async fn read_first_server_bytes(&mut self) -> bool {
         let Ok(opened) = &mut self.opened else { return false };
         opened.early.reserve(2 << 10);
         if let Err(error) = opened.io.read_buf(&mut opened.early).await {
             self.opened = Err(error);
         }
-        !self.greeting().is_empty()
+        !self.first_server_bytes().is_empty()
     }
 
-    pub(super) fn greeting(&self) -> &[u8] {
+    pub(super) fn first_server_bytes(&self) -> &[u8] {
         self.opened.as_ref().map_or(&[], |opened| &opened.early)
     }
 }
@@ -84,7 +84,7 @@ impl UpstreamConnection {
 /// rejected, its connection is reset.
 pub(super) async fn relay_opaque_stream(
     connection: &Arc<Connection>,
-    session: &HopSession,
+    session: &MeshClientSession,
     client: TunnelEnd,
     upstream: Option<UpstreamConnection>,
 ) {
@@ -95,10 +95,13 @@ pub(super) async fn relay_opaque_stream(
     };
     let address = endpoint.as_ref().map(|endpoint| endpoint.address.clone());
     let address = address.or(opened.as_ref().ok().map(OpenedStream::address));
-    let opened = check_opaque_stream_allowed(connection, session).and(opened);
+    let opened = check_raw_tcp_allowed(connection, session).and(opened);
     let flow = Flow { peer: &connection.peer, route: Some(&source), endpoint: address.as_ref() };
-    let totals =
-        report_stream(session, flow, opened.as_ref().err().map(ToString::to_string).as_deref());
+    let totals = report_stream_start_or_refusal(
+        session,
+        flow,
+        opened.as_ref().err().map(ToString::to_string).as_deref(),
+    );
     let Ok(server) = opened else { return };
     server.reset.reset_on_drop();
     let _in_flight = session.track_in_flight(connection, None, None);
@@ -107,8 +110,8 @@ pub(super) async fn relay_opaque_stream(
 }
 
 /// Logs that a client was rejected, and reports the rejection to the hop's observer.
-pub(super) fn report_refusal(connection: &Connection, session: &HopSession, reason: &str) {
-    report_stream(
+pub(super) fn report_refusal(connection: &Connection, session: &MeshClientSession, reason: &str) {
+    report_stream_start_or_refusal(
         session,
         Flow { peer: &connection.peer, route: None, endpoint: None },
         Some(reason),
@@ -117,9 +120,9 @@ pub(super) fn report_refusal(connection: &Connection, session: &HopSession, reas
 
 /// Returns an error unless the newest access rules allow this client to send opaque TCP, which the
 /// hop does not parse.
-pub(super) fn check_opaque_stream_allowed(
+pub(super) fn check_raw_tcp_allowed(
     connection: &Connection,
-    session: &HopSession,
+    session: &MeshClientSession,
 ) -> io::Result<()> {
     let destination = session.destination(&connection.peer);
     let guards = Guards(&destination.policies);
@@ -133,7 +136,11 @@ pub(super) fn check_opaque_stream_allowed(
     Ok(())
 }
 
-fn report_stream(session: &HopSession, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals> {
+fn report_stream_start_or_refusal(
+    session: &MeshClientSession,
+    flow: Flow<'_>,
+    refusal: Option<&str>,
+) -> Arc<Totals> {
     if let Some(reason) = refusal {
         tracing::debug!(
             client = %flow.peer.address,

@@ -92,7 +92,7 @@ pub enum Denial {
 impl<'a> Guards<'a> {
     /// Returns whether clients need a mesh certificate.
     pub fn is_strict(self) -> bool {
-        self.strict_policy().is_some()
+        self.policy_requiring_mutual_tls().is_some()
     }
 
     /// Returns whether the policies can reject some clients. Rate and size limits do not count.
@@ -118,7 +118,7 @@ impl<'a> Guards<'a> {
     /// Checks the client against the mutual TLS mode. This check is possible before the
     /// connection's protocol is known.
     pub fn admit_connection(self, caller: &Caller<'_>) -> Result<(), Denial> {
-        match self.strict_policy() {
+        match self.policy_requiring_mutual_tls() {
             Some(policy) if caller.identity.is_none() => Err(Denial::Plain(policy.name.clone())),
             _ => Ok(()),
         }
@@ -158,9 +158,9 @@ impl<'a> Guards<'a> {
     /// configuration, and never to admit traffic.
     pub fn may_admit(self, caller: &Caller<'_>) -> Result<(), Denial> {
         self.check_mode_and_address(caller)?;
-        let denies = |rule: &Rule| rule.matches_call(caller, None, false);
-        let allows = |rule: &Rule| rule.matches_call(caller, None, true);
-        self.check_deny_then_allow(&denies, &allows)
+        let denies = |rule: &Rule| rule.matches_client_and_request(caller, None, false);
+        let allows = |rule: &Rule| rule.matches_client_and_request(caller, None, true);
+        self.check_deny_and_allow_rules(&denies, &allows)
     }
 
     /// Returns whether any of the policies checks credentials, such as passwords, API keys or
@@ -219,10 +219,10 @@ impl<'a> Guards<'a> {
     ) -> Result<(), Denial> {
         let denies = |rule: &Rule| rule.matches_as_deny_rule(caller, http);
         let allows = |rule: &Rule| rule.matches_as_allow_rule(caller, http);
-        self.check_deny_then_allow(&denies, &allows)
+        self.check_deny_and_allow_rules(&denies, &allows)
     }
 
-    fn check_deny_then_allow(
+    fn check_deny_and_allow_rules(
         self,
         denies: &dyn Fn(&Rule) -> bool,
         allows: &dyn Fn(&Rule) -> bool,
@@ -244,7 +244,7 @@ impl<'a> Guards<'a> {
     }
 
     /// Returns the first policy that sets a mutual TLS mode, if that mode is `Strict`.
-    fn strict_policy(self) -> Option<&'a Policy> {
+    fn policy_requiring_mutual_tls(self) -> Option<&'a Policy> {
         let (policy, mode) = self
             .access_settings()
             .find_map(|(policy, access)| Some((policy, access.mutual_tls?)))?;

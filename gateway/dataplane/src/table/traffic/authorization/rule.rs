@@ -119,7 +119,7 @@ impl Rule {
         caller: &Caller<'_>,
         http: Option<&HttpRequestView<'_>>,
     ) -> bool {
-        self.matches_call(caller, http, true)
+        self.matches_client_and_request(caller, http, true)
     }
 
     pub(super) fn matches_as_allow_rule(
@@ -128,7 +128,7 @@ impl Rule {
         http: Option<&HttpRequestView<'_>>,
     ) -> bool {
         (http.is_some() || !self.uses_attribute(Attribute::needs_http))
-            && self.matches_call(caller, http, false)
+            && self.matches_client_and_request(caller, http, false)
     }
 
     pub(super) fn uses_attribute(&self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
@@ -143,7 +143,7 @@ impl Rule {
 
     /// Returns whether the rule matches. If an attribute is unknown or ambiguous, `in_doubt` is
     /// used as the result of checking that attribute.
-    pub(super) fn matches_call(
+    pub(super) fn matches_client_and_request(
         &self,
         caller: &Caller<'_>,
         http: Option<&HttpRequestView<'_>>,
