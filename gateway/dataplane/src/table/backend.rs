@@ -51,8 +51,9 @@ pub enum Address {
 }
 
 impl Upstream {
-    /// Splits an `http` or `https` URL into an upstream for its server, and a string with its path
-    /// and query. The upstream's name is the URL's host and port.
+    /// Parses an `http` or `https` URL. Returns an [`Upstream`] that describes the URL's server,
+    /// and a string with the URL's path and query. The `name` of the `Upstream` is the URL's host
+    /// and port.
     pub fn from_url(url: &str) -> Result<(Self, String), String> {
         let invalid = || format!("{url:?} is not an http or https URL");
         let uri: http::Uri = url.parse().map_err(|_| invalid())?;

@@ -15,14 +15,15 @@ pub struct Destination {
     /// The HTTP routes, indexed under the empty host name, which matches every host. If this is
     /// `None`, all requests use `route`.
     pub routes: Option<Arc<Routes>>,
-    /// The default route, which has exactly one match. Its backends also receive TCP traffic that
-    /// is not HTTP.
+    /// The default route, whose `matches` list has exactly one element. The backends of this route
+    /// also receive TCP traffic that is not HTTP.
     pub route: Arc<Route>,
     /// A separate route for TCP traffic that is not HTTP. If it is set, such traffic does not use
     /// `route`.
     pub stream: Option<Arc<StreamRoute>>,
-    /// For a pod, the policies with its access rules. For a Service, the policies that its clients
-    /// apply.
+    /// The policies for traffic to this destination. If the destination is a pod, they contain the
+    /// rules for who may access the pod. If it is a Service, the mesh proxy applies them on the
+    /// client's side.
     pub policies: Vec<Arc<Policy>>,
 }
 
@@ -45,8 +46,9 @@ impl Destination {
         self.routes.is_some() || Guards(&self.policies).judges_requests()
     }
 
-    /// Returns the upstream that all traffic depends on. Returns `None` if a route or policy could
-    /// handle a request even while that upstream has no endpoints.
+    /// Returns the group of servers to which the default route forwards all traffic. Returns `None`
+    /// if requests could be handled even without these servers, for example by another route or by
+    /// a policy with a fixed response.
     pub(crate) fn required_upstream(&self) -> Option<&Upstream> {
         let mut settings = self.policies.iter().flat_map(|policy| &policy.traffic);
         let works_without_endpoints = self.routes.is_some()

@@ -18,7 +18,9 @@ pub trait Dial: Send + Sync {
     /// Creates a socket that is not connected yet.
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket>;
 
-    /// Returns the address to dial in place of `to`.
+    /// Returns the address to which the socket really connects in order to reach the backend at
+    /// `to`. By default this is `to` itself. The mesh overrides this method, to translate `to` into
+    /// the address of a pod.
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
         to
     }
@@ -29,15 +31,17 @@ pub trait Dial: Send + Sync {
         false
     }
 
-    /// Waits until [`Self::identity`] can return the TLS settings for the address. It is called
-    /// before each new connection.
+    /// Waits until the TLS settings for a connection to the backend at `_to` are available, so that
+    /// [`Self::identity`] can return them. The proxy calls this method before each new connection.
     fn ready(&self, _to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Returns the TLS settings that contain the caller's identity, or `None` for an unencrypted
-    /// connection. If the route has TLS settings too, the route's TLS runs inside this TLS
-    /// connection. A pooled connection is reused only while this method returns the same settings.
+    /// Returns the TLS settings with which the proxy proves the client's identity to the backend,
+    /// or `None` for an unencrypted connection.
+    ///
+    /// If the route has its own TLS settings, a second TLS connection is opened inside this one. A
+    /// pooled connection is reused only while this method returns the same settings.
     fn identity(&self, _to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
         Ok(None)
     }
@@ -52,16 +56,19 @@ pub trait Dial: Send + Sync {
 pub struct Dialler(pub(super) Option<Arc<dyn Dial>>);
 
 impl Dialler {
-    /// The dialler that connects from the network namespace of the process, without a TLS identity.
+    /// The default way to connect to backends: from the network namespace of this process, and
+    /// without a TLS identity.
     pub const PROCESS: &'static Self = &Self(None);
 
-    /// Creates a new dialler, which is not equal to any existing dialler.
+    /// Wraps `dial`, which creates the sockets for connections to backends, in a shared handle. The
+    /// new handle is not equal to any existing handle.
     pub fn new(dial: impl Dial + 'static) -> Self {
         Self(Some(Arc::new(dial)))
     }
 
-    /// Sets the socket's TTL (hop limit) to 255. NetworkPolicies use this value to distinguish the
-    /// gateway's packets from the forwarded packets of other clients.
+    /// Sets the socket's TTL (hop limit) to the maximum of 255. Forwarding a packet lowers its TTL,
+    /// so the forwarded packets of other clients cannot have this value. NetworkPolicies can
+    /// therefore recognize the gateway's own packets by their TTL.
     pub(crate) fn mark_with_max_ttl(socket: &SockRef<'_>, to: SocketAddr) -> io::Result<()> {
         const MAX_TTL: u32 = 255;
         if to.ip().to_canonical().is_ipv4() {

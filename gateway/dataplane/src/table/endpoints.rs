@@ -21,12 +21,12 @@ pub struct Endpoints {
     members: watch::Sender<Arc<EndpointSnapshot>>,
     round_robin_counter: AtomicUsize,
     address_check: OnceLock<Fence>,
-    /// The policies of a TCP or UDP route, which are stored here in a placeholder backend. See
-    /// `StreamRoute::guarded`.
+    /// The policies of a TCP or UDP route. `StreamRoute::guarded` adds an extra backend to such a
+    /// route, whose only purpose is to store the policies in this field.
     pub(super) stream_policies: Vec<Arc<Policy>>,
     pub(crate) retry_debts: PerClient<RetryBudgetUsage>,
-    /// For each client, the token of the endpoint that the client last used. Only `Balance::Client`
-    /// needs this.
+    /// For each client, the hash that identifies the endpoint that the client last used. Only the
+    /// load-balancing method `Balance::Client` needs this.
     pub(crate) sessions: PerClient<Option<u64>>,
     pub(crate) loads: PoolLimitersByClient,
 }
@@ -38,7 +38,8 @@ pub(crate) struct EndpointSnapshot {
     /// The state of each endpoint, in the same order as `list`.
     pub(crate) states: Vec<Arc<EndpointState>>,
     /// For each pod, the indexes of its first and its last address in `list`. A dual-stack pod has
-    /// two neighbouring endpoints, but it counts only once in load balancing.
+    /// two consecutive elements in `list`, one for IPv4 and one for IPv6. Load balancing counts
+    /// that pod only once.
     pub(crate) pods: Vec<(usize, usize)>,
     has_ready: bool,
     /// The endpoints that exist but are not ready. This list is filled only while no endpoint is
@@ -65,10 +66,11 @@ pub(crate) struct EndpointHealth {
 /// The part of a retry budget that one client has used up.
 #[derive(Default)]
 pub(crate) struct RetryBudgetUsage {
-    /// The used part of the retry budget, in hundredths of a retry. Each retry adds 100, and each
-    /// later request subtracts the budget's percentage.
+    /// The used part of the retry budget, in hundredths of a retry. Each retry adds 100. If the
+    /// budget allows retries for 20% of the requests, for example, each later request subtracts 20.
     pub(crate) hundredths: u32,
-    /// The time at which the allowance of free retries will be completely refilled.
+    /// If a retry budget sets no percentage, a client also gets a few extra retries, which become
+    /// available again over time. This is the time at which all extra retries are available again.
     pub(crate) allowance_refilled_at: Option<Instant>,
 }
 
@@ -80,7 +82,8 @@ impl Endpoints {
         Arc::new(endpoints)
     }
 
-    /// Creates a list of one server that is not a pod.
+    /// Creates an endpoint list whose only endpoint is `address`. The endpoint does not belong to a
+    /// pod.
     pub fn single(address: Address) -> Arc<Self> {
         Self::new(vec![Endpoint { address, pod: String::new() }])
     }
@@ -90,8 +93,8 @@ impl Endpoints {
         self.replace_snapshot(!list.is_empty(), list, Vec::new());
     }
 
-    /// Replaces the list with terminating endpoints, which are no longer ready but still serve
-    /// requests.
+    /// Replaces all endpoints by those in `list`, and marks them as terminating. Terminating
+    /// endpoints are no longer ready, but they still serve requests.
     pub fn set_terminating(&self, list: Vec<Endpoint>) {
         self.replace_snapshot(false, list, Vec::new());
     }
@@ -102,13 +105,15 @@ impl Endpoints {
         self.replace_snapshot(false, Vec::new(), unready);
     }
 
-    /// Sets the backend address check of a newly created list. If the list already has a check, the
-    /// call has no effect.
+    /// Sets the check that decides to which IP addresses the proxy may connect for these endpoints.
+    /// Call this right after creating the `Endpoints`. If a check is already set, the call has no
+    /// effect.
     pub fn restrict(&self, fence: Fence) {
         let _ = self.address_check.set(fence);
     }
 
-    /// Returns the backend address check that each new connection must pass, if there is one.
+    /// Returns the check that decides to which IP addresses the proxy may connect for these
+    /// endpoints, if there is one. Each new connection must pass this check.
     pub fn fence(&self) -> Option<&Fence> {
         self.address_check.get()
     }
@@ -123,7 +128,7 @@ impl Endpoints {
         self.members.borrow().has_ready
     }
 
-    /// Waits until the list has an endpoint that is not terminating.
+    /// Waits until the backend has at least one ready endpoint. Terminating endpoints do not count.
     pub async fn ready(&self) {
         self.wait_for(|members| members.has_ready).await;
     }
@@ -143,13 +148,14 @@ impl Endpoints {
         self.wait_for(|members| !members.has_ready).await;
     }
 
-    /// Waits until the list has any endpoint, whether it is ready or terminating.
+    /// Waits until the backend has at least one endpoint that serves requests. That endpoint may be
+    /// ready or terminating.
     pub(crate) async fn wait_until_serving(&self) {
         self.wait_for(|members| !members.list.is_empty()).await;
     }
 
-    /// Finds the endpoint with this token among the endpoints that are not ready. Such endpoints
-    /// are recorded only while no endpoint is ready or serving.
+    /// Searches the endpoints that are not ready for the one whose identifying hash is `token`.
+    /// Such endpoints are recorded only while no endpoint is ready or serving.
     pub(crate) fn find_unready_endpoint_by_hash(&self, token: u64) -> Option<Endpoint> {
         self.members
             .borrow()
@@ -159,8 +165,9 @@ impl Endpoints {
             .cloned()
     }
 
-    /// Waits until a client has no endpoint left to use: the list is empty, and the client's last
-    /// endpoint, which `token` identifies, no longer exists.
+    /// Waits until a client has no endpoint left to use. This is the case when no endpoint serves
+    /// requests, and the endpoint that the client last used no longer exists. `token` is the hash
+    /// that identifies that last endpoint.
     pub(crate) async fn wait_until_no_endpoint_usable(&self, token: &AtomicU64) {
         let is_other =
             |endpoint: &Endpoint| endpoint.identity_hash() != token.load(Ordering::Relaxed);

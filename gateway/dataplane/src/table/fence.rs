@@ -2,7 +2,8 @@
 //! cannot reach pods of another namespace.
 //!
 //! The proxy runs the check before each new connection, after it has resolved the backend's name.
-//! Connection pools and caches include the check's id in their keys. So an entry is not reused by
+//! Each check has an id, which depends on what the check permits. Connection pools and caches
+//! include this id in their keys. So a pooled connection or a cached response is not reused by
 //! another namespace, or after a ReferenceGrant has been withdrawn.
 
 use std::net::SocketAddr;
@@ -10,7 +11,8 @@ use std::sync::Arc;
 
 type AddressCheckFn = dyn Fn(SocketAddr) -> Result<(), String> + Send + Sync;
 
-/// A backend address check, which decides whether a route may connect to an address.
+/// A check that decides whether a route may connect to a backend's IP address. It acts like a fence
+/// around the route, which keeps the route away from pods of other namespaces.
 #[derive(Clone)]
 pub struct Fence {
     id: u128,
@@ -18,8 +20,9 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Creates a backend address check from the function `check`. `rights` describes what the
-    /// function permits, and must differ whenever the permitted addresses differ.
+    /// Wraps the function `check`, which decides whether a route may connect to an address.
+    /// `rights` is a text that describes which addresses the function permits. Two functions that
+    /// permit different addresses must have different texts.
     pub fn new(
         rights: &str,
         check: impl Fn(SocketAddr) -> Result<(), String> + Send + Sync + 'static,
@@ -27,7 +30,8 @@ impl Fence {
         Self { id: crate::message::truncated_sha256(rights.as_bytes()), check: Arc::new(check) }
     }
 
-    /// Returns an id that is equal for all checks which were created with the same `rights`.
+    /// Returns a hash of the text that was passed to [`Self::new`] to describe the permitted
+    /// addresses. So two values with the same id permit the same addresses.
     pub fn id(&self) -> u128 {
         self.id
     }

@@ -69,7 +69,8 @@ pub struct Redirect {
 pub enum PathRewrite {
     /// Replaces the whole path.
     Full(String),
-    /// Replaces the matched prefix.
+    /// Replaces the path prefix that the route has matched by this string. The rest of the path is
+    /// kept.
     Prefix(String),
     /// Replaces the whole path by the result of the template, which may also add query parameters.
     Template(Template),
@@ -100,10 +101,11 @@ pub struct ExternalAuth {
     pub upstream: Upstream,
     /// The method, host and path of the subrequest to the authentication service.
     pub target: AuthTarget,
-    /// The request headers to send to the service, in addition to `Authorization`. If this is
-    /// `None`, all headers are sent.
+    /// The headers of the client's request that are sent to the authentication service, in addition
+    /// to `Authorization`. If this is `None`, all headers are sent.
     pub request_headers: Option<Vec<HeaderName>>,
-    /// Headers to copy from the service's response to the request.
+    /// The headers that are copied from the authentication service's response into the client's
+    /// request, before that request is forwarded to the backend.
     pub response_headers: Vec<HeaderName>,
     /// The sign-in URL, to which the client is redirected if the service responds with 401. The
     /// original URL is added as the query parameter `rd`, unless the sign-in URL already has that

@@ -5,9 +5,13 @@
 //! of the path, and hardly on the number of routes. Only the regular expressions of a host are
 //! tried one by one.
 //!
-//! Namespaces can *own* a host, which has two effects. First, a request for that host cannot fall
-//! through to another namespace's route for a wider (wildcard) host. Second, a regular expression
-//! of a newer namespace cannot take over the paths of an older namespace.
+//! A host can belong to one or more namespaces, which are called its *owners*. This protects their
+//! routes in two ways:
+//!
+//! - If no route of the host matches a request, the lookup continues with wildcard hosts. But it
+//!   skips the wildcard routes of other namespaces.
+//! - If several namespaces own the host, a newer one cannot use a regular expression to capture the
+//!   paths of an older one.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -27,15 +31,17 @@ use crate::message;
 pub struct Routes {
     pub(super) issuers: super::tls::ClientAuthoritiesByHost,
     entries: Vec<IndexEntry>,
-    /// The host patterns and decoded paths of all entries, concatenated in one buffer.
+    /// The host pattern and the percent-decoded path of each element of `entries`, all concatenated
+    /// in one buffer.
     key_bytes: Vec<u8>,
-    /// The sorted lengths and kinds of all path prefixes in the index. A lookup tries only prefixes
-    /// with these lengths.
+    /// The lengths of all path prefixes that the routes use, in sorted order. Each length is paired
+    /// with the way in which the prefix is matched. A lookup tries only those prefixes of the
+    /// request's path that have one of these lengths.
     prefixes: Vec<(usize, PathKind)>,
     /// For each host pattern, the namespaces that own it, oldest first.
     owners: HashMap<Box<str>, Vec<Arc<str>>, RandomState>,
-    /// Whether the routes come from Ingresses, where a wildcard matches only one DNS label. The
-    /// owner of a wildcard then owns only the names one label below it.
+    /// Whether the routes come from Ingresses, where a wildcard matches only one DNS label. If so,
+    /// a namespace that owns `*.shop.test` owns `a.shop.test`, but not `a.b.shop.test`.
     has_single_labels: bool,
     /// The route that rejects a request if matching a regular expression exceeded the backtracking
     /// limits. It is created on first use.
@@ -49,22 +55,26 @@ pub struct Routes {
 pub struct Found<'a> {
     /// The route that handles the request.
     pub route: &'a Arc<Route>,
-    /// The match that the request satisfies.
+    /// The element of `route.matches` whose conditions, such as path and headers, the request
+    /// satisfies.
     pub matched: &'a Match,
-    /// The index of `matched` in the route's list of matches.
+    /// The index in `route.matches` of the set of conditions that the request satisfies.
     pub position: usize,
     /// The regular expression that matched the path, if the match has one.
     pub pattern: Option<&'a Pattern>,
 }
 
-/// One match of a route in the index. The entry contains enough to decide most lookups without
-/// reading the route, because in a large table that read would miss the CPU cache.
+/// One element of the route index. It stands for one host and one `Match` (a set of conditions on
+/// requests) of a route.
+///
+/// Most lookups need only these fields, and do not read the route itself. This is faster, because
+/// in a large table the route is usually not in the CPU cache.
 struct IndexEntry {
     hash: u64,
     route: Arc<Route>,
     position: u32,
-    /// The offset in `Routes::key_bytes` at which the entry's host begins. The path follows the
-    /// host.
+    /// The offset in the buffer `Routes::key_bytes` at which the host of this `IndexEntry` begins.
+    /// Its path follows directly after the host.
     start: u32,
     host_bytes: u16,
     path_bytes: u32,
@@ -72,8 +82,9 @@ struct IndexEntry {
     /// Whether the match has conditions besides host and path prefix: a regular expression, a
     /// method, headers, query parameters or cookies.
     is_conditional: bool,
-    /// Whether this is a reserve route, which gets only requests that fall through from a narrower
-    /// host. See [`Routes::with_reserves`].
+    /// Whether the route is only a fallback. Such a route of a wildcard host gets a request only if
+    /// a more specific host, which the same namespace owns, has no matching route. See
+    /// [`Routes::with_reserves`].
     is_reserve: bool,
 }
 
@@ -87,21 +98,22 @@ enum PathKind {
     Any,
 }
 
-/// The kind and the path by which a match is indexed. The path is empty for the kinds `Regex` and
-/// `Any`.
+/// The key for a path in the route index: the way in which the path is compared, such as exactly or
+/// as a prefix, and the path's bytes. The bytes are empty for `PathKind::Regex` and
+/// `PathKind::Any`.
 type PathKey<'a> = (PathKind, &'a [u8]);
 
 /// The parameters for looking up a request among the routes of one host pattern.
 #[derive(Clone, Copy)]
 struct RouteSearch<'a> {
     host: &'a str,
-    /// Whether the wildcard of the host pattern has to match more than one label of the request's
-    /// host.
+    /// Whether the request's host is more than one DNS label below the wildcard that is being
+    /// searched. For example, this is `true` for `a.b.shop.test` and `*.shop.test`.
     is_deep: bool,
     /// The namespaces whose routes may match. An empty list allows all namespaces.
     namespaces: &'a [Arc<str>],
-    /// Whether reserve routes may match. They may if the request has fallen through from a narrower
-    /// host that has an owner.
+    /// Whether fallback routes may match too. This is `true` if the lookup has already tried a more
+    /// specific host that belongs to a namespace, and has found no matching route there.
     takes_reserves: bool,
     path: &'a str,
     decoded: &'a [u8],
@@ -115,9 +127,11 @@ impl Routes {
         Self::with_reserves(routes, [])
     }
 
-    /// Like [`Self::new`], but also indexes *reserve* routes. A reserve route gets a request only
-    /// if the request has fallen through from a narrower host that the route's namespace
-    /// [owns](Self::owned).
+    /// Like [`Self::new`], but also indexes `reserves`, which are fallback routes for wildcard
+    /// hosts. A fallback route gets a request only if two conditions are met:
+    ///
+    /// - The route's namespace [owns](Self::owned) a more specific host that matches the request.
+    /// - No route of that more specific host matches the request.
     pub fn with_reserves<'a>(
         routes: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>,
         reserves: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>,
@@ -128,9 +142,11 @@ impl Routes {
         Self::build_index(&all_routes, first_reserve)
     }
 
-    /// Sets the namespaces that own each host, oldest first. If no route of an owned host matches a
-    /// request, the request can fall through to wider hosts, but only to the routes of the oldest
-    /// owner.
+    /// Sets the namespaces that own each host, oldest first.
+    ///
+    /// If no route of a host matches a request, the lookup continues with wildcard hosts, such as
+    /// `*.shop.test` for `a.shop.test`. If the first host has owners, only the wildcard routes of
+    /// its oldest owner may then match.
     #[must_use]
     pub fn owned<'a>(mut self, hosts: impl IntoIterator<Item = (&'a str, Vec<Arc<str>>)>) -> Self {
         for (host, namespaces) in hosts {
@@ -225,7 +241,8 @@ impl Routes {
         None
     }
 
-    /// Returns the matching entry of the searched host pattern that has the highest precedence.
+    /// Searches the routes of the host pattern `search.host`. If several index entries match the
+    /// request, returns the one with the highest precedence.
     fn find_best_route_entry(&self, search: RouteSearch<'_>) -> Option<&IndexEntry> {
         let path = search.decoded;
         let probe = |kind, end: usize| {
@@ -248,18 +265,23 @@ impl Routes {
             .or_else(|| probe(PathKind::Any, 0))
     }
 
-    /// Returns the oldest namespace that owns the searched host, as a slice of one element. The
-    /// slice is empty if the host has no owner.
+    /// Returns the oldest of the namespaces to which the host pattern `search.host` belongs, as a
+    /// slice of one element. The slice is empty if the pattern belongs to no namespace.
     fn oldest_namespace_owning_host(&self, search: RouteSearch<'_>) -> &[Arc<str>] {
-        // A wildcard of an Ingress matches only one label, so its owner does not own deeper names.
+        // In an Ingress, a wildcard matches only one DNS label. So the namespace that owns
+        // `*.shop.test` does not own `a.b.shop.test`.
         if search.is_deep && self.has_single_labels {
             return &[];
         }
         self.owners.get(search.host).and_then(|namespaces| namespaces.get(..1)).unwrap_or(&[])
     }
 
-    /// Double-checks an entry whose regular expression won the lookup because of its length. The
-    /// result may instead be a route of an older namespace, or the route that rejects the request.
+    /// Decides which route really gets a request for which the lookup chose a regular expression,
+    /// because that expression is the longest matching path.
+    ///
+    /// If the expression would capture the paths of a namespace that has owned the host for longer,
+    /// returns the route of that namespace. If matching exceeds the backtracking limits, returns a
+    /// route that rejects the request. Otherwise returns the route of `entry`.
     fn choose_route_after_regex_match<'a>(
         &'a self,
         entry: &'a IndexEntry,
@@ -268,8 +290,9 @@ impl Routes {
         let found = entry.to_found();
         let Some(pattern) = found.pattern else { return found };
         let owners = self.owners.get(search.host).map(Vec::as_slice).unwrap_or_default();
-        // A newer namespace must not take over the paths of an older one. Its `/.*` is longer than
-        // the older namespace's `/`, but it is not more specific.
+        // Normally the longest matching path wins. So a newer namespace could add `/.*` to capture
+        // all requests for an older namespace's `/`. In such a case, prefer the older namespace's
+        // route.
         if let Some(rank @ 1..) =
             owners.iter().position(|owner| *owner == entry.route.source.namespace)
             && search.namespaces.is_empty()
@@ -299,8 +322,9 @@ impl Routes {
         self.entries.iter().map(|entry| &entry.route)
     }
 
-    /// Like [`Self::iter`], but skips reserve routes, and also yields each route's host pattern in
-    /// the form that [`host_patterns`] uses.
+    /// Iterates over the routes, each together with its host pattern in the form that
+    /// [`host_patterns`] uses. Skips the fallback routes that were passed to
+    /// [`Self::with_reserves`].
     pub fn hosts(&self) -> impl Iterator<Item = (&str, &Arc<Route>)> {
         self.entries.iter().filter(|entry| !entry.is_reserve).map(|entry| {
             let host = &self.key_bytes[entry.start as usize..][..usize::from(entry.host_bytes)];
@@ -340,8 +364,9 @@ impl RouteSearch<'_> {
             && (!entry.is_conditional || self.satisfies_conditions(entry.route_match()))
     }
 
-    /// Checks the parts of a match that the index key does not cover: the method, the conditions
-    /// and the regular expression.
+    /// Returns whether the request has the method, headers, query parameters and cookies that
+    /// `matched` requires. If the path in `matched` is a regular expression, checks that too. The
+    /// index lookup has already checked the host and any literal path.
     fn satisfies_conditions(&self, matched: &Match) -> bool {
         let fails =
             |pattern: &Pattern| pattern.try_match_path(self.path, self.decoded) == Ok(false);
@@ -399,9 +424,9 @@ fn path_kind_and_text(matched: &Match) -> (PathKind, &str) {
     }
 }
 
-/// Returns a sort key by which the greater match wins. As the Gateway API specifies, it compares
-/// the path length, whether a method is required, the number of headers, and the number of query
-/// parameters.
+/// Returns a sort key for choosing among several `Match`es that a request satisfies. The `Match`
+/// with the greatest key wins. As the Gateway API specifies, the key consists of the path's length,
+/// whether a method is required, the number of headers, and the number of query parameters.
 fn match_precedence(matched: &Match) -> (usize, bool, usize, usize) {
     let length = match &matched.path {
         PathMatch::Exact(path) | PathMatch::Prefix(path) => path.trim_end_matches('/').len().max(1),
@@ -416,8 +441,9 @@ fn match_precedence(matched: &Match) -> (usize, bool, usize, usize) {
     (length, matched.method.is_some(), matched.conditions.len() - queries, queries)
 }
 
-/// Returns whether a regular expression would take over a whole path prefix. This is assumed if it
-/// matches the prefix itself, or `PREFIX/~`, a path that nobody would list on purpose.
+/// Guesses whether a regular expression matches all paths that start with `prefix`. It tests two
+/// paths: the prefix itself, and the prefix followed by `/~`. Nobody would list the second path on
+/// purpose, so an expression that matches it is probably a catch-all.
 fn regex_covers_path_prefix(pattern: &Pattern, prefix: &str) -> bool {
     pattern.is_match(prefix) || pattern.is_match(&format!("{}/~", prefix.trim_end_matches('/')))
 }

@@ -2,8 +2,8 @@
 //!
 //! As in Envoy, a request is *pending* until it has a connection. It may be waiting for a busy
 //! connection to become free, or for a new connection to open. A request that finds a free
-//! connection is never pending. Each dialler has its own counts, so one pod cannot use up the share
-//! of another pod.
+//! connection is never pending. Each client, such as a pod, has its own counts, so one pod cannot
+//! use up the share of another pod.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -20,14 +20,16 @@ use super::traffic::ConnectionPool;
 #[derive(Default)]
 pub(crate) struct PoolLimitersByClient(Mutex<HashMap<u64, Weak<ClientPoolLimiter>>>);
 
-/// The permits that one client has left for one backend.
+/// Counts how many more connections, pending requests and open requests one client may have to one
+/// backend. Each count is a semaphore.
 pub(crate) struct ClientPoolLimiter {
     connections: Arc<Semaphore>,
     pending: Arc<Semaphore>,
     requests: Arc<Semaphore>,
 }
 
-/// Counts one request or connection against a client's pool limits, until it is dropped.
+/// Counts as one of the requests or connections that a client may have open to a backend at the
+/// same time. Dropping this value frees that place.
 pub(crate) struct PoolPermit {
     load: Arc<ClientPoolLimiter>,
     _connection: Option<OwnedSemaphorePermit>,

@@ -60,8 +60,8 @@ pub struct Table {
 /// An address to listen on. Several sockets may serve one port.
 #[derive(Clone)]
 pub struct Socket {
-    /// The socket's name. Together with `bind` and the transport protocol, it identifies the same
-    /// socket in the next table.
+    /// The socket's name. When a new routing table replaces this one, a socket counts as the same
+    /// if its name, its `bind` address and its transport protocol are unchanged.
     pub name: String,
     /// The local address. If its port is 0, the kernel picks a port, which is kept for as long as
     /// the socket is in the table.
@@ -75,7 +75,8 @@ pub struct Socket {
 pub struct Port {
     /// The port number as clients see it. It is used in redirects and in `X-Forwarded-Port`.
     pub number: u16,
-    /// The protocol and its listeners.
+    /// The protocol that this port serves, such as HTTP or TCP. The value also contains the port's
+    /// listeners, or its TCP or UDP route.
     pub protocol: Protocol,
 }
 

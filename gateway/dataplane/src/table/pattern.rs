@@ -1,8 +1,9 @@
 //! Regular expressions whose compiled size and matching time are limited.
 //!
-//! Most expressions are matched in linear time. Only the paths and snippets of an Ingress may use
-//! look-around, which needs backtracking. If such a match exceeds the backtracking limits, its
-//! result is *undecided*, and the route index rejects the request.
+//! Most expressions are matched in linear time. Look-around needs backtracking, so it is allowed
+//! only in an Ingress: in its paths, and in the nginx configuration in its annotations. If matching
+//! exceeds the backtracking limits, the result is *undecided*, and the route lookup rejects the
+//! request.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -32,8 +33,9 @@ pub struct Pattern {
     /// The length of the expression as the user wrote it. If several paths match a request, the
     /// longest one takes precedence.
     pub length: usize,
-    /// Whether a condition with this pattern is met if the value does *not* match. See
-    /// `ValueMatch::unless`.
+    /// Whether the result of matching is inverted. If this is `true`, a condition on a header,
+    /// query parameter or cookie requires that the value does *not* match. `ValueMatch::unless`
+    /// sets this field.
     pub(super) is_negated: bool,
 }
 
@@ -83,18 +85,19 @@ impl Pattern {
         }
     }
 
-    /// Creates a pattern that matches only the literal start of `expression`, ignoring case. It has
-    /// the same precedence as the expression, and matches everything that the expression would
-    /// match. So if a route's expression is invalid, its requests do not fall through to another
-    /// route.
+    /// Creates a pattern from the plain text at the start of a regular expression, such as `/api/`
+    /// for `/api/(v1|v2)`. It matches every text with that prefix, ignoring case.
+    ///
+    /// The pattern can stand in for a route's invalid expression. It has the same precedence, and
+    /// matches at least the same requests. So these requests do not reach another route by mistake.
     pub fn literal_prefix(expression: &str) -> Self {
         let prefix = common_literal_prefix(expression);
         let regex = RegexEngine::Prefix { text: prefix.clone(), ignores_case: true };
         Self { regex, required_prefix: prefix, length: expression.len(), is_negated: false }
     }
 
-    /// Compiles an expression of a snippet. It may match any part of the text, and may use
-    /// look-around.
+    /// Compiles a regular expression from nginx configuration in an Ingress annotation. The
+    /// expression may match any part of the text, and may use look-around.
     pub(super) fn for_snippet(expression: &str) -> ConfigResult<Self> {
         let engine =
             compile_linear("", expression, "").or_else(|_| compile_backtracking("", expression));
@@ -113,8 +116,8 @@ impl Pattern {
         Ok(spans.into_iter().map(|span| String::from_utf8_lossy(&text[span]).into()).collect())
     }
 
-    /// Returns whether the text matches. Also returns `true` if the backtracking limits were
-    /// exceeded, so that the result is unknown.
+    /// Returns whether the text matches. If matching exceeds the backtracking limits, the real
+    /// result is unknown, and this method returns `true`.
     pub fn is_match(&self, text: &str) -> bool {
         self.try_match(text.as_bytes()) != Ok(false)
     }
@@ -133,8 +136,9 @@ impl Pattern {
         Ok(self.is_match(path) || (path.len() != decoded.len() && self.try_match(decoded)?))
     }
 
-    /// Returns whether the expression uses look-around, with which it can exclude paths, and `path`
-    /// does not clearly match it.
+    /// Returns whether the expression excludes `path` by look-around, such as `(?!admin)`. This is
+    /// assumed if an expression with look-around does not match the decoded path, or if matching
+    /// exceeds the backtracking limits. An expression that contains `%` never excludes a path.
     pub(crate) fn excludes_path(&self, path: &str) -> bool {
         self.uses_backtracking()
             && !self.matches_escaped_path()
@@ -163,9 +167,12 @@ impl Pattern {
             .collect()
     }
 
-    /// Returns whether the expression is matched against the path with its percent escapes. A
-    /// look-around expression without `%` sees only the decoded path. Otherwise a client could
-    /// bypass the exclusion `(?!café)` by escaping a character.
+    /// Returns whether the expression may be matched against a path that still contains its percent
+    /// escapes.
+    ///
+    /// This is `false` only for an expression that uses look-around and contains no `%`. Such an
+    /// expression must see the decoded path. Otherwise a client could bypass an exclusion such as
+    /// `(?!café)` by escaping one character.
     fn matches_escaped_path(&self) -> bool {
         !matches!(&self.regex, RegexEngine::Backtracking(regex) if !regex.as_str().contains('%'))
     }
@@ -179,7 +186,9 @@ impl Pattern {
             RegexEngine::Prefix { .. } => Ok(text.starts_with(prefix)),
             RegexEngine::Linear(regex) => Ok(regex.is_match(text)),
             RegexEngine::Backtracking(_) if text.len() > MAX_BACKTRACKED_BYTES => {
-                // The text is too long to backtrack, so only a missing prefix gives a result.
+                // The text is too long to run this slow kind of expression on it. If the text lacks
+                // the literal prefix that the expression requires, it certainly does not match.
+                // Otherwise the result is unknown.
                 if has_prefix() { Err(BacktrackLimitExceeded) } else { Ok(false) }
             }
             RegexEngine::Backtracking(regex) => {
@@ -275,8 +284,9 @@ fn decoded_bytes_with_offsets(path: &str) -> impl Iterator<Item = (usize, u8)> {
 }
 
 fn compile_linear(before: &str, expression: &str, after: &str) -> ConfigResult<RegexEngine> {
-    // Character classes such as `\w` match only ASCII, as in PCRE and RE2. A single Unicode `\w`
-    // would already exceed the size limit.
+    // Turn Unicode off, so that character classes such as `\w` match only ASCII, as in PCRE and
+    // RE2. With Unicode, a single `\w` would already make the compiled expression larger than
+    // `MAX_COMPILED_BYTES`.
     let build = |text: &str| {
         RegexBuilder::new(text)
             .unicode(false)
@@ -309,8 +319,9 @@ fn compile_backtracking(before: &str, expression: &str) -> ConfigResult<RegexEng
     built.map(|regex| RegexEngine::Backtracking(Arc::new(regex))).map_err(|err| invalid!("{err}"))
 }
 
-/// Returns whether a part of an expression can run for a long time without backtracking. The limit
-/// counts only backtracks, so it would not stop such a part.
+/// Returns whether a subexpression of a regular expression can run for a long time without
+/// backtracking. Matching is stopped only after `MAX_BACKTRACKS` backtracks, so nothing would stop
+/// such a subexpression.
 fn evades_backtrack_limit(part: &Expr) -> bool {
     let is_look_around = |inner: &Expr| matches!(inner, Expr::LookAround(..));
     let may_repeat = |inner: &Expr| matches!(inner, Expr::Repeat { hi: 2.., .. });

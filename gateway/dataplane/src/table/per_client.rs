@@ -10,8 +10,9 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::{Dial, Dialler};
 
-/// Identifies a client by its dialler. The reference is weak, because a dialler keeps its pod's
-/// network namespace alive. `None` stands for the default dialler of the process.
+/// Identifies a client by its [`Dial`], the object that creates the client's sockets. The reference
+/// is weak, because that object keeps its pod's network namespace alive. `None` stands for
+/// connections from this process's own network namespace.
 type ClientKey = Option<Weak<dyn Dial>>;
 
 #[derive(Default)]

@@ -29,8 +29,8 @@ pub struct Policy {
     pub max_body_bytes: Option<u64>,
     /// The rate limits. Requests are counted across all gateways of the cluster.
     pub rate_limits: Vec<RateLimit>,
-    /// The maximum number of concurrent requests from one client address. Each gateway counts
-    /// separately.
+    /// The maximum number of requests that one client address may have open at the same time. Each
+    /// gateway process keeps its own count.
     pub max_concurrent_per_client: Option<u32>,
     /// Clients that are exempt from rate and concurrency limits.
     pub unlimited: Vec<IpNet>,
@@ -38,7 +38,7 @@ pub struct Policy {
     pub limit_status: Option<http::StatusCode>,
     /// HTTP basic authentication.
     pub basic_auth: Option<BasicAuth>,
-    /// All other settings of the policy, such as JWT authentication, caching and retries.
+    /// The policy's advanced settings, such as JWT authentication, caching and retries.
     pub traffic: Option<Arc<Traffic>>,
 }
 
@@ -52,17 +52,20 @@ impl Policy {
         Arc::get_mut(self.traffic.get_or_insert_default()).expect("the policy is not shared yet")
     }
 
-    /// Wraps `policies` in one policy for a route, so that they apply only to requests for the
-    /// upstream called `name`. The route's own policies take precedence over them, and they take
-    /// precedence over the listener's. Access rules in the wrapped policies have no effect.
+    /// Wraps `policies` in one policy for a route. The wrapped policies apply only to requests that
+    /// the route sends to the backend whose `Upstream::name` is `name`. Their access rules have no
+    /// effect.
+    ///
+    /// If settings conflict, the route's own policies win. The wrapped policies come second, and
+    /// the listener's policies come last.
     pub fn for_upstream(name: &str, policies: Vec<Arc<Self>>) -> Arc<Self> {
         let mut wrapper = Self { name: format!("policies of {name}"), ..Self::default() };
         wrapper.traffic_mut().upstream_policies = Some((name.to_owned(), policies));
         Arc::new(wrapper)
     }
 
-    /// Returns whether the policy has an access rule, so that it can reject a client. Limits do not
-    /// count.
+    /// Returns whether the policy has an access rule that can reject a client, such as a password
+    /// check. Rate, concurrency and size limits do not count as access rules.
     pub(super) fn restricts_access(&self) -> bool {
         self.invalid.is_some()
             || self.basic_auth.is_some()
@@ -79,7 +82,8 @@ impl Policy {
     }
 }
 
-/// A rate limit. Requests are counted separately for each value of the key.
+/// A rate limit. The template in the field `key` groups the requests, for example by client
+/// address. Each group is counted separately.
 #[derive(Clone, Debug)]
 pub struct RateLimit {
     /// The number of requests that are allowed in each period.
@@ -118,8 +122,10 @@ impl BasicAuth {
         Ok(auth)
     }
 
-    /// Like [`Self::from_htpasswd`], but returns the reason for the first skipped line instead of
-    /// logging it.
+    /// Parses the `user:hash` lines of an htpasswd file, and skips unusable lines. Returns the
+    /// users, and the reason why the first unusable line was skipped. Unlike
+    /// [`Self::from_htpasswd`], it logs nothing. Returns an error if lines were skipped and no user
+    /// is left.
     pub fn with_skipped(realm: &str, file: &str) -> Result<(Self, Option<String>), String> {
         let mut users = Vec::new();
         let mut seen = HashSet::new();
@@ -128,8 +134,9 @@ impl BasicAuth {
             file.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
         {
             let problem = match line.split(':').collect::<Vec<_>>()[..] {
-                // Only a user's first line counts, even if its hash is unusable and so locks the
-                // account.
+                // If the htpasswd file has several lines for one user, ignore all but the first.
+                // This also applies if the first line's hash is unusable, so that the user cannot
+                // log in.
                 [user, _, ..] if !seen.insert(user) => None,
                 [user, hash, ..] => match check_password_hash(user, hash) {
                     Ok(()) => {

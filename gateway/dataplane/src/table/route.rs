@@ -52,8 +52,8 @@ pub struct Route {
     pub affinity: Option<Box<Affinity>>,
     /// The route's policies. A request must pass all of them.
     pub policies: Vec<Arc<Policy>>,
-    /// A shortcut to the metrics counters of the route's source. The proxy sets it when the first
-    /// request arrives.
+    /// A shortcut to the metrics counters of the Kubernetes object that defines this route. The
+    /// proxy sets the shortcut when the first request arrives.
     pub counters: Counters,
 }
 
@@ -86,7 +86,7 @@ pub enum PathMatch {
 /// A condition on a header, a query parameter or a cookie of the request.
 #[derive(Clone, Debug)]
 pub enum Condition {
-    /// Checks the header with this name.
+    /// Requires that the value of the request header with this name satisfies the `ValueMatch`.
     Header(HeaderName, ValueMatch),
     /// Checks the first query parameter with this name.
     Query(String, ValueMatch),
@@ -122,8 +122,9 @@ impl Route {
 }
 
 impl PathMatch {
-    /// Returns the part of `path` that follows the matched literal prefix. For a real regular
-    /// expression, this is the whole path. `path` must satisfy this match.
+    /// Removes the matched path prefix from `path`, and returns the rest. If `self` is a regular
+    /// expression that is more than a plain prefix, returns the whole path. `path` must satisfy
+    /// `self`.
     pub(crate) fn path_after_prefix<'a>(&self, path: &'a str) -> &'a str {
         let prefix = decode_for_matching(self.required_prefix().trim_end_matches('/'));
         match self {
@@ -149,7 +150,8 @@ impl PathMatch {
     }
 }
 
-/// The timeouts of a route. If a timeout expires, the client gets status 504.
+/// The time limits for the requests of one route. If a request exceeds one of them, the client gets
+/// status 504.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timeouts {
     /// The timeout for the whole request, including all retries.
@@ -178,7 +180,7 @@ pub struct Retry {
 /// identifies the endpoint. The token is a hash, so it is the same on all gateways.
 #[derive(Clone, Debug)]
 pub enum Affinity {
-    /// The client stores the endpoint's token in a cookie.
+    /// The client stores a cookie with a hash that identifies its endpoint.
     Cookie {
         /// The cookie's name.
         name: String,
@@ -186,8 +188,8 @@ pub enum Affinity {
         /// HTTPS requests.
         attributes: String,
     },
-    /// The endpoint's token is sent in this response header, and the client returns it in the
-    /// request header of the same name.
+    /// The gateway sends a hash that identifies the endpoint in this response header. The client
+    /// returns the hash in the request header of the same name.
     Header(HeaderName),
 }
 

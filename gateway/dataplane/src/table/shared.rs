@@ -5,9 +5,9 @@
 //! frontend keeps its own certificates and policies, and a request never falls through from one
 //! frontend to another.
 //!
-//! Other crates build a [`Port`] with a struct literal, so a new field would break them. The index
-//! of hosts is therefore stored in a placeholder: the first listener, whose list of routes is
-//! empty.
+//! A shared port needs an index from hosts to frontends. [`Port`] cannot get a new field for this
+//! index, because that would break other crates that build a `Port` with a struct literal. So a
+//! shared port has an extra first listener. That listener has no routes, and only stores the index.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -16,37 +16,45 @@ use std::sync::Arc;
 
 use super::{Listener, Port, Protocol, Routes, Serves, host_patterns, most_specific_for_host};
 
-/// The frontends that receive the requests for one host pattern on a shared port. Each is an index
-/// into the `parts` that are passed to `Port::shared`.
+/// Selects who receives the requests for one host pattern, if several Gateways, or Gateways and
+/// Ingresses, listen on the same port. Each field is an index into the list of ports that is passed
+/// to `Port::shared`.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Share {
-    /// The frontend for the exact name, or for names one label below a wildcard. With `None`, such
+    /// The index of the port that serves an exact host name. For a wildcard such as `*.shop.test`,
+    /// this port serves names with one more label, such as `a.shop.test`. With `None`, such
     /// requests are rejected.
     pub near: Option<usize>,
-    /// The frontend for names that are more than one label below a wildcard. With `None`, such
-    /// requests are rejected.
+    /// The index of the port that serves names in which a wildcard stands for several labels, such
+    /// as `a.b.shop.test` for `*.shop.test`. With `None`, such requests are rejected.
     pub deep: Option<usize>,
 }
 
 impl Share {
-    /// Creates a `Share` from the indexes of its two frontends.
+    /// Selects the ports that serve one host pattern, by their indexes. `near` serves the exact
+    /// name, or names in which the wildcard stands for one label. `deep` serves names in which it
+    /// stands for several labels.
     pub fn new(near: Option<usize>, deep: Option<usize>) -> Self {
         Self { near, deep }
     }
 }
 
-/// Maps the host patterns of a shared port to the listeners of the frontend that serves them.
+/// An index for a port that several Gateways, or Gateways and Ingresses, share. It maps each host
+/// pattern to the listeners of the Gateway, or of the Ingresses, that serve this host.
 pub(super) struct FrontendIndex {
     hosts: HashMap<Box<str>, Share, foldhash::fast::RandomState>,
-    /// For each frontend, the range that its listeners occupy in the port's list of listeners.
+    /// The listeners of all Gateways and Ingresses that share the port are stored in one list. Each
+    /// range here selects the listeners of one Gateway, or those of all Ingresses.
     parts: Vec<Range<usize>>,
 }
 
 impl Port {
-    /// Combines the HTTP or TLS ports in `parts` into one shared port, which has the number and the
-    /// protocol of `self`. The host patterns in `hosts` must have the form that [`host_patterns`]
-    /// returns.
+    /// Merges several HTTP or TLS ports (`parts`) into one port, so that one socket can serve all
+    /// their listeners. The result has the port number and the protocol of `self`.
+    ///
+    /// `hosts` says which of the merged ports serves each host pattern. The patterns must have the
+    /// form that [`host_patterns`] returns.
     pub fn shared(&self, parts: &[&Self], hosts: &[(&str, Share)]) -> Self {
         let mut end = 1;
         let ranges = parts.iter().map(|part| {
@@ -72,12 +80,12 @@ impl Port {
         Self { number: self.number, protocol }
     }
 
-    /// Returns whether a TLS connection with the SNI `server_name` may carry requests for
-    /// `listener`.
+    /// Returns whether `listener` is the best match for `server_name`, the name that the client
+    /// sent in the TLS handshake (SNI). If so, the connection may carry requests for `listener`.
     ///
-    /// A load balancer may send the same server name for all hosts, or no name at all. So the
-    /// server name selects only among the listeners of the same frontend, as if that frontend had
-    /// the port to itself.
+    /// If several Gateways share the port, only the listeners of the same Gateway are compared. All
+    /// Ingresses together count as one Gateway. The reason is that a load balancer may send the
+    /// same server name for all hosts, or no name at all.
     pub(crate) fn is_selected_by_sni(&self, server_name: &str, listener: &Listener) -> bool {
         let all_listeners = self.listeners();
         let ranges = self.shared_port_host_index().into_iter().flat_map(|index| &index.parts);
@@ -95,8 +103,9 @@ impl Port {
         first.frontend_index.as_deref()
     }
 
-    /// Returns the listeners of the frontend that serves `host`, or `None` if no frontend serves
-    /// it. If the port is not shared, this returns all listeners.
+    /// Returns the listeners that may serve `host`. Usually these are all listeners of the port. If
+    /// the port is shared, they are only those of the Gateway, or of the Ingresses, that serve
+    /// `host`. The result is `None` if nobody on a shared port serves `host`.
     pub(super) fn listeners_for_host(&self, host: &str) -> Option<&[Listener]> {
         let all_listeners = self.listeners();
         let Some(index) = self.shared_port_host_index() else { return Some(all_listeners) };

@@ -1,8 +1,9 @@
 //! Routes for TCP, UDP and TLS traffic, and the client address checks of TCP and UDP listeners.
 //!
-//! Other crates build a [`StreamRoute`] with a struct literal, so a new field would break them. Its
-//! policies are therefore stored in a placeholder: a last backend that has weight 0 and no
-//! endpoints.
+//! [`StreamRoute`] has no field for the policies with these checks. A new field would break other
+//! crates that build the route with a struct literal. So the route gets an extra backend, which
+//! only stores the policies. That backend has weight 0 and no endpoints, so it never receives
+//! traffic.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,8 +32,8 @@ impl StreamRoute {
         self
     }
 
-    /// Returns whether the policies that [`Self::guarded`] attached allow a client with this
-    /// address.
+    /// Returns whether a client with this IP address may use the route. The address must pass the
+    /// `allow` and `deny` lists of all policies that were attached with [`Self::guarded`].
     pub fn admits(&self, client: IpAddr) -> bool {
         let upstreams = self.backends.iter().flat_map(|backend| &backend.upstream);
         let mut policies = upstreams.flat_map(|upstream| &upstream.endpoints.stream_policies);

@@ -26,15 +26,18 @@ pub struct Template {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum TemplateVariable {
     Common(Variable),
-    /// A variable with nginx's semantics, which has a value only on routes with a snippet. The
-    /// `set` directive can assign to any name. So both the name and the request property that the
-    /// name normally stands for are stored.
+    /// A variable that behaves as in nginx. It has a value only on routes that have a snippet
+    /// (nginx configuration in an annotation).
+    ///
+    /// The first field is the variable's name, under which nginx's `set` directive can assign a
+    /// value. The second field is the built-in variable of the same name, if there is one.
     OfSnippet(String, Option<Variable>),
     /// `$client_identity`: the SPIFFE id of a client in the mesh.
     Identity,
 }
 
-/// A property of a request.
+/// A variable in a [`Template`]. It stands for a value from the request, such as the host, the path
+/// or a header.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Variable {
     /// `$1` to `$9`: a capture group of the regular expression that matched the path.
@@ -81,8 +84,9 @@ impl Template {
         Ok(Self::parse_with_variables(text, &|_| false)?)
     }
 
-    /// Like [`Self::parse`], but also accepts the snippet variables for which `is_known` returns
-    /// `true`.
+    /// Like [`Self::parse`], but also accepts each variable name for which `is_known` returns
+    /// `true`. These additional variables come from nginx configuration in an Ingress's
+    /// annotations.
     pub(super) fn parse_with_variables(
         text: &str,
         is_known: &dyn Fn(&str) -> bool,

@@ -19,11 +19,11 @@ use crate::request::Request;
 use crate::table::{Address, Endpoint, Source};
 
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
-/// The maximum size of the records that wait to be written. Further records are dropped, and a
-/// metric counts them.
+/// The maximum total size of the access log records that wait to be written. Further records are
+/// dropped, and a metric counts them.
 const MAX_PENDING_BYTES: usize = 8 << 20;
-/// The capacity that each buffer keeps for the next batch, so that the buffer rarely has to grow
-/// during a request.
+/// The access log collects its records in buffers, and writes them in batches. An emptied buffer
+/// keeps this much capacity, so that it rarely has to grow while a request adds its record.
 const KEPT_BYTES: usize = 64 << 10;
 /// The maximum length of one value in a log line. Longer values are truncated.
 const MAX_VALUE_BYTES: usize = 1024;
@@ -51,8 +51,9 @@ pub(crate) struct AccessLogEntry<'a> {
 #[derive(Default)]
 struct AccessLogBatch {
     records: Vec<LogRecord>,
-    /// The text values of all records, joined into one string. The values are copied, because
-    /// references to the originals would keep read buffers and old routing tables in memory.
+    /// The text values, such as host and path, of all access log records in this batch, joined into
+    /// one string. The values are copied, because references to the originals would keep read
+    /// buffers and old routing tables in memory.
     values: String,
 }
 
@@ -66,7 +67,7 @@ struct LogRecord {
     route_kind: Option<&'static str>,
     /// The endpoint's address. It is set only if the endpoint is not a pod.
     address: Option<Address>,
-    /// The lengths of this record's text values in `RecordBatch::values`, in the order in which
+    /// The lengths of this record's text values in `AccessLogBatch::values`, in the order in which
     /// `AccessLog::record` lists the values.
     lengths: [u16; 10],
 }
@@ -148,8 +149,8 @@ fn write_pending_records(pending: &Mutex<AccessLogBatch>, spare: &mut AccessLogB
 }
 
 impl AccessLogBatch {
-    /// Appends a value, which is truncated if it is too long. Returns the number of bytes that were
-    /// appended.
+    /// Appends one text value of a log record to `self.values`, and truncates the value if it is
+    /// too long. Returns the number of bytes that were appended.
     fn add_value(&mut self, value: &str) -> u16 {
         let value = &value[..value.floor_char_boundary(MAX_VALUE_BYTES)];
         self.values.push_str(value);
@@ -177,8 +178,8 @@ impl AccessLogBatch {
 }
 
 impl LogRecord {
-    /// Appends this record to `line` as JSON. The record's text values are removed from the start
-    /// of `values`.
+    /// Appends this access log record to `line` as JSON. `values` must start with this record's
+    /// text values. It is advanced past them, so that it then starts with those of the next record.
     fn write_line(&self, line: &mut Vec<u8>, values: &mut &str, previous: &mut PreviousLineCache) {
         let [id, method, host, path, namespace, name, pod, user, agent, reason] =
             self.lengths.map(|length| {

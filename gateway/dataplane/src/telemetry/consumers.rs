@@ -1,8 +1,8 @@
 //! Counts requests by consumer. A consumer is a client that the gateway has authenticated.
 //!
-//! The admin port requires no login, but a user name is personal data or half of a credential. So a
-//! caller without the admin token sees only the names of API keys, and the names that a policy
-//! publishes.
+//! The admin port requires no login, but user names must stay private. They are personal data, and
+//! they help an attacker who tries to guess passwords. So a caller without the admin token sees
+//! only the names of API keys, and the names that a policy publishes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,19 +16,20 @@ use crate::request::Request;
 use crate::stats::{AuthenticatedClient, Stats};
 use crate::table::traffic::Traffic;
 
-/// The counters of one consumer on one route.
+/// The request counters of one consumer (an authenticated client) on one route.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ConsumerStats {
-    /// The consumer's name. Hidden names are reported as `<private>`, and the consumers that exceed
-    /// the limits are reported as `<other>`.
+    /// The name of the authenticated client. It is `<private>` if the name may be shown only to
+    /// callers with the admin token. If there are too many clients to count separately, the rest
+    /// are reported together as `<other>`.
     pub consumer: String,
-    /// The route, with this consumer's counters.
+    /// The route, with counters that include only the requests of this authenticated client.
     pub route: RouteStats,
 }
 
-/// The settings of the policy that publishes the name of a request's consumer, if such a policy
-/// exists.
+/// The settings of the policy that decides under which public name an authenticated client appears
+/// in the metrics. The value is `None` if no policy decides this.
 #[derive(Default)]
 pub(crate) struct ClientMetricNamePolicy(Option<Arc<Traffic>>);
 
@@ -41,8 +42,9 @@ impl ClientMetricNamePolicy {
         Self(policy.and_then(|policy| policy.traffic.clone()))
     }
 
-    /// Returns the request's consumer. Only an authenticated request has a consumer, so that
-    /// anonymous clients cannot create new metric series.
+    /// Returns the name under which the request's client is counted in the metrics. Returns `None`
+    /// if the client is not authenticated, so that anonymous clients cannot create new metric
+    /// series.
     pub(crate) fn consumer_of_request(&self, request: &Request) -> Option<AuthenticatedClient> {
         let user = request.user.as_ref()?;
         let (name, is_public) = match self.0.as_deref() {

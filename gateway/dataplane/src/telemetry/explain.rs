@@ -25,7 +25,8 @@ pub struct Question {
     pub headers: Vec<(String, String)>,
 }
 
-/// Describes how one listener would route and forward a request.
+/// Describes what one listener of the gateway would do with a request that the user asks about. The
+/// request is only simulated with the current routing table, and is not sent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Explanation {
     /// The steps of the request. Each is a pair of a stage, such as `Route` or `Endpoint`, and a
@@ -37,8 +38,8 @@ pub struct Explanation {
 }
 
 /// Explains how the request would be routed, with one explanation for each Gateway that has a
-/// matching route. If no Gateway has one, there is an explanation for each Gateway that listens for
-/// the request.
+/// matching route. If no Gateway has such a route, there is an explanation for each Gateway that
+/// has a listener for the URL's host and port.
 pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanation>> {
     let builder = http::Request::builder().method(question.method.as_str()).uri(&question.url);
     let builder = question
@@ -65,14 +66,16 @@ pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanati
                     refusal.headers.iter().filter_map(|(_, value)| value.to_str().ok()).next();
                 format!("{}: {}", refusal.status, location.unwrap_or(&refusal.reason))
             });
-        // Skip duplicates. A frontend is in the table twice: with its own port, and as a part of
-        // the node's port.
+        // Skip duplicate explanations. The listeners of a Gateway, or of the Ingresses, are in the
+        // routing table twice: once under their own port, and once under the shared port of the
+        // node.
         if !explanations.contains(&explanation) {
             explanations.push(explanation);
         }
     }
-    // Keep only the explanations that got furthest. Only the first two steps count, which are the
-    // listener and the route.
+    // Keep only the explanations that found a listener and a route, which are their first two
+    // steps. If there are none, keep those that found at least a listener. If there are none of
+    // those either, keep all.
     let furthest = explanations.iter().map(|explanation| explanation.steps.len().min(2)).max();
     explanations.retain(|explanation| Some(explanation.steps.len()) >= furthest);
     if explanations.is_empty() {
@@ -145,8 +148,8 @@ impl Explanation {
         })
     }
 
-    /// Adds a step for each backend and endpoint that could receive the request. Returns an error
-    /// if none of them can respond.
+    /// Adds a line to the explanation for each backend and endpoint that could receive the request.
+    /// Returns an error if none of them can respond.
     fn explain_backends_and_endpoints<'a>(
         &mut self,
         backends: &'a [Backend],

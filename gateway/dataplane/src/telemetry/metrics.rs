@@ -1,4 +1,5 @@
-//! Measures the requests, errors and latencies of each route.
+//! Collects the gateway's metrics: the number of requests, the errors and the latencies of each
+//! route.
 //!
 //! Metric labels come only from API objects and credentials, so anonymous clients cannot create new
 //! series. A route's counters use memory only after the route's first request.
@@ -28,7 +29,8 @@ pub struct RouteStats {
     pub kind: String,
     /// The namespace of the object that defines the route.
     pub namespace: String,
-    /// The name of the object that defines the route.
+    /// The name of the Kubernetes object, such as an Ingress or an HTTPRoute, that defines the
+    /// route.
     pub name: String,
     /// The counters since the gateway started.
     pub stats: Stats,
@@ -52,7 +54,8 @@ pub(crate) struct ProcessStats {
 #[derive(Default)]
 pub(crate) struct Metrics {
     routes: Mutex<HashMap<Source, Arc<Mutex<RouteCounters>>, foldhash::fast::RandomState>>,
-    /// The number of routes that remained after the counters of deleted routes were last removed.
+    /// The size of the map `routes` after its last cleanup. A cleanup removes the counters of
+    /// deleted routes.
     routes_after_pruning: AtomicUsize,
 }
 
@@ -93,8 +96,9 @@ impl Metrics {
         self.routes.lock().entry(source.clone()).or_default().clone()
     }
 
-    /// Removes the counters of deleted routes, but only if the number of counted routes has grown a
-    /// lot. This limits memory use without scanning the routing table after every change.
+    /// Removes the counters of deleted routes, but only if the number of routes that have counters
+    /// has more than doubled since the last cleanup. This limits memory use without scanning the
+    /// routing table after every change.
     pub(crate) fn prune_route_counters_if_grown(&self, table: &Table) {
         if self.routes.lock().len() > 2 * self.routes_after_pruning.load(Relaxed) + 100 {
             self.prune_deleted_routes(table);
@@ -117,8 +121,10 @@ impl Metrics {
             }
         }
         let mut routes = self.routes.lock();
-        // Also keep the counters to which a route still has a cached pointer. A route that lost a
-        // conflict with another route may return to the table with that pointer.
+        // A `Route` keeps a reference to its counters after its first request. Keep all counters
+        // that are still referenced in this way, even if their route is not in the table. The route
+        // may have lost a conflict with another route, and may return later with the same
+        // reference.
         routes.retain(|source, stats| {
             source.kind.is_empty() || live.contains(source) || Arc::strong_count(stats) > 1
         });

@@ -19,8 +19,9 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Receives a report on each HTTP request, and on each connection that uses another protocol. The
 /// methods must not block.
 pub trait Observer: Send + Sync {
-    /// Is called before routes and access rules see a request, and may edit the request's tracing
-    /// headers. The returned memo is passed back to the observer when the request ends.
+    /// The proxy calls this method at the start of each request, before routes and access rules see
+    /// the request. The method may edit the request's tracing headers. It may also return data of
+    /// its own, which [`Self::request`] gets back when the request ends.
     fn begin(&self, head: &mut Parts) -> Option<Memo>;
 
     /// Is called when a request's response has ended, or when the client has disconnected.
@@ -31,10 +32,12 @@ pub trait Observer: Send + Sync {
     fn stream(&self, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals>;
 }
 
-/// Data that an observer attaches to a request when it begins, and gets back when it ends.
+/// Any data that an implementation of the [`Observer`] trait wants to remember about a request. It
+/// returns the data when the request begins, and gets the data back when the request ends.
 pub type Memo = Box<dyn Any + Send + Sync>;
 
-/// The client and the endpoint of a request or connection, and the route between them.
+/// Describes where a request or connection went: which client sent it, which routing rule handled
+/// it, and to which server address it was forwarded.
 #[derive(Clone, Copy)]
 pub struct Flow<'a> {
     /// The client that sent the request or opened the connection.
@@ -61,17 +64,19 @@ pub struct Outcome<'a> {
     pub notes: Notes,
 }
 
-/// The details of a request that are collected only if there is an observer.
+/// Extra details about a request, such as its latency and gRPC status. The proxy collects them only
+/// if the mesh measures the traffic with an [`Observer`].
 #[derive(Default)]
 pub struct Notes {
-    /// The result of [`Observer::begin`].
+    /// The data that [`Observer::begin`] returned at the start of this request, so that the
+    /// observer can use it again when the request ends.
     pub memo: Option<Memo>,
     /// The time from the start of the request until the response's headers were ready.
     pub latency: Option<Duration>,
     /// The gRPC status code from the response's headers or trailers.
     pub grpc_status: Option<u8>,
-    /// A copy of the response's headers. It is made only if the observer has returned a memo for
-    /// the request.
+    /// A copy of the response's headers. The copy is made only if [`Observer::begin`] returned
+    /// `Some` at the start of the request.
     pub response_headers: Option<Box<HeaderMap>>,
 }
 

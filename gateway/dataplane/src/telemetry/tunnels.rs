@@ -12,8 +12,9 @@ use skiff_metrics::Family;
 use super::metrics::route_labels;
 use crate::table::Source;
 
-/// When this many routes have counters, adding another route removes the counters of all routes
-/// that have no open tunnel.
+/// The number of routes with byte counters at which a cleanup starts. Before one more route is
+/// added, the cleanup removes the counters of all routes that are not relaying any connection at
+/// that moment.
 const MAX_ROUTES: usize = 4096;
 
 #[derive(Default)]

@@ -1,8 +1,9 @@
-//! Finishes an upload that continues after the backend has completed its response.
+//! Finishes sending a request's body to a backend that has already sent its whole response. A
+//! backend may respond before it has read the whole request.
 //!
-//! No route timeout and no connection limit applies to such an upload. Without the time limit in
-//! this file, a backend that neither reads nor closes could use up the gateway's sockets and
-//! buffers.
+//! After the response, no route timeout and no connection limit applies to the upload. So this
+//! module ends the upload if it makes no progress for `STALL_LIMIT`. Otherwise a backend that
+//! neither reads nor closes could use up the gateway's sockets and buffers.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

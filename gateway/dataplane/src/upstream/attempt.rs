@@ -30,9 +30,10 @@ impl UpstreamCall<'_> {
     ) -> Result<Response<Body>, AttemptFailure> {
         let deadline = earliest_deadline(deadline, self.timeouts.backend_request);
         let key = PoolKey::new(self.upstream, address, self.dialler, self.wants_http2());
-        // A mesh hop may have opened a connection before the request arrived. That connection is
-        // new, but the endpoint's hop may still refuse it. So count it as reused, which allows
-        // another attempt.
+        // The mesh proxy may have connected to the server before the request arrived. That
+        // connection has not been used yet, but the mesh proxy on the server's side may still
+        // refuse it. So count it as reused, because a failure on a reused connection allows another
+        // attempt.
         let is_early = |connection: &Connection| {
             !self.is_connection_reserved_for_client()
                 && connection.connection_info().identity.is_some()
@@ -41,7 +42,8 @@ impl UpstreamCall<'_> {
             .take_dedicated_connection(&key)
             .inspect(|connection| *reuse = is_early(connection));
         let free = dedicated.or_else(|| if *reuse { pool::take_connection(&key) } else { None });
-        // Without a free connection, the request counts as pending while a new connection opens.
+        // A policy may limit how many requests wait for a connection. If no connection is free,
+        // count this request against that limit until its new connection is open.
         let ticket_if_waiting = ticket.filter(|_| free.is_none());
         let pending = ticket_if_waiting
             .map(|ticket| ticket.try_count_request_as_pending().ok_or(AttemptFailure::QueueFull))
@@ -99,8 +101,8 @@ impl UpstreamCall<'_> {
         Ok(response)
     }
 
-    /// Takes the idle connection that a mesh hop keeps for this client alone. If that connection
-    /// cannot carry this request, drops it and returns `None`.
+    /// Takes the idle connection to the server that the mesh proxy has reserved for this request's
+    /// client. If that connection cannot carry this request, drops it and returns `None`.
     fn take_dedicated_connection(&self, key: &PoolKey) -> Option<Connection> {
         let dedicated = self.origin?.dedicated_connection.lock().take()?;
         let fits = key.address == dedicated.address() && !key.http2 && self.upstream.tls.is_none();
@@ -108,8 +110,8 @@ impl UpstreamCall<'_> {
             .then(|| Connection::Http1(http1::Connection::new(key.clone(), dedicated)))
     }
 
-    /// Returns whether the backend connection belongs to one client of a mesh hop, and closes
-    /// together with that client's connection.
+    /// Returns whether the mesh proxy reserves the connection to the backend for this request's
+    /// client. Such a connection closes together with the client's own connection.
     pub(super) fn is_connection_reserved_for_client(&self) -> bool {
         self.origin.is_some_and(|origin| origin.has_own_server_connection(self.wants_http2()))
     }
@@ -157,8 +159,9 @@ impl UpstreamCall<'_> {
             .origin
             .filter(|_| self.is_connection_reserved_for_client())
             .map(|origin| origin.closing.clone());
-        // Use the timeout for responses here too, because a busy backend may send its HTTP/2
-        // settings as late as a response.
+        // Wait for the backend's HTTP/2 SETTINGS frame for up to the route's `idle` timeout, which
+        // also limits the wait for a response. A busy backend may need as much time for this frame
+        // as for a response.
         let handshake = http2::Connection::handshake(opened, self.upstream.tls.is_some(), client);
         let shared = run_until_deadline(earliest_deadline(None, self.timeouts.idle), handshake)
             .await
@@ -196,8 +199,9 @@ impl UpstreamCall<'_> {
         let started = Instant::now();
         let mut time_left = read_timeout;
         loop {
-            // Wait no longer than the shorter of the two timeouts, because the upload may enter the
-            // phase with that timeout at any moment.
+            // `send_timeout` applies while the request's body is being sent, and `read_timeout`
+            // applies afterwards. This can change at any moment during the wait, so check again
+            // after at most the shorter of the two timeouts.
             let next_check =
                 earliest_deadline(deadline, Some(time_left.min(read_timeout).min(send_timeout)));
             if let Some(outcome) = run_until_deadline(next_check, &mut response).await {

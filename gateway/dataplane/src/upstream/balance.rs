@@ -54,8 +54,9 @@ pub(super) enum TrafficKind {
     Stream,
 }
 
-/// An endpoint that was picked, stored as its list and its index in that list. It counts as one
-/// open request of the endpoint until this value is dropped.
+/// The endpoint that load balancing has picked. The fields are a snapshot of the endpoint list, and
+/// the endpoint's index in that snapshot. Until this value is dropped, it counts as one open
+/// request to the endpoint.
 pub(crate) struct ChosenEndpoint(Arc<EndpointSnapshot>, usize, Option<Box<PoolPermit>>);
 
 /// Selects the route's backend for a request. A canary rule or the client's session decides first.
@@ -66,8 +67,9 @@ pub(crate) fn select_backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a B
     Some(fallback_backend(route, chosen).unwrap_or(chosen))
 }
 
-/// Returns the route's main backend if it must replace `chosen`. This is the case if `chosen` is a
-/// canary without endpoints, and the route allows the fallback.
+/// Returns the route's first (main) backend if the request must go there instead of to `chosen`.
+/// This happens if `chosen` is another backend, such as a canary, that has no endpoints, and if
+/// `route.falls_back` is set.
 pub(crate) fn fallback_backend<'a>(route: &'a Route, chosen: &Backend) -> Option<&'a Backend> {
     let is_empty =
         || chosen.upstream.as_ref().map_or(true, |upstream| upstream.endpoints.get().is_empty());
@@ -77,7 +79,9 @@ pub(crate) fn fallback_backend<'a>(route: &'a Route, chosen: &Backend) -> Option
         .filter(|main| route.falls_back && !std::ptr::eq(*main, chosen) && is_empty())
 }
 
-/// Returns the backend that a canary rule or the client's session selects.
+/// Returns the backend that the request must use regardless of the weights, if there is one. The
+/// route can select it by a condition on a header or cookie, for example to test a new version.
+/// Otherwise the client's session affinity can select it.
 pub(crate) fn backend_from_override_or_session<'a>(
     route: &'a Route,
     head: &Parts,
@@ -216,9 +220,11 @@ impl EndpointPicker<'_> {
         Some(ChosenEndpoint(members, index, None))
     }
 
-    /// Prefers the endpoint to which a mesh hop has already connected before the request arrived.
-    /// Otherwise the connection and the request would each advance the round-robin counter. With
-    /// two endpoints, one would then get all connections, and the other all requests.
+    /// Makes load balancing prefer the endpoint at the address `dialled`. The mesh proxy has
+    /// already connected to that endpoint, before the request arrived.
+    ///
+    /// Otherwise round robin would advance twice: once for the connection and once for the request.
+    /// With two endpoints, one would then get all connections, and the other all requests.
     pub(super) fn prefer_already_connected_endpoint(
         self,
         endpoints: &Endpoints,
@@ -249,13 +255,14 @@ impl EndpointPicker<'_> {
 }
 
 impl ChosenEndpoint {
-    /// Returns the same value as [`Endpoint::token`], without computing the hash again.
+    /// Returns the hash of this endpoint's address and pod name, which identifies the endpoint in
+    /// session cookies. The hash is read from the endpoint's state, and is not computed again.
     pub(crate) fn token(&self) -> u64 {
         self.0.states[self.1].token
     }
 
-    /// Stores the ticket of the connection pool, so that the request counts toward the pool's
-    /// limits until this endpoint is dropped.
+    /// Stores the permit that counts the request against the limits of the connection pool. The
+    /// request then keeps counting until this `ChosenEndpoint` is dropped.
     pub(crate) fn keep_connection_pool_permit(&mut self, ticket: Option<Box<PoolPermit>>) {
         self.2 = ticket;
     }
@@ -298,7 +305,8 @@ pub(crate) fn session_token(route: &Route, headers: &HeaderMap) -> Option<u64> {
     u64::from_str_radix(text?, 16).ok()
 }
 
-/// Starts session affinity, by adding the endpoint's token to the response as a cookie or a header.
+/// Starts session affinity, by adding a cookie or a header to the response. Its value is a hash
+/// that identifies the endpoint, so that the client's later requests can go to the same endpoint.
 pub(crate) fn start_session(
     affinity: &Affinity,
     endpoint: &Endpoint,

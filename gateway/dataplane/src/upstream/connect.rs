@@ -30,8 +30,9 @@ pub(crate) struct OpenedStream {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ConnectionPurpose {
     Stream,
-    /// HTTP requests. `alpn` is the name of the HTTP version in the TLS handshake. If `is_shared`
-    /// is true, the requests may come from the connections of several clients.
+    /// The connection will carry HTTP requests. The field `alpn` is the name of the HTTP version to
+    /// offer in the TLS handshake. The field `is_shared` says whether requests from several client
+    /// connections may use this connection.
     Http {
         alpn: &'static str,
         is_shared: bool,
@@ -45,8 +46,8 @@ pub(super) struct ConnectionInfo {
     /// The fingerprint of the mesh's TLS settings, or `None` if the connection does not use the
     /// mesh's TLS.
     pub(super) identity: Option<u64>,
-    /// Whether the connection is a trunk. On a trunk, the other end is a mesh hop that knows that
-    /// this end is a proxy too.
+    /// Whether this is a pooled HTTP connection between two mesh proxies, which is called a trunk.
+    /// On a trunk, the receiving proxy knows that its client is a proxy too.
     pub(super) is_trunk: bool,
 }
 
@@ -63,8 +64,9 @@ impl OpenedStream {
 }
 
 impl ConnectionInfo {
-    /// Returns whether `dialler` would still open the connection in the same way. This changes if
-    /// the other end joins or leaves the mesh.
+    /// Returns whether a new connection would still use the same address and the same mesh TLS
+    /// settings as this one. `dialler` provides the current settings. They change if the pod at the
+    /// other end joins or leaves the mesh.
     pub(super) fn is_current(self, dialler: &Dialler) -> bool {
         let wanted = dialler.identity(self.to).map(|tls| tls.map(|tls| tls.fingerprint));
         wanted.ok() == Some(self.identity) && dialler.redirect(self.to) == self.to
@@ -111,8 +113,8 @@ pub(super) async fn connect_to_endpoint(
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
     opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {
-        // Do not mark the endpoint as down after a TLS error or a failed backend address check,
-        // because these errors may affect only one route.
+        // Mark the endpoint as down, unless the error is a TLS error or the route is not allowed to
+        // connect to this address. The endpoint may still work for other routes in these two cases.
         if !matches!(err.kind(), io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied) {
             mark_down(dialler, address);
         }

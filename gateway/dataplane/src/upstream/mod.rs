@@ -57,11 +57,12 @@ pub(crate) struct UpstreamCall<'a> {
     pub(crate) buffering: RequestBuffering,
     pub(crate) upload: Option<&'a Arc<UploadProgress>>,
     pub(crate) interim: Option<&'a InterimResponseQueue>,
-    /// The state of the client's connection, which is present only in a mesh hop. A hop preserves
-    /// the request's HTTP version and its hop-by-hop headers.
+    /// The state of the client's connection. It is present only in the mesh proxy, not in the
+    /// gateway. If it is present, the request keeps its HTTP version and its hop-by-hop headers,
+    /// such as `Connection`.
     pub(crate) origin: Option<&'a Arc<ProxiedClientState>>,
-    /// Whether the client of a mesh hop has chosen this upstream itself by connecting to it, so
-    /// that no route was involved.
+    /// Whether the mesh proxy forwards the request to the Service or pod to which the client
+    /// connected, without any route choosing the backend.
     pub(crate) is_unrouted: bool,
     /// Whether a stream reset from the backend can be forwarded to the client. This requires a
     /// client that speaks HTTP/2, and that receives the backend's response without conversion.
@@ -74,23 +75,24 @@ pub(crate) struct UpstreamCall<'a> {
 pub(crate) enum RequestBuffering {
     /// No body is buffered, not even to allow a failover to another endpoint.
     Off,
-    /// A body of unknown length is buffered, unless it arrives slowly like a live stream.
+    /// Buffers a body of unknown length, but waits only briefly for its data. If the body arrives
+    /// slowly, like a live stream, it is forwarded as it arrives.
     Brief,
-    /// Every body that fits in memory is buffered. A larger body of unknown length is buffered in a
-    /// file.
+    /// Every body is buffered in memory, up to a size limit. If a body exceeds this limit and the
+    /// client has not declared its length, the body is buffered in a file.
     Whole,
 }
 
 /// The reason why one attempt did not produce a response.
 enum AttemptFailure {
     Unreachable(Body, io::Error),
-    /// The backend has not processed the request. The value gives a streamed request body back for
-    /// another attempt, if the part that was already sent is still available.
+    /// The backend has not processed the request, so it is safe to send it again. If the request's
+    /// body was streamed and can still be sent from its start, this variant contains that body.
     Refused(Option<Body>),
     Reset(Reason),
     Broken(NoResponseReason, String),
-    /// The endpoint's mesh hop got no response from its application. The failure happened behind
-    /// that hop, so a stale pooled connection is not the cause.
+    /// The request reached the mesh proxy in front of the destination pod, but the pod's
+    /// application sent no response. So the cause is not a stale pooled connection to that proxy.
     Unanswered(NoResponseReason),
     Malformed(String),
     /// The request cannot be converted to a valid HTTP/2 request.
@@ -118,7 +120,7 @@ pub(crate) async fn fetch_whole_response(
 }
 
 /// Opens an HTTP/2 connection to one of the upstream's endpoints, unless the pool already has one.
-/// A mesh hop calls this before its client sends the first request.
+/// The mesh proxy calls this when a client has connected, before the client's first request.
 pub(crate) async fn ensure_http2_connection(
     upstream: &Upstream,
     dialler: &Dialler,
@@ -225,8 +227,9 @@ impl<'a> UpstreamCall<'a> {
             let chosen = self.pick_endpoint(&failed)?;
             let chosen = endpoint.insert(chosen);
             let mut reused = attempts.may_reuse_connection();
-            // Check for a complete body before each attempt, because a streamed body may be
-            // complete in memory after a backend has refused it.
+            // If the whole body is in memory, keep a copy for a retry. Check this before each
+            // attempt, because a body that was streamed at first may be completely in memory after
+            // a failed attempt.
             let copy = if let Body::Full(bytes) = &body { Some(bytes.clone()) } else { None };
             let mut result = self
                 .send_once(&chosen.address, body, &mut reused, deadline, ticket.as_deref())
@@ -244,8 +247,8 @@ impl<'a> UpstreamCall<'a> {
                 && outcome == AttemptOutcome::Unreachable { timed_out: false };
             let retry_body = unsent.or_else(|| copy.map(Body::Full)).filter(|_| !is_final);
             let next_attempt = retry_body.and_then(|body| {
-                // Without a retry rule, a mesh hop repeats a request only if the hop's own
-                // connection pool may have caused the failure.
+                // Unless retries are configured, the mesh proxy repeats a request only if a stale
+                // connection from its own pool may have caused the failure.
                 let is_tied =
                     self.origin.is_some_and(|origin| origin.has_own_server_connection(false));
                 let may_be_stale =
@@ -287,8 +290,9 @@ impl<'a> UpstreamCall<'a> {
             .and_then(|origin| Some(origin.dedicated_connection.lock().as_ref()?.link.to));
         let choice = self.choice.prefer_already_connected_endpoint(endpoints, dialled);
         let origin = self.origin.filter(|_| self.is_unrouted && self.rules.wait.is_none());
-        // If no endpoint is ready, fall back to the client's previous endpoint. Without the mesh,
-        // an open connection would also remain with its pod when that pod becomes unready.
+        // Without the mesh, a client's open connection keeps working when its pod becomes unready.
+        // The mesh proxy imitates this: if no endpoint is ready, it uses the unready endpoint that
+        // served the client's previous request.
         let unready = || {
             let last =
                 endpoints.find_unready_endpoint_by_hash(origin?.last_endpoint.load(Relaxed))?;
@@ -317,9 +321,11 @@ impl<'a> UpstreamCall<'a> {
             .unwrap_or(response.status())
     }
 
-    /// Returns whether a status counts as a failure of the backend. `status` is `Ok` for the
-    /// backend's response, and `Err` for a response that the gateway has created. Returns `None`
-    /// for an error that any client could cause even with a healthy backend.
+    /// Decides whether a response shows that the backend has failed. `status` is `Ok` if the
+    /// backend sent the response, and `Err` if the gateway created an error response itself.
+    ///
+    /// Returns `None` if the response says nothing about the backend's health, because any client
+    /// could cause this error.
     pub(crate) fn has_backend_failed(
         &self,
         status: Result<StatusCode, StatusCode>,
@@ -351,12 +357,15 @@ impl<'a> UpstreamCall<'a> {
         self.rules.retry.is_some() && self.rules.knows_grpc && message::is_grpc(&self.head.headers)
     }
 
-    /// Copies a body while it is sent, if it may have to be sent again. Returns the cell that
-    /// receives the complete copy.
+    /// Copies a request body while it is being sent, if the request may have to be sent again. The
+    /// returned `OnceLock` receives the copy when the whole body has been read.
     ///
-    /// The copy is needed in two cases. A mesh hop may refuse the request because its application
-    /// has stopped. Or a gRPC call may be retried. Such a call cannot be buffered in advance,
-    /// because its client may wait for a response before it ends the request.
+    /// The copy is needed in two cases:
+    ///
+    /// - The mesh proxy in front of the destination pod may refuse the request, because the pod's
+    ///   application has stopped.
+    /// - A gRPC call may be retried. Its body cannot be buffered in advance, because the client may
+    ///   wait for a response before it ends the request.
     fn record_body_for_retry(&self, body: &mut Body) -> Option<Arc<OnceLock<Bytes>>> {
         let may_be_refused = matches!(body, Body::Stream(_))
             && body.size_hint().lower() <= MAX_REPLAY_BYTES
@@ -432,7 +441,9 @@ impl<'a> UpstreamCall<'a> {
             Err(AttemptFailure::Refused(_)) if self.wants_http2() => {
                 return Ok(AttemptOutcome::Refused);
             }
-            // The endpoint's mesh hop reports that its application does not accept connections.
+            // In HTTP/1, a refusal comes from the mesh proxy in front of the destination pod. It
+            // means that the pod's application does not accept connections, so mark the endpoint as
+            // down.
             Err(AttemptFailure::Refused(_)) => {
                 pool::mark_down(self.dialler, &endpoint.address);
                 AttemptOutcome::Refused
@@ -482,8 +493,9 @@ impl<'a> UpstreamCall<'a> {
         let reason = match failure {
             AttemptFailure::Reset(reason) if self.passes_resets => reason,
             AttemptFailure::Refused(_) if self.passes_resets => Reason::REFUSED_STREAM,
-            // The route has nginx's failover rules, so a connection timeout gets the status 504, as
-            // in nginx.
+            // Connecting to the backend timed out. Skiff normally responds with 502, but nginx
+            // responds with 504. Use 504 if the route has nginx-style failover settings, so that
+            // the route behaves as in nginx.
             AttemptFailure::Unreachable(_, err)
                 if err.kind() == io::ErrorKind::TimedOut && self.rules.failover.is_some() =>
             {
@@ -494,14 +506,17 @@ impl<'a> UpstreamCall<'a> {
             }
             _ => return Err(RequestRefusal { loss, ..failure.into() }),
         };
-        // These two reset codes give a browser less information than a 502 response would.
+        // The HTTP/2 reset codes `NO_ERROR` and `INTERNAL_ERROR` tell a browser less than a 502
+        // response would. So send a 502 instead for these codes, if the request used a route and is
+        // not gRPC.
         let is_vague = [Reason::NO_ERROR, Reason::INTERNAL_ERROR].contains(&reason);
         let is_routed = self.origin.is_none() || !self.is_unrouted;
         if is_vague && is_routed && !message::is_grpc(&self.head.headers) {
             return Err(failure.into());
         }
-        // Return a body that fails immediately. The stream's reset then replaces the 502 head in
-        // the send queue, so the client sees only the reset.
+        // Make the HTTP/2 server reset the client's stream, by returning a response whose body
+        // fails at once. The status 502 is only a placeholder. The reset discards the response's
+        // headers before they are sent, so the client sees only the reset.
         let mut response = Response::new(Body::failing_with(BodyError::Reset(reason)));
         *response.status_mut() = StatusCode::BAD_GATEWAY;
         Ok(response)
@@ -534,8 +549,8 @@ impl AttemptFailure {
 
     fn why_response_is_missing(&self) -> Option<NoResponseReason> {
         match self {
-            // The backend's certificate or protocol is wrong, which does not count as a failed
-            // connection.
+            // The backend was reachable, but has the wrong certificate or speaks the wrong
+            // protocol. So do not report this to the client as a failure to connect.
             Self::Unreachable(_, err) if err.kind() == io::ErrorKind::InvalidData => None,
             Self::Unreachable(..) | Self::Refused(_) => Some(NoResponseReason::Unsent),
             Self::Broken(loss, _) | Self::Unanswered(loss) => Some(*loss),

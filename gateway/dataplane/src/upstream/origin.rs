@@ -1,5 +1,5 @@
-//! The state of a client's connection to a mesh hop. The connection shares this state with the code
-//! that forwards each of its requests.
+//! The state of one client's connection to the mesh proxy. The code that serves the connection
+//! shares this state with the code that forwards each request to a server.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,14 +15,18 @@ use tokio_util::sync::CancellationToken;
 use super::OpenedStream;
 use crate::socket::TcpResetFlag;
 
-/// The state of a client's connection to a mesh hop. A change of the flags does not have to wake
-/// any task, because in HTTP/1 the same task reads from the client and forwards the request.
+/// The state of one client's connection to the mesh proxy, as far as it is needed to forward the
+/// client's requests.
+///
+/// No task has to be woken when one of the `AtomicBool` fields changes, because in HTTP/1 the same
+/// task reads from the client and forwards the request.
 #[derive(Default)]
 pub(crate) struct ProxiedClientState {
     /// Whether the client has connected to one specific server, so that no other endpoint can
     /// replace that server.
     pub(crate) is_direct: bool,
-    /// Whether the client is another proxy, which can itself try another endpoint.
+    /// Whether the client is another mesh proxy instead of an application. If a request fails here,
+    /// that proxy can send the request to another endpoint.
     pub(crate) is_trunk: AtomicBool,
     /// Whether the client has closed its sending side of the connection. The backend decides
     /// whether this cancels the request.
@@ -31,17 +35,18 @@ pub(crate) struct ProxiedClientState {
     pub(crate) is_server_reset: AtomicBool,
     /// Cancel this token to close the client's connection gracefully.
     pub(crate) closing: CancellationToken,
-    /// An idle HTTP/1 connection to the server that only this client may use. There are three
-    /// cases:
+    /// An idle HTTP/1 connection to the server that only this client may use. The mesh proxy stores
+    /// a connection here in three cases:
     ///
-    /// - The connection is tied to the client's connection, so both close together.
+    /// - The connection carries all requests of this client, and closes together with the client's
+    ///   connection.
     /// - The connection was opened before the client sent anything.
-    /// - The connection contains a response that the hop cannot parse.
+    /// - The connection contains a response that the mesh proxy cannot parse.
     pub(crate) dedicated_connection: Mutex<Option<OpenedStream>>,
     /// A handle that can reset the HTTP/1 connection to the server on which the current request is
     /// being sent.
     pub(super) in_flight: Mutex<Option<TcpResetFlag>>,
-    /// The token that identifies the endpoint that received this client's previous request.
+    /// The hash that identifies the endpoint to which this client's previous request was sent.
     pub(crate) last_endpoint: AtomicU64,
 }
 
@@ -53,7 +58,8 @@ impl ProxiedClientState {
     /// Returns whether the connections to the server are *tied* to this client. A tied connection
     /// belongs to this client alone, and if one side closes, the other side is closed too.
     ///
-    /// An HTTP/1 trunk is never tied. It outlives the connections to the server, each of which may
+    /// This is never the case if the client is another mesh proxy that uses a pooled HTTP/1
+    /// connection. That pooled connection outlives the connections to the server, each of which may
     /// close after one request.
     pub(crate) fn has_own_server_connection(&self, is_http2: bool) -> bool {
         self.is_direct && (is_http2 || !self.is_trunk.load(Relaxed))
@@ -69,8 +75,8 @@ impl ProxiedClientState {
             .for_each(|dedicated| dedicated.reset.reset_on_drop());
     }
 
-    /// Waits until the server sends data on this client's dedicated connection, or closes that
-    /// connection. This method is cancel-safe.
+    /// Waits until the server sends data on the idle connection that is reserved for this client,
+    /// or closes that connection. This method is cancel-safe.
     pub(crate) async fn wait_for_server_activity(&self) -> io::Result<()> {
         let read = poll_fn(|cx| match &mut *self.dedicated_connection.lock() {
             Some(OpenedStream { io, early, .. }) => pin!(io.read_buf(early)).poll(cx),
@@ -79,8 +85,8 @@ impl ProxiedClientState {
         read.await.map(drop)
     }
 
-    /// Returns whether the dedicated connection has received bytes for the client that the hop has
-    /// not read as a response to a request.
+    /// Returns whether the server has sent bytes that the mesh proxy has not parsed as a response.
+    /// Only the connection that is reserved for this client is checked.
     pub(crate) fn has_unread_server_bytes(&self) -> bool {
         self.dedicated_connection
             .lock()

@@ -19,19 +19,20 @@ use crate::table::{Address, Dialler, Upstream};
 /// The time for which an endpoint is avoided after a connection to it has failed.
 const DOWN_PERIOD: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The idle timeout for a mesh hop's connections to an application. It is short for two reasons.
-/// The application may serve only one connection at a time. It may also close an idle connection
-/// just when a request arrives.
+/// The idle timeout for connections from the mesh proxy to an application. It is short for two
+/// reasons. The application may serve only one connection at a time. It may also close an idle
+/// connection just when a request arrives.
 const HOP_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// A mesh hop closes its connection to an application between two requests as soon as the
-/// connection has this age. If the application serves only one connection at a time, its other
-/// clients then get their chance.
+/// The age after which the mesh proxy stops reusing a connection to an application, and closes it
+/// between two requests. Some applications serve only one connection at a time, so their other
+/// clients must get a turn too.
 const HOP_TURN: Duration = Duration::from_millis(300);
-/// The maximum number of connections to one server that are closed for their age within one
-/// `HOP_TURN`. Without this limit, reopening a large pool could use up the local ports.
+/// The mesh proxy closes connections to an application when they reach a maximum age (`HOP_TURN`).
+/// It closes at most this many connections to one server in each period of that length. Without
+/// this limit, reopening a large pool could use up the local ports.
 const MAX_CLOSES: u8 = 8;
-/// The pause after each sweep of the pool. A sweep is expensive, because it checks every
-/// connection.
+/// The pause after each cleanup of the connection pool, which removes closed and expired
+/// connections. A cleanup is expensive, because it checks every connection.
 const SWEEP_PAUSE: Duration = Duration::from_millis(200);
 /// The longest time that a request waits for an HTTP/2 connection that another request is opening.
 const OPENING_PATIENCE: Duration = Duration::from_millis(250);
@@ -59,11 +60,13 @@ struct Pool {
     /// open or has failed.
     opening: HashMap<PoolKey, CancellationToken>,
     down_since: HashMap<(Dialler, Address), Instant>,
-    /// For each server, the start of its current [`HOP_TURN`] period, and the number of connections
-    /// that were closed for their age in that period.
+    /// Limits how quickly the mesh proxy closes connections that have reached their maximum age.
+    /// For each server, this stores when the current period began, and how many such connections
+    /// were closed in it. A period lasts for [`HOP_TURN`].
     turns: HashMap<Address, (Instant, u8), foldhash::fast::RandomState>,
     last_change: Option<Instant>,
-    /// Wakes the task that runs `run_connection_pool_cleanup` when the pool changes.
+    /// Signals that this connection pool has changed. It wakes the background task that removes
+    /// closed and expired connections.
     changed: Rc<Notify>,
 }
 
@@ -137,8 +140,8 @@ pub(super) async fn wait_for_opening_http2_connection(key: &PoolKey) -> Option<C
     timeout(OPENING_PATIENCE, waiting).await.ok()?
 }
 
-/// Returns an idle HTTP/1 connection to the pool. A mesh hop may close the connection instead, if
-/// it is older than `HOP_TURN`.
+/// Returns an idle HTTP/1 connection to the pool. If it is a connection from the mesh proxy to an
+/// application, and has reached its maximum age (`HOP_TURN`), it may be closed instead.
 pub(super) fn return_idle_connection(mut connection: Box<http1::Connection>) {
     let address = &connection.key.address;
     let is_over = |since: &Instant| since.elapsed() >= HOP_TURN;

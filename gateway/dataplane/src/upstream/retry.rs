@@ -16,8 +16,8 @@ const MAX_REFUSALS: u32 = 5;
 /// The pause between attempts while a request waits for its backend. Polling is necessary, because
 /// no event reports that a known endpoint has started to accept connections.
 const RECONNECT_PERIOD: Duration = Duration::from_millis(100);
-/// The number of retries that a retry budget allows in advance, before any requests have earned
-/// them.
+/// A retry budget limits retries to a percentage of the requests. This many retries are allowed in
+/// addition, so that even a client's first requests can be retried.
 const RESERVE: u32 = 10;
 /// The default retry budget allows retries for this percentage of the requests. It also grants ten
 /// free retries per second, which can be saved for up to ten seconds.
@@ -25,7 +25,8 @@ const DEFAULT_PERCENT: u32 = 20;
 const FREE_RETRY_PERIOD: Duration = Duration::from_millis(100);
 const FREE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The result of one attempt, as the retry rules see it.
+/// The result of one attempt to send a request to a backend. The retry rules use it to decide
+/// whether the request is sent again.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum AttemptOutcome {
     Status(u16),
@@ -50,8 +51,9 @@ pub(crate) struct RetryRules<'a> {
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) failover: Option<&'a Failover>,
     pub(crate) budget: Option<RetryBudget<'a>>,
-    /// Whether gRPC error codes are treated like HTTP statuses. If so, a gRPC call can be retried
-    /// even if its body has no declared length.
+    /// Whether the retry rules support gRPC. If so, gRPC error codes are treated like HTTP
+    /// statuses. Also, the body of a gRPC call is copied while it is sent, so that the call can be
+    /// retried even though its body has no declared length.
     pub(crate) knows_grpc: bool,
     /// The longest time that a request waits for an endpoint that accepts connections.
     pub(crate) wait: Option<Duration>,
@@ -118,16 +120,18 @@ impl AttemptCounts {
                     && try_count_attempt(&mut self.failovers, limit)
             }
             None if is_unsent => try_count_attempt(&mut self.failovers, FAILOVERS),
-            // Repeat the request only once, because the request itself may have broken the
-            // connection.
+            // After a broken connection, repeat the request at most once. The request itself may
+            // have caused the failure, and would then break the connection on every further
+            // attempt.
             None => repeats_by_default && self.breaks == 1,
         };
         if fails_over {
             return Some(Duration::ZERO);
         }
-        // A server that is shutting down also resets the immediate second attempt, which was
-        // waiting in its listen backlog. So two broken connections can mean that the server is
-        // gone.
+        // Decide whether the server may be gone, so that the request should wait for it. After a
+        // broken connection, the request is repeated at once. If the server is shutting down, the
+        // new connection waits in its listen backlog and is reset too. So two broken connections
+        // can also mean that the server is gone.
         let may_be_away = is_unsent || (repeats_by_default && self.breaks == 2);
         if may_be_away && rules.wait.is_some_and(|wait| elapsed() < wait) {
             return Some(RECONNECT_PERIOD);
@@ -141,16 +145,18 @@ impl AttemptCounts {
         may_retry.then_some(retry.backoff)
     }
 
-    /// Returns whether the next attempt may use a pooled connection. After a broken connection,
-    /// other pooled connections may be stale too. After two refusals, the request gets a new
-    /// connection, on which it is the first request.
+    /// Returns whether the next attempt may use a pooled connection. It may not after a broken
+    /// connection, because other pooled connections may be stale too. It also may not after
+    /// backends have refused to process the request twice. The request then gets a new connection,
+    /// on which it is the first request.
     pub(super) fn may_reuse_connection(&self) -> bool {
         self.breaks == 0 && self.refusals < 2
     }
 }
 
 impl RetryBudget<'_> {
-    /// Counts one request, which earns a fraction of a retry.
+    /// Counts one request, which raises the number of allowed retries. For example, with a budget
+    /// of 20%, five requests allow one more retry.
     pub(super) fn add_request_to_retry_budget(self) {
         let debt = &mut self.debts.lock_for_client(self.client).hundredths;
         *debt = debt.saturating_sub(self.percent.unwrap_or(DEFAULT_PERCENT));
@@ -189,7 +195,8 @@ fn failover_applies_to(failover: &Failover, outcome: AttemptOutcome) -> bool {
     }
 }
 
-/// Increments `used` if it is below `limit`. Returns whether it was incremented.
+/// Counts one more attempt to send a request, if the limit allows it. `used` is the number of
+/// attempts that were counted so far. Returns `false` if `used` has already reached `limit`.
 fn try_count_attempt(used: &mut u32, limit: u32) -> bool {
     let has_left = *used < limit;
     *used += u32::from(has_left);

@@ -13,11 +13,11 @@ use crate::table::{Dialler, Policy, Template, Upstream};
 /// The maximum number of attempts to open one connection.
 const TRIES: usize = 3;
 
-/// Connects to one of the upstream's endpoints. If several policies contain the same setting, the
-/// first policy wins.
+/// Opens a TCP connection to one of the endpoints of the backend `upstream`. If several policies
+/// contain the same setting, the first policy wins.
 ///
-/// Sets `endpoint` to the last endpoint that was tried. The connection counts toward the backend's
-/// load until that value is dropped.
+/// Stores the last endpoint that was tried in `endpoint`. The connection counts toward the
+/// backend's load until the caller drops that `ChosenEndpoint`.
 pub(crate) async fn connect_to_upstream(
     upstream: &Upstream,
     policies: &[Arc<Policy>],
@@ -48,8 +48,9 @@ pub(crate) async fn connect_to_upstream(
         ejection: settings.iter().find_map(|delivery| delivery.ejection.as_ref()),
     };
     let limit = settings.iter().find_map(|delivery| delivery.connect_timeout);
-    // After the default timeout, the same endpoint may be tried again. Its listen backlog may be
-    // full, so it may accept the connection later.
+    // If no policy sets a connect timeout, an endpoint may be tried again after connecting to it
+    // has timed out. The server may only be busy, with a full listen backlog, and may accept the
+    // connection later.
     let is_slow = |error: &io::Error| limit.is_none() && error.kind() == io::ErrorKind::TimedOut;
     let mut failed = Vec::new();
     let mut error = None;

@@ -63,7 +63,8 @@ const FUZZ_CHECKS: [(FuzzCheck, &[u8]); 10] = [
     ),
 ];
 
-/// Returns well-formed sample inputs for the fuzz function [`edge`].
+/// Returns well-formed sample inputs for [`edge`], the function that fuzzes the gateway's parsers
+/// of requests, nginx snippets and XML.
 pub fn edge_samples() -> impl Iterator<Item = Vec<u8>> {
     (0_u8..).zip(FUZZ_CHECKS).map(|(number, (_, sample))| [&[number][..], sample].concat())
 }
@@ -76,9 +77,11 @@ pub fn edge(data: &[u8]) -> bool {
     input.len() < MAX_HEAD_BYTES && read(input).is_some()
 }
 
-/// Checks the masking of bytes that hyper would reject in a request line. The result must be the
-/// same however the stream is split into reads. After unmasking, no mask may remain in the target,
-/// headers or body of a request.
+/// Checks the code that masks request lines. To mask a byte is to replace it by a placeholder
+/// character, because hyper would reject the byte.
+///
+/// The masked stream must be the same however the input is split into reads. After the replacement
+/// is undone, no placeholder may remain in the target, headers or body of a request.
 fn fuzz_request_lines(input: &[u8]) -> Option<()> {
     let [masked, bytewise] =
         [usize::MAX, 1].map(|size| {
@@ -97,7 +100,8 @@ fn fuzz_request_lines(input: &[u8]) -> Option<()> {
         let target = raw_target::target_for_request_line(&head);
         assert!(target.iter().all(|&byte| byte > b' '));
         for part in head.headers.values().map(|value| value.as_bytes()).chain([target, &body[..]]) {
-            // Every mask begins with the byte 0xF4, so that byte may appear only if the input
+            // Check that no placeholder for a rejected byte remains in the request. Every
+            // placeholder begins with the byte 0xF4, so that byte may appear only if the input
             // contained it.
             assert!(!part.contains(&0xF4) || input.contains(&0xF4));
         }
@@ -169,8 +173,9 @@ fn fuzz_proxy_header(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Runs an nginx snippet on a request. The first line of `input` is the request's target. The
-/// remaining text is used as both a `server` snippet and a `location` snippet.
+/// Applies a piece of nginx configuration (a snippet) to a request. The first line of `input` is
+/// the request's path and query. The remaining text is the snippet, which is used as the content of
+/// both a `server` block and a `location` block.
 fn fuzz_snippet(input: &[u8]) -> Option<()> {
     let (target, text) = str::from_utf8(input).ok()?.split_once('\n')?;
     let mut compiler = Compiler::default();

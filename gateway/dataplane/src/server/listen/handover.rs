@@ -47,7 +47,8 @@ pub(super) fn bind_or_take_over_socket(
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             match receive_socket_from_old_gateway(&name) {
                 Ok((socket, listener)) => (socket, Ok(listener)),
-                // The other gateway may have stopped just now and freed the port, so try to bind again.
+                // The gateway process that was using the port sent no socket. It may have stopped
+                // just now and freed the port, so try to bind again.
                 Err(_) => (bind()?, listen_on_abstract_socket(&name)),
             }
         }
@@ -80,7 +81,8 @@ async fn offer_socket_to_new_gateways(socket: &Socket, listener: UnixListener) -
         let mut control = SendAncillaryBuffer::new(&mut space);
         let descriptors = [socket.as_fd(), listener.as_fd()];
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        // Ignore errors. The other gateway may have stopped waiting, and will then try again.
+        // Send both sockets to the new gateway process, and ignore errors. That process may have
+        // stopped waiting for the sockets, and will then ask again.
         let _ = sendmsg(&stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL);
     }
 }

@@ -23,8 +23,8 @@ use crate::message::{InterimResponseQueue, MAX_HEAD_BYTES, raw_target};
 use crate::server::exchange;
 use crate::socket::{Polled, read_from_memory};
 
-/// The size limit of hyper's buffers. It limits both one read of an upload and the data that is
-/// queued for a slow client.
+/// The maximum size of hyper's buffers for one HTTP/1 connection. It limits how much of a request
+/// body is read at once, and how much response data can wait for a slow client.
 const MAX_BUFFER_BYTES: usize = 128 << 10;
 
 pub(super) async fn serve_http1(connection: &Arc<Connection>, io: DrainOnCloseStream) {
@@ -68,12 +68,14 @@ pub(super) async fn serve_http1(connection: &Arc<Connection>, io: DrainOnCloseSt
     .await
 }
 
-/// The stream between a client and hyper. It masks the bytes in request lines that hyper would
-/// reject, and writes interim responses.
+/// Wraps a client's connection before hyper reads from it. If a request line contains bytes that
+/// hyper would reject, the wrapper replaces them by placeholder characters. It also writes interim
+/// (1xx) responses to the client.
 struct ClientStream {
     io: DrainOnCloseStream,
     lines: RequestLineScanner,
-    /// The input that was already masked, but that hyper has not read yet.
+    /// Bytes from the client that hyper has not read yet. In their request lines, each byte that
+    /// hyper would reject is already replaced by a placeholder character.
     masked: Bytes,
     interim: Arc<InterimResponseQueue>,
     /// The bytes of interim responses that are not sent yet. They are sent before hyper's next
@@ -113,8 +115,11 @@ impl AsyncRead for ClientStream {
 }
 
 impl AsyncWrite for ClientStream {
-    /// Sends the queued interim responses, and flushes the stream. This is a safe moment for them,
-    /// because hyper flushes after each poll of the service, when its own buffer is empty.
+    /// Sends the queued interim (1xx) responses, and flushes the stream.
+    ///
+    /// hyper calls this method after each poll of the request handler, when hyper's own write
+    /// buffer is empty. So an interim response that is sent here cannot end up in the middle of
+    /// hyper's output.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
         ready!(self.poll_write_unsent(cx))?;
         if !self.interim.is_empty() {

@@ -30,8 +30,9 @@ use crate::socket::Io;
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const MAX_STREAMS: u32 = 128;
-/// The maximum number of concurrent HTTP/2 streams on a connection to the mesh proxy. It is high
-/// because gRPC servers set no limit, and their clients would have to wait when they reach one.
+/// The maximum number of concurrent HTTP/2 streams on a connection to the mesh proxy. gRPC servers
+/// set no such limit. This limit is high, because a client that reaches it has to wait before it
+/// can start another call.
 const MAX_HOP_STREAMS: u32 = 4000;
 /// The HTTP/2 flow-control window of one stream.
 ///
@@ -62,16 +63,17 @@ pub(super) async fn serve_http2(
         .max_concurrent_reset_streams(4 * max_streams as usize)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(max_streams * STREAM_WINDOW_BYTES)
-        // Set a fixed budget. Otherwise the memory for tiny DATA frames would grow with the
-        // connection's window.
+        // Set a fixed limit on the memory for tiny DATA frames. Otherwise that memory would grow
+        // with the connection's flow-control window.
         .data_frame_budget(8 << 20)
         .max_frame_size(128 << 10)
         .max_header_list_size(MAX_HEAD_BYTES as u32)
         .max_send_buffer_size(64 << 10)
         .handshake::<_, Bytes>(io)
         .await?;
-    // The mesh proxy sends GOAWAY as soon as the connection is told to close, before it resets the
-    // stream that caused the close. The client's retry then uses a new connection.
+    // In the mesh proxy, watch for the signal to close this connection, so that GOAWAY is sent at
+    // once. If a failed stream caused the close, the client then receives GOAWAY before the reset
+    // of that stream. So the client retries on a new connection.
     let closing = connection.mesh_proxy_session().map(|_| connection.stop.cancelled().fuse());
     let mut closing = pin!(OptionFuture::from(closing));
     let mut is_draining = false;
@@ -97,9 +99,10 @@ pub(super) async fn serve_http2(
                 };
             tokio::spawn(guard(Work::Connection, || "an HTTP/2 stream".into(), stream));
         }
-        // While streams are open during a shutdown, make the stopping pod keep its network. The
-        // server may have exited while flow control still delays its responses in this process,
-        // where no socket shows them.
+        // During a shutdown, delay the removal of the stopping pod's network while HTTP/2 streams
+        // are open. The pod's server may have exited, but its responses may still wait in this
+        // proxy because of flow control. A check of the pod's sockets would not find these
+        // responses.
         let session =
             connection.mesh_proxy_session().filter(|_| is_draining && server.has_streams());
         network_hold =
@@ -125,8 +128,9 @@ async fn serve_stream(
     let mut serving =
         pin!(exchange::serve_request(active_request, head, body, Some(interim.clone())));
     let response = poll_fn(|cx| {
-        // Poll the exchange before checking for a reset, so that an upload can pass the client's
-        // reset code on to the backend.
+        // Poll the request handler before checking whether the client has reset the stream. If the
+        // handler is still forwarding the request's body, it can then forward the client's reset
+        // code to the backend.
         let polled = serving.as_mut().poll(cx);
         if polled.is_pending() && std::mem::take(&mut expects_continue) {
             let mut response = Response::new(());
@@ -167,8 +171,9 @@ async fn serve_stream(
     Ok(())
 }
 
-/// Returns the HTTP/2 reset code that tells a mesh client that its server was lost. Returns `None`
-/// if the client should get an error response instead.
+/// Chooses the error code with which the mesh proxy resets a client's HTTP/2 stream if the server
+/// could not be reached, or ended the connection without a response. Returns `None` if the client
+/// should get an error response instead of a reset.
 ///
 /// If the request reached no server, this function also closes the connection, so that the client
 /// resolves the server's name again.
@@ -185,8 +190,8 @@ fn choose_reset_code_for_server_failure(
             connection.close();
             Some(Reason::REFUSED_STREAM)
         }
-        // A gRPC client gets no reset, which would mean `INTERNAL`. It gets a response with the
-        // gRPC status `UNAVAILABLE`.
+        // Reset the stream, unless the client uses gRPC. A gRPC client would report the reset as
+        // the status `INTERNAL`, so it gets a response with the status `UNAVAILABLE` instead.
         NoResponseReason::Closed | NoResponseReason::Reset => {
             (!is_grpc).then_some(Reason::INTERNAL_ERROR)
         }

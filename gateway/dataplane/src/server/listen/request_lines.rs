@@ -1,5 +1,5 @@
-//! Finds the request lines in an HTTP/1 stream, and masks the bytes in them that hyper would
-//! reject.
+//! Finds the request lines in an HTTP/1 stream. If they contain bytes that hyper would reject,
+//! replaces each such byte by a placeholder character, which is called a *mask*.
 //!
 //! In the gateway, this scanner sees the input before hyper's server does. The scanner rejects
 //! nothing. Only hyper decides whether a request is valid and where it ends.
@@ -38,8 +38,9 @@ enum LineKind {
 }
 
 impl RequestLineScanner {
-    /// Scans the next bytes of the stream. Returns a masked copy of `input`, or `None` if no byte
-    /// needs a mask.
+    /// Scans the next bytes of the stream for request lines with bytes that hyper would reject.
+    /// Returns a copy of `input` in which placeholder characters replace these bytes, or `None` if
+    /// there are no such bytes.
     pub(super) fn escape_request_lines(&mut self, input: &[u8]) -> Option<Vec<u8>> {
         let mut output = Vec::new();
         let mut copied = 0;
@@ -52,8 +53,9 @@ impl RequestLineScanner {
             let end = memchr::memchr(b'\n', &input[start..])
                 .map_or(input.len(), |offset| start + offset + 1);
             let piece = &input[start..end];
-            // Copy the input only if a mask is needed. `output` contains the masked form of
-            // `input[..copied]`.
+            // Copy the input only if a request line contains a byte that hyper would reject.
+            // `output` contains `input[..copied]`, with placeholder characters in place of such
+            // bytes.
             if self.next == LineKind::Request
                 && piece.iter().copied().any(must_hide_byte_from_parser)
             {

@@ -1,5 +1,5 @@
-//! Defines the roles that a listening socket can have, and the configuration that a connection gets
-//! in each role.
+//! Defines what a listening socket is used for: the gateway's traffic, the mesh proxy's traffic or
+//! administration. Also defines the routing configuration that an accepted connection gets.
 
 use std::sync::Arc;
 

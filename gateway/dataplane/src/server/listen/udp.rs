@@ -27,7 +27,8 @@ const MAX_DATAGRAM: usize = 65_535;
 /// their source addresses can be forged, so they must leave room for TCP connections.
 const MAX_FLOWS: usize = 4096;
 
-/// The endpoint of a UDP flow, and the ID of the backend address check that the flow has passed.
+/// The address to which one client's UDP datagrams are forwarded. The second value identifies the
+/// check, if there is one, that allowed the route to reach this address.
 type FlowTarget = (Address, Option<u128>);
 
 pub(super) async fn serve_udp_socket(

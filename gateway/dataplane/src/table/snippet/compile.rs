@@ -1,7 +1,10 @@
-//! Compiles the directives of a snippet into steps and settings.
+//! Compiles a snippet, which is a piece of nginx configuration in an Ingress annotation. Directives
+//! such as `rewrite` become steps that run while a request is routed. The other directives become
+//! settings.
 //!
-//! Compilation never fails. If an unsupported directive might be an access rule, the requests that
-//! reach its block are rejected. Any other unsupported directive is ignored.
+//! Compilation never fails. If an unsupported directive might restrict access, the gateway rejects
+//! all requests that reach the `server`, `location` or `if` block with that directive. Any other
+//! unsupported directive is ignored.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,23 +28,25 @@ const MAX_EXPRESSIONS: usize = 500;
 pub struct Compiler {
     variables: BTreeSet<String>,
     expression_count: usize,
-    /// One note for each directive that Skiff cannot apply.
+    /// One report for each nginx directive in the Ingress's annotations that Skiff cannot apply.
     pub notes: Vec<Note>,
 }
 
-/// A report about a directive that Skiff cannot apply.
+/// A note for the user, which reports that Skiff cannot apply one of the nginx directives in an
+/// Ingress's annotations.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Note {
-    /// The first words of the directive, followed by the reason why it is not applied.
+    /// The first words of the nginx directive that Skiff cannot apply, followed by the reason.
     pub message: String,
-    /// Whether requests that reach the directive's block are rejected with status 503. If this is
-    /// `false`, the directive is only ignored.
+    /// Whether Skiff rejects requests with status 503 because it cannot apply the nginx directive.
+    /// This affects the requests that reach the `server`, `location` or `if` block with that
+    /// directive. If this is `false`, the directive is only ignored.
     pub closes: bool,
 }
 
 impl Compiler {
-    /// Compiles the text of a snippet.
+    /// Parses and compiles a piece of nginx configuration from an Ingress annotation.
     pub fn compile_text(&mut self, text: &str, context: Context) -> Snippet {
         let directives = Directive::parse(text);
         let mut snippet = self.compile(directives.as_deref().unwrap_or_default(), context);
@@ -89,8 +94,9 @@ impl Compiler {
                         snippet.locations.push((place, content));
                     })
                 }
-                // `limit_except` runs before all other steps. In nginx it is not a step, so `break`
-                // must not be able to skip it.
+                // `limit_except` restricts the HTTP methods, and nginx applies it even after a
+                // `break` directive. So collect it separately, and run it before the block's other
+                // directives, where `break` cannot skip it.
                 (["limit_except", ..], Some(inner)) => self
                     .compile_conditional_block(&words, inner, depth)
                     .map(|step| limit_except_steps.extend(step)),
@@ -119,9 +125,11 @@ impl Compiler {
         Snippet { steps: limit_except_steps, lines: Arc::new(lines), ..snippet }
     }
 
-    /// Compiles the content of a `location` block. If the block has no backend, nginx would look
-    /// for files there, so such a block is a way to hide a path. Its requests get status 404 or
-    /// 403.
+    /// Compiles the content of an nginx `location` block.
+    ///
+    /// If the block does not forward requests to a backend, its requests get status 404 or 403.
+    /// People use such blocks to hide a path, because nginx then looks for local files instead of
+    /// calling the backend.
     fn compile_location_content(&mut self, directives: &[Directive], depth: u8) -> Snippet {
         let mut snippet = self.compile_block(directives, depth, false);
         let proxying_prefixes = ["proxy_", "grpc_", "allow", "limit_except"];
@@ -290,14 +298,16 @@ impl Compiler {
         Ok(expression)
     }
 
-    /// Parses a template that may also use the variables which snippets provide during routing.
-    /// These variables have values only if the template's route has a snippet.
+    /// Parses a template. Besides the usual variables, it may use those that the Ingress's nginx
+    /// snippets set, and nginx's built-in variables that describe the request. These additional
+    /// variables have values only if the template's route has a snippet.
     pub fn template(&self, text: &str) -> Result<Template, String> {
         Ok(Template::parse_with_variables(text, &|name| self.is_known_during_routing(name))?)
     }
 
-    /// Parses an argument of a routing step. It may use only variables that already have a value
-    /// during routing.
+    /// Parses an argument of an nginx directive that runs while the request is routed, such as
+    /// `set`, `if` or `rewrite`. The argument may use only variables that already have a value at
+    /// that time.
     fn parse_routing_directive_argument(&self, text: &str) -> ConfigResult<Text> {
         Text::parse_with_variables(text, &|name| self.is_known_during_routing(name))
     }
@@ -313,9 +323,10 @@ impl Compiler {
         Ok(Text::parse_with_variables(&text.replace(['\r', '\n'], " "), &is_known)?)
     }
 
-    /// Parses the value of a header. If the value is invalid, it becomes empty, which removes the
-    /// header. A backend trusts the headers that a snippet sets, so the client's value must never
-    /// be passed on instead.
+    /// Parses the value to which an nginx directive sets a request header. If the value is invalid,
+    /// reports this and returns an empty value, which removes the header. Ignoring the directive
+    /// would be unsafe, because the backend trusts this header and would receive the client's own
+    /// value.
     pub(super) fn header_value_or_empty(&mut self, text: &str) -> Text {
         self.value(text).unwrap_or_else(|error| {
             self.report_ignored_directive(&[text], &format!("{error}, so the header is removed"));

@@ -14,11 +14,14 @@ use crate::table::{ConfigResult, invalid, parse_range};
 /// `always`.
 const ADD_HEADER_STATUSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
 
-/// The compiled directives of one block, except for its routing steps and nested locations.
+/// The settings of one nginx `server`, `location` or `if` block, such as `allow` lists and header
+/// edits. Nested `location` blocks, and directives that run in order, such as `rewrite`, are stored
+/// in `Snippet` instead.
 #[derive(Default)]
 pub(crate) struct NginxBlockSettings {
-    /// The nesting depth of the block: the numeric value of the snippet's `Context`, plus one for
-    /// each level of nesting within the snippet.
+    /// How deeply this block is nested in the nginx configuration. A snippet starts at 0 in the
+    /// `http` block, at 1 in a `server` block, and at 2 in a `location` block. Each nested block
+    /// within the snippet adds 1.
     pub(crate) depth: u8,
     /// The `allow` and `deny` directives. The first one whose range contains the client's address
     /// decides. `None` stands for `all`.
@@ -50,9 +53,11 @@ pub(crate) struct HeaderEdit {
     pub(crate) verb: HeaderAction,
     pub(crate) name: HeaderName,
     pub(crate) value: Text,
-    /// The response statuses to which the edit applies. An empty list means all statuses.
+    /// The header is changed only in responses with one of these status codes. An empty list means
+    /// all status codes.
     pub(crate) statuses: Vec<u16>,
-    /// The media types to which the edit applies. An empty list means all types.
+    /// The header is changed only in messages with one of these media types, such as `text/html`.
+    /// An empty list means all types.
     pub(crate) types: Vec<String>,
 }
 
@@ -62,7 +67,8 @@ pub(crate) enum HeaderAction {
     /// may end with the wildcard `*`.
     Set,
     Append,
-    /// Appends a value, like nginx's `add_header`. The edit is skipped if an inner block has its
+    /// Appends a value to the header, like nginx's `add_header`. As in nginx, the value is not
+    /// appended if the request also reaches a more deeply nested configuration block that has its
     /// own `add_header` directives.
     Add,
     /// Sets `Expires` and `Cache-Control`, so that the response may be cached for this many
@@ -117,7 +123,9 @@ impl NginxBlockSettings {
                     Ok(compiler.header_value_or_empty(value))
                 })?;
                 for edit in edits {
-                    // If a variable gets its value late, the edit runs after authentication.
+                    // Some variables, such as `$remote_user`, have no value before authentication.
+                    // If the header's new value uses such a variable, change the header after
+                    // authentication.
                     if edit.value.variable_names().any(is_set_after_routing) {
                         self.request.push(edit);
                     } else {

@@ -40,15 +40,16 @@ pub struct Snippet {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Context {
-    /// Applies to all hosts.
+    /// nginx's outermost `http` block, whose directives apply to the requests for all hosts.
     Http,
-    /// Applies to a host.
+    /// nginx's `server` block, whose directives apply to the requests for one host.
     Server,
-    /// Applies to a path.
+    /// nginx's `location` block, whose directives apply to the requests for one path.
     Location,
 }
 
-/// A directive that runs in its written order while a request is routed.
+/// An nginx directive that runs while a request is routed, such as `set`, `if`, `rewrite` or
+/// `return`. These directives run in the order in which they appear in the configuration.
 pub(crate) enum RoutingStep {
     Set(String, Text),
     If {
@@ -60,11 +61,11 @@ pub(crate) enum RoutingStep {
     Rewrite(RewriteDirective),
     Return(StatusCode, Option<Text>),
     Break,
-    /// Responds with this status at the end of a `location` block that has no backend, unless a
-    /// rewrite has changed the path.
+    /// Responds with this status, unless a `rewrite` directive has changed the path. This is the
+    /// last step of an nginx `location` block that does not forward its requests to a backend.
     DeadEnd(StatusCode),
-    /// Rejects requests with status 503. This step replaces an unsupported directive that might be
-    /// an access rule. The string is the reason.
+    /// Rejects requests with status 503. The compiler inserts this in place of nginx configuration
+    /// that Skiff does not support, and that might restrict access. The string is the reason.
     FailClosed(String),
 }
 

@@ -3,8 +3,8 @@
 use crate::table::template::{self, TemplateVariable};
 use crate::table::{ConfigResult, Pattern, Template};
 
-/// The nginx variables that snippets can use in addition to the variables of a `Template`.
-/// `request::variables` provides their values.
+/// The built-in variables that nginx configuration in an Ingress annotation can use, in addition to
+/// the variables of a `Template`. `request::variables` provides their values.
 const NGINX_VARIABLES: &str = "connection_upgrade content_length content_type document_uri https ingress_name \
     literal_dollar msec namespace pass_port pass_server_port proxy_add_x_forwarded_for \
     proxy_host proxy_protocol_addr realip_remote_addr \
@@ -14,12 +14,13 @@ const NGINX_VARIABLES: &str = "connection_upgrade content_length content_type do
 const CERTIFICATE_VARIABLES: &str = "ssl_client_escaped_cert ssl_client_fingerprint ssl_client_i_dn \
     ssl_client_s_dn ssl_client_serial ssl_client_verify";
 
-/// A template in the syntax of snippets. Variable names are case-insensitive, and nginx's variables
-/// are available.
+/// A text with variables, as it is written in nginx configuration. Variable names are
+/// case-insensitive, and nginx's built-in variables are available.
 #[derive(Clone, Debug, Default)]
 pub struct Text(pub(crate) Template);
 
-/// A regular expression in a snippet. When it matches, its capture groups become variables.
+/// A regular expression in an nginx directive. When it matches, its capture groups become variables
+/// that other directives can use.
 pub(crate) struct CapturingRegex {
     pub(crate) pattern: Pattern,
     /// The number and the name of each named capture group.

@@ -14,8 +14,9 @@ const TUNING_DIRECTIVES: &str = "access_log error_log log_not_found rewrite_log 
     aio http2 lingering_* open_file_cache* output_buffers postpone_output reset_timedout_connection \
     ssl_buffer_size uninitialized_variable_warn uwsgi_*";
 
-/// The directives that have a visible effect, but are not access rules. They either reject no
-/// client, or set a limit for which an annotation exists.
+/// The nginx directives that have a visible effect, but do not control who has access. Most of them
+/// never reject a client. The others set a limit, such as a rate limit, that users can set with an
+/// Ingress annotation instead.
 const NON_BLOCKING_DIRECTIVES: &str = "absolute_redirect port_in_redirect server_name* merge_slashes brotli* gzip* \
     gunzip charset* etag if_modified_since client_* send_timeout limit_conn* limit_rate* limit_req* \
     error_page recursive_error_pages proxy_intercept_errors proxy_cache* proxy_ignore_* \
@@ -29,20 +30,22 @@ const NON_BLOCKING_DIRECTIVES: &str = "absolute_redirect port_in_redirect server
     more_set_headers proxy_redirect proxy_cookie_* default_type datadog* proxy_ssl_protocols \
     proxy_ssl_ciphers ssl_ecdh_curve ssl_early_data";
 
-/// The identifiers of a well-known Lua block, with which users of oauth2-proxy forward each part of
-/// a split cookie. The block can be ignored, because the gateway forwards all cookies of an
-/// authentication service anyway.
+/// The keywords and identifiers of a Lua script that users of oauth2-proxy often copy into their
+/// nginx configuration. oauth2-proxy splits a large cookie into several cookies, and the script
+/// forwards each of them. Skiff can ignore the script, because the gateway forwards all cookies of
+/// an authentication service anyway.
 const SPLIT_COOKIE_LUA_WORDS: &str =
     "if ngx var * then ngx header ngx var * ngx var auth_cookie match end";
 
 impl Directive {
-    /// Returns whether the directive might be an access rule, so that ignoring it could let through
-    /// a request that nginx would reject.
+    /// Returns whether this nginx directive may guard a route, which means that it may restrict who
+    /// has access. Ignoring such a directive could let through a request that nginx would reject.
     pub fn may_guard(&self) -> bool {
         match self.words()[..] {
             ["log_by_lua_block", ..] => false,
-            // A directive without arguments has no effect, unless it is an access rule such as
-            // `internal`, or the beginning of an incomplete one.
+            // A directive without arguments normally has no effect. But `internal` restricts
+            // access. A lone `allow`, `deny` or `auth*` may be an access rule whose arguments were
+            // forgotten.
             [word] if self.block.is_none() => is_listed("allow deny internal auth*", word),
             [name, "off"] if !is_listed("allow deny return proxy_pass_request*", name) => false,
             _ => {
@@ -72,8 +75,9 @@ impl Directive {
         }
     }
 
-    /// Returns whether one of the directive's words is the name of an access rule. If a semicolon
-    /// was forgotten, the next directive becomes arguments of this one.
+    /// Returns whether one of the words of this nginx directive is the name of a directive that can
+    /// restrict access, such as `deny`. This can happen if the user forgot a semicolon, because the
+    /// next directive is then parsed as arguments of this one.
     fn contains_access_directive_name(&self) -> bool {
         let access_directives =
             "allow deny return rewrite internal if location limit_except auth_*";

@@ -136,7 +136,7 @@ impl Upstream {
     }
 }
 
-/// Returns whether a certificate is issued for at least one of `names`.
+/// Returns whether one of the certificate's subject alternative names matches one of `names`.
 fn is_issued_for_any(certificate: &[u8], names: &[AltName]) -> bool {
     subject_alt_names(certificate).iter().any(|presented| {
         names.iter().any(|wanted| match (presented, wanted) {

@@ -14,14 +14,15 @@ use super::Certificate;
 /// The certificate that a client or a server presents in its next handshake.
 #[derive(Debug)]
 pub struct Identity {
-    /// A random id that does not change when the certificate is renewed, so that pooled connections
-    /// remain usable.
+    /// A random number that identifies this `Identity` in the keys of connection pools. It does not
+    /// change when the certificate is renewed, so pooled connections remain usable.
     pub(super) id: u128,
     current: RwLock<Arc<CertifiedKey>>,
 }
 
 impl Identity {
-    /// Creates an identity with its first certificate.
+    /// Creates the TLS identity of a client or a server. It presents `certificate` in handshakes
+    /// until [`Self::renew`] replaces that certificate.
     pub fn new(certificate: Certificate) -> Arc<Self> {
         Arc::new(Self { id: rand::random(), current: RwLock::new(certificate.key) })
     }

@@ -16,8 +16,9 @@ use super::{CRYPTO_PROVIDER, Certificate};
 #[derive(Debug, Default)]
 pub struct Issued(RwLock<BTreeMap<u8, CertificatesWithSharedKey>>);
 
-// This type is unwind safe in the released API. The locks of `parking_lot` do not implement these
-// traits, so they are implemented explicitly.
+// In published versions of this crate, `Issued` implements `UnwindSafe` and `RefUnwindSafe`. The
+// compiler does not derive these two traits for a type with a `parking_lot` lock, so they are
+// implemented explicitly.
 impl std::panic::UnwindSafe for Issued {}
 impl std::panic::RefUnwindSafe for Issued {}
 
@@ -29,9 +30,11 @@ struct CertificatesWithSharedKey {
 }
 
 impl Issued {
-    /// Replaces the group with this `number`. `key` and the intermediate certificates in `chain`
-    /// are in PEM format. `by_host` maps each host name or wildcard to a certificate in DER format.
-    /// If the key is not usable, the group is removed.
+    /// Stores a group of certificates that share one private key, and replaces any earlier group
+    /// with the same `number`. If the key is not usable, only removes the earlier group.
+    ///
+    /// `key` and the intermediate certificates in `chain` are in PEM format. `by_host` maps each
+    /// host name or wildcard to a certificate in DER format.
     pub fn set(&self, number: u8, key: &[u8], chain: &[u8], by_host: HashMap<String, Vec<u8>>) {
         let key =
             read_key(key).and_then(|key| CRYPTO_PROVIDER.key_provider.load_private_key(key).ok());

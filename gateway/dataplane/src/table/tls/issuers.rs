@@ -24,9 +24,9 @@ impl ClientAuthoritiesByHost {
                 }
             }
         }
-        // If a wildcard host requests client certificates, give every other host with routes an
-        // entry too, even an empty one. Otherwise browsers would prompt for a certificate on those
-        // hosts.
+        // If a wildcard host requests client certificates, add every other host with routes to the
+        // map too, if necessary with an empty list of authorities. Otherwise those hosts would use
+        // the wildcard's list, and browsers would prompt for a certificate there.
         if issuers.0.keys().any(|host| host.is_empty() || host.starts_with('.')) {
             for (host, _) in routes {
                 issuers.authorities_for_host_mut(host);

@@ -42,8 +42,9 @@ pub struct MeshIdentity {
     keys: Arc<CurrentCredentials>,
     client: ClientConfig,
     server: Arc<ServerConfig>,
-    /// Computes the fingerprints of client settings. Each identity has its own hash key, so that
-    /// two identities never share a pooled connection.
+    /// Computes `ClientTls::fingerprint`, the hash by which the connection pool tells TLS settings
+    /// apart. Each `MeshIdentity` has its own random hash key, so that clients with different
+    /// SPIFFE ids never share a pooled connection.
     hasher: RandomState,
 }
 

@@ -89,7 +89,7 @@ impl Certificate {
         )
     }
 
-    /// Returns whether the certificate is issued for `host`.
+    /// Returns whether one of the certificate's DNS names, which may be a wildcard, matches `host`.
     pub fn covers(&self, host: &str) -> bool {
         self.names
             .iter()

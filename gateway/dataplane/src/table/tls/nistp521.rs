@@ -140,8 +140,9 @@ macro_rules! handshake_methods {
         })*
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            // The P-521 scheme is listed last, because in TLS 1.2 it also offers SHA-512 for the
-            // other curves.
+            // List the P-521 scheme last, so that the peer prefers the other schemes. In TLS 1.2, a
+            // scheme names only the hash function. So this scheme would also invite SHA-512
+            // signatures from keys on other curves.
             [self.0.supported_verify_schemes(), vec![P521_SCHEME]].concat()
         }
     };

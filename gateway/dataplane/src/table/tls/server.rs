@@ -49,8 +49,8 @@ impl ServerTls {
         Ok(Self::from_cert_resolver(Arc::new(by_host), validation)?)
     }
 
-    /// Creates settings that serve a single certificate, which can be renewed without creating new
-    /// settings.
+    /// Creates a listener's TLS settings, which present the certificate in `identity` to every
+    /// client. The certificate can be renewed later without creating new TLS settings.
     pub fn with_identity(
         identity: Arc<Identity>,
         validation: Option<ClientValidation>,

@@ -13,7 +13,9 @@ use crate::table::snippet::Text;
 use crate::table::template::TemplateVariable;
 use crate::table::{Authorities, ExternalAuth, Pattern, Policy, Route, Template, Upstream};
 
-/// The authentication and authorization settings that are not fields of `Policy` itself.
+/// A policy's settings for client certificates, external authentication, token issuers, and the
+/// mesh's mutual TLS and authorization rules. Simpler checks, such as address lists and passwords,
+/// are fields of `Policy` itself.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Access {
@@ -30,8 +32,9 @@ pub struct Access {
     pub mutual_tls: Option<MutualTls>,
     /// The allow and deny rules for clients of a pod's port in the mesh.
     pub authorization: Option<Authorization>,
-    /// The accepted token issuers. A request need not have a bearer token. If it has one, the token
-    /// must pass the `jwt` check of one of these policies.
+    /// One policy for each accepted issuer of tokens. The `jwt` settings of each policy describe
+    /// how its issuer's tokens are checked. A request need not have a bearer token, but if it has
+    /// one, the token must pass one of these checks.
     pub issuers: Vec<Policy>,
 }
 
@@ -72,7 +75,8 @@ pub struct ClientCertificate {
 pub struct Subrequest {
     /// The authentication service, and the headers that are exchanged with it.
     pub service: ExternalAuth,
-    /// Further options for the subrequest and its response.
+    /// The optional settings for calling the authentication service, such as the HTTP method, extra
+    /// headers and the caching of responses.
     pub options: SubrequestOptions,
 }
 
@@ -88,8 +92,9 @@ pub struct SubrequestOptions {
     /// The name of the query parameter that passes the original URL to the sign-in page. The
     /// default is `rd`.
     pub redirect_parameter: Option<String>,
-    /// Whether only the path and query of the original URL are percent-encoded in the redirect to
-    /// the sign-in page, as ingress-nginx does. The scheme and the host are then left as they are.
+    /// The redirect to the sign-in page contains the URL that the client requested. If this is
+    /// `true`, only the path and query of that URL are percent-encoded, as in ingress-nginx. Its
+    /// scheme and host are left as they are.
     pub escapes_only_target: bool,
     /// Whether the cookies that the authentication service sets are left out of responses with
     /// status 400 or higher.
@@ -133,8 +138,8 @@ impl Traffic {
 }
 
 impl Route {
-    /// Returns whether the route's external authentication needs snippet variables, for its cache
-    /// key or for its headers.
+    /// Returns whether the route's external authentication needs the values of nginx variables,
+    /// either for the key of its response cache or for the headers that it sends.
     pub(crate) fn auth_needs_snippet_variables(&self) -> bool {
         let settings = self.policies.iter().flat_map(|policy| &policy.traffic);
         settings.flat_map(|traffic| &traffic.access.external).any(|external| {
@@ -145,7 +150,8 @@ impl Route {
 }
 
 impl ClientCertificate {
-    /// Creates settings that require a valid client certificate from one of `authorities`.
+    /// Creates the settings for a check that rejects each client without a valid TLS certificate
+    /// from one of `authorities`.
     pub fn new(authorities: Authorities) -> Self {
         Self {
             authorities: Arc::new(authorities),
@@ -169,15 +175,17 @@ impl AuthCache {
     /// Creates cache settings. A response is cached for the first entry in `lifetimes` whose status
     /// is the response's status or `None`.
     pub fn new(key: Text, lifetimes: Vec<(Option<StatusCode>, Duration)>) -> Self {
-        // Use each variable only once, which limits the size of a cache key.
+        // A cache key contains the values of the variables in `key`. Remove duplicate variables, so
+        // that repeating a variable cannot make the cache keys very large.
         let names = BTreeSet::from_iter(key.variable_names())
             .into_iter()
             .map(TemplateVariable::from_nginx_variable_name);
         Self { id: rand::random(), key_variables: names.collect(), lifetimes }
     }
 
-    /// Gives these settings a new id, so that they no longer share cached responses with the
-    /// settings from which they were cloned.
+    /// Gives this `AuthCache` a new id. The id is part of each cache key, so a clone would
+    /// otherwise get the cached authentication responses of the `AuthCache` from which it was
+    /// cloned.
     pub fn separate(&mut self) {
         self.id = rand::random();
     }

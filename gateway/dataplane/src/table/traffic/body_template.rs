@@ -34,8 +34,9 @@ pub(crate) enum JsonTemplateNode {
 
 pub(crate) struct XmlTemplateElement {
     name: String,
-    /// If the element has the attribute `skiff-each`, the path of the list in the original body for
-    /// which the element is repeated.
+    /// The value of the element's `skiff-each` attribute, if it has one. This is the path of a list
+    /// in the HTTP body that is being transformed. The element is written once for each item of
+    /// that list.
     each: Option<String>,
     attributes: Vec<(String, Template)>,
     children: Vec<XmlTemplateChild>,
@@ -48,14 +49,16 @@ enum XmlTemplateChild {
 
 /// Provides the values of variables while a body template is rendered.
 struct RenderContext<'a> {
-    /// The values in which body paths are looked up, each with its path. The first is the whole
-    /// body. Then follows the current item of each enclosing `skiff-each` list.
+    /// The JSON values in which variables such as `${body.items}` are looked up, each with its path
+    /// in the body. The first value is the whole body. While an XML element is being repeated for
+    /// each item of a list, the current item is added here.
     scopes: Vec<(&'a str, &'a Value)>,
     others: &'a dyn Fn(&TemplateVariable) -> Value,
-    /// The number of bytes that variables may still insert, or the reason why rendering has failed.
+    /// The number of bytes that the values of variables may still add to the rendered body. If
+    /// rendering has failed, this is the reason instead.
     budget: Cell<Result<usize, &'static str>>,
-    /// Whether reading a field of the body makes rendering fail. This is set for XML and text
-    /// templates if the body is plain text, which has no fields.
+    /// Whether a variable such as `${body.name}` makes rendering fail. This is `true` if an XML or
+    /// text template is applied to a plain-text body, because such a body has no fields.
     is_strict: bool,
 }
 

@@ -30,7 +30,8 @@ pub struct Delivery {
     /// The longest time for which a backend may accept no data of a request's body. The default is
     /// the route's `idle` timeout.
     pub send_timeout: Option<Duration>,
-    /// The dialler that opens the connections to the backend.
+    /// Creates the sockets for connections to the backend, and so decides from which network
+    /// namespace and with which TLS identity the proxy connects.
     pub dialler: Option<Dialler>,
     /// The timeout for the whole request. It applies only if the route has no request timeout.
     pub timeout: Option<Duration>,
@@ -72,11 +73,13 @@ pub enum Balance {
     LeastRequest,
     /// Chooses an endpoint at random.
     Random,
-    /// Consistent hashing. The template produces the key, and each key is mapped to a subset with
-    /// the given number of endpoints.
+    /// Consistent hashing. The template computes a key from the request, such as the client's
+    /// address. Requests with the same key go to the same group of endpoints. The number is the
+    /// size of that group.
     Hash(Template, usize),
     /// Each client (a pod or a gateway) keeps using one endpoint for as long as that endpoint is
-    /// listed. A hash of the template's value chooses the client's first endpoint.
+    /// listed. For a new client, the [`Template`] in this variant computes a key from the request,
+    /// and the key's hash chooses the endpoint.
     Client(Template),
 }
 
@@ -117,7 +120,8 @@ pub struct Failover {
     pub any_method: bool,
     /// The maximum number of attempts, including the first attempt.
     pub tries: u32,
-    /// The time after the start of the first attempt within which further attempts may begin.
+    /// The time limit for trying other endpoints, measured from the start of the first attempt.
+    /// After this time, no new attempt begins.
     pub within: Option<Duration>,
 }
 
@@ -133,7 +137,8 @@ impl Default for Ejection {
 }
 
 impl Delivery {
-    /// Parses the delivery settings. `spec` is the whole spec of a TrafficPolicy.
+    /// Parses the fields of a TrafficPolicy that control how requests are sent to a backend, such
+    /// as load balancing and the timeout. `spec` is the policy's whole spec.
     pub(super) fn from_spec(spec: &Value) -> ConfigResult<Self> {
         Ok(Self {
             balance: optional_field(spec, "loadBalancer", parse_load_balancer)?,

@@ -1,4 +1,5 @@
-//! Settings that edit requests and responses.
+//! A policy's settings that change requests and responses, such as nginx directives, error pages
+//! and the HSTS header. They also include the mirroring of requests.
 
 use std::sync::Arc;
 
@@ -8,8 +9,8 @@ use super::Compression;
 use crate::table::snippet::{Snippet, Text};
 use crate::table::{Route, Upstream};
 
-/// The edits of requests and responses that a route's filters cannot express, such as snippets and
-/// error pages.
+/// A policy's settings that change requests and responses, such as nginx configuration from
+/// annotations, and error pages. Simpler changes are configured in a route's `filters` instead.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Edits {
@@ -41,18 +42,18 @@ pub struct Edits {
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Mirror {
-    /// The server that receives the copies.
+    /// The server that receives a copy of each request.
     pub upstream: Upstream,
-    /// The path and the query to which the copies are sent.
+    /// The path and the query of the URL to which a copy of each request is sent.
     pub target: Text,
-    /// The `Host` header of the copies.
+    /// The value of the `Host` header in each mirrored request.
     pub host: Text,
-    /// Whether the copies are sent without the request body.
+    /// Whether mirrored requests are sent without the body of the original request.
     pub omits_body: bool,
 }
 
 impl Edits {
-    /// Returns whether one of the snippets can reject requests.
+    /// Returns whether the nginx configuration in the field `snippets` can reject requests.
     pub fn may_refuse(&self) -> bool {
         self.snippets.iter().any(|snippet| snippet.may_refuse())
     }

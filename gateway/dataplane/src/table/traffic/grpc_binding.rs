@@ -19,8 +19,8 @@ const MAX_FIELD_DEPTH: usize = 16;
 pub(crate) struct Transcoder(pub(crate) Vec<RestToGrpcMapping>);
 
 impl Transcoder {
-    /// Creates the bindings for the methods of the listed `services`. If the list is empty, all
-    /// services are bound.
+    /// Creates the mappings from REST requests to the gRPC methods of the listed `services`. If the
+    /// list is empty, maps the methods of all services in `descriptors`.
     pub(super) fn new(descriptors: &[u8], services: &[String]) -> ConfigResult<Self> {
         let pool = DescriptorPool::decode(descriptors).map_err(|err| {
             format!(
@@ -59,8 +59,8 @@ impl Transcoder {
 /// Maps one HTTP method and path template to a gRPC method.
 pub(crate) struct RestToGrpcMapping {
     pub(crate) method: MethodDescriptor,
-    /// The JSON name of the field that is returned as the whole response body, if the rule
-    /// specifies one.
+    /// The JSON name of the field in the gRPC response that becomes the whole body of the REST
+    /// response. This is set only if the method's `google.api.http` option names such a field.
     pub(crate) response_field: Option<String>,
     /// The number of bytes in the path template that are not wildcards. If several bindings match a
     /// request, the one with the highest number wins.
@@ -122,8 +122,9 @@ impl RestToGrpcMapping {
         head.method == *self.http_method && self.path.is_match(head.uri.path())
     }
 
-    /// Builds the gRPC request message as JSON from the body, the query and the path. Values from
-    /// the path are set last and override the others, because routes check the path.
+    /// Builds the gRPC request message as JSON from the REST request's body, query and path. Values
+    /// from the path override the others. Routes decide by the path whether a request is allowed,
+    /// so the body or the query must not be able to replace these values.
     pub(crate) fn build_request_message(
         &self,
         uri: &Uri,
@@ -156,8 +157,8 @@ pub(crate) fn to_json(message: &DynamicMessage) -> Result<Value, serde_json::Err
     message.serialize_with_options(serde_json::value::Serializer, &SerializeOptions::new())
 }
 
-/// Sets the field at the dotted `path` in a JSON message. Returns `None` if the message type has no
-/// such field.
+/// Sets a field of a JSON message to `text`. `path` names the field, with dots between nested
+/// fields, as in `user.name`. Returns `None` if the message's protobuf type has no such field.
 fn set_message_field(
     message: &mut Value,
     descriptor: &MessageDescriptor,

@@ -34,11 +34,11 @@ pub use translate::{Read, translate, translate_with_error};
 
 use super::{Policy, Retry, Template, Upstream};
 
-/// The settings of a policy that are not fields of `Policy` itself. Annotations can set only the
-/// public fields.
+/// The advanced settings of a [`Policy`], such as JWT authentication, caching and retries. The
+/// annotations of an Ingress can set only the public fields.
 ///
-/// Add new settings here. Other crates build the table's other types with struct literals, so a new
-/// field in those types would break them.
+/// Add new policy settings to this struct, not to `Policy` or `Route`. Other crates build those
+/// types with struct literals, so a new field there would break these crates.
 #[derive(Default)]
 pub struct Traffic {
     /// The settings for authentication and authorization.
@@ -65,8 +65,8 @@ pub struct Traffic {
     pub(crate) retry: Option<Retry>,
     pub(crate) wait_for_backend: Option<Duration>,
     pub(crate) fault: Option<FaultInjection>,
-    /// The name of an upstream, and the policies that apply only to requests for that upstream. See
-    /// [`Policy::for_upstream`].
+    /// The name of one backend, such as `default/shop:80`, and the policies that apply only to
+    /// requests for that backend. See [`Policy::for_upstream`].
     pub(crate) upstream_policies: Option<(String, Vec<Arc<Policy>>)>,
 }
 
@@ -96,7 +96,8 @@ pub(crate) enum JwtKeys {
 pub(crate) struct ClaimRequirement {
     pub(crate) claim: String,
     pub(crate) values: Vec<String>,
-    /// The HTTP methods to which the requirement applies. An empty list means all methods.
+    /// The token's claim is checked only for requests with one of these HTTP methods. An empty list
+    /// means all methods.
     pub(crate) methods: Vec<String>,
 }
 
@@ -134,8 +135,9 @@ impl Traffic {
         self.fault.is_some()
     }
 
-    /// Lists the servers that authentication calls, which are external authentication services and
-    /// JWT key servers. The caller can then give each of them a backend address check.
+    /// Lists the servers that the gateway contacts to authenticate requests: external
+    /// authentication services and JWT key servers. The caller can then restrict the IP addresses
+    /// that each of these servers may have.
     pub fn servers(&self) -> impl Iterator<Item = &Upstream> {
         let keys = self.jwt.as_ref().and_then(|jwt| match &jwt.keys {
             JwtKeys::Url(source) => Some(&source.upstream),

@@ -21,11 +21,12 @@ pub(crate) struct MessageTransform {
     pub(crate) from_xml: Option<xml::JsonTypeHints>,
     /// The template that is used instead of `body` if the response is a SOAP fault.
     pub(crate) fault: Option<BodyTemplate>,
-    /// Whether a text such as `$5` is kept literally, because it may be a price. It is still
-    /// replaced if the route's path has a capture group with that number.
+    /// In a template, `$5` normally stands for the fifth capture group of the route's regular
+    /// expression. If this is `true` and there is no such group, `$5` stays in the output as it is,
+    /// because it may be a price.
     pub(crate) keeps_literal_dollar_amounts: bool,
-    /// Whether no variable reads the original body. Such a body is not parsed, so it may have any
-    /// encoding.
+    /// Whether the templates use no `$body` variable, and so never read the body of the request or
+    /// response. The body is then not parsed, so it may have any encoding.
     pub(crate) ignores_body: bool,
     /// Whether the response must be a SOAP envelope. Any other document, such as a login page, is
     /// then an error.
@@ -102,8 +103,9 @@ impl FixedResponse {
             keeps_literal_dollar_amounts: true,
             ..MessageTransform::parse_header_and_body_templates(spec, false)?
         };
-        // A string body is normally treated as a text template. A JSON template would send a page
-        // in quotes, and would not escape its values for the page's content type.
+        // `body` was parsed as a JSON template above. If it is a string, such as an HTML page, that
+        // would send the string in quotes and escape its variables for JSON. So parse it as a text
+        // template instead, unless the response is JSON and the string is just one variable.
         if let Some(page) = spec["body"].as_str() {
             let declared = declared_content_type(spec);
             let is_json = declared.is_empty() || declared.contains("json");

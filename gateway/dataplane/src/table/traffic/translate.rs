@@ -37,7 +37,8 @@ pub fn translate(namespace: &str, name: &str, spec: &Value, read: Read<'_>) -> P
     translate_with_error(namespace, name, spec, read).0
 }
 
-/// Like [`translate`], but also returns the error if the policy is invalid.
+/// Converts the spec of a TrafficPolicy into a [`Policy`] for the routing table. If the spec has a
+/// mistake, the policy is marked as invalid, and the error is returned too.
 pub fn translate_with_error(
     namespace: &str,
     name: &str,
@@ -45,7 +46,8 @@ pub fn translate_with_error(
     read: Read<'_>,
 ) -> (Policy, Option<ConfigError>) {
     let name = format!("TrafficPolicy {namespace}/{name}");
-    // The policy's digest covers the spec without its targets, and all data that `read` returns.
+    // Compute a hash of the policy. It includes the spec without `targetRefs`, and the data of each
+    // Secret and ConfigMap that is read while the spec is parsed.
     let sum = Cell::new(0);
     let add_to_digest = |part: &dyn std::fmt::Debug| {
         sum.set(truncated_sha256(format!("{sum:?}{part:?}").as_bytes()))

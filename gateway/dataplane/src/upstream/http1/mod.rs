@@ -67,7 +67,8 @@ const MAX_READ_BYTES: usize = 128 << 10;
 pub(super) struct Connection {
     pub(super) key: PoolKey,
     pub(super) link: ConnectionInfo,
-    /// In a mesh hop, the client that sent the latest request on this connection.
+    /// The state of the client that sent the latest request on this connection. It is set only in
+    /// the mesh proxy, not in the gateway.
     pub(super) origin: Option<Arc<ProxiedClientState>>,
     pub(super) opened_at: Instant,
     is_half_closed: bool,
@@ -82,7 +83,8 @@ pub(super) struct Connection {
     /// The number of additional requests that a policy allows on this connection, or `None` if
     /// there is no limit.
     pub(super) requests_left: Option<u32>,
-    /// Dropping this sender tells the task of a detached upload that the response has ended.
+    /// If the backend responds before the request's body is fully sent, a separate task sends the
+    /// rest. Dropping this sender tells that task that the response has ended.
     response_ended_tx: Option<oneshot::Sender<()>>,
 }
 
@@ -152,8 +154,9 @@ impl Connection {
                     }
                 },
             };
-            // A server may accept an upgrade to `h2c` before it has read the request's body. So a
-            // mesh hop delays the 101 response until the body has been sent.
+            // A server may accept an upgrade to HTTP/2 (`h2c`) before it has read the request's
+            // body. So the mesh proxy delays the `101 Switching Protocols` response until it has
+            // sent the whole body.
             if response.status() == StatusCode::SWITCHING_PROTOCOLS
                 && this.origin.is_some()
                 && this.upload.poll_send(cx, &mut *this.io).is_pending()
@@ -204,8 +207,9 @@ impl Connection {
                 verbatim.is_some(),
             );
             if let Some(mut head) = parsed.map_err(|cause| AttemptFailure::malformed(&cause.0))? {
-                // On a trunk, the other mesh hop may report in a header that its application has
-                // not responded.
+                // If this is a pooled connection between two mesh proxies, the other proxy may
+                // report in a header that its application has not responded. Remove that header and
+                // check it.
                 let trunk_header = if self.link.is_trunk {
                     head.response.headers_mut().remove(TRUNK_HEADER)
                 } else {
@@ -243,8 +247,9 @@ impl Connection {
                         "the connection was closed before the headers were complete",
                     )
                 }
-                // The endpoint is a mesh hop, and this connection is not a trunk. In that case, the
-                // hop closes the connection because its application has closed.
+                // The other end is a mesh proxy, which relays this connection to exactly one
+                // connection of its application. So the close means that the application has closed
+                // its connection without a response.
                 Ok(0)
                     if self.origin.is_some()
                         && self.link.identity.is_some()
@@ -265,8 +270,9 @@ impl Connection {
         }
     }
 
-    /// Ends a failed exchange, and returns `failure`. If the response cannot be parsed, gives the
-    /// connection to the mesh hop, which may forward the bytes to its client without parsing them.
+    /// Gives up this connection after a failed request, and returns `failure`. In the mesh proxy, a
+    /// connection with an unparsable response is stored in the client's state instead of being
+    /// closed. The proxy may then forward the raw bytes to the client.
     fn end_with_failure(self: Box<Self>, failure: AttemptFailure) -> AttemptFailure {
         if matches!(failure, AttemptFailure::Malformed(_))
             && let Some(origin) = self.origin.clone()
@@ -277,8 +283,8 @@ impl Connection {
         failure
     }
 
-    /// Converts a read error into a body error. In a mesh hop, also records whether the server has
-    /// reset the connection. A close without the TLS alert `close_notify` does not count as a
+    /// Converts a read error into a body error. In the mesh proxy, also records whether the server
+    /// has reset the connection. A close without the TLS alert `close_notify` does not count as a
     /// reset.
     fn record_read_error(&self, err: &io::Error) -> BodyError {
         if let Some(origin) = &self.origin {
@@ -292,7 +298,9 @@ impl Connection {
         OpenedStream { io, early: input.to_vec(), reset, link }
     }
 
-    /// Attaches the body to a response, and hands the connection to its next owner.
+    /// Attaches the body to a response. If the body is still arriving, it takes over the
+    /// connection. After a protocol upgrade, the connection is stored in the response's extensions.
+    /// Otherwise the connection is reused or closed.
     fn attach_response_body(
         mut self: Box<Self>,
         response: Response<BodyDecoder>,
@@ -301,7 +309,9 @@ impl Connection {
         let (mut head, decoder) = response.into_parts();
         let is_uploaded = self.upload.is_complete();
         let body = match decoder {
-            // After an upgrade, the connection belongs to the tunnel.
+            // The backend has switched to another protocol, such as WebSocket. Store the connection
+            // in the response, so that the caller can relay bytes between the client and the
+            // backend.
             _ if head.status == StatusCode::SWITCHING_PROTOCOLS => {
                 if !is_uploaded {
                     return Err(AttemptFailure::malformed(
@@ -363,9 +373,9 @@ impl Connection {
         failed
     }
 
-    /// Reads from the socket into `input`, and returns the number of bytes read. In a mesh hop, the
-    /// client may have closed its sending side after the request. That half-close is forwarded to
-    /// the backend first.
+    /// Reads from the socket into `input`, and returns the number of bytes read. A client of the
+    /// mesh proxy may have closed its sending side after the request. In that case, the sending
+    /// side of this connection to the backend is closed first.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.upload.is_complete()
             && self.origin.as_ref().is_some_and(|origin| origin.has_ended.load(Relaxed))
@@ -381,8 +391,9 @@ impl Connection {
         Poll::Ready(Ok(length))
     }
 
-    /// Hands the connection on after a complete response. It returns to the pool, or to the client
-    /// to which it is tied. A connection that cannot be reused is closed.
+    /// Makes the connection available for another request after a complete response. If it is
+    /// reserved for one client of the mesh proxy, it is stored in that client's state. Otherwise it
+    /// returns to the pool. A connection that cannot be reused is closed.
     fn release_for_reuse(mut self: Box<Self>) {
         self.origin.iter().for_each(|origin| *origin.in_flight.lock() = None);
         let is_spent = self.is_half_closed || self.requests_left == Some(0);
@@ -395,9 +406,9 @@ impl Connection {
             return;
         }
         if self.origin.is_some() && self.link.identity.is_some() && !self.link.is_trunk {
-            // Do not pool this connection, because the other mesh hop has tied it to one connection
-            // of its application. If the application closed that connection, an unrelated client
-            // would be affected.
+            // Close this connection instead of pooling it. The mesh proxy at the other end relays
+            // it to exactly one connection of its application. If another client reused it, that
+            // client would be affected when the application closes its connection.
             return self.close();
         }
         if self.read_bytes > MIN_READ_BYTES {
@@ -438,8 +449,10 @@ impl http_body::Body for ResponseBody {
                 .map_err(|err| connection.record_read_error(&err))?
                 == 0
             {
-                // The socket reports a reset only once. If the upload has failed, its write may
-                // have received that error, so this end of the stream is not a clean close.
+                // The read has returned the end of the stream, but the backend may really have
+                // reset the connection. A socket reports a reset only once, and the task that sends
+                // the request's body may have received that report. So treat the response as broken
+                // if that task has failed.
                 if this.upload_failed.as_ref().is_some_and(|failed| failed.load(Relaxed)) {
                     return Poll::Ready(Some(Err(BodyError::Broken)));
                 }

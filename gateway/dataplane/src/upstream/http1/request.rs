@@ -17,7 +17,8 @@ pub(super) fn write_backend_request_head(
 ) -> Framing {
     let target = message::raw_target::target_for_request_line(head);
     let verbatim = head.extensions.get();
-    // HTTP/1.0 has no chunked encoding, so keep the original version only if the length is known.
+    // The mesh proxy keeps the HTTP version of the client's request, but only if the body's length
+    // is known. Otherwise use HTTP/1.1, because HTTP/1.0 has no chunked encoding.
     let protocol = verbatim
         .filter(|_| length.is_some())
         .map_or(&b"HTTP/1.1"[..], OriginalHeaderLayout::version_text);

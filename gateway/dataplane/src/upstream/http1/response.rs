@@ -22,11 +22,11 @@ pub(super) struct ResponseHead {
     pub(super) keeps_alive: bool,
 }
 
-/// Removes the head of the final response from `input`, and parses it. Returns `None` if that head
-/// is still incomplete. Interim (1xx) responses before it are added to `interim`.
+/// Removes the status line and headers of the final response from `input`, and parses them. Returns
+/// `None` if they are still incomplete. Interim (1xx) responses before them are added to `interim`.
 ///
-/// If `is_hop` is true, the original spelling of the head is preserved, and the parser tolerates
-/// the mistakes that clients usually tolerate.
+/// The mesh proxy passes `true` for `is_hop`. The parser then preserves the original case and order
+/// of the headers, and tolerates the syntax errors that clients usually tolerate.
 pub(super) fn parse_response_head(
     input: &mut BytesMut,
     method: &Method,

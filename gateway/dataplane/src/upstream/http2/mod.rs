@@ -51,16 +51,17 @@ pub(super) struct Connection {
     streams: Arc<()>,
     health: Arc<ConnectionHealth>,
     is_tls: bool,
-    /// If this connection is tied to one client of a mesh hop, the token that closes that client's
-    /// connection.
+    /// Cancelling this token closes the client's connection. It is set only if the mesh proxy has
+    /// reserved this backend connection for one client, so that both connections close together.
     client: Option<CancellationToken>,
     pub(super) link: ConnectionInfo,
 }
 
 #[derive(Default)]
 struct ConnectionHealth {
-    /// A counter for stalls. Each upload that is stuck in flow control, and each ping without a
-    /// reply, keeps one clone of this `Arc`.
+    /// Counts the reasons why this connection seems to be stuck. The count is the number of clones
+    /// of this `Arc`. Each upload that is blocked by flow control keeps one clone, and so does each
+    /// ping that has no reply yet.
     stalls: Arc<()>,
     request_sent: Notify,
     response_received: Notify,
@@ -123,8 +124,8 @@ impl Connection {
         !matches!(self.sender.poll_ready(cx), Poll::Ready(Err(_)))
     }
 
-    /// Returns whether the connection is tied to a client's connection that is still open. It must
-    /// then remain open, even without requests.
+    /// Returns whether this backend connection is reserved for one client whose own connection is
+    /// still open. The backend connection must then remain open, even without requests.
     pub(super) fn is_reserved_for_open_client(&self) -> bool {
         self.client.as_ref().is_some_and(|closing| !closing.is_cancelled())
     }
@@ -135,8 +136,9 @@ impl Connection {
     }
 }
 
-/// Runs an HTTP/2 connection until it closes. If the connection is tied to a client, its close or a
-/// GOAWAY frame from the backend also closes the client's connection.
+/// Runs an HTTP/2 connection to a backend until it closes. `tie` is set if the connection is
+/// reserved for one client. In that case, the client's connection is closed too when the backend
+/// closes this connection or sends a GOAWAY frame.
 async fn run_connection(
     connection: h2::client::Connection<Box<dyn Io>>,
     tie: Option<(CancellationToken, SendRequest<Bytes>)>,
@@ -161,8 +163,9 @@ impl ConnectionHealth {
         loop {
             self.request_sent.notified().await;
             if timeout(PING_DELAY, self.response_received.notified()).await.is_ok() {
-                // The backend has responded. Sleep for a while, so that a busy connection does not
-                // wake this task for every request.
+                // The backend has responded in time, so no ping is needed. Sleep before watching
+                // the next request. Otherwise a busy connection would wake this ping loop for every
+                // request.
                 sleep(PING_DELAY).await;
                 continue;
             }

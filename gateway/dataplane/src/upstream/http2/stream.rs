@@ -132,8 +132,9 @@ fn finish_upload_in_background(
     tokio::spawn(guard(Work::Connection, name, async move {
         let mut sending = pin!(upload.run());
         tokio::select! {
-            // Poll the upload first, so that the client's own reset code takes precedence over a
-            // cancellation.
+            // Poll the sending of the request's body first. If the client has reset its stream, the
+            // client's reset code is then forwarded to the backend. The other branch would only
+            // drop the upload, and lose that code.
             biased;
             _ = sending.as_mut() => {}
             cancelled = cancel_rx => if cancelled.is_err() {

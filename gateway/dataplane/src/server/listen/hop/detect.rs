@@ -13,12 +13,12 @@ const METHODS: [&str; 7] = ["GET ", "HEAD ", "POST ", "PUT ", "DELETE ", "OPTION
 const TLS_HANDSHAKE_PREFIX: &[u8] = b"\x16\x03";
 
 pub(super) enum DetectedProtocol {
-    /// The mesh's mutual TLS. The value is the ClientHello, which contains all bytes that were read
-    /// so far.
+    /// The client begins a mutual TLS handshake of the mesh. The value is the parsed ClientHello
+    /// message. The client has sent no other bytes so far.
     Mesh(Box<Accepted>),
     Http1,
     Http2,
-    /// Any other protocol. The hop relays its bytes without parsing them.
+    /// Any other protocol. The mesh proxy relays its bytes without parsing them.
     Opaque,
 }
 

@@ -16,7 +16,8 @@ use super::requests::RequestReader;
 use crate::message::http1::OriginalHeaderLayout;
 use crate::socket::Io;
 
-/// Well-formed HTTP/1 byte streams, from which damaged inputs are derived.
+/// Well-formed HTTP/1 byte streams for fuzzing the mesh proxy's parser. The fuzzer creates its
+/// inputs by changing these samples.
 pub const HOP_SAMPLES: [&str; 4] = [
     "GET /a?b HTTP/1.1\r\nHost: a\r\nb: 1\r\nB: 2\r\n\r\n\r\nOPTIONS * HTTP/1.1\nHost: a\n\n",
     "PUT /%zz HTTP/1.1\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nhiGET / HTTP/1.0\r\n\r\n",
@@ -35,7 +36,8 @@ struct ParsedRequest {
     trailers: HeaderMap,
 }
 
-/// Parses the bytes of a client's connection, and returns the number of requests in them.
+/// Fuzzes the mesh proxy's HTTP/1 parser: parses the bytes of a client's connection, and returns
+/// the number of requests in them. (A *hop* is the mesh proxy on one side of a connection.)
 ///
 /// The first byte of `data` selects whether access rules must see every request. The next four
 /// bytes are the sizes of the pieces in which the input arrives. The remaining bytes are the input.
@@ -83,8 +85,9 @@ async fn parse_with_mesh_proxy_parser(
             Ok(Some(request)) => request,
             Ok(None) if matches!(requests.read_more().await, Ok(true)) => continue,
             _ => {
-                // The unparsed input would be relayed to the server as it is, so none of its bytes
-                // may be missing.
+                // If the mesh proxy cannot parse a request, it relays the buffered bytes to the
+                // server unchanged. So check that the parser's buffer is still an unbroken piece of
+                // the original input.
                 assert!(
                     input
                         .windows(requests.input.len().max(1))

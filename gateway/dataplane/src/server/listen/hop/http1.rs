@@ -62,8 +62,8 @@ struct Http1Server<'a> {
     encoder: MessageEncoder,
     interim: Arc<InterimResponseQueue>,
     is_trunk: bool,
-    /// The exchange and the server's stream. They are set after a `101 Switching Protocols`
-    /// response.
+    /// The record of the request that upgraded the connection, and the upgraded connection to the
+    /// server. Both are set after a `101 Switching Protocols` response.
     upgraded: Option<(Box<RequestResponseState>, UpgradedConnection)>,
 }
 
@@ -129,8 +129,8 @@ pub(super) async fn serve_http1(
             .ok();
     }
 
-    // Otherwise relay the rest of the connection, beginning with the bytes that are already
-    // buffered.
+    // The connection stays open, but carries no more HTTP requests that the proxy parses. Relay its
+    // remaining bytes, beginning with those that are already buffered.
     let client = (server.requests.io.unsplit(server.writer), server.requests.input.into());
     if next == NextConnectionStep::Upgrade {
         let (mut exchange, backend) = server.upgraded?;
@@ -180,8 +180,8 @@ impl Http1Server<'_> {
         }
     }
 
-    /// Waits until the client sends more input, or until the upstream connection that is tied to
-    /// this client sends data or closes.
+    /// Waits until the client sends more input. If this client has its own connection to the
+    /// server, the wait also ends when the server sends data or closes that connection.
     ///
     /// If the proxy closed an idle connection, the client might be sending its next request at the
     /// same moment. So during a graceful shutdown, the proxy waits as long as possible for the
@@ -192,9 +192,9 @@ impl Http1Server<'_> {
         let closing = async {
             connection.stop.cancelled().await;
             if is_idle_trunk {
-                // Send an empty line, so that the other hop stops using this trunk. Its pool drops
-                // an idle connection that receives data. If it has just sent a request, its parser
-                // skips the empty line.
+                // Send an empty line, so that the mesh proxy at the other end stops using this
+                // pooled connection. That proxy's pool drops an idle connection that receives data.
+                // If that proxy has just sent a request, its response parser skips the empty line.
                 write_and_flush(writer, b"\r\n").await?;
             }
             if !session.lacks_endpoints.load(Relaxed) {
@@ -208,8 +208,9 @@ impl Http1Server<'_> {
             read = requests.read_more() => return Ok(if read? { NextConnectionStep::Request } else { NextConnectionStep::Close }),
             closed = closing => return closed,
         }
-        // The server has sent data or closed the connection. A server may announce its close with a
-        // 408 response, which is relayed if possible.
+        // The server has sent data or closed the connection, although no request is open. Some
+        // servers send a 408 (Request Timeout) response before they close an idle connection. Relay
+        // such data to the client if that is allowed, and otherwise close the connection.
         Ok(if self.may_relay_unparsed_bytes() {
             NextConnectionStep::Opaque
         } else {
@@ -217,8 +218,8 @@ impl Http1Server<'_> {
         })
     }
 
-    /// Returns whether the server has sent bytes that the hop cannot parse, and whether the routes
-    /// and access rules allow the hop to relay these bytes unparsed.
+    /// Returns `true` if the server has sent bytes that the mesh proxy cannot parse, and the routes
+    /// and access rules allow the proxy to relay these bytes unparsed.
     fn may_relay_unparsed_bytes(&self) -> bool {
         let Self { connection, session, .. } = self;
         session.origin.has_unread_server_bytes()
@@ -245,13 +246,14 @@ impl Http1Server<'_> {
         let origin = &self.session.origin;
         let loss = head.extensions.remove::<NoResponseReason>();
 
-        // If the server sent no valid response, the client may get the same result as without the
-        // mesh: the server's raw bytes, a close or a reset.
+        // Handle the case that the server sent no valid response. Where possible, show the client
+        // what it would see on a direct connection to the server: the server's raw bytes, a close
+        // or a reset.
         if loss == Some(NoResponseReason::Unreadable) && self.may_relay_unparsed_bytes() {
             return Ok(NextConnectionStep::Opaque);
         }
-        // Keep an idle upstream connection only if it is tied to this client and has received no
-        // unexpected bytes.
+        // Keep the idle connection to the server only if it is reserved for this one client, and
+        // the server has sent no unexpected bytes on it.
         origin.dedicated_connection.lock().take_if(|upstream| {
             !origin.has_own_server_connection(false) || !upstream.early.is_empty()
         });
@@ -336,8 +338,8 @@ impl Http1Server<'_> {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
 
-        // Prepare the next step. An upgrade needs the server's stream. Before another request, the
-        // rest of this request's body must be read.
+        // Prepare for what follows this response. After a protocol upgrade, save the connection to
+        // the server. If another request may follow, first read the rest of this request's body.
         if next == NextConnectionStep::Upgrade {
             self.upgraded = exchange.zip(head.extensions.remove());
         }
@@ -404,8 +406,9 @@ impl Http1Server<'_> {
         // more input is already waiting.
         let must_close = (request.awaits_continue && self.requests.is_uploading())
             || (self.connection.stop.is_cancelled() && self.requests.input.is_empty());
-        // A trunk between two hops uses a separate header for this decision, so that the
-        // applications' `Connection` header stays unchanged.
+        // Choose the header that says whether the connection stays open. A pooled connection
+        // between two mesh proxies (a trunk) uses a separate header, so that the applications'
+        // `Connection` header stays unchanged.
         let (name, value, next) = match (self.is_trunk, must_close) {
             (true, _) if must_close || failure.is_some() => {
                 (TRUNK_HEADER, failure.unwrap_or("closes"), NextConnectionStep::Close)

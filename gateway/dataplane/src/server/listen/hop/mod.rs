@@ -79,8 +79,8 @@ pub trait Hop: Send + Sync {
     }
 
     /// Returns the routes and access rules for a connection, or the reason why the connection is
-    /// rejected. If the connection is already open, an error means that the hop's pod has
-    /// terminated.
+    /// rejected. If the connection is already open, an error means that the local pod, whose
+    /// traffic the proxy handles, has terminated.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String>;
 
     /// Returns whether the client of an outbound connection connected directly to one server,
@@ -89,8 +89,9 @@ pub trait Hop: Send + Sync {
         false
     }
 
-    /// Returns the dialler that opens the upstream connections for this client. In an inbound hop,
-    /// the dialler is used only for this one client connection.
+    /// Returns the [`Dialler`], which creates the sockets for the connections from the proxy to
+    /// this client's servers. If the client's connection is inbound (to the local pod), no other
+    /// client connection uses the same `Dialler`.
     fn dialler(&self, peer: &Peer) -> Dialler;
 
     /// Returns the TLS configuration for an inbound handshake. The configuration must verify the
@@ -99,20 +100,21 @@ pub trait Hop: Send + Sync {
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
     }
 
-    /// Requests that a stopping pod keeps its network until the returned file descriptor is
-    /// dropped.
+    /// Delays the removal of the local pod's network when the pod stops. The delay lasts until the
+    /// caller drops the returned file descriptor.
     fn hold_network(&self) -> Option<OwnedFd> {
         None
     }
 
-    /// Returns the observer that measures this hop's traffic, if there is one. It replaces the
-    /// gateway's metrics for each route.
+    /// Returns the [`Observer`] that records metrics about the proxied traffic, if there is one. If
+    /// so, the gateway's own metrics for each route are not recorded.
     fn observer(&self) -> Option<&dyn Observer> {
         None
     }
 }
 
-/// The settings of one listening socket of a hop.
+/// The settings of one socket on which the mesh proxy accepts a pod's inbound or outbound
+/// connections.
 #[derive(Clone)]
 pub(crate) struct MeshProxyListener {
     pub(crate) side: Side,
@@ -120,7 +122,8 @@ pub(crate) struct MeshProxyListener {
     pub(crate) changes: watch::Receiver<()>,
 }
 
-/// Serves a redirected connection until it ends.
+/// Serves a pod's connection that the kernel (netfilter) has redirected to the mesh proxy. Returns
+/// when the connection ends.
 pub(super) async fn serve_redirected_connection(
     listener: MeshProxyListener,
     mut connection: Connection,
@@ -149,8 +152,8 @@ pub(super) async fn serve_redirected_connection(
     let peer = connection.peer.clone();
     let task_session = session.clone();
     let name = || "a connection of the mesh proxy".to_owned();
-    // Serve the connection in a separate task. Otherwise each request would also poll the other
-    // branch of the `select!` below.
+    // Serve the connection in a separate task. This task waits in `wait_until_reset_needed`, and
+    // would otherwise poll that future again for each request.
     let serving = Box::pin(async move {
         detect_protocol_and_serve(connection, &task_session, (io, Vec::new())).await
     });
@@ -200,8 +203,8 @@ async fn detect_protocol_and_serve(
                 drop(upstream);
                 Box::pin(connect_and_serve_http2(&Arc::new(connection), session, client)).await;
             }
-            // HTTP clients that the access rules do not admit also arrive here, and are then
-            // rejected.
+            // Handle all other connections as raw TCP. This includes HTTP clients that the access
+            // rules do not admit, which `relay_opaque_stream` then rejects.
             _ => {
                 Box::pin(stream::relay_opaque_stream(
                     &Arc::new(connection),
@@ -216,8 +219,9 @@ async fn detect_protocol_and_serve(
     }
 }
 
-/// Serves HTTP/2, but first connects to a server. A gRPC client treats the hop's SETTINGS frame as
-/// a sign that the server is ready.
+/// Connects to the server that the client wants to reach, and only then serves HTTP/2 to the
+/// client. The order matters, because a gRPC client treats the mesh proxy's SETTINGS frame as a
+/// sign that the server is ready.
 async fn connect_and_serve_http2(
     connection: &Arc<Connection>,
     session: &MeshClientSession,

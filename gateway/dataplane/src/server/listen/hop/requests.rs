@@ -42,16 +42,16 @@ const BODY_READ_BYTES: usize = 64 << 10;
 pub(super) struct RequestReader {
     pub(super) io: ReadHalf<Box<dyn Io>>,
     pub(super) input: BytesMut,
-    /// The decoder and the channel for the part of the current request's body that has not been
-    /// forwarded yet.
+    /// The decoder for the current request's body, and the channel that forwards the decoded
+    /// frames. This is `None` if no part of the body is left to forward.
     upload: Option<(BodyDecoder, mpsc::Sender<BodyPiece>)>,
 }
 
-/// A frame of a request body, if there is one, and the state of the body's decoder after that
-/// frame.
+/// One message on the channel that forwards a request body. It contains the decoded frame, if there
+/// is one, and the decoder's new state.
 type BodyPiece = (Option<Frame<Bytes>>, BodyDecoder);
 
-/// The error for input that the mesh proxy cannot parse as a request and forward with the same
+/// The error for a request that the mesh proxy cannot parse, or cannot forward without changing its
 /// meaning.
 pub(super) struct UnparsableRequest;
 
@@ -64,11 +64,12 @@ impl RequestReader {
         Self { io, input: Bytes::from(early).into(), upload: None }
     }
 
-    /// Removes the next request from the input. Returns `None` if the request's head is not
-    /// complete yet.
+    /// Removes the next request from the input buffer. Returns `None` if the request line and
+    /// headers have not fully arrived yet.
     ///
-    /// The hop would change a target that is an absolute URL or has a fragment. Such a request is
-    /// accepted only if `must_read` returns `true`.
+    /// If the request line contains an absolute URL or a `#fragment`, the mesh proxy cannot forward
+    /// the line unchanged. Such a request is accepted only if `must_read` returns `true`, which
+    /// means that routes or access rules must see every request.
     pub(super) fn take_request(
         &mut self,
         must_read: impl Fn() -> bool,
@@ -163,8 +164,9 @@ impl RequestReader {
         &mut self,
         origin: &ProxiedClientState,
     ) -> io::Result<()> {
-        // Pass the reset on to the server now. When the error is returned, the request and its
-        // upstream connection are dropped.
+        // If reading from the client fails, reset the connection to the server at once. Later would
+        // be too late, because returning the read error drops the request and its connection to the
+        // server.
         self.buffer_client_input(origin)
             .await
             .inspect_err(|error| reset_server_after_client_error(error, origin))
@@ -191,8 +193,8 @@ pub(super) fn reset_server_after_client_error(error: &io::Error, origin: &Proxie
 }
 
 /// Converts httparse's result into a request head and a decoder for the body. Returns `None` for an
-/// unsupported request, including any request whose body framing servers interpret differently (RFC
-/// 9112, section 6.3).
+/// unsupported request. This includes any request for which servers could disagree about where the
+/// body ends (RFC 9112, section 6.3).
 fn to_request_head_and_body_decoder(
     raw: &[u8],
     parsed: &httparse::Request<'_, '_>,

@@ -47,18 +47,18 @@ pub(crate) struct MeshClientSession {
     pub(super) side: Side,
     /// The switch that makes the client's socket close with a TCP reset.
     pub(super) reset: TcpResetFlag,
-    /// Whether the destination has no endpoint left that could serve another request of this
-    /// client.
+    /// Whether the Service to which this client connected has no pod left that could serve the
+    /// client's next request.
     pub(super) lacks_endpoints: AtomicBool,
     cached: Mutex<CachedDestination>,
     in_flight: Mutex<Vec<Weak<InFlightTraffic>>>,
-    /// Wakes [`Self::wait_until_reset_needed`], which then authorizes the entries of `in_flight`
-    /// again.
+    /// Signals that the connection's open requests or TCP stream must be checked against the access
+    /// rules again. [`Self::wait_until_reset_needed`] waits for this signal and runs the check.
     recheck: Notify,
 }
 
-/// The latest result of `Hop::destination` for this connection. It is requested again after each
-/// configuration change.
+/// A cached copy of the routes and access rules for one client connection. It is fetched again with
+/// `Hop::destination` after each configuration change.
 struct CachedDestination {
     changes: watch::Receiver<()>,
     /// The connection's routes and access rules. If the pod has terminated, the last known value is
@@ -67,18 +67,19 @@ struct CachedDestination {
     has_pod_ended: bool,
 }
 
-/// An opaque stream or a request that has passed the access rules. Until this value is dropped, the
-/// stream or request is authorized again after each configuration change.
+/// An HTTP request or a raw TCP stream that the access rules have allowed. Until this value is
+/// dropped, the request or stream is authorized again after each configuration change.
 pub(crate) struct InFlightTraffic {
     connection: Arc<Connection>,
-    /// The admitted request, or `None` if the traffic is an opaque stream.
+    /// The HTTP request that the access rules have allowed, or `None` if the traffic is a raw TCP
+    /// stream.
     request: Option<tokio::sync::Mutex<Box<AdmittedRequest>>>,
     abort: Option<AbortHandle>,
 }
 
 impl MeshClientSession {
-    /// Creates the session for a new connection. Returns the reason as an error if the hop rejects
-    /// the connection.
+    /// Creates the session for a new client connection. If the mesh proxy rejects the connection,
+    /// the error contains the reason.
     pub(super) fn new(
         MeshProxyListener { side, hop, mut changes }: MeshProxyListener,
         connection: &Connection,
@@ -93,8 +94,9 @@ impl MeshClientSession {
             has_pod_ended: false,
         };
         let is_direct = side != Side::Outbound || hop.is_direct(peer);
-        // A direct connection gets a separate dialler, so that other clients cannot use its pooled
-        // upstream connections.
+        // If the client connected to one specific server instead of a Service, give it its own
+        // `Dialler`. Each `Dialler` has separate pooled connections, so other clients cannot use
+        // this client's connections to the server.
         let dialler = if is_direct { Dialler::new(hop.dialler(peer)) } else { hop.dialler(peer) };
         let origin = Arc::new(ProxiedClientState::new(is_direct, closing));
         Ok(Self {
@@ -127,15 +129,15 @@ impl MeshClientSession {
         cached.destination.clone()
     }
 
-    /// Returns whether the client sees a lost server as a closed or reset connection, as it would
-    /// without the mesh. If the destination has routes, the client gets an HTTP error status
-    /// instead, as the Gateway API requires.
+    /// Returns whether the proxy closes or resets the client's connection when the connection to
+    /// the server fails. The client then sees the same as without the mesh. If the destination has
+    /// HTTP routes, the client gets an HTTP error status instead, as the Gateway API requires.
     pub(crate) fn disconnects_client_on_server_failure(&self, peer: &Peer) -> bool {
         self.destination(peer).routes.is_none()
     }
 
     /// Registers a request so that it is checked again when the access rules change. If `request`
-    /// is `None`, registers the connection's opaque stream instead.
+    /// is `None`, registers the whole connection as a raw TCP stream instead.
     pub(crate) fn track_in_flight(
         &self,
         connection: &Arc<Connection>,
@@ -155,7 +157,8 @@ impl MeshClientSession {
         let request = request.map(tokio::sync::Mutex::new);
         let entry = Arc::new(InFlightTraffic { connection: connection.clone(), request, abort });
         let mut entries = self.in_flight.lock();
-        // Remove finished entries only when the list is full and would otherwise have to grow.
+        // Remove finished requests and streams from the `in_flight` list, but only when the list is
+        // full and would otherwise have to grow.
         if entries.len() == entries.capacity() {
             entries.retain(|entry| entry.strong_count() > 0);
         }
@@ -172,7 +175,8 @@ impl MeshClientSession {
         }
     }
 
-    /// Reacts to each change of the hop's configuration. Returns when the connection must be reset.
+    /// Reacts to each change of the mesh proxy's configuration. Returns when the client's
+    /// connection must be reset.
     pub(super) async fn wait_until_reset_needed(&self, peer: &Peer) {
         let mut changes = self.cached.lock().changes.clone();
         loop {
@@ -192,7 +196,8 @@ impl MeshClientSession {
                 }
                 return;
             }
-            // Check the open requests or the opaque stream against the newest access rules.
+            // Check the connection's open HTTP requests, or its raw TCP stream, against the newest
+            // access rules.
             if Box::pin(self.reauthorize_all()).await {
                 return;
             }
@@ -226,8 +231,9 @@ impl MeshClientSession {
     /// Closes the upstream connections that no other client can use.
     pub(super) fn close_unshared_server_connections(&self) {
         self.origin.closing.cancel();
-        // Drop the client's idle upstream connection explicitly. Pooled connections and requests
-        // still refer to `origin`, and would otherwise keep that connection open.
+        // Drop this client's idle connection to the server now. It is stored in `origin`, which
+        // pooled connections and requests still share. So dropping only the session would leave
+        // that connection open.
         self.origin.dedicated_connection.lock().take();
         if self.origin.is_direct || self.cached.lock().has_pod_ended {
             pool::remove_connections_of(&self.dialler);
@@ -262,8 +268,9 @@ impl MeshClientSession {
                 stream::check_raw_tcp_allowed(connection, self).map_err(|error| error.to_string())
             }
         };
-        // Ignore a rejection if the request has ended during the check. In that case, `entry` is
-        // the only remaining reference.
+        // Ignore a rejection if the request ended while it was being authorized. An open request
+        // keeps its own reference to `entry`, so a reference count of 1 means that the request has
+        // ended.
         let Some(reason) = verdict.err().filter(|_| Arc::strong_count(&entry) > 1) else {
             return false;
         };

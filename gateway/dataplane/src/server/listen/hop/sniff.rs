@@ -1,10 +1,10 @@
 //! Detects the protocol of a connection from the first bytes that the client or the server sends
 //! (protocol sniffing).
 //!
-//! A silent client may be waiting for the server's greeting, as with MySQL. So the hop soon
-//! connects to the server. If the client then sends HTTP after all, the connection is served as
-//! HTTP, so a client cannot bypass a route or an access rule by pausing. The bytes that either side
-//! has sent are kept for the code that serves the connection.
+//! A silent client may be waiting for the server to send first, as with MySQL. So the mesh proxy
+//! soon connects to the server. If the client then sends HTTP after all, the connection is served
+//! as HTTP, so a client cannot bypass a route or an access rule by pausing. The bytes that either
+//! side has sent are kept for the code that serves the connection.
 
 use std::io;
 use std::pin::pin;
@@ -26,8 +26,8 @@ use crate::table::{AppProtocol, Destination};
 /// The time to wait for a client's first byte before the proxy connects to the server. Most clients
 /// that send first do so within this time, and can then use a pooled connection.
 const FIRST_BYTE_WAIT: Duration = Duration::from_millis(2);
-/// The time to wait for bytes that are likely to arrive, in cases where it is harmless to continue
-/// without them.
+/// The time limit for short waits while the mesh proxy sets up a connection, such as the wait for
+/// an HTTP client's first bytes. It is used where the proxy can safely continue after a timeout.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Detects the connection's protocol. Also returns the upstream connection, if one was opened
@@ -45,7 +45,8 @@ pub(super) async fn sniff_protocol(
         return Some((DetectedProtocol::Opaque, None));
     }
 
-    // Wait for the client's first bytes. Wait longer if the client is expected to send first.
+    // Wait for the client's first bytes. Wait longer if the client probably uses HTTP or mutual
+    // TLS, because in these protocols the client sends data before the server does.
     let long_timeout = connection.shared.options.first_request_timeout;
     let first_byte_wait = match session.side {
         Side::Inbound { expects_mesh: true } if may_be_mesh => long_timeout / 2,
@@ -65,9 +66,9 @@ pub(super) async fn sniff_protocol(
         return Some((detected.ok()?, None));
     }
 
-    // The client has sent nothing, so connect to the server. If the client sends data meanwhile,
-    // the attempt still gets some time to finish, because some servers accept only one connection,
-    // which must not be wasted.
+    // The client has sent nothing, and may be waiting for the server to send first. So connect to
+    // the server. If the client sends data meanwhile, still wait a little for the new connection.
+    // Some servers accept only one connection, so it must not be wasted.
     let mut dialling = pin!(stream::connect_upstream(connection, session));
     let mut upstream = tokio::select! {
         upstream = &mut dialling => upstream,
@@ -88,8 +89,9 @@ pub(super) async fn sniff_protocol(
         } else if destination.speaks != AppProtocol::Opaque
             && detect::is_http2_server(upstream.first_server_bytes())
         {
-            // A gRPC server sends its SETTINGS frame first, but its client does not wait for that
-            // frame. So keep waiting for the client.
+            // The server speaks HTTP/2, as gRPC servers do, and has sent its SETTINGS frame first.
+            // An HTTP/2 client sends its first bytes without waiting for that frame. So keep
+            // waiting for these bytes, and detect the protocol from them.
             std::future::pending().await
         }
     };

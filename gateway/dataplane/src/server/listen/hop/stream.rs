@@ -1,7 +1,7 @@
-//! Relays connections without HTTP as opaque TCP, and passes on their half-closes and resets.
+//! Relays connections without HTTP as raw (opaque) TCP, and forwards their half-closes and resets.
 //!
-//! The access rules are checked before the hop connects to the server, and again before it relays
-//! the first byte.
+//! The access rules are checked before the mesh proxy connects to the server, and again before it
+//! relays the first byte.
 
 use std::future::pending;
 use std::io;
@@ -58,8 +58,8 @@ pub(super) async fn connect_upstream(
 }
 
 impl UpstreamConnection {
-    /// Wraps an upstream connection that has already carried HTTP requests, so that it can continue
-    /// as opaque TCP.
+    /// Wraps a connection to a server that has already carried HTTP requests, so that the proxy can
+    /// relay its further bytes without parsing them.
     pub(super) fn from_http_connection(opened: OpenedStream, destination: &Destination) -> Self {
         Self { opened: Ok(opened), source: destination.route.source.clone(), endpoint: None }
     }
@@ -109,7 +109,8 @@ pub(super) async fn relay_opaque_stream(
         .await;
 }
 
-/// Logs that a client was rejected, and reports the rejection to the hop's observer.
+/// Logs that a client was rejected, and reports the rejection to the `Observer` that records the
+/// mesh proxy's metrics.
 pub(super) fn report_refusal(connection: &Connection, session: &MeshClientSession, reason: &str) {
     report_stream_start_or_refusal(
         session,
@@ -118,8 +119,8 @@ pub(super) fn report_refusal(connection: &Connection, session: &MeshClientSessio
     );
 }
 
-/// Returns an error unless the newest access rules allow this client to send opaque TCP, which the
-/// hop does not parse.
+/// Returns an error unless the newest access rules allow this client to send raw TCP traffic, which
+/// the mesh proxy relays without parsing it.
 pub(super) fn check_raw_tcp_allowed(
     connection: &Connection,
     session: &MeshClientSession,

@@ -43,12 +43,14 @@ pub struct Authorization {
     /// The deny rules. If one of them matches, the client is rejected, even if an allow rule
     /// matches too.
     pub deny: Vec<Rule>,
-    /// The allow rules. If this is set, a client is rejected unless an allow rule of this or
-    /// another policy matches. So an empty list allows nothing by itself.
+    /// The allow rules. If this is `Some`, a client must match an allow rule, which may belong to
+    /// this policy or to another one. So an empty list rejects all clients that no other policy
+    /// allows.
     pub allow: Option<Vec<Rule>>,
 }
 
-/// The policies that contain the access rules of a pod's port, with the most specific policy first.
+/// The policies that guard one port of a pod, which means that they decide which clients may use
+/// the port. The most specific policy comes first.
 #[derive(Clone, Copy)]
 pub struct Guards<'a>(pub &'a [Arc<Policy>]);
 
@@ -80,11 +82,14 @@ pub enum Denial {
     /// HTTP request can have.
     #[error("{0} admits only HTTP, but the connection does not use HTTP")]
     NeedsHttp(String),
-    /// A policy cannot be enforced, or excludes the client's address.
+    /// One of the port's policies rejects the client for the reason in this string. Either the
+    /// policy is invalid and rejects everyone, or its address lists do not allow the client's IP
+    /// address.
     #[error("{0}")]
     Excluded(String),
-    /// Servers could interpret the path in too many different ways, or as a path outside their
-    /// root.
+    /// The request's path cannot be checked safely. Servers decode and normalize paths differently,
+    /// and this path has too many possible results to check them all, or it could lead outside the
+    /// root `/`.
     #[error("the path is ambiguous")]
     AmbiguousPath,
 }
@@ -102,10 +107,11 @@ impl<'a> Guards<'a> {
     }
 
     /// Returns whether the policies may treat the requests of one connection differently. If so,
-    /// the proxy must check each request, and must not let any pass unread through a tunnel.
+    /// the proxy must parse and check each request. It must not relay the connection's bytes
+    /// without parsing them.
     pub fn judges_requests(self) -> bool {
-        // The application trusts the headers that a request template sets, so no request may
-        // bypass the template.
+        // A policy can set request headers from templates, and the application trusts these
+        // headers. So such a policy must be applied to every request.
         let edits_requests =
             |traffic: &Arc<Traffic>| !traffic.request.is_empty() || traffic.has_fixed_response();
         self.uses_attribute(Attribute::needs_http)
@@ -142,8 +148,10 @@ impl<'a> Guards<'a> {
         self.check_rules(caller, None)
     }
 
-    /// Checks whether a request may pass, but does not check its credentials or any limits.
-    /// `claims` contains the claims of a verified token, or is null.
+    /// Checks an HTTP request against the mutual TLS mode, the address lists, and the allow and
+    /// deny rules. Credentials and rate or size limits are not checked here.
+    ///
+    /// `claims` contains the claims of the request's verified token, or is null.
     pub fn admit_request(
         self,
         caller: &Caller<'_>,
@@ -154,8 +162,8 @@ impl<'a> Guards<'a> {
         self.authorize_request(caller, head, claims)
     }
 
-    /// Checks whether at least some request of this client could pass. Use this only to explain the
-    /// configuration, and never to admit traffic.
+    /// Checks whether the policies might allow any request from this client, without looking at a
+    /// real request. Use this only to explain the configuration, and never to admit traffic.
     pub fn may_admit(self, caller: &Caller<'_>) -> Result<(), Denial> {
         self.check_mode_and_address(caller)?;
         let denies = |rule: &Rule| rule.matches_client_and_request(caller, None, false);
@@ -163,7 +171,7 @@ impl<'a> Guards<'a> {
         self.check_deny_and_allow_rules(&denies, &allows)
     }
 
-    /// Returns whether any of the policies checks credentials, such as passwords, API keys or
+    /// Returns whether any policy of this port checks credentials, such as passwords, API keys or
     /// tokens.
     pub fn asks_for_credentials(self) -> bool {
         self.0.iter().any(|policy| {
@@ -196,7 +204,9 @@ impl<'a> Guards<'a> {
         readings.iter().try_for_each(|reading| check_path(reading))
     }
 
-    /// Returns whether any rule checks an attribute for which `test` returns `true`.
+    /// Returns whether any allow or deny rule of the port's policies looks at a certain property of
+    /// the traffic, such as the path or the client's namespace. `test` selects the properties of
+    /// interest.
     pub(crate) fn uses_attribute(self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
         self.authorizations()
             .flat_map(|(_, authorization)| {

@@ -22,7 +22,8 @@ pub enum Rule {
     Any(Vec<Rule>),
     /// Matches if the nested rule does not match.
     Not(Box<Rule>),
-    /// Matches if an attribute has one of the accepted values. See [`Rule::field`].
+    /// Matches if one property of the connection or request, such as its path, has one of the
+    /// accepted values. See [`Rule::field`].
     Field(Field),
 }
 
@@ -36,7 +37,8 @@ pub enum Attribute {
     Namespace,
     /// The service account in the client's SPIFFE id, as `NAMESPACE/NAME`.
     ServiceAccount,
-    /// The client's IP address. A rule's values may be CIDR ranges.
+    /// The client's IP address. An authorization rule can compare it with single addresses or with
+    /// CIDR ranges.
     SourceAddress,
     /// The IP address of the destination pod. A rule's values may be CIDR ranges.
     DestinationAddress,
@@ -67,7 +69,8 @@ pub struct Field {
     texts: Vec<WildcardPattern>,
 }
 
-/// An HTTP request as rules see it, with one of the possible interpretations of its path.
+/// The parts of an HTTP request that authorization rules check. Servers decode and normalize a path
+/// in different ways, and `path` is one of the possible results.
 pub(super) struct HttpRequestView<'a> {
     pub(super) head: &'a Parts,
     pub(super) path: &'a str,
@@ -170,7 +173,8 @@ impl Attribute {
 }
 
 impl Field {
-    /// Returns whether the attribute has one of the accepted values, or `None` if the attribute is
+    /// Reads the property that `self.attribute` names, such as the path, from the client or its
+    /// request. Returns whether it has one of the accepted values, or `None` if the property is
     /// unknown or ambiguous.
     fn try_match_call(
         &self,

@@ -1,5 +1,8 @@
-//! A value that could never match is reported as a mistake, because a deny rule with such a value
-//! would silently have no effect.
+//! Parses the allow and deny rules in the field `authorization` of a TrafficPolicy.
+//!
+//! A rule lists values such as paths or service accounts. If no request could ever have a listed
+//! value, the parser reports a mistake. Otherwise a deny rule with that value would silently have
+//! no effect.
 
 use serde_json::Value;
 
