@@ -305,10 +305,9 @@ fn compile_linear(before: &str, expression: &str, after: &str) -> ConfigResult<R
 fn compile_backtracking(before: &str, expression: &str) -> ConfigResult<RegexEngine> {
     let tree = Expr::parse_tree(expression).map_err(|err| err.to_string())?;
     if expression.len() > 1024 || tree.expr.has_descendant_or_self(evades_backtrack_limit) {
-        return Err(
-            "matching it could run too long; shorten the expression, and do not nest repetitions"
-                .into(),
-        );
+        return Err("the expression is too complex: matching it could run too long; shorten the \
+             expression, and do not nest repetitions"
+            .into());
     }
     let built = fancy_regex::RegexBuilder::new(&format!("{before}(?:{expression})"))
         .bytes_mode(BytesMode::Ascii)

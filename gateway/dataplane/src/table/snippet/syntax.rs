@@ -33,7 +33,10 @@ impl Directive {
     /// Parses a list of directives. The semicolon after the last directive is optional.
     pub fn parse(text: &str) -> Result<Vec<Self>, String> {
         if text.len() > MAX_SNIPPET_BYTES {
-            return Err(format!("the snippet is longer than {MAX_SNIPPET_BYTES} bytes"));
+            return Err(format!(
+                "cannot parse the nginx configuration: the snippet is longer than \
+                 {MAX_SNIPPET_BYTES} bytes"
+            ));
         }
         Ok(parse_block(&mut text.chars().peekable(), 0)?)
     }

@@ -236,8 +236,8 @@ impl XmlTemplateElement {
                 each = Some(path.clone());
             } else {
                 return Err(invalid!(
-                    "{EACH_ATTRIBUTE} cannot be on the root element, and its value must be one \
-                     ${{body.PATH}}"
+                    "invalid XML template: {EACH_ATTRIBUTE} cannot be on the root element, and \
+                     its value must be one ${{body.PATH}}"
                 ));
             }
         }

@@ -40,8 +40,8 @@ impl WildcardPattern {
             text.split_once(MANY_SEGMENTS).is_some_and(|(_, rest)| rest.contains('*'));
         if is_template && (has_wildcard_after_many || !text.split('/').all(is_valid_segment)) {
             return Err(invalid!(
-                "in {text:?}, each wildcard must be a whole segment, and none may follow \
-                 {MANY_SEGMENTS}"
+                "invalid path pattern: in {text:?}, each wildcard must be a whole segment, and \
+                 none may follow {MANY_SEGMENTS}"
             ));
         }
         let written = if is_template { Self::Template(text.to_owned()) } else { Self::new(text) };
