@@ -6,7 +6,7 @@ use skiff_gateway::telemetry::{Question, explain};
 
 use crate::kind::Kind;
 use crate::model::GatewayModel;
-use crate::objects::Objects;
+use crate::objects::WatchedObjects;
 use crate::publish::address::Reachability;
 use crate::publish::{WritePlanner, ready_pods};
 
@@ -16,7 +16,7 @@ use crate::publish::{WritePlanner, ready_pods};
 /// The first line of `data` is the URL of the request, and the rest is the list as JSON.
 pub fn routes(data: &[u8]) -> Option<Vec<String>> {
     let (url, list) = std::str::from_utf8(data).ok()?.split_once('\n')?;
-    let mut objects = Objects::default();
+    let mut objects = WatchedObjects::default();
     let mut model = GatewayModel::default();
     for object in serde_json::from_str::<Vec<Value>>(list).ok()? {
         let kind = Kind::ALL.iter().find(|kind| object["kind"] == kind.name())?;

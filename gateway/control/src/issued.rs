@@ -11,7 +11,7 @@ use skiff_api::gateway::authority::{CHAIN_ENTRY, KEY_ENTRY, SHARDS, host_of, sha
 use skiff_gateway::table::{Certificate, ConfigResult, Issued};
 
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 
 /// The certificates that the ingress CA has issued for hosts without a configured certificate.
 #[derive(Default)]
@@ -31,7 +31,11 @@ impl HostCertificates {
     /// The issued certificates are split over several Secrets, called shards. If `key` refers to a
     /// shard, this moves the data out of `object` and into the proxy. `object` is `None` if the
     /// Secret was deleted.
-    pub(crate) fn take_certificates_from(&self, key: &Key, object: Option<&mut Value>) {
+    pub(crate) fn move_certificates_out_of_secret(
+        &self,
+        key: &ObjectKey,
+        object: Option<&mut Value>,
+    ) {
         if !key.has_kind_and_namespace(Kind::Secret, NAMESPACE) {
             return;
         }

@@ -17,8 +17,8 @@ use skiff_gateway::table::{ConfigResult, invalid};
 
 use crate::issued::HostCertificates;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::objects::{CachedObject, Changes, Objects};
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::{CachedObject, ObjectChanges, WatchedObjects};
 use crate::settings::Settings;
 
 /// Returns the hash under which a read of an object is recorded. An empty name or namespace means
@@ -31,19 +31,19 @@ fn hash_of_read(kind: Kind, namespace: &str, name: &str) -> u64 {
 type ReadHashes = HashSet<u64, foldhash::fast::RandomState>;
 
 /// For each translated object, the Secrets and ConfigMaps that its translation did not find.
-pub(crate) type MissingReferences = BTreeMap<Key, Vec<Key>>;
+pub(crate) type MissingReferences = BTreeMap<ObjectKey, Vec<ObjectKey>>;
 
 /// Gives one translation access to other objects, and records which objects the translation reads.
 pub(crate) struct Reader<'a> {
     /// The object that is being translated.
-    pub(crate) subject: &'a Key,
-    objects: &'a Objects,
+    pub(crate) subject: &'a ObjectKey,
+    objects: &'a WatchedObjects,
     reads: RefCell<ReadHashes>,
-    missing: RefCell<Vec<Key>>,
+    missing: RefCell<Vec<ObjectKey>>,
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(subject: &'a Key, objects: &'a Objects) -> Self {
+    pub(crate) fn new(subject: &'a ObjectKey, objects: &'a WatchedObjects) -> Self {
         Self { subject, objects, reads: RefCell::default(), missing: RefCell::default() }
     }
 
@@ -53,13 +53,13 @@ impl<'a> Reader<'a> {
         &self.objects.settings
     }
 
-    pub(crate) fn get(&self, key: &Key) -> Option<Value> {
+    pub(crate) fn get(&self, key: &ObjectKey) -> Option<Value> {
         self.record_read(key.kind, &key.namespace, &key.name);
         self.objects.get(key).map(CachedObject::value)
     }
 
     /// Like [`Self::get`], but fails if the object does not exist.
-    pub(crate) fn require(&self, key: &Key) -> ConfigResult<Value> {
+    pub(crate) fn require(&self, key: &ObjectKey) -> ConfigResult<Value> {
         self.get(key).ok_or_else(|| {
             let mut error = invalid!("{key} {DOES_NOT_EXIST}");
             error.missing = Some(Box::new(key.to_route_source()));
@@ -84,7 +84,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the decoded entries of a Secret or ConfigMap. If the object does not exist, it is
     /// recorded as missing.
-    pub(crate) fn decoded_data(&self, key: &Key) -> ConfigResult<BTreeMap<String, Vec<u8>>> {
+    pub(crate) fn decoded_data(&self, key: &ObjectKey) -> ConfigResult<BTreeMap<String, Vec<u8>>> {
         let object =
             self.require(key).inspect_err(|_| self.missing.borrow_mut().push(key.clone()))?;
         let mut data = BTreeMap::new();
@@ -102,7 +102,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the decoded value of the entry `name` in a Secret or ConfigMap.
-    pub(crate) fn decoded_entry(&self, key: &Key, name: &str) -> ConfigResult<Vec<u8>> {
+    pub(crate) fn decoded_entry(&self, key: &ObjectKey, name: &str) -> ConfigResult<Vec<u8>> {
         self.decoded_data(key)?.remove(name).ok_or_else(|| invalid!("{key} {HAS_NO_KEY} {name}"))
     }
 
@@ -112,14 +112,14 @@ impl<'a> Reader<'a> {
 }
 
 /// A cache with one translation result (a "plan" of type `T`) for each object of some kinds.
-pub(crate) struct Memos<T>(BTreeMap<Key, CachedTranslation>, PhantomData<T>);
+pub(crate) struct PerObjectConfigCache<T>(BTreeMap<ObjectKey, CachedObjectConfig>, PhantomData<T>);
 
-/// A plan in [`Memos`] whose type is erased. As a result, the code for the map and its update is
+/// A plan in [`PerObjectConfigCache`] whose type is erased. As a result, the code for the map and its update is
 /// compiled only once, not once for each `T`.
 type TypeErasedPlan = Box<dyn Any + Send + Sync>;
 
 /// The cached translation of one object.
-struct CachedTranslation {
+struct CachedObjectConfig {
     /// The object's creation time, in seconds since 1970.
     created: i64,
     /// The hashes of the reads on which the plan depends.
@@ -128,28 +128,28 @@ struct CachedTranslation {
     plan: Option<TypeErasedPlan>,
 }
 
-impl<T> Default for Memos<T> {
+impl<T> Default for PerObjectConfigCache<T> {
     fn default() -> Self {
         Self(BTreeMap::new(), PhantomData)
     }
 }
 
 /// The state of one pass that brings all cached translations up to date.
-pub(crate) struct Pass<'a> {
-    pub(crate) objects: &'a Objects,
-    pub(crate) edited: &'a BTreeSet<Key>,
+pub(crate) struct ConfigUpdate<'a> {
+    pub(crate) objects: &'a WatchedObjects,
+    pub(crate) edited: &'a BTreeSet<ObjectKey>,
     /// The "dirty" reads, which would have a different result if they were repeated now.
     dirty: ReadHashes,
     /// The objects that this pass has translated again or removed from a cache.
-    pub(crate) translated: Vec<Key>,
+    pub(crate) translated: Vec<ObjectKey>,
     pub(crate) missing: &'a mut MissingReferences,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> ConfigUpdate<'a> {
     /// Starts a pass. At first, only the reads of the edited objects are dirty.
     pub(crate) fn new(
-        objects: &'a Objects,
-        changes: &'a Changes,
+        objects: &'a WatchedObjects,
+        changes: &'a ObjectChanges,
         missing: &'a mut MissingReferences,
     ) -> Self {
         let edited = &changes.edited;
@@ -161,63 +161,67 @@ impl<'a> Pass<'a> {
 
     /// Marks the reads of an object as dirty, and also the reads of all lists that contain the
     /// object.
-    pub(crate) fn invalidate(&mut self, key: &Key) {
+    pub(crate) fn invalidate(&mut self, key: &ObjectKey) {
         let reads = [(&*key.namespace, &*key.name), (&*key.namespace, ""), ("", "")];
         self.dirty.extend(reads.map(|(namespace, name)| hash_of_read(key.kind, namespace, name)));
     }
 }
 
-impl<T: Any + Send + Sync> Memos<T> {
+impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
     /// Translates each object that was edited or that depends on a dirty read. The reads of these
     /// objects then become dirty too, so that dependent translations are repeated.
     pub(crate) fn update(
         &mut self,
-        pass: &mut Pass<'_>,
+        pass: &mut ConfigUpdate<'_>,
         kinds: &[Kind],
-        translate: &dyn Fn(&Reader<'_>, &Key, &Value) -> Option<T>,
+        translate: &dyn Fn(&Reader<'_>, &ObjectKey, &Value) -> Option<T>,
     ) {
-        update_translations(&mut self.0, pass, kinds, &|reader, key, object| {
+        recompute_stale_object_configs(&mut self.0, pass, kinds, &|reader, key, object| {
             translate(reader, key, object).map(|plan| Box::new(plan) as TypeErasedPlan)
         });
     }
 
-    pub(crate) fn get(&self, key: &Key) -> Option<&T> {
+    pub(crate) fn get(&self, key: &ObjectKey) -> Option<&T> {
         self.0.get(key)?.plan.as_ref()?.downcast_ref()
     }
 
     /// Like `get`, but records the read, so that the reader's translation depends on this plan.
-    pub(crate) fn get_and_record(&self, reader: &Reader<'_>, key: &Key) -> Option<&T> {
+    pub(crate) fn get_and_record_dependency(
+        &self,
+        reader: &Reader<'_>,
+        key: &ObjectKey,
+    ) -> Option<&T> {
         reader.record_read(key.kind, &key.namespace, &key.name);
         self.get(key)
     }
 
     /// Returns the plans of one kind and namespace, oldest first. The read is recorded, so that the
     /// reader's translation depends on these plans.
-    pub(crate) fn list_and_record(
+    pub(crate) fn list_and_record_dependency(
         &self,
         reader: &Reader<'_>,
         kind: Kind,
         namespace: &str,
-    ) -> Vec<(&Key, &T)> {
+    ) -> Vec<(&ObjectKey, &T)> {
         reader.record_read(kind, namespace, "");
-        let from = self.0.range(Key::new(kind, namespace, "")..);
-        plans_oldest_first(
+        let from = self.0.range(ObjectKey::new(kind, namespace, "")..);
+        cached_configs_oldest_first(
             from.take_while(|(key, _)| key.has_kind_and_namespace(kind, namespace)).collect(),
         )
     }
 
     /// Returns all plans, sorted by the age of their objects and then by name.
-    pub(crate) fn oldest_first(&self) -> Vec<(&Key, &T)> {
-        plans_oldest_first(self.0.iter().collect())
+    pub(crate) fn oldest_first(&self) -> Vec<(&ObjectKey, &T)> {
+        cached_configs_oldest_first(self.0.iter().collect())
     }
 }
 
 /// The implementation of `Memos::update`. It is not generic, so it is compiled only once.
-fn update_translations(
-    memos: &mut BTreeMap<Key, CachedTranslation>,
-    pass: &mut Pass<'_>,
+fn recompute_stale_object_configs(
+    memos: &mut BTreeMap<ObjectKey, CachedObjectConfig>,
+    pass: &mut ConfigUpdate<'_>,
     kinds: &[Kind],
-    translate: &dyn Fn(&Reader<'_>, &Key, &Value) -> Option<TypeErasedPlan>,
+    translate: &dyn Fn(&Reader<'_>, &ObjectKey, &Value) -> Option<TypeErasedPlan>,
 ) {
     let have_settings_changed = pass.edited.contains(&Settings::key());
     let stale = memos.iter().filter(|(_, memo)| {
@@ -234,7 +238,7 @@ fn update_translations(
                 pass.missing.insert(key.clone(), missing);
             }
             let reads = reader.reads.into_inner().into_iter().collect();
-            memos.insert(key.clone(), CachedTranslation { created: object.created, reads, plan });
+            memos.insert(key.clone(), CachedObjectConfig { created: object.created, reads, plan });
         } else {
             memos.remove(&key);
         }
@@ -243,12 +247,12 @@ fn update_translations(
     }
 }
 
-fn plans_oldest_first<'a, T: Any>(
-    mut memos: Vec<(&'a Key, &'a CachedTranslation)>,
-) -> Vec<(&'a Key, &'a T)> {
+fn cached_configs_oldest_first<'a, T: Any>(
+    mut memos: Vec<(&'a ObjectKey, &'a CachedObjectConfig)>,
+) -> Vec<(&'a ObjectKey, &'a T)> {
     // This is a function instead of a closure. A closure would have a separate type for each `T`,
     // so the compiler would generate the sorting code several times.
-    fn creation_time((_, memo): &(&Key, &CachedTranslation)) -> i64 {
+    fn creation_time((_, memo): &(&ObjectKey, &CachedObjectConfig)) -> i64 {
         memo.created
     }
     memos.sort_by_key(creation_time);

@@ -11,13 +11,13 @@ use skiff_gateway::table::{Port, Socket, Table};
 
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;
-use crate::kind::Key;
-use crate::memo::{MissingReferences, Pass};
-use crate::objects::{Changes, Objects};
+use crate::kind::ObjectKey;
+use crate::memo::{ConfigUpdate, MissingReferences};
+use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::policies::Policies;
 use crate::ports::{NodePortAssignments, PortUnavailable, transport_protocol};
 use crate::services::Services;
-use crate::translation::{Frontend, Warnings};
+use crate::translation::{FrontendPortGroup, Warnings};
 
 /// Maps each host port that is used on a node, such as `TCP/80`, to the pod that uses the port.
 pub(crate) type HostPorts = BTreeMap<String, String>;
@@ -30,7 +30,7 @@ pub(crate) struct GatewayModel {
     pub(crate) ingresses: Ingresses,
     pub(crate) gateway_api: GatewayApi,
     /// All frontends, oldest first.
-    pub(crate) frontends: Vec<Frontend>,
+    pub(crate) frontends: Vec<FrontendPortGroup>,
     pub(crate) node_ports: NodePortAssignments,
     /// Warnings about hosts that several frontends, or the routes of several namespaces, want to
     /// use.
@@ -43,7 +43,7 @@ pub(crate) struct GatewayModel {
 /// The positions of the sockets for one port of a frontend, as indexes into the table's sockets. A
 /// port has up to two sockets for each IP family: a private socket and a socket on the node's port.
 pub(crate) struct PortSockets {
-    pub(crate) frontend: Key,
+    pub(crate) frontend: ObjectKey,
     pub(crate) port: Arc<Port>,
     /// The sockets on ports that the kernel picks. The frontend's Service sends its traffic to
     /// these sockets.
@@ -56,35 +56,45 @@ pub(crate) struct PortSockets {
 impl GatewayModel {
     /// Translates the changed objects, and returns the objects that have a new result. If there are
     /// none, the routing table does not change. `now` is the time in seconds since 1970.
-    pub(crate) fn update(&mut self, objects: &Objects, changes: &Changes, now: i64) -> Vec<Key> {
-        let mut pass = Pass::new(objects, changes, &mut self.missing);
+    pub(crate) fn update(
+        &mut self,
+        objects: &WatchedObjects,
+        changes: &ObjectChanges,
+        now: i64,
+    ) -> Vec<ObjectKey> {
+        let mut pass = ConfigUpdate::new(objects, changes, &mut self.missing);
         // These Services now need a backend address check, or no longer need it.
-        let affected_services = self.services.isolation.update(objects, changes);
+        let affected_services = self.services.isolation.update_address_directory(objects, changes);
         if !changes.edited.is_empty() || !affected_services.is_empty() {
             affected_services.iter().for_each(|key| pass.invalidate(key));
             self.policies.replan_changed_policies(&mut pass, &self.services.isolation);
             self.ingresses.translate_changes(&mut pass, &self.services, &self.policies, now);
-            self.gateway_api.translate_changes(&mut pass, &self.services, &self.policies);
+            self.gateway_api.update_config_from_changed_objects(
+                &mut pass,
+                &self.services,
+                &self.policies,
+            );
         }
         self.services.update(objects, &changes.endpoints);
         let mut translated = pass.translated;
         // The IngressClass sets the type of the Ingresses' Service. That Service may still exist
         // after the last Ingress is deleted, so a change of the class always counts.
-        translated.extend(changes.edited.get(&Frontend::ingress_key()).cloned());
+        translated.extend(changes.edited.get(&FrontendPortGroup::ingress_key()).cloned());
         translated.extend(self.read_ownership_records(objects, &changes.endpoints));
         if !translated.is_empty() {
-            translated.extend(self.assemble_frontends(objects));
+            translated.extend(self.assemble_gateways_and_ingresses(objects));
         }
         translated
     }
 
     /// Combines the translations into frontends, and assigns the ports of the nodes. Returns the
     /// objects that may have new warnings.
-    fn assemble_frontends(&mut self, objects: &Objects) -> Vec<Key> {
+    fn assemble_gateways_and_ingresses(&mut self, objects: &WatchedObjects) -> Vec<ObjectKey> {
         let old_warnings = std::mem::take(&mut self.warnings);
         self.frontends = self.gateway_api.assemble_frontends(&mut self.warnings);
         let old_conflicts = std::mem::take(&mut self.ingresses.conflicts);
-        self.frontends.extend(self.ingresses.assemble_frontend(&mut self.node_ports.holders));
+        self.frontends
+            .extend(self.ingresses.assemble_http_and_https_ports(&mut self.node_ports.holders));
         self.frontends
             .sort_by_key(|frontend| objects.get(&frontend.oldest).map(|object| object.created));
         self.read_ownership_records(objects, &BTreeSet::new());
@@ -104,7 +114,11 @@ impl GatewayModel {
 
     /// Reads the leader's records of which frontend owns which ports and hosts. Returns the
     /// frontends whose record has changed.
-    fn read_ownership_records(&mut self, objects: &Objects, changed: &BTreeSet<Key>) -> Vec<Key> {
+    fn read_ownership_records(
+        &mut self,
+        objects: &WatchedObjects,
+        changed: &BTreeSet<ObjectKey>,
+    ) -> Vec<ObjectKey> {
         let keys = self
             .frontends
             .iter()
@@ -112,11 +126,11 @@ impl GatewayModel {
             .map(|frontend| &frontend.key);
         // Always read the record of the Ingresses, because it is needed before their frontend is
         // built.
-        let ingresses = Frontend::ingress_key();
+        let ingresses = FrontendPortGroup::ingress_key();
         self.node_ports.holders.read_records(objects, &keys.chain([&ingresses]).collect(), changed)
     }
 
-    pub(crate) fn frontend(&self, key: &Key) -> Option<&Frontend> {
+    pub(crate) fn frontend(&self, key: &ObjectKey) -> Option<&FrontendPortGroup> {
         self.frontends.iter().find(|frontend| frontend.key == *key)
     }
 
@@ -125,7 +139,7 @@ impl GatewayModel {
     /// the private sockets.
     pub(crate) fn plan_table(
         &self,
-        objects: &Objects,
+        objects: &WatchedObjects,
         addresses: &[IpAddr],
         host_ports: &HostPorts,
     ) -> (Table, Vec<PortSockets>) {
@@ -145,7 +159,7 @@ impl GatewayModel {
             }));
             first..table.sockets.len()
         };
-        let ingresses = Frontend::ingress_key();
+        let ingresses = FrontendPortGroup::ingress_key();
         let ingresses_use_balancer =
             self.frontend(&ingresses).is_some_and(|frontend| !frontend.wants_node_ports(objects));
         // First add the sockets on the node's ports. Frontends that share a port share its sockets.

@@ -12,7 +12,7 @@ use skiff_client::Change;
 
 use crate::issued::HostCertificates;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::settings::Settings;
 
 /// The label of an EndpointSlice that contains the name of the slice's Service.
@@ -22,27 +22,27 @@ pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The cache of all watched objects, with a record of the changes since the last pass.
 #[derive(Default)]
-pub(crate) struct Objects {
-    all: BTreeMap<Key, CachedObject>,
+pub(crate) struct WatchedObjects {
+    all: BTreeMap<ObjectKey, CachedObject>,
     /// An index of EndpointSlices by Service. Each pair contains the keys of a Service and of one
     /// of its slices.
-    slices: BTreeSet<(Key, Key)>,
+    slices: BTreeSet<(ObjectKey, ObjectKey)>,
     /// The kinds whose first list is complete.
     listed: HashSet<Kind>,
-    pub(crate) changes: Changes,
+    pub(crate) changes: ObjectChanges,
     pub(crate) settings: Settings,
     pub(crate) issued: HostCertificates,
 }
 
 /// The keys of the objects that were created, changed or deleted.
 #[derive(Default)]
-pub(crate) struct Changes {
+pub(crate) struct ObjectChanges {
     /// The objects with any change, even if only the status has changed.
-    pub(crate) touched: BTreeSet<Key>,
+    pub(crate) touched: BTreeSet<ObjectKey>,
     /// The objects with a change outside their status.
-    pub(crate) edited: BTreeSet<Key>,
+    pub(crate) edited: BTreeSet<ObjectKey>,
     /// Services whose EndpointSlices have changed.
-    pub(crate) endpoints: BTreeSet<Key>,
+    pub(crate) endpoints: BTreeSet<ObjectKey>,
 }
 
 /// One object in the cache. Its status is stored separately from the rest.
@@ -82,9 +82,9 @@ impl CachedObject {
     }
 }
 
-impl Objects {
+impl WatchedObjects {
     /// Updates the cache with one event from the watch of `kind`.
-    pub(crate) fn apply_event(&mut self, kind: Kind, change: Change<Value, Key>) {
+    pub(crate) fn apply_event(&mut self, kind: Kind, change: Change<Value, ObjectKey>) {
         match change {
             Change::Listing => {}
             // The status of a Node is large, so keep only the node's addresses, zone and spec.
@@ -92,18 +92,22 @@ impl Objects {
                 let status = json!({"addresses": node["status"]["addresses"]});
                 let metadata = json!({"labels": {ZONE_LABEL: meta::label(&node, ZONE_LABEL)}});
                 self.store_or_remove(
-                    Key::from_object(kind, &node),
+                    ObjectKey::from_object(kind, &node),
                     Some(json!({"metadata": metadata, "spec": node["spec"], "status": status})),
                 );
             }
             Change::Put(value) if kind == Kind::Definition => {
                 self.store_or_remove(
-                    Key::from_object(kind, &value),
+                    ObjectKey::from_object(kind, &value),
                     Some(json!({"status": value["status"]})),
                 );
             }
-            Change::Put(value) => self.store_or_remove(Key::from_object(kind, &value), Some(value)),
-            Change::Delete(value) => self.store_or_remove(Key::from_object(kind, &value), None),
+            Change::Put(value) => {
+                self.store_or_remove(ObjectKey::from_object(kind, &value), Some(value))
+            }
+            Change::Delete(value) => {
+                self.store_or_remove(ObjectKey::from_object(kind, &value), None)
+            }
             Change::Listed(listed_keys) => {
                 // Remove the objects that the new list no longer contains.
                 for key in Vec::from_iter(self.keys(kind).filter(|key| !listed_keys.contains(key)))
@@ -121,16 +125,16 @@ impl Objects {
         self.listed.len() == Kind::ALL.len()
     }
 
-    pub(crate) fn is_listed(&self, kind: Kind) -> bool {
+    pub(crate) fn has_received_initial_list(&self, kind: Kind) -> bool {
         self.listed.contains(&kind)
     }
 
-    pub(crate) fn get(&self, key: &Key) -> Option<&CachedObject> {
+    pub(crate) fn get(&self, key: &ObjectKey) -> Option<&CachedObject> {
         self.all.get(key)
     }
 
     /// Returns an object without its status, or `null` if the object does not exist.
-    pub(crate) fn value(&self, key: &Key) -> Value {
+    pub(crate) fn value(&self, key: &ObjectKey) -> Value {
         self.get(key).map(CachedObject::value).unwrap_or_default()
     }
 
@@ -140,30 +144,31 @@ impl Objects {
         &self,
         kind: Kind,
         namespace: &str,
-    ) -> impl Iterator<Item = (&Key, &CachedObject)> {
+    ) -> impl Iterator<Item = (&ObjectKey, &CachedObject)> {
         self.all
-            .range(Key::new(kind, namespace, "")..)
+            .range(ObjectKey::new(kind, namespace, "")..)
             .take_while(move |(key, _)| key.has_kind_and_namespace(kind, namespace))
     }
 
-    pub(crate) fn keys(&self, kind: Kind) -> impl Iterator<Item = Key> {
+    pub(crate) fn keys(&self, kind: Kind) -> impl Iterator<Item = ObjectKey> {
         self.list(kind, "").map(|(key, _)| key.clone())
     }
 
-    pub(crate) fn endpoint_slices_of(&self, service: &Key) -> Vec<Value> {
-        let pairs = self.slices.range((service.clone(), Key::new(Kind::EndpointSlice, "", ""))..);
+    pub(crate) fn endpoint_slices_of(&self, service: &ObjectKey) -> Vec<Value> {
+        let pairs =
+            self.slices.range((service.clone(), ObjectKey::new(Kind::EndpointSlice, "", ""))..);
         let service_pairs = pairs.take_while(|(owner, _)| owner == service);
         service_pairs.filter_map(|(_, slice)| Some(self.get(slice)?.value())).collect()
     }
 
     /// Stores an object, or removes it if `value` is `None`, and records the change.
-    fn store_or_remove(&mut self, key: Key, mut value: Option<Value>) {
-        self.issued.take_certificates_from(&key, value.as_mut());
+    fn store_or_remove(&mut self, key: ObjectKey, mut value: Option<Value>) {
+        self.issued.move_certificates_out_of_secret(&key, value.as_mut());
         let old = self.all.remove(&key);
         let new = value.map(CachedObject::new);
         if key.kind == Kind::EndpointSlice {
             let service_of = |slice: &CachedObject| {
-                Key::new(
+                ObjectKey::new(
                     Kind::Service,
                     &key.namespace,
                     slice.value()["metadata"]["labels"][SERVICE_LABEL].text(),
@@ -193,7 +198,7 @@ impl Objects {
     }
 
     fn read_settings(&mut self) {
-        let namespace = self.value(&Key::new(Kind::Namespace, "", NAMESPACE));
+        let namespace = self.value(&ObjectKey::new(Kind::Namespace, "", NAMESPACE));
         let settings = Settings::new(&self.value(&Settings::key()), &namespace);
         if settings != self.settings {
             self.settings = settings;

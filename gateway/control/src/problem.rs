@@ -41,7 +41,7 @@ impl Problem {
     }
 
     /// Creates a problem that makes the gateway reject requests.
-    pub(crate) fn for_rejected_requests(
+    pub(crate) fn causing_rejected_requests(
         reason: &'static str,
         cause: impl Into<ConfigError>,
     ) -> Self {

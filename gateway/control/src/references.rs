@@ -7,18 +7,18 @@ use skiff_api::reasons;
 use skiff_gateway::table::{Certificate, ConfigResult, Within as _, invalid};
 
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
 
 /// Returns the key of the object that `reference` points to. If that object is not of one of
 /// `kinds`, the result is a problem with the reason `wrong_kind`.
 pub(crate) fn resolve_supported_reference(
-    from: &Key,
+    from: &ObjectKey,
     reference: &Value,
     kinds: &[Kind],
     wrong_kind: &'static str,
-) -> Result<Key, Problem> {
+) -> Result<ObjectKey, Problem> {
     from.resolve_reference(reference, kinds).ok_or_else(|| {
         let names = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(" or ");
         Problem::new(
@@ -35,11 +35,11 @@ pub(crate) fn resolve_supported_reference(
 /// and `from` may use it. A reference into another namespace needs a ReferenceGrant.
 pub(crate) fn resolve_permitted_reference(
     reader: &Reader<'_>,
-    from: &Key,
+    from: &ObjectKey,
     reference: &Value,
     kinds: &[Kind],
     wrong_kind: &'static str,
-) -> Result<Key, Problem> {
+) -> Result<ObjectKey, Problem> {
     let to = resolve_supported_reference(from, reference, kinds, wrong_kind)?;
     let allows_reference = |grant: &Value| {
         permits(&grant["spec"], &from.to_reference_object(), &to.to_reference_object())
@@ -58,7 +58,7 @@ pub(crate) fn resolve_permitted_reference(
 /// Loads the TLS certificate and its private key from a Secret.
 pub(crate) fn certificate_in_secret(
     reader: &Reader<'_>,
-    secret: &Key,
+    secret: &ObjectKey,
 ) -> ConfigResult<Certificate> {
     let chain = reader.decoded_entry(secret, "tls.crt")?;
     let key = reader.decoded_entry(secret, "tls.key")?;
@@ -69,7 +69,7 @@ pub(crate) fn certificate_in_secret(
 /// `invalid_reason`, except for a missing ReferenceGrant.
 pub(crate) fn referenced_certificate(
     reader: &Reader<'_>,
-    from: &Key,
+    from: &ObjectKey,
     reference: &Value,
     invalid_reason: &'static str,
 ) -> Result<Certificate, Problem> {
@@ -82,7 +82,7 @@ pub(crate) fn referenced_certificate(
 /// references, and the problem of the first invalid reference.
 pub(crate) fn load_ca_bundle(
     reader: &Reader<'_>,
-    from: &Key,
+    from: &ObjectKey,
     references: &Value,
     wrong_kind: &'static str,
 ) -> (Vec<u8>, Option<Problem>) {

@@ -17,10 +17,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::member::Membership;
 use crate::model::{GatewayModel, HostPorts};
-use crate::objects::{Changes, Objects};
+use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::publish::address::{
     BALANCER_REASON_PREFIX, BoundPort, Reachability, explain_port_in_use,
 };
@@ -28,9 +28,9 @@ use crate::publish::{GatewayPod, WritePlanner, host_ports_of, ready_pods};
 use crate::settings::Settings;
 use crate::shutdown::{Shutdown, ShutdownWaitReason};
 use crate::startup_probe::StartupSignal;
-use crate::translation::{Frontend, frontend_service_key};
+use crate::translation::{FrontendPortGroup, key_of_exposing_service};
 use crate::watch::{MISSING_DATA_TIMEOUT, TRIM_EVENTS, TRIM_PAUSE, WARNING_DELAY, watch_kind};
-use crate::writer::Writer;
+use crate::writer::ApiServerWriter;
 
 /// The pause before the gateway tries again to listen on a port that is in use. It has to poll,
 /// because the kernel does not announce that a port has become free.
@@ -108,8 +108,8 @@ pub async fn run_until_moved(
         admin,
         proxy,
         membership: Membership::new(client.clone()),
-        writer: Writer::new(client),
-        objects: Objects::default(),
+        writer: ApiServerWriter::new(client),
+        objects: WatchedObjects::default(),
         model: GatewayModel::default(),
         pods: Vec::new(),
         host_ports: HostPorts::new(),
@@ -140,7 +140,7 @@ pub async fn run_until_moved(
                     state.objects.apply_event(kind, change);
                 }
                 if state.objects.has_listed_all_kinds()
-                    && let Some(joining) = state.membership.update_and_join_if_needed(&state.objects)
+                    && let Some(joining) = state.membership.apply_changes_and_join_mesh_if_started(&state.objects)
                 {
                     let awaited = ShutdownWaitReason::from_objects(&state.objects, &state.model, state.config.pod.as_deref());
                     tokio::select! {
@@ -148,15 +148,15 @@ pub async fn run_until_moved(
                         dialler = joining => state.proxy.set_dialler(dialler),
                     }
                 }
-                state.apply_changes();
+                state.apply_object_changes_to_proxy();
             }
-            () = state.membership.leave_when_mesh_stops() => state.proxy.set_dialler(Dialler::default()),
+            () = state.membership.leave_mesh_when_it_stops() => state.proxy.set_dialler(Dialler::default()),
             () = skiff_clock::sleep_until(delayed_until) => {
-                state.apply_changes();
+                state.apply_object_changes_to_proxy();
             }
             () = skiff_clock::sleep_until(state.rebind_at), if delayed_until.is_none() => {
-                state.apply_table();
-                state.queue_frontend_writes();
+                state.apply_routing_table();
+                state.queue_service_and_address_updates();
             }
             () = state.writer.wait_for_work(), if delayed_until.is_none() => {}
             () = sleep(TRIM_PAUSE), if events_since_trim >= TRIM_EVENTS => {
@@ -213,8 +213,8 @@ struct GatewayState {
     admin: SocketAddr,
     proxy: Proxy,
     membership: Membership,
-    writer: Writer,
-    objects: Objects,
+    writer: ApiServerWriter,
+    objects: WatchedObjects,
     model: GatewayModel,
     /// The gateway's ready pods, oldest first.
     pods: Vec<GatewayPod>,
@@ -232,8 +232,8 @@ struct GatewayState {
 
 /// Changes that are already translated, but not yet applied to the routing table and the statuses.
 struct UnappliedChanges {
-    changes: Changes,
-    translated: Vec<Key>,
+    changes: ObjectChanges,
+    translated: Vec<ObjectKey>,
     /// The time at which the changes are applied even if a Secret or ConfigMap is still missing.
     deadline: Instant,
 }
@@ -278,7 +278,7 @@ impl GatewayState {
     }
 
     /// Brings the proxy up to date with the changed objects, and queues the writes that they need.
-    fn apply_changes(&mut self) {
+    fn apply_object_changes_to_proxy(&mut self) {
         if !self.objects.has_listed_all_kinds() {
             return;
         }
@@ -301,7 +301,7 @@ impl GatewayState {
             if let Some(ports) = new_ports {
                 self.host_ports = ports;
             }
-            self.apply_table();
+            self.apply_routing_table();
             debug!(
                 objects = translated.len(),
                 took = ?started_at.elapsed(),
@@ -313,11 +313,11 @@ impl GatewayState {
         // node may then stop.
         self.started.let_probe_succeed(self.config.pod.as_deref());
         let has_new_address = self.model.frontends.iter().any(|frontend| {
-            let service = frontend_service_key(&frontend.key);
+            let service = key_of_exposing_service(&frontend.key);
             changes.touched.contains(&service) || changes.endpoints.contains(&service)
         });
         if !translated.is_empty() || has_changed_pods || has_new_address {
-            self.queue_frontend_writes();
+            self.queue_service_and_address_updates();
         }
         self.writer
             .queue
@@ -325,7 +325,7 @@ impl GatewayState {
     }
 
     /// Plans a new routing table, gives it to the proxy, and records which sockets could be opened.
-    fn apply_table(&mut self) {
+    fn apply_routing_table(&mut self) {
         let (table, placements) =
             self.model.plan_table(&self.objects, &self.config.addresses, &self.host_ports);
         let results = self.proxy.apply(&table);
@@ -392,9 +392,9 @@ impl GatewayState {
 
     /// Queues the writes of all frontends, and also those of all Ingresses if their addresses have
     /// changed.
-    fn queue_frontend_writes(&mut self) {
+    fn queue_service_and_address_updates(&mut self) {
         self.queue_writes_of_kinds(&[Kind::Gateway, Kind::ListenerSet]);
-        let key = Frontend::ingress_key();
+        let key = FrontendPortGroup::ingress_key();
         let reach = self
             .model
             .frontend(&key)
@@ -435,6 +435,6 @@ impl GatewayState {
 }
 
 /// Returns whether the gateway may write a status or Events for the object.
-fn may_get_status_or_events(key: &Key) -> bool {
+fn may_get_status_or_events(key: &ObjectKey) -> bool {
     key.kind >= Kind::Gateway || (key.kind == Kind::ConfigMap && *key == Settings::key())
 }

@@ -13,15 +13,15 @@ use skiff_gateway::table::{
 
 use crate::isolation::{NamespaceIsolation, has_selector, is_controller_managed_slice};
 use crate::json::Json as _;
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::memo::Reader;
-use crate::objects::Objects;
+use crate::objects::WatchedObjects;
 
 /// Identifies a list of endpoints by its Service and port name.
 ///
 /// For manually managed endpoints, the key has two more parts: the ID of their backend address
 /// check, and the port number to use if no EndpointSlice has a port with that name.
-type EndpointListKey = (Key, String, Option<u128>, Option<u16>);
+type EndpointListKey = (ObjectKey, String, Option<u128>, Option<u16>);
 
 /// The lists of endpoints that the routes use.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(crate) struct Services {
     pub(crate) isolation: NamespaceIsolation,
     lists: RefCell<BTreeMap<EndpointListKey, Weak<Endpoints>>>,
     /// The Services that have a new, still empty list of endpoints. `update` fills these lists.
-    unfilled: RefCell<BTreeSet<Key>>,
+    unfilled: RefCell<BTreeSet<ObjectKey>>,
 }
 
 impl Services {
@@ -38,7 +38,7 @@ impl Services {
     pub(crate) fn resolve(
         &self,
         reader: &Reader<'_>,
-        key: &Key,
+        key: &ObjectKey,
         port: &Value,
         protocol: &str,
     ) -> ConfigResult<(Upstream, String)> {
@@ -50,10 +50,10 @@ impl Services {
     /// Resolves the backend of an Ingress as ingress-nginx does. `port` may also be the
     /// `targetPort` of a Service's port. Manually managed endpoints do not have to repeat the name
     /// of the Service's port.
-    pub(crate) fn resolve_for_ingress(
+    pub(crate) fn resolve_ingress_backend(
         &self,
         reader: &Reader<'_>,
-        key: &Key,
+        key: &ObjectKey,
         port: &Value,
     ) -> ConfigResult<Upstream> {
         let service = reader.require(key)?;
@@ -76,7 +76,7 @@ impl Services {
     fn build_upstream(
         &self,
         reader: &Reader<'_>,
-        key: &Key,
+        key: &ObjectKey,
         service: &Value,
         (service_port, number): (&Value, u16),
         target: Option<u16>,
@@ -93,8 +93,8 @@ impl Services {
         } else {
             let has_manual_endpoints =
                 !has_selector(service) || self.isolation.has_manual_endpoints(key);
-            let fence =
-                has_manual_endpoints.then(|| self.isolation.address_check_for_service(reader, key));
+            let fence = has_manual_endpoints
+                .then(|| self.isolation.cross_namespace_check_for_service(reader, key));
             self.get_or_create_list(key, &port_name, fence, target.filter(|_| has_manual_endpoints))
         };
         let http2 = matches!(service_port["appProtocol"].text(), "kubernetes.io/h2c" | "grpc");
@@ -106,7 +106,7 @@ impl Services {
     }
 
     /// Fills the new lists of endpoints, and refills the lists of the `changed` Services.
-    pub(crate) fn update(&mut self, objects: &Objects, changed: &BTreeSet<Key>) {
+    pub(crate) fn update(&mut self, objects: &WatchedObjects, changed: &BTreeSet<ObjectKey>) {
         let lists = self.lists.get_mut();
         let unfilled = self.unfilled.take();
         if !unfilled.is_empty() {
@@ -133,7 +133,7 @@ impl Services {
     /// empty.
     fn get_or_create_list(
         &self,
-        service: &Key,
+        service: &ObjectKey,
         port: &str,
         fence: Option<Fence>,
         target: Option<u16>,
@@ -166,7 +166,7 @@ pub(crate) fn tcp_ports(spec: &Value) -> impl Iterator<Item = (u16, &Value)> {
 }
 
 pub(crate) fn upstream_for_service(
-    service: &Key,
+    service: &ObjectKey,
     port: u16,
     endpoints: Arc<Endpoints>,
 ) -> Upstream {
@@ -177,7 +177,7 @@ pub(crate) fn upstream_for_service(
 /// Finds a port of a Service by number or by name. Returns the entry in `spec.ports` and the port's
 /// number. An ExternalName Service accepts every number, so its entry may be `null`.
 pub(crate) fn find_service_port<'a>(
-    key: &Key,
+    key: &ObjectKey,
     spec: &'a Value,
     port: &Value,
     protocol: &str,

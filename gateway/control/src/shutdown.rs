@@ -16,9 +16,9 @@ use skiff_api::{conditions, meta};
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::model::GatewayModel;
-use crate::objects::Objects;
+use crate::objects::WatchedObjects;
 use crate::publish::address::pod_has_endpoint_slices;
 use crate::publish::node_of;
 
@@ -49,7 +49,7 @@ impl ShutdownWaitReason {
     /// Finds out from the objects what the gateway still has to wait for. `own_name` is the name of
     /// the gateway's pod.
     pub(crate) fn from_objects(
-        objects: &Objects,
+        objects: &WatchedObjects,
         model: &GatewayModel,
         own_name: Option<&str>,
     ) -> Self {
@@ -57,7 +57,8 @@ impl ShutdownWaitReason {
         if model.frontends.is_empty() {
             return Self::Nothing;
         }
-        let own_pod = objects.value(&Key::new(Kind::Pod, skiff_api::gateway::NAMESPACE, own_name));
+        let own_pod =
+            objects.value(&ObjectKey::new(Kind::Pod, skiff_api::gateway::NAMESPACE, own_name));
         let own_node = node_of(&own_pod);
 
         let mut has_other_pods = false;

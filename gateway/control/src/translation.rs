@@ -7,9 +7,9 @@ use std::sync::Arc;
 use skiff_api::gateway::{CLASS, INGRESS_SERVICE, NAMESPACE, service_name, service_type};
 use skiff_gateway::table::Port;
 
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
-use crate::objects::Objects;
+use crate::objects::WatchedObjects;
 use crate::policies::Policies;
 use crate::problem::Problem;
 use crate::services::Services;
@@ -17,15 +17,15 @@ use crate::settings::Settings;
 
 /// The inputs of one object's translation.
 #[derive(Clone, Copy)]
-pub(crate) struct Scope<'a> {
-    pub(crate) key: &'a Key,
+pub(crate) struct TranslationContext<'a> {
+    pub(crate) key: &'a ObjectKey,
     pub(crate) reader: &'a Reader<'a>,
     pub(crate) services: &'a Services,
     pub(crate) policies: &'a Policies,
     pub(crate) settings: &'a Settings,
 }
 
-impl<'a> Scope<'a> {
+impl<'a> TranslationContext<'a> {
     pub(crate) fn new(
         reader: &'a Reader<'a>,
         services: &'a Services,
@@ -42,47 +42,47 @@ pub(crate) const UNAVAILABLE: &str = "unavailable.skiff.dev/";
 
 /// For each object, the problems that result from conflicts with other objects. Each problem
 /// becomes an Event.
-pub(crate) type Warnings = BTreeMap<Key, Vec<Problem>>;
+pub(crate) type Warnings = BTreeMap<ObjectKey, Vec<Problem>>;
 
 /// A group of ports that share one address. A frontend contains either the ports of one Gateway, or
 /// the ports of all Ingresses.
-pub(crate) struct Frontend {
+pub(crate) struct FrontendPortGroup {
     /// The key of the Gateway, or `Frontend::ingress_key` for the frontend of the Ingresses.
-    pub(crate) key: Key,
+    pub(crate) key: ObjectKey,
     /// The object that determines the frontend's age. A free port of the nodes is given to the
     /// oldest frontend.
-    pub(crate) oldest: Key,
+    pub(crate) oldest: ObjectKey,
     pub(crate) ports: Vec<Arc<Port>>,
     /// The IP addresses that the user has requested for this frontend.
     pub(crate) addresses: Vec<IpAddr>,
 }
 
-impl Frontend {
+impl FrontendPortGroup {
     /// Returns the key of the frontend that all Ingresses share. It is the key of Skiff's
     /// IngressClass.
-    pub(crate) fn ingress_key() -> Key {
-        Key::new(Kind::IngressClass, "", CLASS)
+    pub(crate) fn ingress_key() -> ObjectKey {
+        ObjectKey::new(Kind::IngressClass, "", CLASS)
     }
 
-    pub(crate) fn service_type(&self, objects: &Objects) -> String {
+    pub(crate) fn service_type(&self, objects: &WatchedObjects) -> String {
         service_type(&objects.value(&self.key)).to_owned()
     }
 
     /// Returns whether the frontend wants to listen directly on the ports of the nodes. A frontend
     /// with a LoadBalancer Service does not, because a load balancer without an address pool needs
     /// these ports itself.
-    pub(crate) fn wants_node_ports(&self, objects: &Objects) -> bool {
+    pub(crate) fn wants_node_ports(&self, objects: &WatchedObjects) -> bool {
         self.addresses.is_empty() && self.service_type(objects) != "LoadBalancer"
     }
 }
 
 /// Returns the key of the Service that gives a frontend its address.
-pub(crate) fn frontend_service_key(frontend: &Key) -> Key {
+pub(crate) fn key_of_exposing_service(frontend: &ObjectKey) -> ObjectKey {
     match frontend.kind {
         Kind::Gateway => {
-            Key::new(Kind::Service, &frontend.namespace, &service_name(&frontend.name))
+            ObjectKey::new(Kind::Service, &frontend.namespace, &service_name(&frontend.name))
         }
-        _ => Key::new(Kind::Service, NAMESPACE, INGRESS_SERVICE),
+        _ => ObjectKey::new(Kind::Service, NAMESPACE, INGRESS_SERVICE),
     }
 }
 

@@ -10,7 +10,7 @@ use serde_json::Value;
 use skiff_client::{Change, Delays, Reflector, watch_any_version};
 use skiff_mesh_identity::warn_seldom;
 
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 
 /// The longest time that a new routing table waits for a missing Secret or ConfigMap.
 ///
@@ -27,7 +27,7 @@ pub(crate) const TRIM_EVENTS: usize = 500;
 /// The time for which the control loop must be idle before it trims the heap.
 pub(crate) const TRIM_PAUSE: Duration = Duration::from_millis(200);
 
-pub(crate) type WatchEventStream = BoxStream<'static, (Kind, Change<Value, Key>)>;
+pub(crate) type WatchEventStream = BoxStream<'static, (Kind, Change<Value, ObjectKey>)>;
 
 pub(crate) fn watch_kind(client: &Client, kind: Kind) -> WatchEventStream {
     let (namespace, selection) = kind.watch_namespace_and_selectors();
@@ -36,8 +36,8 @@ pub(crate) fn watch_kind(client: &Client, kind: Kind) -> WatchEventStream {
         selection,
         Delays::ONE_SECOND,
     );
-    let reflector =
-        Reflector::over(kind.name(), events).keyed(move |object| Key::from_object(kind, object));
+    let reflector = Reflector::over(kind.name(), events)
+        .keyed(move |object| ObjectKey::from_object(kind, object));
     let changes = stream::unfold(reflector.logging(warn_seldom), move |mut reflector| async move {
         let mut change = reflector.next().await;
         // On a master with an older version, the gateway's role does not allow it to list Nodes.

@@ -12,7 +12,7 @@ use skiff_client::{Api, chain};
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::publish::PlannedWrite;
 
 /// The maximum number of objects that are written concurrently. The other objects wait in the
@@ -26,21 +26,21 @@ const MAX_OBJECTS_PER_BATCH: usize = 16;
 const REMEMBERED_EVENTS: usize = 10_000;
 
 /// Keeps a queue of the objects whose writes have to be planned again, and sends these writes.
-pub(crate) struct Writer {
+pub(crate) struct ApiServerWriter {
     client: Client,
-    pub(crate) queue: BTreeSet<Key>,
+    pub(crate) queue: BTreeSet<ObjectKey>,
     /// The objects that are being written or are postponed. Their writes cannot be planned now.
-    busy: BTreeSet<Key>,
+    busy: BTreeSet<ObjectKey>,
     /// The number of consecutive failures of each object, which determines its back-off.
-    failures: HashMap<Key, u32>,
+    failures: HashMap<ObjectKey, u32>,
     /// The running writes. Each task returns its object, and whether all writes succeeded.
-    writes: JoinSet<(Key, bool)>,
-    pauses: JoinSet<Key>,
+    writes: JoinSet<(ObjectKey, bool)>,
+    pauses: JoinSet<ObjectKey>,
     /// The names of the Events that were already sent.
     sent_events: BTreeSet<String>,
 }
 
-impl Writer {
+impl ApiServerWriter {
     pub(crate) fn new(client: Client) -> Self {
         Self {
             client,
@@ -54,7 +54,7 @@ impl Writer {
     }
 
     /// Takes a batch of objects from the queue, plans their writes, and starts to send them.
-    pub(crate) fn start_next_batch(&mut self, plan: &dyn Fn(&Key) -> Vec<PlannedWrite>) {
+    pub(crate) fn start_next_batch(&mut self, plan: &dyn Fn(&ObjectKey) -> Vec<PlannedWrite>) {
         for _ in 0..MAX_OBJECTS_PER_BATCH {
             let Some(key) = self.next_writable_key().cloned() else { return };
             self.queue.remove(&key);
@@ -81,7 +81,7 @@ impl Writer {
 
     /// Queues an object after `pause`, and plans no writes for it until then. Does nothing if the
     /// object is already being written or postponed.
-    pub(crate) fn postpone(&mut self, key: Key, pause: Duration) {
+    pub(crate) fn postpone(&mut self, key: ObjectKey, pause: Duration) {
         if self.busy.insert(key.clone()) {
             self.pauses.spawn(async move {
                 tokio::time::sleep(pause).await;
@@ -106,7 +106,7 @@ impl Writer {
     }
 
     /// Records the result of an object's writes. After a failure, schedules a retry with back-off.
-    fn record_write_result(&mut self, key: Key, succeeded: bool) {
+    fn record_write_result(&mut self, key: ObjectKey, succeeded: bool) {
         self.busy.remove(&key);
         if succeeded {
             self.failures.remove(&key);
@@ -119,7 +119,7 @@ impl Writer {
     }
 
     /// Returns the first queued object that is not busy, unless too many writes are running.
-    fn next_writable_key(&self) -> Option<&Key> {
+    fn next_writable_key(&self) -> Option<&ObjectKey> {
         self.queue
             .iter()
             .find(|key| !self.busy.contains(key))
@@ -128,7 +128,11 @@ impl Writer {
 }
 
 /// Sends the writes of one object in order. Returns the key, and `false` if a retry is needed.
-async fn send_object_writes(client: Client, key: Key, writes: Vec<PlannedWrite>) -> (Key, bool) {
+async fn send_object_writes(
+    client: Client,
+    key: ObjectKey,
+    writes: Vec<PlannedWrite>,
+) -> (ObjectKey, bool) {
     let mut succeeded = true;
     for write in writes {
         match send_write(&client, &write).await {
@@ -152,7 +156,7 @@ async fn send_object_writes(client: Client, key: Key, writes: Vec<PlannedWrite>)
 }
 
 async fn send_write(client: &Client, write: &PlannedWrite) -> kube::Result<()> {
-    let api = |key: &Key| key.kind.api_client(client, &key.namespace);
+    let api = |key: &ObjectKey| key.kind.api_client(client, &key.namespace);
     let params = PatchParams::apply(NAME);
     match write {
         PlannedWrite::Apply(key, object) => {
@@ -194,8 +198,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_postponed_object_is_planned_after_its_first_pause_and_delays_no_other() {
         let silent = |_| std::future::pending::<kube::Result<http::Response<Body>>>();
-        let mut writer = Writer::new(Client::new(tower::service_fn(silent), "default"));
-        let [late, other] = ["late", "other"].map(|name| Key::new(Kind::Ingress, "a", name));
+        let mut writer = ApiServerWriter::new(Client::new(tower::service_fn(silent), "default"));
+        let [late, other] = ["late", "other"].map(|name| ObjectKey::new(Kind::Ingress, "a", name));
         let began = tokio::time::Instant::now();
         let planned = RefCell::new(Vec::new());
         writer.postpone(late.clone(), Duration::from_secs(1));

@@ -8,7 +8,7 @@ use super::{Effect, Report};
 use crate::ingress::ingress_class_name;
 use crate::isolation::has_selector;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::settings::{IngressDefaults, Settings, parse_flag};
 
 pub(super) const USE_NGINX_DEFAULTS_ADVICE: &str =
@@ -85,7 +85,7 @@ const NOTES_FOR_SKIFF_DEFAULTS: [(&str, &str, &str); 2] = [
     ),
 ];
 
-pub(super) fn append_alternatives(warning: &str) -> String {
+pub(super) fn append_advice_to_warning(warning: &str) -> String {
     let fitting = ALTERNATIVES.iter().filter(|(word, _)| warning.contains(word));
     Vec::from_iter([warning].into_iter().chain(fitting.map(|(_, advice)| *advice))).join("; ")
 }
@@ -94,7 +94,7 @@ pub(super) fn append_alternatives(warning: &str) -> String {
 pub(super) fn report_known_differences(
     cluster: &SimulatedCluster<'_>,
     settings: &Settings,
-    key: &Key,
+    key: &ObjectKey,
     ingress: &Value,
     report: &mut Report,
 ) {
@@ -111,10 +111,11 @@ pub(super) fn report_known_differences(
         let message = format!(
             "responses have no HSTS header (Strict-Transport-Security); {USE_NGINX_DEFAULTS_ADVICE}"
         );
-        report.add_finding(key, Effect::Differs, "OtherDefaults", &message);
+        report.add_migration_finding(key, Effect::Differs, "OtherDefaults", &message);
     }
-    let mut add =
-        |effect, message: &str| report.add_finding(key, effect, "KnownDifference", message);
+    let mut add = |effect, message: &str| {
+        report.add_migration_finding(key, effect, "KnownDifference", message)
+    };
     for (name, _, text) in
         ANNOTATION_NOTES.iter().filter(|(name, part, _)| has_annotation(name, part))
     {
@@ -167,14 +168,14 @@ pub(super) fn report_known_differences(
         }
     }
     for (host, path) in paths_with_hosts(ingress) {
-        if let Some((effect, text)) = describe_path_difference(cluster, host, path) {
+        if let Some((effect, text)) = describe_path_matching_difference(cluster, host, path) {
             add(effect, &format!("{host}{} {text}", path["path"].text()));
         }
     }
 }
 
 /// Describes how Skiff matches a path differently from ingress-nginx, if there is a difference.
-fn describe_path_difference(
+fn describe_path_matching_difference(
     cluster: &SimulatedCluster<'_>,
     host: &str,
     path: &Value,

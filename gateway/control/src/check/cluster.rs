@@ -16,9 +16,9 @@ use skiff_gateway::table::{ConfigError, ConfigResult, Protocol, Routes, Serves, 
 use super::{Effect, Input, Name, Report, policies};
 use crate::ingress::Ingresses;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, MissingReferences, Pass};
-use crate::objects::Objects;
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{ConfigUpdate, MissingReferences, PerObjectConfigCache};
+use crate::objects::WatchedObjects;
 use crate::policies::Policies;
 use crate::services::Services;
 use crate::settings::Settings;
@@ -38,16 +38,16 @@ const CHECKED_KINDS: [Kind; 7] = [
 
 pub(super) struct SimulatedCluster<'a> {
     pub(super) input: &'a Input,
-    pub(super) objects: BTreeMap<Key, Value>,
+    pub(super) objects: BTreeMap<ObjectKey, Value>,
 }
 
 /// The result of translating all Ingresses of the simulated cluster.
-pub(super) struct Translation {
+pub(super) struct TranslatedIngresses {
     pub(super) ingresses: Ingresses,
     pub(super) settings: Settings,
     pub(super) routes: Option<Arc<Routes>>,
     /// For each TrafficPolicy, the reasons why it may not connect to its servers.
-    pub(super) refusals: Memos<Vec<ConfigError>>,
+    pub(super) refusals: PerObjectConfigCache<Vec<ConfigError>>,
     missing: MissingReferences,
 }
 
@@ -57,7 +57,7 @@ impl<'a> SimulatedCluster<'a> {
         let annotations = json!({NGINX_DEFAULTS: (!input.is_upgraded).to_string()});
         let system_namespace = json!({"metadata": {"annotations": annotations}});
         let mut objects = BTreeMap::new();
-        objects.insert(Key::new(Kind::Namespace, "", NAMESPACE), system_namespace);
+        objects.insert(ObjectKey::new(Kind::Namespace, "", NAMESPACE), system_namespace);
         for (created, object) in (input.now..).zip(&input.objects) {
             let name = Name::of(object);
             let group = meta::split_api_version(object["apiVersion"].text()).0;
@@ -66,18 +66,23 @@ impl<'a> SimulatedCluster<'a> {
                     && [kind.group(), "extensions"].contains(&group)
             };
             let Some(kind) = CHECKED_KINDS.into_iter().find(is_kind_of_object) else { continue };
-            let key = Key::new(kind, &name.namespace, &name.name);
+            let key = ObjectKey::new(kind, &name.namespace, &name.name);
             match (convert_to_stored_form(object.clone(), created), kind) {
                 (Ok((new, mistakes)), Kind::Ingress) => {
                     for mistake in mistakes {
                         let message = format!("the Ingress is invalid in any cluster: {mistake}");
-                        report.add_finding(&key, Effect::Note, "InvalidObject", &message);
+                        report.add_migration_finding(&key, Effect::Note, "InvalidObject", &message);
                     }
                     let content = |ingress: &Value| {
                         json!([ingress["spec"], ingress["metadata"]["annotations"]])
                     };
                     if objects.get(&key).is_some_and(|old| content(old) != content(&new)) {
-                        report.add_finding(name, Effect::Ignored, "Duplicate", DUPLICATE_MESSAGE);
+                        report.add_migration_finding(
+                            name,
+                            Effect::Ignored,
+                            "Duplicate",
+                            DUPLICATE_MESSAGE,
+                        );
                     }
                     objects.insert(key, new);
                 }
@@ -87,15 +92,17 @@ impl<'a> SimulatedCluster<'a> {
                 (Err(_), Kind::Secret) => {}
                 (Err(error), _) => {
                     let message = format!("the API server refuses this object: {error}");
-                    report.add_finding(name, Effect::Ignored, "InvalidObject", &message);
+                    report.add_migration_finding(name, Effect::Ignored, "InvalidObject", &message);
                 }
             }
         }
         Self { input, objects }
     }
 
-    pub(super) fn list(&self, kind: Kind) -> impl Iterator<Item = (&Key, &Value)> {
-        self.objects.range(Key::new(kind, "", "")..).take_while(move |(key, _)| key.kind == kind)
+    pub(super) fn list(&self, kind: Kind) -> impl Iterator<Item = (&ObjectKey, &Value)> {
+        self.objects
+            .range(ObjectKey::new(kind, "", "")..)
+            .take_while(move |(key, _)| key.kind == kind)
     }
 
     pub(super) fn override_setting(&mut self, setting: &str, value: impl Into<Value>) {
@@ -103,13 +110,16 @@ impl<'a> SimulatedCluster<'a> {
     }
 
     /// Returns whether an object is missing from the input, but may exist in the real cluster.
-    pub(super) fn is_absent_from_input(&self, key: &Key) -> bool {
+    pub(super) fn is_not_supplied_but_may_exist(&self, key: &ObjectKey) -> bool {
         !self.objects.contains_key(key) && !self.input.nonexistent.contains(&Name::from(key))
     }
 
     /// Translates the Ingresses. Absent Services and ConfigMaps are replaced by placeholders, so
     /// that errors about them do not hide other findings.
-    pub(super) fn translate_with_placeholders(&mut self, report: &mut Report) -> Translation {
+    pub(super) fn translate_ingresses_with_stub_objects(
+        &mut self,
+        report: &mut Report,
+    ) -> TranslatedIngresses {
         self.qualify_service_hosts();
         self.add_placeholder_services(report);
         loop {
@@ -119,7 +129,7 @@ impl<'a> SimulatedCluster<'a> {
                 let is_shown = referrer.kind != Kind::Ingress
                     || self.input.includes_namespace(&referrer.namespace);
                 for key in Vec::from_iter(
-                    keys.iter().filter(|key| is_shown && self.is_absent_from_input(key)),
+                    keys.iter().filter(|key| is_shown && self.is_not_supplied_but_may_exist(key)),
                 ) {
                     report.absent.insert(key.into());
                     if key.kind == Kind::ConfigMap {
@@ -135,8 +145,8 @@ impl<'a> SimulatedCluster<'a> {
 
     /// Translates only the Ingresses. It does not use `GatewayModel`, because that would link the
     /// code for the Gateway API into `skiffctl`.
-    pub(super) fn translate_ingresses(&self) -> Translation {
-        let mut objects = Objects::default();
+    pub(super) fn translate_ingresses(&self) -> TranslatedIngresses {
+        let mut objects = WatchedObjects::default();
         for (key, mut object) in self.objects.clone() {
             object.put(&["metadata", "namespace"], &*key.namespace);
             object.put(&["metadata", "name"], &*key.name);
@@ -144,19 +154,19 @@ impl<'a> SimulatedCluster<'a> {
         }
         let mut ingresses = Ingresses::default();
         let mut missing = MissingReferences::new();
-        let mut pass = Pass::new(&objects, &objects.changes, &mut missing);
+        let mut pass = ConfigUpdate::new(&objects, &objects.changes, &mut missing);
         ingresses.translate_changes(
             &mut pass,
             &Services::default(),
             &Policies::default(),
             self.input.now,
         );
-        let mut refusals = Memos::default();
+        let mut refusals = PerObjectConfigCache::default();
         refusals.update(&mut pass, &[Kind::TrafficPolicy], &|reader, _, policy| {
             Some(policies::forbidden_server_errors(reader, policy))
         });
         let routes = ingresses
-            .assemble_frontend(&mut crate::ports::PortAndHostAssignments::default())
+            .assemble_http_and_https_ports(&mut crate::ports::PortAndHostAssignments::default())
             .and_then(|frontend| {
                 let Protocol::Http(listeners) = &frontend.ports.first()?.protocol else {
                     return None;
@@ -164,15 +174,15 @@ impl<'a> SimulatedCluster<'a> {
                 let Serves::Http(routes) = &listeners.first()?.serves else { return None };
                 Some(routes.clone())
             });
-        Translation { ingresses, settings: objects.settings, routes, refusals, missing }
+        TranslatedIngresses { ingresses, settings: objects.settings, routes, refusals, missing }
     }
 
     /// Adds a placeholder for each Service that an Ingress uses but that is absent from the input.
     fn add_placeholder_services(&mut self, report: &mut Report) {
-        let mut absent = BTreeMap::<Key, Vec<Value>>::new();
+        let mut absent = BTreeMap::<ObjectKey, Vec<Value>>::new();
         for (key, ingress) in self.list(Kind::Ingress) {
             for (service, port) in backend_services(key, ingress)
-                .filter(|(service, _)| self.is_absent_from_input(service))
+                .filter(|(service, _)| self.is_not_supplied_but_may_exist(service))
             {
                 let number = port["number"].as_u64().unwrap_or(80);
                 absent
@@ -216,7 +226,7 @@ impl<'a> SimulatedCluster<'a> {
         // URL the Service must exist, while for a plain host name the namespace is enough.
         let is_known = |name: &str, namespace: &str| match host == text {
             true => self.objects.keys().any(|key| &*key.namespace == namespace),
-            false => self.objects.contains_key(&Key::new(Kind::Service, namespace, name)),
+            false => self.objects.contains_key(&ObjectKey::new(Kind::Service, namespace, name)),
         };
         let name = match Vec::from_iter(labels)[..] {
             [_, name, namespace, "svc"] | [name, namespace, "pod"] => [name, namespace, "svc"],
@@ -242,14 +252,17 @@ pub(super) fn paths_with_hosts(ingress: &Value) -> impl Iterator<Item = (&str, &
 }
 
 /// Iterates over the Services that an Ingress uses as backends, each with its port.
-pub(super) fn backend_services(key: &Key, ingress: &Value) -> impl Iterator<Item = (Key, Value)> {
+pub(super) fn backend_services(
+    key: &ObjectKey,
+    ingress: &Value,
+) -> impl Iterator<Item = (ObjectKey, Value)> {
     let backends = paths_with_hosts(ingress).map(|(_, path)| &path["backend"]);
     let backends = backends.chain([&ingress["spec"]["defaultBackend"]]);
     let services = backends.map(|backend| backend["service"].clone());
     let annotated_service = json!({"name": nginx_annotation(ingress, "default-backend")});
     services.chain([annotated_service]).filter_map(move |service| {
         let name = service["name"].as_str()?;
-        Some((Key::new(Kind::Service, &key.namespace, name), service["port"].clone()))
+        Some((ObjectKey::new(Kind::Service, &key.namespace, name), service["port"].clone()))
     })
 }
 

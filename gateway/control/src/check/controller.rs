@@ -12,7 +12,7 @@ use super::cluster::{DUPLICATE_MESSAGE, SimulatedCluster};
 use super::{Effect, Name, Report};
 use crate::ingress::ingress_class_name;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::settings::Settings;
 
 /// The suffixes of the names that the settings ConfigMap of ingress-nginx has in common
@@ -34,7 +34,7 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
     // Add the classes that are absent from the input, if their Ingresses mention nginx.
     classes.extend(cluster.list(Kind::Ingress).filter_map(|(_, ingress)| {
         let name = ingress_class_name(ingress).filter(|name| !["nginx", CLASS].contains(name))?;
-        let key = Key::new(Kind::IngressClass, "", name);
+        let key = ObjectKey::new(Kind::IngressClass, "", name);
         let mentions_nginx =
             format!("{name}{}", ingress["metadata"]["annotations"]).contains("nginx");
         (mentions_nginx && !cluster.objects.contains_key(&key)).then_some(key)
@@ -51,7 +51,7 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
             "Skiff serves the Ingresses of this class once the class is created with the \
              controller {CONTROLLER}{more}"
         );
-        report.add_finding(&key, effect, "OtherClass", &message);
+        report.add_migration_finding(&key, effect, "OtherClass", &message);
         cluster.objects.entry(key).or_default().put(&["spec", "controller"], CONTROLLER);
     }
     // The API server gives the default class to new Ingresses that have no class, so do the same
@@ -75,10 +75,14 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
 /// Checks the settings of ingress-nginx, and reports which of them must be copied to Skiff's
 /// ConfigMap. If the input lacks Skiff's ConfigMap, the first ConfigMap of ingress-nginx is used
 /// instead.
-pub(super) fn adopt_nginx_settings(cluster: &mut SimulatedCluster<'_>, report: &mut Report) {
+pub(super) fn simulate_copying_nginx_settings(
+    cluster: &mut SimulatedCluster<'_>,
+    report: &mut Report,
+) {
     let skiff_key = Settings::key();
     let given = cluster.input.config_map.as_ref();
-    let maps = match given.map(|name| Key::new(Kind::ConfigMap, &name.namespace, &name.name)) {
+    let maps = match given.map(|name| ObjectKey::new(Kind::ConfigMap, &name.namespace, &name.name))
+    {
         Some(given) => BTreeSet::from([given]),
         None => find_nginx_config_maps(cluster, SETTINGS_NAME_SUFFIXES, &["configmap"], report),
     };
@@ -87,7 +91,7 @@ pub(super) fn adopt_nginx_settings(cluster: &mut SimulatedCluster<'_>, report: &
         let mut copies =
             cluster.input.objects.iter().filter(|object| Name::of(object) == Name::from(key));
         if copies.next().is_some_and(|first| copies.any(|copy| copy["data"] != first["data"])) {
-            report.add_finding(key, Effect::Ignored, "Duplicate", DUPLICATE_MESSAGE);
+            report.add_migration_finding(key, Effect::Ignored, "Duplicate", DUPLICATE_MESSAGE);
         }
         let settings = Settings::new(&map, &Value::Null);
         for warning in &settings.warnings {
@@ -101,7 +105,7 @@ pub(super) fn adopt_nginx_settings(cluster: &mut SimulatedCluster<'_>, report: &
         });
         if !uncopied.is_empty() {
             let effect = if current.is_some() { Effect::Differs } else { Effect::Note };
-            report.add_finding(
+            report.add_migration_finding(
                 key,
                 effect,
                 "SettingsNotCopied",
@@ -136,7 +140,7 @@ fn report_restricted_services(cluster: &SimulatedCluster<'_>, report: &mut Repor
             let message = "the Service is internal or has loadBalancerSourceRanges, but Skiff's gateway \
                  accepts every client on all nodes; use the setting or annotation \
                  allowlist-source-range";
-            report.add_finding(key, Effect::Ignored, "SourceRangesIgnored", message);
+            report.add_migration_finding(key, Effect::Ignored, "SourceRangesIgnored", message);
         }
     }
 }
@@ -154,7 +158,7 @@ fn report_ignored_flags(cluster: &SimulatedCluster<'_>, report: &mut Report) {
                 "Skiff does not open these ports: {ports}; use a TCPRoute, a UDPRoute or a \
                  LoadBalancer Service"
             );
-            report.add_finding(&key, Effect::Ignored, "SettingIgnored", &message);
+            report.add_migration_finding(&key, Effect::Ignored, "SettingIgnored", &message);
         }
     }
     let settings = cluster.objects.get(&Settings::key()).unwrap_or(&Value::Null);
@@ -179,7 +183,7 @@ fn report_ignored_flags(cluster: &SimulatedCluster<'_>, report: &mut Report) {
             _ => continue,
         };
         let message = format!("--{flag}={value} has no effect; {advice}");
-        report.add_finding(Name::of(workload), Effect::Ignored, "FlagIgnored", &message);
+        report.add_migration_finding(Name::of(workload), Effect::Ignored, "FlagIgnored", &message);
     }
 }
 
@@ -190,7 +194,7 @@ fn find_nginx_config_maps(
     suffixes: &str,
     flag_names: &[&str],
     report: &mut Report,
-) -> BTreeSet<Key> {
+) -> BTreeSet<ObjectKey> {
     let all = cluster.list(Kind::ConfigMap).map(|(key, _)| key.clone());
     let mut keys = BTreeSet::from_iter(
         all.filter(|key| suffixes.split(' ').any(|end| key.name.ends_with(end))),
@@ -198,11 +202,13 @@ fn find_nginx_config_maps(
     for (workload, flag, value) in nginx_controller_flags(cluster) {
         let value = value.replace("$(POD_NAMESPACE)", meta::namespace(workload));
         let named = value.split_once('/').filter(|_| flag_names.contains(&flag));
-        keys.extend(named.map(|(namespace, name)| Key::new(Kind::ConfigMap, namespace, name)));
+        keys.extend(
+            named.map(|(namespace, name)| ObjectKey::new(Kind::ConfigMap, namespace, name)),
+        );
     }
-    report
-        .absent
-        .extend(keys.iter().filter(|key| cluster.is_absent_from_input(key)).map(Name::from));
+    report.absent.extend(
+        keys.iter().filter(|key| cluster.is_not_supplied_but_may_exist(key)).map(Name::from),
+    );
     keys
 }
 

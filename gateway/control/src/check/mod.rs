@@ -24,7 +24,7 @@ use skiff_api::reasons;
 
 use self::cluster::SimulatedCluster;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 pub use crate::problem::Effect;
 use crate::problem::Problem;
 
@@ -109,8 +109,8 @@ pub fn check(input: &Input) -> Report {
     let mut report = Report::default();
     let mut cluster = SimulatedCluster::from_input(input, &mut report);
     controller::adopt_nginx_classes(&mut cluster, &mut report);
-    controller::adopt_nginx_settings(&mut cluster, &mut report);
-    let translation = cluster.translate_with_placeholders(&mut report);
+    controller::simulate_copying_nginx_settings(&mut cluster, &mut report);
+    let translation = cluster.translate_ingresses_with_stub_objects(&mut report);
     for (key, ingress) in
         cluster.list(Kind::Ingress).filter(|(key, _)| input.includes_namespace(&key.namespace))
     {
@@ -118,10 +118,18 @@ pub fn check(input: &Input) -> Report {
             match crate::ingress::ingress_class_name(ingress)
                 .filter(|name| will_lack_ingress_class(&cluster, name))
             {
-                Some(name) => {
-                    report.add_finding(key, Effect::Closed, "UnknownClass", &unknown_class(name))
-                }
-                None => report.add_finding(key, Effect::Note, "OtherClass", OTHER_CLASS_MESSAGE),
+                Some(name) => report.add_migration_finding(
+                    key,
+                    Effect::Closed,
+                    "UnknownClass",
+                    &unknown_class(name),
+                ),
+                None => report.add_migration_finding(
+                    key,
+                    Effect::Note,
+                    "OtherClass",
+                    OTHER_CLASS_MESSAGE,
+                ),
             }
             continue;
         };
@@ -152,10 +160,15 @@ pub fn check(input: &Input) -> Report {
         .filter(|(key, _)| input.includes_namespace(&key.namespace))
     {
         for refusal in translation.refusals.get(key).into_iter().flatten() {
-            report.add_finding(key, Effect::Closed, reasons::REF_NOT_PERMITTED, &refusal.message);
+            report.add_migration_finding(
+                key,
+                Effect::Closed,
+                reasons::REF_NOT_PERMITTED,
+                &refusal.message,
+            );
         }
     }
-    routing::report_routing_differences(cluster, &translation, &mut report);
+    routing::report_routing_differences_from_nginx(cluster, &translation, &mut report);
     report.findings.retain(|finding| {
         finding.object.kind != "Ingress" || input.includes_namespace(&finding.object.namespace)
     });
@@ -164,7 +177,7 @@ pub fn check(input: &Input) -> Report {
 
 /// Returns whether the cluster that serves the objects will have no IngressClass with this name.
 fn will_lack_ingress_class(cluster: &SimulatedCluster<'_>, name: &str) -> bool {
-    match cluster.objects.get(&Key::new(Kind::IngressClass, "", name)) {
+    match cluster.objects.get(&ObjectKey::new(Kind::IngressClass, "", name)) {
         // Traefik is part of k3s, so its IngressClass does not move to the new cluster.
         Some(class) => {
             cluster.input.is_foreign && class["spec"]["controller"].text().starts_with("traefik")
@@ -180,7 +193,7 @@ impl Input {
 }
 
 impl Report {
-    fn add_finding(
+    fn add_migration_finding(
         &mut self,
         object: impl Into<Name>,
         effect: Effect,
@@ -196,12 +209,12 @@ impl Report {
     }
 
     /// Adds a warning that the gateway would publish as an Event.
-    fn add_warning(&mut self, key: &Key, warning: &Problem) {
-        self.add_finding(
+    fn add_warning(&mut self, key: &ObjectKey, warning: &Problem) {
+        self.add_migration_finding(
             key,
             warning.effect,
             warning.reason,
-            &advice::append_alternatives(&warning.message),
+            &advice::append_advice_to_warning(&warning.message),
         );
     }
 }
@@ -219,8 +232,8 @@ impl Name {
     }
 }
 
-impl From<&Key> for Name {
-    fn from(key: &Key) -> Self {
+impl From<&ObjectKey> for Name {
+    fn from(key: &ObjectKey) -> Self {
         Self::new(key.kind.name(), &key.namespace, &key.name)
     }
 }

@@ -10,7 +10,7 @@ use skiff_gateway::table::{ConfigError, Upstream};
 use super::cluster::SimulatedCluster;
 use crate::isolation::NamespaceIsolation;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 
 /// The fields of a TrafficPolicy that contain the URL of a server, as JSON pointers.
@@ -27,7 +27,7 @@ pub(super) fn forbidden_server_errors(reader: &Reader<'_>, policy: &Value) -> Ve
 
 /// Returns whether a TrafficPolicy gives an Ingress a fixed response, so that the Ingress needs no
 /// Service.
-pub(super) fn has_fixed_response(cluster: &SimulatedCluster<'_>, ingress: &Key) -> bool {
+pub(super) fn has_fixed_response(cluster: &SimulatedCluster<'_>, ingress: &ObjectKey) -> bool {
     let is_this_ingress =
         |target: &Value| target["kind"] == "Ingress" && target["name"] == *ingress.name;
     cluster.list(Kind::TrafficPolicy).any(|(key, policy)| {

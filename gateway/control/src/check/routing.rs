@@ -11,10 +11,10 @@ use http::StatusCode;
 use skiff_gateway::table::{Filter, Route};
 
 use super::advice::USE_NGINX_DEFAULTS_ADVICE;
-use super::cluster::{SimulatedCluster, Translation, paths_with_hosts};
+use super::cluster::{SimulatedCluster, TranslatedIngresses, paths_with_hosts};
 use super::{Effect, Name, Report};
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 
 const UNKNOWN_HOST: &str = "unknown.invalid";
 const OTHER_PATH: &str = "/other-path";
@@ -22,17 +22,17 @@ const OTHER_PATH: &str = "/other-path";
 /// can have this name.
 const MERGED_NAMESPACE: &str = "*";
 
-pub(super) fn report_routing_differences(
+pub(super) fn report_routing_differences_from_nginx(
     mut cluster: SimulatedCluster<'_>,
-    actual: &Translation,
+    actual: &TranslatedIngresses,
     report: &mut Report,
 ) {
     let requests = sample_requests(&cluster);
     cluster.override_setting("ingress-nginx-defaults", "true");
     let with_defaults = cluster.translate_ingresses();
-    let merge = |key: Key| match key.kind {
+    let merge = |key: ObjectKey| match key.kind {
         Kind::Ingress => {
-            Key::new(key.kind, MERGED_NAMESPACE, &format!("{}/{}", key.namespace, key.name))
+            ObjectKey::new(key.kind, MERGED_NAMESPACE, &format!("{}/{}", key.namespace, key.name))
         }
         _ => key,
     };
@@ -61,12 +61,12 @@ pub(super) fn report_routing_differences(
         };
         // Report only one example request for each Ingress rule.
         if reported.insert((source_ingress(route), route.rule.clone())) {
-            let field = describe_source_field(&cluster, route);
+            let field = describe_ingress_field_of_route(&cluster, route);
             let message = format!(
                 "{field}: http://{host}{path} {in_skiff}, but under ingress-nginx it {in_nginx}; \
                  {advice}"
             );
-            report.add_finding(source_ingress(route), Effect::Differs, reason, &message);
+            report.add_migration_finding(source_ingress(route), Effect::Differs, reason, &message);
         }
     }
 }
@@ -121,9 +121,9 @@ fn source_ingress(route: &Route) -> Name {
 
 /// Describes the field of the Ingress that a route comes from, such as `Prefix path /a` or
 /// `defaultBackend`.
-fn describe_source_field(cluster: &SimulatedCluster<'_>, route: &Route) -> String {
+fn describe_ingress_field_of_route(cluster: &SimulatedCluster<'_>, route: &Route) -> String {
     let Name { namespace, name, .. } = source_ingress(route);
-    let ingress = cluster.objects.get(&Key::new(
+    let ingress = cluster.objects.get(&ObjectKey::new(
         Kind::Ingress,
         MERGED_NAMESPACE,
         &format!("{namespace}/{name}"),

@@ -7,10 +7,10 @@ use super::gateway::Gateway;
 use super::route::RouteRules;
 use crate::foreign;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
 use crate::references::{resolve_permitted_reference, resolve_supported_reference};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// The component that opens the connections to a route's backends: a Gateway or a mesh member.
 #[derive(Clone, Copy)]
@@ -20,12 +20,12 @@ pub(crate) enum BackendClient<'a> {
     ///
     /// A mesh member connects with its own address and identity. A reference to another namespace
     /// gives it no additional access, and therefore needs no ReferenceGrant.
-    Member(&'a dyn Fn(&Key, &Value) -> ConfigResult<Upstream>),
+    Member(&'a dyn Fn(&ObjectKey, &Value) -> ConfigResult<Upstream>),
 }
 
 /// Collects the translated rules of one route, for one Gateway or for the mesh.
 pub(super) struct RulesBuilder<'a> {
-    pub(super) scope: Scope<'a>,
+    pub(super) scope: TranslationContext<'a>,
     pub(super) caller: BackendClient<'a>,
     pub(super) rules: RouteRules,
 }
@@ -43,7 +43,7 @@ impl RulesBuilder<'_> {
     /// Resolves a backend reference to an upstream. If a BackendTLSPolicy applies to the backend,
     /// the upstream gets that policy's TLS settings.
     pub(super) fn resolve_upstream(&mut self, reference: &Value) -> ConfigResult<Upstream> {
-        let Scope { key, reader, services, policies, .. } = self.scope;
+        let TranslationContext { key, reader, services, policies, .. } = self.scope;
         let gateway = match self.caller {
             BackendClient::Gateway(gateway) => gateway,
             BackendClient::Member(resolve) => {

@@ -8,10 +8,10 @@ use skiff_gateway::table::Certificate;
 
 use super::listener::{self, AllowedNamespaces, Listener};
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
 use crate::references::referenced_certificate;
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// The result of translating a Gateway.
 pub(crate) struct Gateway {
@@ -29,10 +29,11 @@ pub(crate) struct Gateway {
 
 /// Translates a Gateway. Returns `None` if its GatewayClass does not exist or belongs to another
 /// controller.
-pub(super) fn plan_gateway(scope: Scope<'_>, object: &Value) -> Option<Gateway> {
-    let Scope { key, reader, .. } = scope;
+pub(super) fn plan_gateway(scope: TranslationContext<'_>, object: &Value) -> Option<Gateway> {
+    let TranslationContext { key, reader, .. } = scope;
     let spec = &object["spec"];
-    let class = reader.get(&Key::new(Kind::GatewayClass, "", spec["gatewayClassName"].text()))?;
+    let class =
+        reader.get(&ObjectKey::new(Kind::GatewayClass, "", spec["gatewayClassName"].text()))?;
     if class["spec"]["controllerName"] != CONTROLLER {
         return None;
     }
@@ -41,7 +42,7 @@ pub(super) fn plan_gateway(scope: Scope<'_>, object: &Value) -> Option<Gateway> 
     let allowed = AllowedNamespaces::from_spec(&spec["allowedListeners"]["namespaces"], "None");
     if !matches!(allowed, AllowedNamespaces::None) {
         for listener_set in reader.list(Kind::ListenerSet, "") {
-            let owner = Key::from_object(Kind::ListenerSet, &listener_set);
+            let owner = ObjectKey::from_object(Kind::ListenerSet, &listener_set);
             if parent_gateway_of(&owner, &listener_set).as_ref() == Some(key)
                 && allowed.allows_attachment(reader, key, &owner)
             {
@@ -92,7 +93,7 @@ pub(super) fn plan_gateway(scope: Scope<'_>, object: &Value) -> Option<Gateway> 
 }
 
 /// Returns the key of the Gateway to which a ListenerSet refers as its parent.
-pub(crate) fn parent_gateway_of(key: &Key, listener_set: &Value) -> Option<Key> {
+pub(crate) fn parent_gateway_of(key: &ObjectKey, listener_set: &Value) -> Option<ObjectKey> {
     key.resolve_reference(&listener_set["spec"]["parentRef"], &[Kind::Gateway])
 }
 

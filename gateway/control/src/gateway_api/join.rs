@@ -12,20 +12,20 @@ use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves};
 use super::gateway::Gateway;
 use super::listener::{Listener, ProtocolFamily};
 use super::route::{RouteRules, pattern_covers_host};
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
 /// A route that is attached to a listener.
 pub(super) struct AttachedRoute<'a> {
-    pub(super) key: &'a Key,
+    pub(super) key: &'a ObjectKey,
     pub(super) rules: &'a RouteRules,
     /// The route's host names that match the listener's host name.
     pub(super) hosts: &'a [String],
 }
 
 /// For each host, the oldest route of each namespace that uses the host. Older routes come first.
-type NamespacesByHost<'a> = BTreeMap<&'a str, Vec<&'a Key>>;
+type NamespacesByHost<'a> = BTreeMap<&'a str, Vec<&'a ObjectKey>>;
 
 /// Builds the ports of a Gateway. Returns two lists: the ports that have a valid listener, and the
 /// ports that have none. `routes` contains the attached routes of each listener.

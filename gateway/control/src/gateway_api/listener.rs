@@ -9,15 +9,15 @@ use skiff_api::selector::LabelSelector;
 use skiff_gateway::table::{ClientValidation, ConfigResult, Policy, ServerTls, invalid};
 
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
 use crate::references::{load_ca_bundle, referenced_certificate};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 pub(crate) struct Listener {
     /// The Gateway or ListenerSet that defines the listener.
-    pub(crate) owner: Key,
+    pub(crate) owner: ObjectKey,
     pub(crate) name: String,
     pub(crate) kinds: Vec<Kind>,
     /// The reason why the listener is not accepted, other than a conflict.
@@ -63,9 +63,9 @@ pub(super) enum AllowedNamespaces {
 /// If listeners of two owners conflict, the listener that was added first wins. If two listeners of
 /// the same owner conflict, neither wins.
 pub(super) fn add_listeners(
-    scope: Scope<'_>,
+    scope: TranslationContext<'_>,
     gateway: &Value,
-    owner: &Key,
+    owner: &ObjectKey,
     specs: &Value,
     listeners: &mut Vec<Listener>,
 ) {
@@ -100,7 +100,12 @@ impl Listener {
             .or(self.unresolved.as_ref().filter(|_| self.is_broken))
     }
 
-    fn new(scope: Scope<'_>, gateway: &Value, owner: &Key, spec: &Value) -> Self {
+    fn new(
+        scope: TranslationContext<'_>,
+        gateway: &Value,
+        owner: &ObjectKey,
+        spec: &Value,
+    ) -> Self {
         let name = spec["name"].text();
         let protocol = spec["protocol"].text();
         let (family, kinds): (_, &[Kind]) = match protocol {
@@ -175,7 +180,7 @@ impl Listener {
 
     fn read_client_validation(
         &mut self,
-        scope: Scope<'_>,
+        scope: TranslationContext<'_>,
         frontend: &Value,
     ) -> Option<ClientValidation> {
         let port_entry = frontend["perPort"].list().iter().find(|entry| entry["port"] == self.port);
@@ -280,13 +285,18 @@ impl AllowedNamespaces {
     }
 
     /// Returns whether `child`, which is a route or a ListenerSet, may attach to `parent`.
-    pub(super) fn allows_attachment(&self, reader: &Reader<'_>, parent: &Key, child: &Key) -> bool {
+    pub(super) fn allows_attachment(
+        &self,
+        reader: &Reader<'_>,
+        parent: &ObjectKey,
+        child: &ObjectKey,
+    ) -> bool {
         match self {
             Self::None => false,
             Self::Same => parent.namespace == child.namespace,
             Self::All => true,
             Self::Selected(selector) => {
-                let namespace = reader.get(&Key::new(Kind::Namespace, "", &child.namespace));
+                let namespace = reader.get(&ObjectKey::new(Kind::Namespace, "", &child.namespace));
                 namespace.is_some_and(|namespace| selector.matches_object(&namespace))
             }
         }

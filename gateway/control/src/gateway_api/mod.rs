@@ -18,39 +18,39 @@ use self::gateway::Gateway;
 use self::join::AttachedRoute;
 use self::listener::AllowedNamespaces;
 use self::route::ParentAttachment;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Pass};
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
 use crate::services::Services;
-use crate::translation::{Frontend, Scope, Warnings};
+use crate::translation::{FrontendPortGroup, TranslationContext, Warnings};
 
 /// The translated Gateways whose GatewayClass belongs to Skiff, and their routes.
 #[derive(Default)]
 pub(super) struct GatewayApi {
-    pub(super) gateways: Memos<Gateway>,
-    pub(super) routes: Memos<Vec<ParentAttachment>>,
+    pub(super) gateways: PerObjectConfigCache<Gateway>,
+    pub(super) routes: PerObjectConfigCache<Vec<ParentAttachment>>,
     /// For each Gateway, the number of accepted routes on each of its listeners.
-    pub(super) attached_route_counts: HashMap<Key, Vec<usize>>,
+    pub(super) attached_route_counts: HashMap<ObjectKey, Vec<usize>>,
     /// For each BackendTLSPolicy, the Gateways that have a route to the policy's target.
-    pub(super) backend_tls_ancestors: HashMap<Key, BTreeSet<Key>>,
+    pub(super) backend_tls_ancestors: HashMap<ObjectKey, BTreeSet<ObjectKey>>,
     /// The Gateways' ports that have no valid listener. These ports reject all requests, but they
     /// still claim their hosts, so that no other frontend receives the requests.
-    pub(super) closed_frontends: Vec<Frontend>,
+    pub(super) closed_frontends: Vec<FrontendPortGroup>,
 }
 
 impl GatewayApi {
-    pub(super) fn translate_changes(
+    pub(super) fn update_config_from_changed_objects(
         &mut self,
-        pass: &mut Pass<'_>,
+        pass: &mut ConfigUpdate<'_>,
         services: &Services,
         policies: &Policies,
     ) {
         self.gateways.update(pass, &[Kind::Gateway], &|reader, _, object| {
-            gateway::plan_gateway(Scope::new(reader, services, policies), object)
+            gateway::plan_gateway(TranslationContext::new(reader, services, policies), object)
         });
         self.routes.update(pass, Kind::ROUTES, &|reader, _, object| {
             Some(route::plan_attachments(
-                Scope::new(reader, services, policies),
+                TranslationContext::new(reader, services, policies),
                 &self.gateways,
                 object,
             ))
@@ -59,11 +59,11 @@ impl GatewayApi {
 
     /// Combines the translated routes with their Gateways. Returns a frontend for each Gateway that
     /// has a valid listener.
-    pub(super) fn assemble_frontends(&mut self, warnings: &mut Warnings) -> Vec<Frontend> {
+    pub(super) fn assemble_frontends(&mut self, warnings: &mut Warnings) -> Vec<FrontendPortGroup> {
         self.attached_route_counts.clear();
         self.backend_tls_ancestors.clear();
         self.closed_frontends.clear();
-        let mut by_listener: HashMap<(&Key, usize), Vec<AttachedRoute<'_>>> = HashMap::new();
+        let mut by_listener: HashMap<(&ObjectKey, usize), Vec<AttachedRoute<'_>>> = HashMap::new();
         for (key, parents) in self.routes.oldest_first() {
             for ParentAttachment { gateway, listeners, rules, .. } in parents {
                 for (listener, hosts) in listeners {
@@ -98,7 +98,7 @@ impl GatewayApi {
                 let oldest = key.clone();
                 let key = key.clone();
                 let addresses = addresses.clone();
-                (!ports.is_empty()).then_some(Frontend { key, oldest, ports, addresses })
+                (!ports.is_empty()).then_some(FrontendPortGroup { key, oldest, ports, addresses })
             });
             frontends.extend(open);
             self.closed_frontends.extend(closed);
@@ -109,9 +109,9 @@ impl GatewayApi {
     /// Returns whether `gateway` reserves the host `pattern` against `namespace`, even without a
     /// route. This is the case if each listener for the pattern allows routes only from the
     /// listener's own namespace, and that namespace is not `namespace`.
-    pub(super) fn reserves_host_against(
+    pub(super) fn forbids_host_to_namespace(
         &self,
-        gateway: &Key,
+        gateway: &ObjectKey,
         pattern: &str,
         namespace: &str,
     ) -> bool {

@@ -10,10 +10,10 @@ use super::backends::BackendClient;
 use super::gateway::{Gateway, parent_gateway_of};
 use super::rules;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::memo::Memos;
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::PerObjectConfigCache;
 use crate::problem::Problem;
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// The result of attaching a route to one entry of its `parentRefs`.
 pub(crate) struct ParentAttachment {
@@ -22,7 +22,7 @@ pub(crate) struct ParentAttachment {
     /// The reason why the parent does not accept the route.
     pub(crate) refused: Option<Problem>,
     pub(crate) rules: Arc<RouteRules>,
-    pub(super) gateway: Key,
+    pub(super) gateway: ObjectKey,
     /// The listeners to which the route is attached. Each entry has the listener's index in the
     /// Gateway, and the route's host names that match the listener.
     pub(super) listeners: Vec<(usize, Vec<String>)>,
@@ -44,7 +44,7 @@ pub(crate) struct RouteRules {
     /// Whether a backend of the route is in another namespace than the route.
     pub(super) has_foreign_backend: bool,
     pub(crate) stream: Option<Arc<StreamRoute>>,
-    pub(super) tls_policies: Vec<Key>,
+    pub(super) tls_policies: Vec<ObjectKey>,
 }
 
 impl RouteRules {
@@ -57,8 +57,8 @@ impl RouteRules {
 
 /// Translates a route once for each of its parents that belongs to Skiff.
 pub(super) fn plan_attachments(
-    scope: Scope<'_>,
-    gateways: &Memos<Gateway>,
+    scope: TranslationContext<'_>,
+    gateways: &PerObjectConfigCache<Gateway>,
     route: &Value,
 ) -> Vec<ParentAttachment> {
     let spec = &route["spec"];
@@ -77,7 +77,9 @@ pub(super) fn plan_attachments(
             _ => Some(owner.clone()),
         };
         let Some(key) = key else { continue };
-        let Some(gateway) = gateways.get_and_record(scope.reader, &key) else { continue };
+        let Some(gateway) = gateways.get_and_record_dependency(scope.reader, &key) else {
+            continue;
+        };
         let earlier_parents = || parents.iter().filter(|parent| parent.gateway == key);
         // Parents that lead to the same Gateway share the translated rules.
         let rules = match earlier_parents().next() {
@@ -114,9 +116,9 @@ pub(super) fn plan_attachments(
 /// Finds the listeners of `owner` to which a parent reference attaches the route. Returns the index
 /// of each listener with the route's host names that match it.
 fn select_listeners(
-    scope: Scope<'_>,
+    scope: TranslationContext<'_>,
     gateway: &Gateway,
-    owner: &Key,
+    owner: &ObjectKey,
     reference: &Value,
     mut hosts: Vec<String>,
     accepts_kinds: &dyn Fn(&[Kind]) -> bool,

@@ -16,11 +16,15 @@ use super::filters::parse_json_string;
 use super::route::RouteRules;
 use crate::json::Json as _;
 use crate::kind::Kind;
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 const REGEX_MATCH_TYPE: &str = "RegularExpression";
 
-pub(crate) fn plan_rules(scope: Scope<'_>, caller: BackendClient<'_>, spec: &Value) -> RouteRules {
+pub(crate) fn plan_rules(
+    scope: TranslationContext<'_>,
+    caller: BackendClient<'_>,
+    spec: &Value,
+) -> RouteRules {
     let mut builder = RulesBuilder { scope, caller, rules: RouteRules::default() };
     let rules = spec["rules"].list().iter();
     let mut references = rules.clone().flat_map(|rule| rule["backendRefs"].list());
@@ -78,7 +82,7 @@ fn translate_http_rule(
     rule: &Value,
     errors: &mut Vec<String>,
 ) -> Route {
-    let Scope { key, reader, policies, .. } = builder.scope;
+    let TranslationContext { key, reader, policies, .. } = builder.scope;
     let specs = match rule["matches"].list() {
         [] => &[Value::Null],
         specs => specs,

@@ -16,9 +16,9 @@ use skiff_gateway::table::{
 
 use super::annotations::Annotations;
 use super::authentication::Authentication;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// Reads the annotations for limits, address lists and authentication, and adds their policies to
 /// `route`. Returns the authentication settings, if the Ingress has any.
@@ -62,7 +62,7 @@ pub(super) fn read_access_annotations(
 /// Makes `route` reject every request with the status 503. Returns the warning that reports this.
 pub(super) fn reject_all_requests(route: &mut Route, error: ConfigError) -> Problem {
     route.filters.insert(0, Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.to_string()));
-    Problem::for_rejected_requests(
+    Problem::causing_rejected_requests(
         reasons::INVALID_ANNOTATION,
         error.followed_by("requests get a 503"),
     )
@@ -136,15 +136,18 @@ fn read_address_ranges<const N: usize>(
 
 /// Parses a reference to a Secret, which is `NAME` or `NAMESPACE/NAME`. Fails if the Secret is not
 /// in the namespace of the Ingress.
-pub(super) fn secret_in_same_namespace(scope: Scope<'_>, text: &str) -> ConfigResult<Key> {
+pub(super) fn secret_in_same_namespace(
+    scope: TranslationContext<'_>,
+    text: &str,
+) -> ConfigResult<ObjectKey> {
     object_in_same_namespace(scope, Kind::Secret, text)
 }
 
 pub(super) fn object_in_same_namespace(
-    scope: Scope<'_>,
+    scope: TranslationContext<'_>,
     kind: Kind,
     text: &str,
-) -> ConfigResult<Key> {
+) -> ConfigResult<ObjectKey> {
     let (namespace, name) = text.split_once('/').unwrap_or((&scope.key.namespace, text));
     if *namespace != *scope.key.namespace {
         return Err(invalid!(
@@ -153,5 +156,5 @@ pub(super) fn object_in_same_namespace(
             scope.key.namespace
         ));
     }
-    Ok(Key::new(kind, namespace, name))
+    Ok(ObjectKey::new(kind, namespace, name))
 }

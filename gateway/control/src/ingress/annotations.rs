@@ -22,7 +22,7 @@ use crate::foreign::{self, EnforcedAccessRules};
 use crate::json::Json as _;
 use crate::problem::{Effect, Problem};
 use crate::settings::{IngressDefaults, means_no, parse_flag};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The annotation prefix that ingress-nginx used before version 0.9.
@@ -57,7 +57,7 @@ const OFF_IF_EMPTY: &str =
 
 /// The annotations of one Ingress, with the warnings that reading them has produced.
 pub(super) struct Annotations<'a> {
-    pub(super) scope: Scope<'a>,
+    pub(super) scope: TranslationContext<'a>,
     /// The values of the annotations that were not read yet, by name including the prefix.
     unread: BTreeMap<&'a str, &'a str>,
     defaults: AnnotationDefaults<'a>,
@@ -70,7 +70,7 @@ impl<'a> Annotations<'a> {
     /// Collects the annotations of an Ingress. For an annotation that is missing, the default comes
     /// from the gateway's settings or from the dialect.
     pub(super) fn from_ingress(
-        scope: Scope<'a>,
+        scope: TranslationContext<'a>,
         ingress: &'a Value,
         dialect: IngressDefaults,
     ) -> Self {
@@ -123,7 +123,7 @@ impl<'a> Annotations<'a> {
     }
 
     /// Returns whether the annotation is set with the old prefix, and not with the current prefix.
-    pub(super) fn has_only_old_prefix(&self, name: &str) -> bool {
+    pub(super) fn is_set_only_without_nginx_prefix(&self, name: &str) -> bool {
         let has = |prefix| self.unread.contains_key(&*format!("{prefix}{name}"));
         has(OLD_PREFIX) && !has(NGINX_PREFIX)
     }
@@ -230,7 +230,7 @@ impl<'a> Annotations<'a> {
     /// Returns an error for each access annotation that Skiff does not enforce, and marks these
     /// annotations as read. Another controller's annotation is no error if `enforced_rules` has an
     /// access rule of the same kind.
-    pub(super) fn take_unenforced_access_rules(
+    pub(super) fn take_errors_for_unenforced_annotations(
         &mut self,
         enforced_rules: EnforcedAccessRules,
     ) -> Vec<ConfigError> {
@@ -298,7 +298,7 @@ impl Variables {
 
     /// Adds an empty snippet to `route` if a template uses variables whose values are available
     /// only in routes that have a snippet.
-    pub(super) fn add_snippet_if_needed(&self, route: &mut Route) {
+    pub(super) fn add_empty_nginx_snippet_if_needed(&self, route: &mut Route) {
         if self.needs_snippet.get() {
             let mut policy = Policy { name: "variables".to_owned(), ..Policy::default() };
             policy.traffic_mut().edits.snippets.push(Arc::default());

@@ -16,7 +16,7 @@ use super::annotations::Annotations;
 use super::external_auth::{self, AuthServer};
 use crate::problem::Effect;
 use crate::settings::comma_separated_items;
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// The authentication settings of an Ingress. They are adapted to each path of the Ingress.
 pub(super) struct Authentication {
@@ -73,9 +73,9 @@ impl Authentication {
     }
 
     /// Adapts the authentication policy of `route` to the host and the path of an Ingress rule.
-    pub(super) fn adapt_to_path(
+    pub(super) fn adapt_auth_policy_to_path(
         &self,
-        scope: Scope<'_>,
+        scope: TranslationContext<'_>,
         route: &mut Route,
         host: &str,
         path: &str,

@@ -67,7 +67,7 @@ impl Canary {
 
     /// Adds the backend of the route `canary` to the route `main`, and divides the requests between
     /// the two backends. Does nothing unless each route has exactly one backend.
-    pub(super) fn add_to_main_route(&self, main: &mut Route, canary: &Route) {
+    pub(super) fn add_canary_backend_to_route(&self, main: &mut Route, canary: &Route) {
         let [main_backend] = &mut main.backends[..] else { return };
         let [canary_backend] = &canary.backends[..] else { return };
         let mut canary_backend = Backend { weight: self.weight, ..canary_backend.clone() };

@@ -15,20 +15,20 @@ use serde_json::Value;
 use skiff_gateway::table::{Certificate, ConfigResult, ServerTls, Within as _, invalid};
 
 use super::sites::{
-    Conflicts, Site, SitesByHost, covering_wildcard, is_wildcard_or_empty, record_conflict,
+    Conflicts, IngressesByHost, Site, covering_wildcard, is_wildcard_or_empty, record_conflict,
 };
 use super::translate::IngressPlan;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Pass, Reader};
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
 use crate::problem::Problem;
 use crate::references::certificate_in_secret;
 use crate::settings::{IngressDefaults, Settings};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// A certificate, together with the Secret from which it was loaded.
 pub(super) struct LoadedCertificate {
-    secret: Key,
+    secret: ObjectKey,
     certificate: Certificate,
 }
 
@@ -43,7 +43,7 @@ struct TlsEntry {
 #[derive(Default)]
 pub(super) struct IngressTls {
     /// The certificate that the setting `default-ssl-certificate` refers to.
-    default: Memos<ConfigResult<Arc<LoadedCertificate>>>,
+    default: PerObjectConfigCache<ConfigResult<Arc<LoadedCertificate>>>,
     served: Vec<(String, Arc<LoadedCertificate>)>,
     /// The hosts for which the certificate of a wider host pattern is not valid. They get the
     /// default certificate, or a certificate from the ingress CA.
@@ -57,7 +57,12 @@ type CertificatesByHost<'a> = BTreeMap<&'a str, &'a Arc<LoadedCertificate>>;
 
 /// Reads an Ingress's `spec.tls`, and assigns the certificates to the hosts in `plan`. The plan
 /// must already contain its hosts.
-pub(super) fn read_tls_entries(scope: Scope<'_>, tls: &[Value], plan: &mut IngressPlan, now: i64) {
+pub(super) fn read_tls_entries(
+    scope: TranslationContext<'_>,
+    tls: &[Value],
+    plan: &mut IngressPlan,
+    now: i64,
+) {
     let is_nginx = plan.dialect == IngressDefaults::Nginx;
     let mut entries = Vec::from_iter(
         tls.iter().map(|tls| TlsEntry::from_spec(scope, tls, now, &mut plan.warnings)),
@@ -110,7 +115,7 @@ pub(super) fn read_tls_entries(scope: Scope<'_>, tls: &[Value], plan: &mut Ingre
 }
 
 impl IngressTls {
-    pub(super) fn reload_default_certificates(&mut self, pass: &mut Pass<'_>) {
+    pub(super) fn reload_default_and_issued_certificates(&mut self, pass: &mut ConfigUpdate<'_>) {
         self.issued = pass.objects.issued.listener_certificate().ok();
         self.default.update(pass, &[Kind::ConfigMap], &|reader, key, _| {
             let secret =
@@ -125,12 +130,13 @@ impl IngressTls {
     /// `None` if the settings cannot be built.
     pub(super) fn assemble_server_tls(
         &mut self,
-        plans: &[(&Key, &IngressPlan)],
-        sites: &SitesByHost<'_>,
+        plans: &[(&ObjectKey, &IngressPlan)],
+        sites: &IngressesByHost<'_>,
         conflicts: &mut Conflicts,
     ) -> Option<Arc<ServerTls>> {
         let mut chosen = choose_certificates(plans, sites, conflicts);
-        let uncovered = find_uncovered_hosts(sites.iter().map(|(host, _)| host), &chosen);
+        let uncovered =
+            find_hosts_inheriting_invalid_certificate(sites.iter().map(|(host, _)| host), &chosen);
         let mut fallback = self.issued.as_ref();
         match self.default.get(&Settings::key()) {
             Some(Ok(default)) => {
@@ -186,13 +192,13 @@ impl IngressTls {
 }
 
 fn choose_certificates<'a>(
-    plans: &[(&'a Key, &'a IngressPlan)],
-    sites: &SitesByHost<'a>,
+    plans: &[(&'a ObjectKey, &'a IngressPlan)],
+    sites: &IngressesByHost<'a>,
     conflicts: &mut Conflicts,
 ) -> CertificatesByHost<'a> {
     // An offer consists of a host, an Ingress, the certificate that the Ingress offers for the
     // host, and whether the Ingress has routes on that host.
-    let mut offers: Vec<(&'a str, &'a Key, &'a Arc<LoadedCertificate>, bool)> = Vec::new();
+    let mut offers: Vec<(&'a str, &'a ObjectKey, &'a Arc<LoadedCertificate>, bool)> = Vec::new();
     for (name, site) in sites.iter() {
         for member in &site.members {
             let certificate = member.host.certificate.as_ref();
@@ -208,9 +214,11 @@ fn choose_certificates<'a>(
                 .map(|(name, loaded)| (name.as_str(), key, loaded, false)),
         );
     }
-    let site_of = |name: &str| sites.get(name).or_else(|| sites.wildcard_site_for(name));
-    let is_guest = |name: &str, key: &Key| {
-        !name.is_empty() && site_of(name).is_some_and(|site| !site.is_owned_by(key))
+    let site_of =
+        |name: &str| sites.get(name).or_else(|| sites.ingresses_of_covering_wildcard(name));
+    let is_guest = |name: &str, key: &ObjectKey| {
+        !name.is_empty()
+            && site_of(name).is_some_and(|site| !site.host_belongs_to_namespace_of(key))
     };
     // The first offer for a host wins. Wildcards come first, then the offers of a host's owner, and
     // then certificates that are valid for their host.
@@ -247,13 +255,13 @@ fn choose_certificates<'a>(
 /// comes from a namespace that does not own the host.
 fn restore_default_certificate<'a>(
     default: &'a Arc<LoadedCertificate>,
-    sites: &SitesByHost<'a>,
+    sites: &IngressesByHost<'a>,
     chosen: &mut CertificatesByHost<'a>,
 ) {
     let is_foreign = |host: &str, site: &Site<'_>| {
         let certificate =
             chosen.get(host).or_else(|| chosen.get(covering_wildcard(host)?.as_str()));
-        certificate.is_some_and(|loaded| !site.is_owned_by(&loaded.secret))
+        certificate.is_some_and(|loaded| !site.host_belongs_to_namespace_of(&loaded.secret))
     };
     let taken =
         sites.iter().filter(|&(host, site)| default.is_valid_for(host) && is_foreign(host, site));
@@ -264,7 +272,7 @@ fn restore_default_certificate<'a>(
 /// Returns the hosts that have no certificate, and that would get a certificate which is not valid
 /// for them. That certificate belongs to a wildcard several labels above the host, or to an Ingress
 /// without a host.
-fn find_uncovered_hosts<'a>(
+fn find_hosts_inheriting_invalid_certificate<'a>(
     hosts: impl Iterator<Item = &'a str>,
     chosen: &CertificatesByHost<'_>,
 ) -> Vec<String> {
@@ -288,9 +296,14 @@ fn find_uncovered_hosts<'a>(
 }
 
 impl TlsEntry {
-    fn from_spec(scope: Scope<'_>, tls: &Value, now: i64, warnings: &mut Vec<Problem>) -> Self {
+    fn from_spec(
+        scope: TranslationContext<'_>,
+        tls: &Value,
+        now: i64,
+        warnings: &mut Vec<Problem>,
+    ) -> Self {
         let name = tls["secretName"].as_str().filter(|name| !name.is_empty());
-        let secret = name.map(|name| Key::new(Kind::Secret, &scope.key.namespace, name));
+        let secret = name.map(|name| ObjectKey::new(Kind::Secret, &scope.key.namespace, name));
         let loaded = secret.map(|secret| LoadedCertificate::from_secret(scope.reader, secret));
         let problem = match &loaded {
             Some(Err(error)) => {
@@ -307,7 +320,7 @@ impl TlsEntry {
 }
 
 impl LoadedCertificate {
-    fn from_secret(reader: &Reader<'_>, secret: Key) -> ConfigResult<Arc<Self>> {
+    fn from_secret(reader: &Reader<'_>, secret: ObjectKey) -> ConfigResult<Arc<Self>> {
         Ok(Arc::new(Self { certificate: certificate_in_secret(reader, &secret)?, secret }))
     }
 
@@ -331,7 +344,7 @@ mod tests {
             let chosen =
                 CertificatesByHost::from_iter(patterns.split(',').map(|name| (name, &loaded)));
             assert_eq!(
-                find_uncovered_hosts(hosts.into_iter(), &chosen).join(" "),
+                find_hosts_inheriting_invalid_certificate(hosts.into_iter(), &chosen).join(" "),
                 expected,
                 "{patterns}"
             );

@@ -103,14 +103,14 @@ mod tests {
     use crate::memo::Reader;
     use crate::settings::Dialect::{Nginx, Skiff};
     use crate::tests::key;
-    use crate::translation::Scope;
+    use crate::translation::TranslationContext;
 
     #[test]
     fn annotations_and_dialect_control_the_delivery_to_the_backend() {
         let key = key(Kind::Ingress, "a/i");
         let (objects, services, policies) = Default::default();
         let reader = Reader::new(&key, &objects);
-        let scope = Scope::new(&reader, &services, &policies);
+        let scope = TranslationContext::new(&reader, &services, &policies);
         for (dialect, pairs, expected) in [
             (Skiff, "load-balance=round_robin", "Some(60s) None"),
             (Skiff, "proxy-read-timeout=5,proxy-send-timeout=600", "Some(600s) None"),

@@ -13,11 +13,11 @@ use skiff_gateway::table::traffic::{Compression, Edits, Mirror};
 use skiff_gateway::table::{ConfigError, ConfigResult, Upstream, Within as _, invalid};
 
 use super::annotations::{Annotations, Variables};
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::problem::Effect;
 use crate::references::resolve_permitted_reference;
 use crate::settings::{IngressDefaults, comma_separated_items};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// The edits of requests and responses that an Ingress's annotations and the settings specify.
 #[derive(Default)]
@@ -32,7 +32,7 @@ pub(super) struct PlannedEdits {
 }
 
 struct EditsBuilder<'a, 'b> {
-    scope: Scope<'b>,
+    scope: TranslationContext<'b>,
     annotations: &'a mut Annotations<'b>,
     compiler: Compiler,
     planned: PlannedEdits,
@@ -40,7 +40,10 @@ struct EditsBuilder<'a, 'b> {
 
 /// Reads all annotations and settings that edit requests and responses. The directives in `cors`
 /// run before the user's directives.
-pub(super) fn plan_edits(annotations: &mut Annotations<'_>, cors: &[Directive]) -> PlannedEdits {
+pub(super) fn plan_request_and_response_edits(
+    annotations: &mut Annotations<'_>,
+    cors: &[Directive],
+) -> PlannedEdits {
     let scope = annotations.scope;
     let mut builder = EditsBuilder {
         scope,
@@ -49,13 +52,13 @@ pub(super) fn plan_edits(annotations: &mut Annotations<'_>, cors: &[Directive]) 
         planned: PlannedEdits::default(),
     };
     builder.read_global_settings();
-    builder.read_gzip();
+    builder.read_gzip_settings();
     builder.add_location_directives("annotation enable-cors", cors);
     builder.read_proxy_directives();
     builder.read_snippets();
     builder.read_custom_headers();
     builder.read_error_pages();
-    builder.read_mirror();
+    builder.read_request_mirroring_annotations();
     builder.annotations.variables = Variables::new(builder.compiler).into();
     builder.planned
 }
@@ -92,7 +95,7 @@ impl EditsBuilder<'_, '_> {
                 })
             };
             let origin = format!("setting {name}");
-            match self.header_directives(&key, &line).within(&origin) {
+            match self.read_headers_from_config_map(&key, &line).within(&origin) {
                 Ok(lines) => self.add_directives(context, &origin, &lines),
                 Err(error) => self.annotations.ignore_invalid_value(error),
             }
@@ -163,7 +166,7 @@ impl EditsBuilder<'_, '_> {
         ]
         .map(|(origin, text, context)| {
             let snippet = self.compiler.compile_text(text?, context);
-            self.report_compiler_notes(origin);
+            self.report_unsupported_nginx_directives(origin);
             Some(Arc::new(snippet))
         });
         self.planned.server_snippet = server_text.map(str::to_owned).zip(server);
@@ -178,7 +181,7 @@ impl EditsBuilder<'_, '_> {
     /// contain security headers.
     fn read_custom_headers(&mut self) {
         let Some(text) = self.annotations.text("custom-headers") else { return };
-        let Scope { key, reader, .. } = self.scope;
+        let TranslationContext { key, reader, .. } = self.scope;
         let (namespace, name) = text.split_once('/').unwrap_or((&key.namespace, text));
         let reference = json!({"namespace": namespace, "name": name});
         let allowed = self.scope.settings.text("global-allowed-response-headers");
@@ -196,7 +199,7 @@ impl EditsBuilder<'_, '_> {
         };
         let lines = resolve_permitted_reference(reader, key, &reference, &[Kind::ConfigMap], "")
             .map_err(|problem| problem.message.into())
-            .and_then(|key| self.header_directives(&key, &line));
+            .and_then(|key| self.read_headers_from_config_map(&key, &line));
         match lines.within("annotation custom-headers") {
             Ok(lines) => self.add_location_directives("annotation custom-headers", &lines),
             Err(error) => self.planned.errors.push(error),
@@ -204,9 +207,9 @@ impl EditsBuilder<'_, '_> {
     }
 
     /// Converts each entry of the ConfigMap `key` into a directive that sets a header.
-    fn header_directives(
+    fn read_headers_from_config_map(
         &self,
-        key: &Key,
+        key: &ObjectKey,
         to_directive: &dyn Fn(&str, &str) -> ConfigResult<Directive>,
     ) -> ConfigResult<Vec<Directive>> {
         let data = self.scope.reader.decoded_data(key)?;
@@ -218,7 +221,7 @@ impl EditsBuilder<'_, '_> {
             .collect()
     }
 
-    fn read_gzip(&mut self) {
+    fn read_gzip_settings(&mut self) {
         let settings = self.scope.settings;
         self.planned.route_edits.compression =
             (settings.flag("use-gzip") == Some(true)).then(|| {
@@ -231,10 +234,10 @@ impl EditsBuilder<'_, '_> {
     }
 
     fn read_error_pages(&mut self) {
-        let Scope { key, reader, services, .. } = self.scope;
+        let TranslationContext { key, reader, services, .. } = self.scope;
         let edits = &mut self.planned.route_edits;
         edits.default_backend = self.annotations.with("default-backend", |name| {
-            let key = Key::new(Kind::Service, &key.namespace, name);
+            let key = ObjectKey::new(Kind::Service, &key.namespace, name);
             let service = reader.get(&key).unwrap_or_default();
             Ok(services.resolve(reader, &key, &service["spec"]["ports"][0]["port"], "TCP")?.0)
         });
@@ -250,8 +253,8 @@ impl EditsBuilder<'_, '_> {
             self.annotations.flag("disable-proxy-intercept-errors") == Some(true);
     }
 
-    fn read_mirror(&mut self) {
-        let Scope { reader, services, .. } = self.scope;
+    fn read_request_mirroring_annotations(&mut self) {
+        let TranslationContext { reader, services, .. } = self.scope;
         let mirror = self.annotations.with("mirror-target", |url| {
             let mirror = parse_mirror_url(url, &self.compiler)?;
             services.isolation.add_address_check(reader, &mirror.upstream, None).map(|()| mirror)
@@ -271,14 +274,14 @@ impl EditsBuilder<'_, '_> {
         if !directives.is_empty() {
             let snippet = self.compiler.compile(directives, context);
             self.planned.route_edits.snippets.push(Arc::new(snippet));
-            self.report_compiler_notes(origin);
+            self.report_unsupported_nginx_directives(origin);
         }
     }
 
     /// Turns the compiler's notes into at most two warnings: one for the lines that cause requests
     /// to be rejected, and one for the ignored lines. The notes are combined because a snippet may
     /// have hundreds of lines.
-    fn report_compiler_notes(&mut self, origin: &str) {
+    fn report_unsupported_nginx_directives(&mut self, origin: &str) {
         let notes = std::mem::take(&mut self.compiler.notes);
         let [closing, ignored] = [true, false].map(|closes| {
             let lines = notes.iter().filter(|note| note.closes == closes).take(8);

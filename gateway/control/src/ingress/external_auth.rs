@@ -16,7 +16,7 @@ use super::annotations::{Annotations, Variables, parse_annotation_value};
 use crate::kind::Kind;
 use crate::problem::Effect;
 use crate::settings::{IngressDefaults, comma_separated_items};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// Annotation of an Ingress. Its value is the name of a Secret. The gateway uses the Secret's
 /// `ca.crt` to verify the certificate of the service at `auth-url`.
@@ -78,7 +78,7 @@ impl AuthServer {
     /// has changed.
     pub(super) fn adapt_subrequest(
         &self,
-        scope: Scope<'_>,
+        scope: TranslationContext<'_>,
         subrequest: &mut Subrequest,
         host: &str,
     ) -> ConfigResult<bool> {
@@ -109,7 +109,11 @@ impl AuthServer {
         (rest.is_empty() || rest.starts_with(['/', ':'])).then_some((scheme, rest))
     }
 
-    fn resolve_upstream(&self, scope: Scope<'_>, host: &str) -> ConfigResult<(Upstream, Template)> {
+    fn resolve_upstream(
+        &self,
+        scope: TranslationContext<'_>,
+        host: &str,
+    ) -> ConfigResult<(Upstream, Template)> {
         const ERROR_CONTEXT: &str = "annotation auth-url";
         let url_with_host =
             self.split_at_host_variable().map(|(scheme, rest)| format!("{scheme}://{host}{rest}"));

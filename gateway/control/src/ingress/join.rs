@@ -13,11 +13,11 @@ use skiff_gateway::table::{
     Filter, Listener, PathMatch, Policy, Route, Routes, Serves, StreamRoute,
 };
 
-use super::paths::{IngressPath, PathRole, describe_host_and_path, match_by_path};
+use super::paths::{IngressPath, IngressPathKind, describe_host_and_path, match_by_path};
 use super::sites::{
-    Conflicts, IngressOnHost, Site, SitesByHost, is_wildcard_or_empty, record_conflict,
+    Conflicts, IngressOnHost, IngressesByHost, Site, is_wildcard_or_empty, record_conflict,
 };
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::problem::{Effect, Problem};
 use crate::settings::IngressDefaults;
 
@@ -33,7 +33,7 @@ struct ServedPath<'a> {
 
 /// Builds the routes of all hosts. Each host gets at least one route, so that the Ingresses still
 /// claim the host on a port that they share with Gateways.
-pub(super) fn build_routes(sites: &SitesByHost<'_>, conflicts: &mut Conflicts) -> Routes {
+pub(super) fn build_routes(sites: &IngressesByHost<'_>, conflicts: &mut Conflicts) -> Routes {
     let mut routes = Vec::new();
     let mut reserves = Vec::new();
     for (host, site) in sites.iter() {
@@ -48,7 +48,7 @@ pub(super) fn build_routes(sites: &SitesByHost<'_>, conflicts: &mut Conflicts) -
         let mut served = choose_served_paths(host, site, conflicts);
         apply_regex_to_all_paths(host, site, &mut served, conflicts);
         apply_host_wide_settings(host, site, &mut served);
-        add_canaries(host, site, &mut served, conflicts);
+        add_canary_backends_to_routes(host, site, &mut served, conflicts);
         if served.iter().all(|served| served.is_reserve) {
             let source = site.owner_ingress().to_route_source();
             let matches = vec![match_by_path(PathMatch::Exact(String::new()))];
@@ -83,7 +83,8 @@ pub(super) fn passthrough_listener(
     let mut listener = None;
     for member in site.members.iter().filter(|member| member.plan.passes_tls) {
         let may_pass = member.key == site.owner_ingress() && !is_wildcard_or_empty(host);
-        let mut siblings = site.members.iter().filter(|other| site.is_owned_by(other.key));
+        let mut siblings =
+            site.members.iter().filter(|other| site.host_belongs_to_namespace_of(other.key));
         if may_pass
             && let Some(other) =
                 siblings.find(|sibling| !sibling.plan.passes_tls && has_access_rule(sibling))
@@ -96,7 +97,7 @@ pub(super) fn passthrough_listener(
             record_conflict(
                 conflicts,
                 member.key,
-                Problem::for_rejected_requests(reasons::ANNOTATION_IGNORED, message),
+                Problem::causing_rejected_requests(reasons::ANNOTATION_IGNORED, message),
             );
             continue;
         }
@@ -144,7 +145,7 @@ pub(super) fn passthrough_listener(
 /// address list, which must not turn passthrough off at each certificate renewal.
 fn has_access_rule(IngressOnHost { plan, host, .. }: &IngressOnHost<'_>) -> bool {
     let is_protected = |path: &IngressPath| {
-        !matches!(path.role, PathRole::Implied | PathRole::Broken)
+        !matches!(path.role, IngressPathKind::Implied | IngressPathKind::Broken)
             && !path.text.starts_with("/.well-known/acme-challenge")
             && path.route.is_guarded()
     };
@@ -164,22 +165,27 @@ fn choose_served_paths<'a>(
     conflicts: &mut Conflicts,
 ) -> Vec<ServedPath<'a>> {
     let main_ingresses = site.members.iter().copied().filter(|member| member.plan.canary.is_none());
-    let is_shared = main_ingresses.clone().any(|member| !site.is_owned_by(member.key));
+    let is_shared =
+        main_ingresses.clone().any(|member| !site.host_belongs_to_namespace_of(member.key));
     let mut paths = Vec::from_iter(
         main_ingresses.flat_map(|member| member.host.paths.iter().map(move |path| (member, path))),
     );
-    paths.retain(|(_, path)| is_shared || path.role != PathRole::Broken);
-    let is_guest = |key: &Key| !host.is_empty() && !site.is_owned_by(key);
+    paths.retain(|(_, path)| is_shared || path.role != IngressPathKind::Broken);
+    let is_guest = |key: &ObjectKey| !host.is_empty() && !site.host_belongs_to_namespace_of(key);
     paths.sort_by_key(|(member, path)| {
-        (path.role == PathRole::Implied, is_guest(member.key), member.age_rank)
+        (path.role == IngressPathKind::Implied, is_guest(member.key), member.age_rank)
     });
 
-    let mut taken: HashMap<&str, Vec<(&Key, &IngressPath)>> = HashMap::new();
+    let mut taken: HashMap<&str, Vec<(&ObjectKey, &IngressPath)>> = HashMap::new();
     let mut served = Vec::with_capacity(paths.len());
     let mut seen = HashSet::new();
     for (member, path) in paths {
         let may_reserve = is_wildcard_or_empty(host)
-            && seen.insert((&member.key.namespace, &path.text, path.role == PathRole::Exact));
+            && seen.insert((
+                &member.key.namespace,
+                &path.text,
+                path.role == IngressPathKind::Exact,
+            ));
         let similar = taken.entry(path.text.trim_end_matches(['/', '*'])).or_default();
         let (effect, cause) = if path.text.is_empty() && is_guest(member.key) {
             let cause = "is not served: the host belongs to the namespace of";
@@ -210,7 +216,7 @@ fn choose_served_paths<'a>(
         if may_reserve {
             served.push(ServedPath { member, path, route: path.route.clone(), is_reserve: true });
         }
-        if path.role != PathRole::Implied {
+        if path.role != IngressPathKind::Implied {
             let message = format!("{} {cause}", describe_host_and_path(host, &path.text));
             record_conflict(
                 conflicts,
@@ -226,13 +232,16 @@ fn choose_served_paths<'a>(
 ///
 /// Within one namespace, such a difference makes them separate paths. Between namespaces it usually
 /// does not, so that a namespace cannot take over another namespace's path.
-fn paths_conflict((old_key, old): (&Key, &IngressPath), (key, new): (&Key, &IngressPath)) -> bool {
+fn paths_conflict(
+    (old_key, old): (&ObjectKey, &IngressPath),
+    (key, new): (&ObjectKey, &IngressPath),
+) -> bool {
     let is_same = old.text == new.text;
     match (old.role, new.role) {
-        (_, PathRole::Implied | PathRole::Default)
-        | (PathRole::Default, _)
-        | (PathRole::Exact, PathRole::Exact) => is_same,
-        (PathRole::Exact, _) | (_, PathRole::Exact) => false,
+        (_, IngressPathKind::Implied | IngressPathKind::Default)
+        | (IngressPathKind::Default, _)
+        | (IngressPathKind::Exact, IngressPathKind::Exact) => is_same,
+        (IngressPathKind::Exact, _) | (_, IngressPathKind::Exact) => false,
         _ => is_same || old_key.namespace != key.namespace,
     }
 }
@@ -253,7 +262,7 @@ fn apply_regex_to_all_paths(
     for ServedPath { member, path, route, .. } in served.iter_mut() {
         if is_nginx(member) && regex_namespaces.contains(&member.key.namespace) {
             *route = path.route_for_regex_host().clone();
-        } else if path.is_regex_read_as_text() {
+        } else if path.is_regex_matched_literally() {
             let message = format!(
                 "{} looks like a regular expression; a regular expression needs the annotation \
                  use-regex and the pathType ImplementationSpecific",
@@ -265,7 +274,7 @@ fn apply_regex_to_all_paths(
     if !regex_namespaces.is_empty() && site.members.iter().all(is_nginx) {
         // Sort regular expressions of the same length in the order that ingress-nginx uses.
         served.sort_by_key(|&ServedPath { path, .. }| {
-            (path.role == PathRole::Exact, Reverse(&path.text))
+            (path.role == IngressPathKind::Exact, Reverse(&path.text))
         });
     }
 }
@@ -305,7 +314,7 @@ fn apply_host_wide_settings(host: &str, site: &Site<'_>, served: &mut [ServedPat
     }
 }
 
-fn add_canaries(
+fn add_canary_backends_to_routes(
     host: &str,
     site: &Site<'_>,
     served: &mut [ServedPath<'_>],
@@ -325,7 +334,10 @@ fn add_canaries(
             let message = match main {
                 Some(main) if main.route.backends.len() == 1 => {
                     if check_canary_policies(&main.route, &path.route, member.key, conflicts) {
-                        canary.add_to_main_route(Arc::make_mut(&mut main.route), &path.route);
+                        canary.add_canary_backend_to_route(
+                            Arc::make_mut(&mut main.route),
+                            &path.route,
+                        );
                     }
                     continue;
                 }
@@ -351,7 +363,7 @@ fn add_canaries(
 fn check_canary_policies(
     main: &Route,
     canary: &Route,
-    key: &Key,
+    key: &ObjectKey,
     conflicts: &mut Conflicts,
 ) -> bool {
     let is_missing =

@@ -34,22 +34,22 @@ use self::certificates::IngressTls;
 use self::sites::Conflicts;
 use self::translate::IngressPlan;
 pub(crate) use self::translate::ingress_class_name;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Pass};
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
 use crate::ports::PortAndHostAssignments;
 use crate::problem::Problem;
 use crate::services::Services;
-use crate::translation::{Frontend, Scope};
+use crate::translation::{FrontendPortGroup, TranslationContext};
 
 /// All Ingresses that Skiff serves.
 #[derive(Default)]
 pub(super) struct Ingresses {
-    plans: Memos<IngressPlan>,
+    plans: PerObjectConfigCache<IngressPlan>,
     pub(super) conflicts: Conflicts,
     /// The Ingresses that have moved from Skiff to another controller, each with its
     /// `resourceVersion` at the time of the move.
-    pub(super) released: HashMap<Key, Box<str>>,
+    pub(super) released: HashMap<ObjectKey, Box<str>>,
     tls: IngressTls,
     /// Whether Gateways share the address of the Ingresses' frontend. If they do, the frontend must
     /// exist even if there is no Ingress.
@@ -59,7 +59,7 @@ pub(super) struct Ingresses {
 impl Ingresses {
     pub(super) fn translate_changes(
         &mut self,
-        pass: &mut Pass<'_>,
+        pass: &mut ConfigUpdate<'_>,
         services: &Services,
         policies: &Policies,
         now: i64,
@@ -67,11 +67,15 @@ impl Ingresses {
         let previously_served =
             Vec::from_iter(pass.edited.iter().filter(|key| self.plans.get(key).is_some()));
         self.plans.update(pass, &[Kind::Ingress], &|reader, _, ingress| {
-            translate::plan_ingress(Scope::new(reader, services, policies), ingress, now)
+            translate::plan_ingress(
+                TranslationContext::new(reader, services, policies),
+                ingress,
+                now,
+            )
         });
-        self.tls.reload_default_certificates(pass);
+        self.tls.reload_default_and_issued_certificates(pass);
         self.is_address_shared = crate::ports::is_ingress_address_shared(pass.objects);
-        let revision = |key: &Key| Some(&pass.objects.get(key)?.revision);
+        let revision = |key: &ObjectKey| Some(&pass.objects.get(key)?.revision);
         self.released.retain(|key, released_revision| revision(key) == Some(released_revision));
         let released = previously_served.into_iter().filter(|key| self.plans.get(key).is_none());
         self.released
@@ -79,21 +83,22 @@ impl Ingresses {
     }
 
     /// Returns the warnings of an Ingress, or `None` if Skiff does not serve the Ingress.
-    pub(super) fn warnings(&self, key: &Key) -> Option<Vec<Problem>> {
+    pub(super) fn warnings(&self, key: &ObjectKey) -> Option<Vec<Problem>> {
         let conflicts = self.conflicts.get(key).into_iter().flatten();
         Some(self.plans.get(key)?.warnings.iter().chain(conflicts).cloned().collect())
     }
 
     /// Combines all translated Ingresses into one frontend. Returns `None` if there is no Ingress
     /// and no Gateway shares the frontend's address.
-    pub(super) fn assemble_frontend(
+    pub(super) fn assemble_http_and_https_ports(
         &mut self,
         holders: &mut PortAndHostAssignments,
-    ) -> Option<Frontend> {
+    ) -> Option<FrontendPortGroup> {
         self.conflicts.clear();
         let plans = self.plans.oldest_first();
         let oldest = plans.first().map(|plan| plan.0.clone());
-        let oldest = oldest.or_else(|| self.is_address_shared.then(Frontend::ingress_key))?;
+        let oldest =
+            oldest.or_else(|| self.is_address_shared.then(FrontendPortGroup::ingress_key))?;
         let sites = sites::group_by_host(&plans, holders, &mut self.conflicts);
         let routes = Arc::new(join::build_routes(&sites, &mut self.conflicts));
         let passthrough_listeners = Vec::from_iter(sites.iter().filter_map(|(host, site)| {
@@ -117,6 +122,11 @@ impl Ingresses {
                 Protocol::Tls([listeners(Some(tls)), passthrough_listeners].concat()),
             ));
         }
-        Some(Frontend { key: Frontend::ingress_key(), oldest, ports, addresses: Vec::new() })
+        Some(FrontendPortGroup {
+            key: FrontendPortGroup::ingress_key(),
+            oldest,
+            ports,
+            addresses: Vec::new(),
+        })
     }
 }

@@ -70,7 +70,7 @@ impl IngressOptions {
         }
         // Read the edits before the remaining annotations, because those can use variables that the
         // snippets declare.
-        let planned = edits::plan_edits(annotations, &cors_lines);
+        let planned = edits::plan_request_and_response_edits(annotations, &cors_lines);
         options.authentication = access::read_access_annotations(annotations, &mut options.route);
         if let Some(policy) = mutual_tls::client_certificate_policy(annotations) {
             options.enforced_rules =
@@ -80,7 +80,7 @@ impl IngressOptions {
         }
         options.route.policies.extend(traffic_policies);
         let has_limits = !(options.route.policies.is_empty() && options.route.filters.is_empty());
-        options.add_edits(annotations, planned);
+        options.add_request_and_response_edits(annotations, planned);
         options.passes_tls = annotations.flag("ssl-passthrough") == Some(true);
         let expects_tls = options.passes_tls && annotations.dialect == IngressDefaults::Nginx;
         if options.passes_tls && (has_limits || options.route.is_guarded()) {
@@ -98,7 +98,11 @@ impl IngressOptions {
 
     /// Adds the planned edits to the route as policies. If an access rule cannot be enforced, the
     /// route rejects all requests.
-    fn add_edits(&mut self, annotations: &mut Annotations<'_>, planned: edits::PlannedEdits) {
+    fn add_request_and_response_edits(
+        &mut self,
+        annotations: &mut Annotations<'_>,
+        planned: edits::PlannedEdits,
+    ) {
         let scope = annotations.scope;
         let policy = |name: &str, edits: Edits| {
             // Two routes count as equally strict if their policies have the same names. A policy
@@ -122,7 +126,7 @@ impl IngressOptions {
         if !planned.route_edits.is_empty() {
             self.route.policies.push(policy("edits", planned.route_edits));
         }
-        let unenforced = annotations.take_unenforced_access_rules(self.enforced_rules);
+        let unenforced = annotations.take_errors_for_unenforced_annotations(self.enforced_rules);
         let settings_error = scope.settings.rejection_reason().map(ConfigError::from);
         for error in planned.errors.into_iter().chain(unenforced).chain(settings_error) {
             annotations.warnings.push(access::reject_all_requests(&mut self.route, error));
@@ -160,7 +164,7 @@ impl IngressOptions {
 
     fn read_rewrites(&mut self, annotations: &mut Annotations<'_>) {
         self.uses_regex = annotations.flag("use-regex") == Some(true);
-        let has_old_prefix = annotations.has_only_old_prefix("rewrite-target");
+        let has_old_prefix = annotations.is_set_only_without_nginx_prefix("rewrite-target");
         let variables = annotations.variables.clone();
         let rewrite = annotations.with("rewrite-target", |target| {
             // In the versions of ingress-nginx that used the old annotation prefix, the target

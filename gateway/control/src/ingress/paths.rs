@@ -16,7 +16,7 @@ use crate::settings::IngressDefaults;
 pub(super) struct IngressPath {
     /// The path as written in the Ingress. It is empty for the route that matches all other paths.
     pub(super) text: String,
-    pub(super) role: PathRole,
+    pub(super) role: IngressPathKind,
     pub(super) route: Arc<Route>,
     /// Whether the setting `no-tls-redirect-locations` exempts the path from the redirect to HTTPS.
     pub(super) allows_plain_http: bool,
@@ -25,7 +25,7 @@ pub(super) struct IngressPath {
 
 /// The way in which a path is matched, or the purpose for which Skiff has added the path.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum PathRole {
+pub(super) enum IngressPathKind {
     Exact,
     Prefix,
     /// A path whose `pathType` is `ImplementationSpecific`.
@@ -45,7 +45,12 @@ pub(super) enum PathRole {
 }
 
 impl IngressPath {
-    pub(super) fn new(text: &str, role: PathRole, route: Route, allows_plain_http: bool) -> Self {
+    pub(super) fn new(
+        text: &str,
+        role: IngressPathKind,
+        route: Route,
+        allows_plain_http: bool,
+    ) -> Self {
         Self {
             text: text.to_owned(),
             role,
@@ -56,9 +61,11 @@ impl IngressPath {
     }
 
     /// Returns whether the path looks like a regular expression, but is matched as literal text.
-    pub(super) fn is_regex_read_as_text(&self) -> bool {
-        matches!(self.role, PathRole::Exact | PathRole::Prefix | PathRole::Specific)
-            && looks_like_regex(&self.text)
+    pub(super) fn is_regex_matched_literally(&self) -> bool {
+        matches!(
+            self.role,
+            IngressPathKind::Exact | IngressPathKind::Prefix | IngressPathKind::Specific
+        ) && looks_like_regex(&self.text)
     }
 
     /// Returns the route to use on a host where ingress-nginx treats all paths as regular
@@ -70,9 +77,11 @@ impl IngressPath {
             let expressions = match self.role {
                 // Also add the path with a final slash. Longer expressions take precedence, and the
                 // extra character puts `/api` before `/(.*)`.
-                PathRole::Prefix if !text.ends_with('/') => vec![format!("{text}/"), text],
-                PathRole::Prefix | PathRole::Specific => vec![text],
-                PathRole::Exact if self.route.is_guarded() || looks_like_regex(&text) => vec![text],
+                IngressPathKind::Prefix if !text.ends_with('/') => vec![format!("{text}/"), text],
+                IngressPathKind::Prefix | IngressPathKind::Specific => vec![text],
+                IngressPathKind::Exact if self.route.is_guarded() || looks_like_regex(&text) => {
+                    vec![text]
+                }
                 _ => return self.route.clone(),
             };
             let mut route = Route::clone(&self.route);
@@ -87,7 +96,7 @@ impl IngressPath {
 /// regular expression.
 pub(super) fn build_path_matches(
     text: &str,
-    role: PathRole,
+    role: IngressPathKind,
     dialect: IngressDefaults,
     has_access_rule: bool,
 ) -> ConfigResult<Vec<Match>> {
@@ -97,9 +106,11 @@ pub(super) fn build_path_matches(
     let by_segments = || PathMatch::Prefix(prefix.to_owned());
     let by_text = || PathMatch::Regex(Pattern::prefix(prefix));
     let mut paths = match role {
-        PathRole::Regex => return Ok(vec![match_by_path(PathMatch::Regex(Pattern::start(text)?))]),
-        PathRole::Exact => vec![PathMatch::Exact(text.to_owned())],
-        PathRole::Prefix => vec![PathMatch::Prefix(text.to_owned())],
+        IngressPathKind::Regex => {
+            return Ok(vec![match_by_path(PathMatch::Regex(Pattern::start(text)?))]);
+        }
+        IngressPathKind::Exact => vec![PathMatch::Exact(text.to_owned())],
+        IngressPathKind::Prefix => vec![PathMatch::Prefix(text.to_owned())],
         _ if is_nginx && strip_trailing_slash(text).is_some() => vec![by_text()],
         _ if (is_nginx || has_access_rule) && !prefix.ends_with('/') => {
             vec![by_segments(), by_text()]

@@ -16,17 +16,17 @@ use skiff_api::reasons;
 use skiff_gateway::table::{ConfigResult, invalid};
 
 use super::translate::{HostPlan, IngressPlan};
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::ports::PortAndHostAssignments;
 use crate::problem::Problem;
 
 /// For each Ingress, the warnings about its conflicts with other Ingresses.
-pub(super) type Conflicts = BTreeMap<Key, Vec<Problem>>;
+pub(super) type Conflicts = BTreeMap<ObjectKey, Vec<Problem>>;
 
 /// The Ingresses grouped by host. A host is an exact name, a wildcard such as `*.example.com`, or
 /// empty for rules without a host.
 #[derive(Default)]
-pub(super) struct SitesByHost<'a> {
+pub(super) struct IngressesByHost<'a> {
     all: Vec<(&'a str, Site<'a>)>,
     /// For each host, the index of its site in `all`. The key omits the `*` of a wildcard.
     positions: HashMap<&'a str, usize, foldhash::fast::RandomState>,
@@ -46,14 +46,14 @@ pub(super) struct Site<'a> {
 /// One Ingress on one host.
 #[derive(Clone, Copy)]
 pub(super) struct IngressOnHost<'a> {
-    pub(super) key: &'a Key,
+    pub(super) key: &'a ObjectKey,
     pub(super) plan: &'a IngressPlan,
     pub(super) host: &'a HostPlan,
     /// The Ingress's position among all Ingresses, which are sorted from oldest to newest.
     pub(super) age_rank: usize,
 }
 
-impl<'a> SitesByHost<'a> {
+impl<'a> IngressesByHost<'a> {
     pub(super) fn iter(&self) -> impl Iterator<Item = (&'a str, &Site<'a>)> {
         self.all.iter().map(|(host, site)| (*host, site))
     }
@@ -64,11 +64,11 @@ impl<'a> SitesByHost<'a> {
 
     /// Returns the site of the wildcard that covers `host`, such as `*.example.com` for
     /// `www.example.com`.
-    pub(super) fn wildcard_site_for(&self, host: &str) -> Option<&Site<'a>> {
+    pub(super) fn ingresses_of_covering_wildcard(&self, host: &str) -> Option<&Site<'a>> {
         self.get(&host[host.find('.')?..])
     }
 
-    fn members_mut(&mut self, host: &'a str) -> &mut Vec<IngressOnHost<'a>> {
+    fn ingresses_of_host_mut(&mut self, host: &'a str) -> &mut Vec<IngressOnHost<'a>> {
         let position =
             *self.positions.entry(host.trim_start_matches('*')).or_insert(self.all.len());
         if position == self.all.len() {
@@ -81,17 +81,17 @@ impl<'a> SitesByHost<'a> {
 
 impl<'a> Site<'a> {
     /// Returns the oldest Ingress of the namespace that owns the host.
-    pub(super) fn owner_ingress(&self) -> &'a Key {
+    pub(super) fn owner_ingress(&self) -> &'a ObjectKey {
         self.members[0].key
     }
 
-    pub(super) fn is_owned_by(&self, key: &Key) -> bool {
+    pub(super) fn host_belongs_to_namespace_of(&self, key: &ObjectKey) -> bool {
         self.owner_ingress().namespace == key.namespace
     }
 
     /// Returns whether an Ingress outside the owner's namespace uses the host.
     pub(super) fn has_other_namespaces(&self) -> bool {
-        self.members[1..].iter().any(|member| !self.is_owned_by(member.key))
+        self.members[1..].iter().any(|member| !self.host_belongs_to_namespace_of(member.key))
     }
 
     /// Returns the namespaces that use the host, beginning with the owner.
@@ -109,18 +109,18 @@ impl<'a> Site<'a> {
 /// Groups the translated Ingresses by host, and decides which namespace owns each host. `plans`
 /// must be sorted from oldest to newest.
 pub(super) fn group_by_host<'a>(
-    plans: &[(&'a Key, &'a IngressPlan)],
+    plans: &[(&'a ObjectKey, &'a IngressPlan)],
     holders: &mut PortAndHostAssignments,
     conflicts: &mut Conflicts,
-) -> SitesByHost<'a> {
-    let mut sites = SitesByHost::default();
+) -> IngressesByHost<'a> {
+    let mut sites = IngressesByHost::default();
     let mut with_aliases = Vec::new();
     sites.all.reserve(plans.len());
     sites.positions.reserve(plans.len());
     for (rank, &(key, plan)) in plans.iter().enumerate() {
         for host in &plan.hosts {
             let member = IngressOnHost { key, plan, host, age_rank: rank };
-            sites.members_mut(&host.name).push(member);
+            sites.ingresses_of_host_mut(&host.name).push(member);
             if !host.aliases.is_empty() {
                 with_aliases.push(member);
             }
@@ -137,7 +137,7 @@ pub(super) fn group_by_host<'a>(
     for member in with_aliases {
         for alias in &member.host.aliases {
             aliases.insert(alias.as_str());
-            if let Err(cause) = add_alias(&mut sites, holders, member, alias) {
+            if let Err(cause) = add_host_alias(&mut sites, holders, member, alias) {
                 let message = format!("server-alias {alias} has no effect: {cause}");
                 record_conflict(
                     conflicts,
@@ -151,7 +151,7 @@ pub(super) fn group_by_host<'a>(
         let may_be_contested = aliases.contains(host) || site.has_other_namespaces();
         holders.assign_host_to_namespace(host, &site.owner_ingress().namespace, may_be_contested);
         if site.members[0].plan.is_exclusive && !host.is_empty() {
-            remove_other_namespaces(host, site, conflicts);
+            remove_other_namespaces_from_host(host, site, conflicts);
         }
         warn_about_shared_host(host, site, conflicts);
     }
@@ -161,7 +161,7 @@ pub(super) fn group_by_host<'a>(
     sites
 }
 
-pub(super) fn record_conflict(conflicts: &mut Conflicts, key: &Key, problem: Problem) {
+pub(super) fn record_conflict(conflicts: &mut Conflicts, key: &ObjectKey, problem: Problem) {
     // Limit the warnings, because an Ingress with a wildcard could get one for each host in the
     // cluster.
     const MAX_PER_REASON: usize = 20;
@@ -185,14 +185,14 @@ pub(super) fn covering_wildcard(host: &str) -> Option<String> {
 
 /// Serves all Ingresses of a host under the additional name `alias`. If the alias applied to only
 /// some of these Ingresses, a client could use it to bypass the access rules of the others.
-fn add_alias<'a>(
-    sites: &mut SitesByHost<'a>,
+fn add_host_alias<'a>(
+    sites: &mut IngressesByHost<'a>,
     holders: &PortAndHostAssignments,
     requester: IngressOnHost<'a>,
     alias: &'a str,
 ) -> ConfigResult<()> {
     let Some(site) = sites.get(&requester.host.name) else { return Ok(()) };
-    if !site.is_owned_by(requester.key) {
+    if !site.host_belongs_to_namespace_of(requester.key) {
         return Err(invalid!(
             "the original host belongs to the namespace of {}",
             site.owner_ingress()
@@ -215,11 +215,11 @@ fn add_alias<'a>(
         return Err(invalid!("{} already serves that host", other.key));
     }
     let members = [site.members.as_slice(), others].concat();
-    *sites.members_mut(alias) = members;
+    *sites.ingresses_of_host_mut(alias) = members;
     Ok(())
 }
 
-fn remove_other_namespaces(host: &str, site: &mut Site<'_>, conflicts: &mut Conflicts) {
+fn remove_other_namespaces_from_host(host: &str, site: &mut Site<'_>, conflicts: &mut Conflicts) {
     let owner = site.owner_ingress();
     for guest in site.members.extract_if(.., |member| member.key.namespace != owner.namespace) {
         let message = format!(
@@ -232,8 +232,10 @@ fn remove_other_namespaces(host: &str, site: &mut Site<'_>, conflicts: &mut Conf
 
 fn warn_about_shared_host(host: &str, site: &Site<'_>, conflicts: &mut Conflicts) {
     let owner = site.owner_ingress();
-    for guest in
-        site.members.iter().filter(|member| member.host.has_rule && !site.is_owned_by(member.key))
+    for guest in site
+        .members
+        .iter()
+        .filter(|member| member.host.has_rule && !site.host_belongs_to_namespace_of(member.key))
     {
         let subject = if host.is_empty() { "rules without a host" } else { host };
         let message = format!(
@@ -247,10 +249,12 @@ fn warn_about_shared_host(host: &str, site: &Site<'_>, conflicts: &mut Conflicts
     }
 }
 
-fn warn_about_overridden_wildcards(sites: &SitesByHost<'_>, conflicts: &mut Conflicts) {
+fn warn_about_overridden_wildcards(sites: &IngressesByHost<'_>, conflicts: &mut Conflicts) {
     for (host, site) in sites.iter() {
-        let wider = sites.wildcard_site_for(host).map(Site::owner_ingress);
-        let Some(wider) = wider.filter(|wider| !site.is_owned_by(wider)) else { continue };
+        let wider = sites.ingresses_of_covering_wildcard(host).map(Site::owner_ingress);
+        let Some(wider) = wider.filter(|wider| !site.host_belongs_to_namespace_of(wider)) else {
+            continue;
+        };
         let message = format!(
             "{} serves {host}, so the wildcard host of {wider} gets no requests for that host",
             site.owner_ingress()

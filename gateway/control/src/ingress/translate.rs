@@ -18,13 +18,13 @@ use super::annotations::Annotations;
 use super::canary::Canary;
 use super::certificates::{self, LoadedCertificate};
 use super::options::IngressOptions;
-use super::paths::{self, IngressPath, PathRole, match_by_path};
+use super::paths::{self, IngressPath, IngressPathKind, match_by_path};
 use crate::foreign;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
 use crate::settings::{IngressDefaults, comma_separated_items, parse_flag};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// The maximum number of regular expressions in one Ingress. It is limited because each expression
 /// may need a quarter of a megabyte of memory.
@@ -77,10 +77,9 @@ impl IngressPlan {
     /// Returns whether the module `join` would leave the paths of `host` unchanged if no other
     /// Ingress used the host.
     fn is_ready_to_serve(&self, host: &HostPlan) -> bool {
-        let ordinary_paths = host
-            .paths
-            .iter()
-            .filter(|path| path.role != PathRole::Broken && !path.is_regex_read_as_text());
+        let ordinary_paths = host.paths.iter().filter(|path| {
+            path.role != IngressPathKind::Broken && !path.is_regex_matched_literally()
+        });
         let distinct = BTreeSet::from_iter(ordinary_paths.map(|path| &path.text));
         let spreads_regex = host.uses_regex && self.dialect == IngressDefaults::Nginx;
         self.canary.is_none()
@@ -95,7 +94,11 @@ impl IngressPlan {
 type PathsByHost<'a> = BTreeMap<&'a str, Vec<&'a Value>>;
 
 /// Translates an Ingress. Returns `None` if the Ingress belongs to another controller.
-pub(super) fn plan_ingress(scope: Scope<'_>, ingress: &Value, now: i64) -> Option<IngressPlan> {
+pub(super) fn plan_ingress(
+    scope: TranslationContext<'_>,
+    ingress: &Value,
+    now: i64,
+) -> Option<IngressPlan> {
     let spec = &ingress["spec"];
     let class = ingress_class_name(ingress);
     if !is_class_served(scope, class) {
@@ -109,7 +112,7 @@ pub(super) fn plan_ingress(scope: Scope<'_>, ingress: &Value, now: i64) -> Optio
     if canary.is_none() {
         super::delivery::read_delivery_annotations(&mut annotations, &mut options.route);
     }
-    annotations.variables.add_snippet_if_needed(&mut options.route);
+    annotations.variables.add_empty_nginx_snippet_if_needed(&mut options.route);
     let aliases = if canary.is_none() { read_server_aliases(&mut annotations) } else { Vec::new() };
     let plan = IngressPlan {
         dialect,
@@ -155,7 +158,7 @@ pub(crate) fn ingress_class_name(ingress: &Value) -> Option<&str> {
     meta::annotation(ingress, CLASS_ANNOTATION).or(ingress["spec"]["ingressClassName"].as_str())
 }
 
-fn is_class_served(scope: Scope<'_>, class: Option<&str>) -> bool {
+fn is_class_served(scope: TranslationContext<'_>, class: Option<&str>) -> bool {
     let objects = scope.reader.list(Kind::IngressClass, "");
     let classes = Vec::from_iter(objects.iter().map(|class| IngressClass {
         name: meta::name(class),
@@ -199,7 +202,7 @@ fn redirect_filter(
 }
 
 struct IngressPlanBuilder<'a> {
-    scope: Scope<'a>,
+    scope: TranslationContext<'a>,
     ingress: &'a Value,
     options: IngressOptions,
     plan: IngressPlan,
@@ -245,7 +248,13 @@ impl IngressPlanBuilder<'_> {
         if !host.has_rule && !host.name.is_empty() {
             let filter =
                 redirect_filter(StatusCode::PERMANENT_REDIRECT, Some(toggle_www(&host.name)), None);
-            return self.add_direct_response(host, "", PathRole::Default, PathMatch::Any, filter);
+            return self.add_direct_response(
+                host,
+                "",
+                IngressPathKind::Default,
+                PathMatch::Any,
+                filter,
+            );
         }
         if let Some(root) = self
             .options
@@ -257,7 +266,7 @@ impl IngressPlanBuilder<'_> {
             self.add_direct_response(
                 host,
                 "/",
-                PathRole::Exact,
+                IngressPathKind::Exact,
                 PathMatch::Exact("/".to_owned()),
                 filter,
             );
@@ -284,12 +293,12 @@ impl IngressPlanBuilder<'_> {
         let uses_regex = self.options.uses_regex && !skips_regex;
         host.uses_regex |= uses_regex;
         let role = match path["pathType"].text() {
-            "Exact" => PathRole::Exact,
-            _ if uses_regex => PathRole::Regex,
-            "Prefix" => PathRole::Prefix,
-            _ => PathRole::Specific,
+            "Exact" => IngressPathKind::Exact,
+            _ if uses_regex => IngressPathKind::Regex,
+            "Prefix" => IngressPathKind::Prefix,
+            _ => IngressPathKind::Specific,
         };
-        if role == PathRole::Regex || paths::looks_like_regex(text) {
+        if role == IngressPathKind::Regex || paths::looks_like_regex(text) {
             self.regex_count += 1;
             if self.regex_count > MAX_EXPRESSIONS {
                 return Err(invalid!(
@@ -305,14 +314,14 @@ impl IngressPlanBuilder<'_> {
             route.filters.retain(|filter| !matches!(filter, Filter::RewritePath(_)));
         }
         if let Some(cookie) = &self.options.cookie
-            && matches!(role, PathRole::Prefix | PathRole::Specific)
+            && matches!(role, IngressPathKind::Prefix | IngressPathKind::Specific)
         {
             route.affinity =
                 Some(Box::new(cookie.affinity_for_path(text.trim_end_matches(['*', '/']))));
         }
         self.add_route(host, text, role, route);
-        if let Some(bare) =
-            paths::strip_trailing_slash(text).filter(|_| is_nginx && role == PathRole::Specific)
+        if let Some(bare) = paths::strip_trailing_slash(text)
+            .filter(|_| is_nginx && role == IngressPathKind::Specific)
         {
             let filter = redirect_filter(
                 StatusCode::MOVED_PERMANENTLY,
@@ -322,7 +331,7 @@ impl IngressPlanBuilder<'_> {
             self.add_direct_response(
                 host,
                 bare,
-                PathRole::Implied,
+                IngressPathKind::Implied,
                 PathMatch::Exact(bare.to_owned()),
                 filter,
             );
@@ -343,7 +352,7 @@ impl IngressPlanBuilder<'_> {
             || !self.plan.host_policies.is_empty()
             || (host.paths.is_empty() && self.options.route.filters.iter().any(redirects));
         let has_root =
-            host.paths.iter().any(|path| path.text == "/" && path.role != PathRole::Exact);
+            host.paths.iter().any(|path| path.text == "/" && path.role != IngressPathKind::Exact);
         if backend.is_none() && (!responds_itself || has_root || host.name.is_empty()) {
             return Ok(());
         }
@@ -353,7 +362,7 @@ impl IngressPlanBuilder<'_> {
         self.add_route(
             host,
             "",
-            if backend.is_some() { PathRole::Default } else { PathRole::Implied },
+            if backend.is_some() { IngressPathKind::Default } else { IngressPathKind::Implied },
             route,
         );
         Ok(())
@@ -366,10 +375,10 @@ impl IngressPlanBuilder<'_> {
         let (role, problem) = if self.options.route.is_guarded() {
             let error =
                 error.followed_by("all requests that the path could have protected get a 503");
-            (PathRole::Closed, Problem::for_rejected_requests("InvalidPath", error))
+            (IngressPathKind::Closed, Problem::causing_rejected_requests("InvalidPath", error))
         } else {
             let error = error.followed_by("the path is not served");
-            (PathRole::Broken, Problem::for_ignored_part("InvalidPath", error))
+            (IngressPathKind::Broken, Problem::for_ignored_part("InvalidPath", error))
         };
         self.plan.warnings.push(problem);
         let pattern = (!text.is_empty()).then(|| Pattern::literal_prefix(text));
@@ -399,15 +408,17 @@ impl IngressPlanBuilder<'_> {
                 .filters
                 .push(Filter::Refuse(StatusCode::NOT_FOUND, "no route matches".to_owned())),
         }
-        let unenforced = backend.and_then(|backend| self.unenforced_service_access_rule(backend));
+        let unenforced =
+            backend.and_then(|backend| self.find_unenforced_annotation_on_service(backend));
         if unenforced.is_some() {
             // Remove the backend as well. If this is a canary, the main Ingress copies the canary's
             // backend, but not the filter that rejects requests.
             route.backends.clear();
         }
         let authentication = self.options.authentication.as_ref();
-        let auth_error = authentication
-            .and_then(|auth| auth.adapt_to_path(self.scope, &mut route, host, path).err());
+        let auth_error = authentication.and_then(|auth| {
+            auth.adapt_auth_policy_to_path(self.scope, &mut route, host, path).err()
+        });
         if let Some(error) = unenforced.or(auth_error) {
             self.plan.warnings.push(super::access::reject_all_requests(&mut route, error));
         }
@@ -418,9 +429,9 @@ impl IngressPlanBuilder<'_> {
 
     /// Returns an error if the backend's Service has an access annotation of another controller
     /// that Skiff does not enforce.
-    fn unenforced_service_access_rule(&self, backend: &Value) -> Option<ConfigError> {
+    fn find_unenforced_annotation_on_service(&self, backend: &Value) -> Option<ConfigError> {
         let name = backend["service"]["name"].as_str()?;
-        let key = Key::new(Kind::Service, &self.scope.key.namespace, name);
+        let key = ObjectKey::new(Kind::Service, &self.scope.key.namespace, name);
         foreign::check_object_annotations(
             &self.scope.reader.get(&key)?,
             self.options.enforced_rules,
@@ -430,13 +441,13 @@ impl IngressPlanBuilder<'_> {
     }
 
     fn resolve_backend(&mut self, backend: &Value) -> Backend {
-        let Scope { key, reader, services, .. } = self.scope;
+        let TranslationContext { key, reader, services, .. } = self.scope;
         let port = &backend["service"]["port"];
         let resolved = match backend["service"]["name"].as_str() {
             Some(name) => {
-                let service = Key::new(Kind::Service, &key.namespace, name);
+                let service = ObjectKey::new(Kind::Service, &key.namespace, name);
                 let port = port.get("name").unwrap_or(&port["number"]);
-                services.resolve_for_ingress(reader, &service, port)
+                services.resolve_ingress_backend(reader, &service, port)
             }
             None => {
                 Err("the backend is not a Service, and Skiff supports only Services as backends"
@@ -450,7 +461,9 @@ impl IngressPlanBuilder<'_> {
                 .any(|traffic| traffic.has_fixed_response());
             if !has_fixed_response {
                 let error = error.clone().followed_by("requests get a 503");
-                self.plan.warnings.push(Problem::for_rejected_requests("BackendNotFound", error));
+                self.plan
+                    .warnings
+                    .push(Problem::causing_rejected_requests("BackendNotFound", error));
             }
             Upstream { name: error.message, ..Upstream::default() }
         });
@@ -464,7 +477,7 @@ impl IngressPlanBuilder<'_> {
         &mut self,
         host: &mut HostPlan,
         text: &str,
-        role: PathRole,
+        role: IngressPathKind,
         path: PathMatch,
         filter: Filter,
     ) {
@@ -480,7 +493,13 @@ impl IngressPlanBuilder<'_> {
         );
     }
 
-    fn add_route(&mut self, host: &mut HostPlan, text: &str, role: PathRole, mut route: Route) {
+    fn add_route(
+        &mut self,
+        host: &mut HostPlan,
+        text: &str,
+        role: IngressPathKind,
+        mut route: Route,
+    ) {
         // By default, ACME challenges are not redirected to HTTPS, because the certificate
         // authority checks a challenge before the host has a certificate.
         let exempt_paths = self.scope.settings.text_or_empty("no-tls-redirect-locations");

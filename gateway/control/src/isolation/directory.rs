@@ -17,15 +17,15 @@ use skiff_gateway::table::{ConfigResult, invalid};
 
 use super::BackendPermissions;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::objects::Objects;
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::WatchedObjects;
 
 #[derive(Default)]
 pub(super) struct AddressDirectory {
-    services: BTreeMap<Key, ServiceAddresses>,
+    services: BTreeMap<ObjectKey, ServiceAddresses>,
     /// The addresses that belong to nodes. They are read from Node objects and from the gateway's
     /// pods, so a key refers to one of these two kinds.
-    nodes: BTreeMap<Key, NodeAddresses>,
+    nodes: BTreeMap<ObjectKey, NodeAddresses>,
 }
 
 pub(super) enum DirectoryEntry {
@@ -76,7 +76,11 @@ pub(super) fn is_public_gateway(service: &Value) -> bool {
 impl AddressDirectory {
     /// Stores the entry for `key`, or removes it if `entry` is `None`. Returns whether the result
     /// of `has_manual_endpoints` has changed.
-    pub(super) fn store_or_remove(&mut self, key: &Key, entry: Option<DirectoryEntry>) -> bool {
+    pub(super) fn store_or_remove(
+        &mut self,
+        key: &ObjectKey,
+        entry: Option<DirectoryEntry>,
+    ) -> bool {
         let had_manual_endpoints = self.has_manual_endpoints(key);
         match entry {
             Some(DirectoryEntry::Service(service)) => {
@@ -88,13 +92,13 @@ impl AddressDirectory {
         had_manual_endpoints != self.has_manual_endpoints(key)
     }
 
-    pub(super) fn has_manual_endpoints(&self, service: &Key) -> bool {
+    pub(super) fn has_manual_endpoints(&self, service: &ObjectKey) -> bool {
         self.services.get(service).is_some_and(|service| !service.manual_endpoints.is_empty())
     }
 
     /// Fails with an explanation if the address `to` leads to pods that `permissions` do not allow.
     /// `is_local` says whether the address belongs to this node.
-    pub(super) fn check_destination(
+    pub(super) fn check_connection_is_permitted(
         &self,
         permissions: &BackendPermissions,
         to: SocketAddr,
@@ -123,7 +127,7 @@ impl AddressDirectory {
         permissions: &BackendPermissions,
         to: SocketAddr,
         is_local: bool,
-    ) -> ConfigResult<Vec<(&Key, &ServiceAddresses)>> {
+    ) -> ConfigResult<Vec<(&ObjectKey, &ServiceAddresses)>> {
         let ip = to.ip();
         let port = to.port();
         let mut nodes =
@@ -133,7 +137,7 @@ impl AddressDirectory {
         if is_local && nodes.is_empty() {
             nodes.extend(self.nodes.values());
         }
-        let whole_namespace = |namespace: &str| Key::new(Kind::Service, namespace, "");
+        let whole_namespace = |namespace: &str| ObjectKey::new(Kind::Service, namespace, "");
         let mut owners = Vec::new();
         let mut exposed = Vec::new();
         // Ports 80 and 443 of a node belong to the gateway. A Service may select the gateway's
@@ -184,7 +188,7 @@ impl AddressDirectory {
         }
 
         // A namespace allows the connection if at least one of its owners may be reached.
-        let namespace_allows = |owner: &Key| {
+        let namespace_allows = |owner: &ObjectKey| {
             owners.iter().any(|other| {
                 other.namespace == owner.namespace && permissions.allows_service(other)
             })
@@ -199,7 +203,7 @@ impl AddressDirectory {
 impl DirectoryEntry {
     /// Reads the addresses of a Service, a Node or a gateway pod. Returns `None` if the object does
     /// not exist.
-    pub(super) fn from_cached_object(objects: &Objects, key: &Key) -> Option<Self> {
+    pub(super) fn from_cached_object(objects: &WatchedObjects, key: &ObjectKey) -> Option<Self> {
         let stored = objects.get(key)?;
         let object = stored.value();
         let status = stored.status();

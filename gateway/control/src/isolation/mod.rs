@@ -24,9 +24,9 @@ use skiff_gateway::table::{Address, ConfigResult, Fence, Upstream, invalid};
 use self::directory::{AddressDirectory, is_public_gateway};
 pub(crate) use self::directory::{has_selector, is_controller_managed_slice};
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
-use crate::objects::{Changes, Objects};
+use crate::objects::{ObjectChanges, WatchedObjects};
 
 /// Creates backend address checks. It owns the directory of the cluster's addresses, which it
 /// shares with the checks that run in the proxy's threads.
@@ -37,7 +37,7 @@ pub(crate) struct NamespaceIsolation(Arc<RwLock<AddressDirectory>>);
 struct BackendPermissions {
     /// The object that connects, followed by the Services through which it connects. These keys
     /// contain only the kind and the namespace, and their names are empty.
-    from: Vec<Key>,
+    from: Vec<ObjectKey>,
     /// The namespace and the spec of each ReferenceGrant that grants something to a namespace in
     /// `from`.
     grants: Vec<(String, Value)>,
@@ -46,7 +46,11 @@ struct BackendPermissions {
 impl NamespaceIsolation {
     /// Updates the directory of addresses. Returns the Services that got their first manually
     /// managed endpoint, or lost their last such endpoint.
-    pub(crate) fn update(&self, objects: &Objects, changes: &Changes) -> Vec<Key> {
+    pub(crate) fn update_address_directory(
+        &self,
+        objects: &WatchedObjects,
+        changes: &ObjectChanges,
+    ) -> Vec<ObjectKey> {
         let keys = changes.touched.union(&changes.endpoints);
         let keys = keys.filter(|key| matches!(key.kind, Kind::Service | Kind::Node | Kind::Pod));
         let affected_services = keys.filter(|key| {
@@ -56,14 +60,18 @@ impl NamespaceIsolation {
         affected_services.cloned().collect()
     }
 
-    pub(crate) fn has_manual_endpoints(&self, service: &Key) -> bool {
+    pub(crate) fn has_manual_endpoints(&self, service: &ObjectKey) -> bool {
         self.0.read().has_manual_endpoints(service)
     }
 
     /// Returns the backend address check for the endpoints of `service`. It enforces the
     /// permissions of the object that `reader` translates.
-    pub(crate) fn address_check_for_service(&self, reader: &Reader<'_>, service: &Key) -> Fence {
-        self.build_address_check(BackendPermissions::new(reader, Some(service)))
+    pub(crate) fn cross_namespace_check_for_service(
+        &self,
+        reader: &Reader<'_>,
+        service: &ObjectKey,
+    ) -> Fence {
+        self.build_cross_namespace_check(BackendPermissions::new(reader, Some(service)))
     }
 
     /// Adds a backend address check to the upstream of a URL, or of the ExternalName Service `via`.
@@ -74,7 +82,7 @@ impl NamespaceIsolation {
         &self,
         reader: &Reader<'_>,
         upstream: &Upstream,
-        via: Option<&Key>,
+        via: Option<&ObjectKey>,
     ) -> ConfigResult<()> {
         let permissions = BackendPermissions::new(reader, via);
         let endpoints = upstream.endpoints.get();
@@ -89,14 +97,14 @@ impl NamespaceIsolation {
                 invalid!("{} {}", endpoint.address, permissions.missing_grant_message(&to))
             })
         });
-        upstream.endpoints.restrict(self.build_address_check(permissions));
+        upstream.endpoints.restrict(self.build_cross_namespace_check(permissions));
         match refusal {
             Some(error) => Err(error),
             None => Ok(()),
         }
     }
 
-    fn build_address_check(&self, permissions: BackendPermissions) -> Fence {
+    fn build_cross_namespace_check(&self, permissions: BackendPermissions) -> Fence {
         let directory = self.0.clone();
         let id = format!("{:?}{}", permissions.from, json!(permissions.grants));
         Fence::new(&id, move |address| {
@@ -108,16 +116,16 @@ impl NamespaceIsolation {
             let is_local = bound.and_then(|socket| socket.connect(socket.local_addr()?)).is_ok();
             directory
                 .read()
-                .check_destination(&permissions, address, is_local)
+                .check_connection_is_permitted(&permissions, address, is_local)
                 .map_err(String::from)
         })
     }
 }
 
 impl BackendPermissions {
-    fn new(reader: &Reader<'_>, via: Option<&Key>) -> Self {
+    fn new(reader: &Reader<'_>, via: Option<&ObjectKey>) -> Self {
         let from = std::iter::once(reader.subject).chain(via);
-        let from = Vec::from_iter(from.map(|key| Key::new(key.kind, &key.namespace, "")));
+        let from = Vec::from_iter(from.map(|key| ObjectKey::new(key.kind, &key.namespace, "")));
         let applies = |entry: &Value| from.iter().any(|key| entry["namespace"] == *key.namespace);
         let all_grants = reader.list(Kind::ReferenceGrant, "");
         let grants = all_grants
@@ -130,7 +138,7 @@ impl BackendPermissions {
 
     /// Returns whether connections to the Service `to` are allowed. A key with an empty name means
     /// all Services of its namespace.
-    fn allows_service(&self, to: &Key) -> bool {
+    fn allows_service(&self, to: &ObjectKey) -> bool {
         self.from.iter().any(|from| {
             let mut grants =
                 self.grants.iter().filter(|(namespace, _)| **namespace == *to.namespace);
@@ -143,7 +151,7 @@ impl BackendPermissions {
 
     /// Says which ReferenceGrant the user must create. The caller puts the address in front of this
     /// text.
-    fn missing_grant_message(&self, to: &Key) -> String {
+    fn missing_grant_message(&self, to: &ObjectKey) -> String {
         let from = &self.from[0];
         let target =
             if to.name.is_empty() { "all Services".into() } else { format!("Service {}", to.name) };
@@ -160,10 +168,10 @@ impl BackendPermissions {
 
 /// Returns the Service that a DNS name such as `db.shop.svc.cluster.local` refers to, or `None` for
 /// any other address.
-pub(crate) fn service_from_dns_name(address: &Address) -> Option<Key> {
+pub(crate) fn service_from_dns_name(address: &Address) -> Option<ObjectKey> {
     let Address::Name(host, _) = address else { return None };
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let (name, namespace) =
         host.trim_end_matches(".cluster.local").strip_suffix(".svc")?.split_once('.')?;
-    (!namespace.contains('.')).then(|| Key::new(Kind::Service, namespace, name))
+    (!namespace.contains('.')).then(|| ObjectKey::new(Kind::Service, namespace, name))
 }

@@ -12,19 +12,19 @@ use serde_json::Value;
 use skiff_gateway::table::{Address, Endpoints};
 
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::objects::{CachedObject, Objects};
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::{CachedObject, WatchedObjects};
 use crate::services::{cluster_ips, fill_endpoint_list, tcp_ports};
 
 #[derive(Default)]
 pub(super) struct PodAddressIndex {
-    pod_ranges: HashMap<Key, Vec<IpNet>>,
+    pod_ranges: HashMap<ObjectKey, Vec<IpNet>>,
     /// Maps each cluster IP and TCP port to its Service and the endpoints of that port.
-    services: HashMap<SocketAddr, (Key, Vec<SocketAddr>)>,
+    services: HashMap<SocketAddr, (ObjectKey, Vec<SocketAddr>)>,
 }
 
 impl PodAddressIndex {
-    pub(super) fn new(objects: &Objects) -> Self {
+    pub(super) fn new(objects: &WatchedObjects) -> Self {
         let mut index = Self::default();
         for key in objects.keys(Kind::Node).chain(objects.keys(Kind::Service)) {
             index.add_node_or_service(objects, &key);
@@ -32,7 +32,7 @@ impl PodAddressIndex {
         index
     }
 
-    pub(super) fn update(&mut self, objects: &Objects, key: &Key) {
+    pub(super) fn update(&mut self, objects: &WatchedObjects, key: &ObjectKey) {
         match key.kind {
             Kind::Node => _ = self.pod_ranges.remove(key),
             Kind::Service => self.services.retain(|_, (service, _)| service != key),
@@ -52,7 +52,7 @@ impl PodAddressIndex {
         service.map(|(_, endpoints)| endpoints.clone()).unwrap_or_default()
     }
 
-    fn add_node_or_service(&mut self, objects: &Objects, key: &Key) {
+    fn add_node_or_service(&mut self, objects: &WatchedObjects, key: &ObjectKey) {
         let Some(object) = objects.get(key).map(CachedObject::value) else { return };
         if key.kind == Kind::Node {
             let ranges = object["spec"]["podCIDRs"].list().iter();

@@ -29,8 +29,8 @@ use tokio::task::JoinSet;
 use tracing::info;
 
 use self::addresses::PodAddressIndex;
-use crate::kind::{Key, Kind};
-use crate::objects::Objects;
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::WatchedObjects;
 
 /// Tracks whether the gateway is a member of the mesh, and joins or leaves the mesh.
 pub(crate) struct Membership {
@@ -52,11 +52,11 @@ impl Membership {
     /// The old routing table must remain in use until that future completes. The new dialler would
     /// reject all pods until it has the list of pods, and the old dialler would send plain text to
     /// new members.
-    pub(crate) fn update_and_join_if_needed(
+    pub(crate) fn apply_changes_and_join_mesh_if_started(
         &mut self,
-        objects: &Objects,
+        objects: &WatchedObjects,
     ) -> Option<BoxFuture<'static, Dialler>> {
-        let key = Key::new(Kind::Namespace, "", NAMESPACE);
+        let key = ObjectKey::new(Kind::Namespace, "", NAMESPACE);
         let changes = &objects.changes;
         if let Some((member, _)) = &self.joined {
             let changed = changes.edited.union(&changes.endpoints);
@@ -70,7 +70,7 @@ impl Membership {
     }
 
     /// Waits until the mesh has stopped, and then leaves it. This method is cancel-safe.
-    pub(crate) async fn leave_when_mesh_stops(&mut self) {
+    pub(crate) async fn leave_mesh_when_it_stops(&mut self) {
         let Some((member, _)) = &self.joined else { return std::future::pending().await };
         let mut changes = member.directory.changes();
         // Also wait until no pod is a member, because `kubectl replace` of the namespace removes
@@ -82,7 +82,7 @@ impl Membership {
         self.joined = None;
     }
 
-    fn join_mesh(&mut self, objects: &Objects) -> BoxFuture<'static, Dialler> {
+    fn join_mesh(&mut self, objects: &WatchedObjects) -> BoxFuture<'static, Dialler> {
         info!("joining the mesh; changes of routes are delayed until the list of pods has arrived");
         let certificates = Certificates::new();
         let mut tasks = JoinSet::new();

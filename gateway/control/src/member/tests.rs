@@ -12,14 +12,14 @@ fn sample_addresses() -> [SocketAddr; 3] {
     ["10.244.0.2:8080", "10.96.0.7:80", "192.0.2.9:80"].map(|address| address.parse().unwrap())
 }
 
-fn announce_mesh(objects: &mut Objects, is_running: bool) -> &Objects {
+fn announce_mesh(objects: &mut WatchedObjects, is_running: bool) -> &WatchedObjects {
     let annotations = if is_running { json!({RUNNING: "true"}) } else { json!({}) };
     let namespace = json!({"metadata": {"name": NAMESPACE, "annotations": annotations}});
     objects.apply_event(Kind::Namespace, Change::Put(namespace));
     objects
 }
 
-fn join_test_mesh() -> (Objects, Membership, MeshDialler) {
+fn join_test_mesh() -> (WatchedObjects, Membership, MeshDialler) {
     let Cluster { mut objects, .. } = Cluster::new();
     let service = "{metadata: {name: s}, spec: {clusterIPs: [10.96.0.7], ports: [{port: 80}]}}";
     let slice = "{metadata: {labels: {kubernetes.io/service-name: s}},
@@ -33,9 +33,14 @@ fn join_test_mesh() -> (Objects, Membership, MeshDialler) {
         std::future::pending::<io::Result<http::Response<kube::client::Body>>>()
     });
     let mut membership = Membership::new(Client::new(silent, "default"));
-    assert!(membership.update_and_join_if_needed(announce_mesh(&mut objects, false)).is_none());
-    let mut joining =
-        membership.update_and_join_if_needed(announce_mesh(&mut objects, true)).unwrap();
+    assert!(
+        membership
+            .apply_changes_and_join_mesh_if_started(announce_mesh(&mut objects, false))
+            .is_none()
+    );
+    let mut joining = membership
+        .apply_changes_and_join_mesh_if_started(announce_mesh(&mut objects, true))
+        .unwrap();
     let (member, tasks) = membership.joined.as_mut().unwrap();
     // Stop the directory's watch, because it would start a new list and interfere with the test.
     tasks.abort_all();
@@ -72,12 +77,18 @@ async fn no_member_and_no_unknown_pod_gets_plain_text() {
 async fn a_lost_annotation_ends_the_membership_only_after_the_last_member() {
     let (mut objects, mut membership, member) = join_test_mesh();
     set_pod_mesh_condition(&member, "True");
-    assert!(membership.update_and_join_if_needed(announce_mesh(&mut objects, false)).is_none());
-    assert!(membership.leave_when_mesh_stops().now_or_never().is_none());
-    set_pod_mesh_condition(&member, "False");
-    assert!(membership.leave_when_mesh_stops().now_or_never().is_some());
     assert!(
-        membership.update_and_join_if_needed(announce_mesh(&mut objects, true)).is_some(),
+        membership
+            .apply_changes_and_join_mesh_if_started(announce_mesh(&mut objects, false))
+            .is_none()
+    );
+    assert!(membership.leave_mesh_when_it_stops().now_or_never().is_none());
+    set_pod_mesh_condition(&member, "False");
+    assert!(membership.leave_mesh_when_it_stops().now_or_never().is_some());
+    assert!(
+        membership
+            .apply_changes_and_join_mesh_if_started(announce_mesh(&mut objects, true))
+            .is_some(),
         "it joins again"
     );
 }

@@ -166,7 +166,7 @@ impl ServiceAddressIndex {
     }
 
     /// Returns the ports of cluster IPs whose connections have no possible destination.
-    pub(super) fn addresses_to_refuse(&self) -> Vec<SocketAddr> {
+    pub(super) fn cluster_ip_ports_without_destination(&self) -> Vec<SocketAddr> {
         let dead_ends = self.cluster_ip_ports().filter(|(address, router)| {
             router.has_no_destination(AddressKind::new(address.ip(), false))
         });

@@ -9,7 +9,7 @@ use skiff_gateway::table::{Policy, Route, StreamRoute};
 use skiff_mesh_identity::directory::Workload;
 
 use crate::json::Json as _;
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 
 /// A label selector. It selects the pods that have all of these labels.
 pub(crate) type Selector = BTreeMap<String, String>;
@@ -17,7 +17,7 @@ pub(crate) type Selector = BTreeMap<String, String>;
 /// The routes that one object defines for one port of a Service, and the clients to which these
 /// routes apply.
 pub(crate) struct RouteAttachment {
-    pub(crate) service: Key,
+    pub(crate) service: ObjectKey,
     pub(crate) port: u16,
     /// The precedence of this attachment. If several attachments apply to a client, only those with
     /// the lowest rank are used.
@@ -40,7 +40,7 @@ impl RouteAttachment {
     pub(crate) const PRODUCER_RANK: u8 = 1;
 
     /// Creates an attachment that has no routes yet, and that applies to all pods in `namespaces`.
-    pub(crate) fn new(service: &Key, port: u16, rank: u8, namespaces: Vec<String>) -> Self {
+    pub(crate) fn new(service: &ObjectKey, port: u16, rank: u8, namespaces: Vec<String>) -> Self {
         Self {
             service: service.clone(),
             port,

@@ -9,17 +9,17 @@ use std::sync::Arc;
 
 use super::attachment::RouteAttachment;
 use super::route::ParentService;
-use crate::kind::{Key, Kind};
-use crate::memo::Memos;
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::PerObjectConfigCache;
 
 /// The routes that have lost all ports of one parent to another kind of route. The key is the
 /// losing route with the parent's index in `parentRefs`, and the value is the winning route.
-pub(super) type RouteConflicts = BTreeMap<(Key, usize), Key>;
+pub(super) type RouteConflicts = BTreeMap<(ObjectKey, usize), ObjectKey>;
 
 /// Returns the attachments that win their ports, and the conflicts of the other routes. For each
 /// port, the attachment of the oldest route comes first.
 pub(super) fn resolve_route_conflicts(
-    routes: &Memos<Vec<ParentService>>,
+    routes: &PerObjectConfigCache<Vec<ParentService>>,
 ) -> (Vec<&Arc<RouteAttachment>>, RouteConflicts) {
     let mut accepted = Vec::new();
     let mut conflicts = RouteConflicts::new();

@@ -17,17 +17,17 @@ use skiff_mesh_identity::directory::Directory;
 use super::attachment::{Selector, selects_pod};
 use crate::isolation::service_from_dns_name;
 use crate::json::Json as _;
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::memo::Reader;
-use crate::objects::Objects;
+use crate::objects::WatchedObjects;
 use crate::services::{fill_endpoint_list, find_service_port, upstream_for_service};
 
 /// The lists of endpoints that the mesh's routes use.
 #[derive(Default)]
 pub(crate) struct EndpointLists {
-    lists: RefCell<BTreeMap<(Key, EndpointFilter), Weak<Endpoints>>>,
+    lists: RefCell<BTreeMap<(ObjectKey, EndpointFilter), Weak<Endpoints>>>,
     /// The Services that have a new, still empty list of endpoints. `update` fills these lists.
-    unfilled: RefCell<BTreeSet<Key>>,
+    unfilled: RefCell<BTreeSet<ObjectKey>>,
 }
 
 /// The criteria that select some of a Service's endpoints.
@@ -55,7 +55,7 @@ impl EndpointLists {
     pub(crate) fn resolve_upstream(
         &self,
         reader: &Reader<'_>,
-        key: &Key,
+        key: &ObjectKey,
         port: &Value,
         subset: &Selector,
     ) -> ConfigResult<Upstream> {
@@ -92,7 +92,7 @@ impl EndpointLists {
     /// empty.
     pub(super) fn get_or_create_list(
         &self,
-        service: &Key,
+        service: &ObjectKey,
         selection: EndpointFilter,
     ) -> Arc<Endpoints> {
         let mut lists = self.lists.borrow_mut();
@@ -106,7 +106,7 @@ impl EndpointLists {
     }
 
     /// Iterates over the Services whose lists of endpoints depend on the labels of pods.
-    pub(super) fn services_with_subsets(&mut self) -> impl Iterator<Item = Key> {
+    pub(super) fn services_with_subsets(&mut self) -> impl Iterator<Item = ObjectKey> {
         let keys = self.lists.get_mut().keys();
         keys.filter(|(_, selection)| !selection.subset.is_empty())
             .map(|(service, _)| service.clone())
@@ -115,8 +115,8 @@ impl EndpointLists {
     /// Fills the new lists of endpoints, and refills the lists of the `changed` Services.
     pub(super) fn update(
         &mut self,
-        objects: &Objects,
-        changed: &BTreeSet<Key>,
+        objects: &WatchedObjects,
+        changed: &BTreeSet<ObjectKey>,
         locality: &ClientLocality,
         directory: &Directory,
     ) {
@@ -126,7 +126,11 @@ impl EndpointLists {
             let lists = self.lists.get_mut().range((service.clone(), EndpointFilter::default())..);
             for ((_, selection), list) in lists.take_while(|((owner, _), _)| owner == service) {
                 let Some(list) = list.upgrade() else { continue };
-                let selected = selection.filter_slices(slices.clone(), locality, directory);
+                let selected = selection.keep_matching_and_nearby_endpoints(
+                    slices.clone(),
+                    locality,
+                    directory,
+                );
                 fill_endpoint_list(&list, &selected, &selection.port_name, None);
             }
         }
@@ -146,7 +150,7 @@ impl EndpointFilter {
         Self { port_name: port["name"].text().to_owned(), family, is_local, ..Self::default() }
     }
 
-    fn filter_slices(
+    fn keep_matching_and_nearby_endpoints(
         &self,
         mut slices: Vec<Value>,
         locality: &ClientLocality,

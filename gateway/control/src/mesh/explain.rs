@@ -18,8 +18,8 @@ use super::model::MeshModel;
 use super::run::ALWAYS_WATCHED_KINDS;
 use super::table::Table;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::objects::Objects;
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::WatchedObjects;
 
 /// Explains calls from a snapshot of the mesh, as one node sees it.
 pub struct Explainer {
@@ -45,7 +45,7 @@ impl Explainer {
         get: impl Fn(String) -> F,
     ) -> Result<Self, E> {
         let directory = Directory::default();
-        let mut objects = Objects::default();
+        let mut objects = WatchedObjects::default();
         // Mark the directory as listed first, because it drops pods that arrive before its first
         // list.
         directory.apply(Change::Listed([].into()));
@@ -155,7 +155,7 @@ impl Routing {
             "{}, rule {}: {action}{}",
             route.source,
             route.rule,
-            describe_delivery_settings(route)
+            describe_faults_retries_and_mirrors(route)
         );
         // A rule with several matches may produce the same text several times, so skip duplicates.
         if !self.rules.contains(&rule) {
@@ -193,7 +193,7 @@ impl Routing {
 }
 
 /// Describes the settings of a route that may delay a call, make it fail, or deliver it twice.
-fn describe_delivery_settings(route: &Route) -> String {
+fn describe_faults_retries_and_mirrors(route: &Route) -> String {
     let mut settings = route.policies.iter().flat_map(|policy| &policy.traffic);
     let faults =
         settings.any(|traffic| traffic.injects_faults()).then(|| "; injects faults".to_owned());
@@ -218,7 +218,7 @@ fn describe_direct_response(filters: &[Filter]) -> Option<String> {
 
 /// Returns the API path that lists all objects of a kind, or `None` if the kind does not have to be
 /// listed.
-fn api_path_for_list(objects: &Objects, kind: Kind) -> Option<String> {
+fn api_path_for_list(objects: &WatchedObjects, kind: Kind) -> Option<String> {
     let [_, group, _, plural] = kind.names();
     let root = if group.is_empty() { "api" } else { "apis" };
     let path = format!("/{root}/{}/{plural}", kind.api_version());
@@ -226,7 +226,7 @@ fn api_path_for_list(objects: &Objects, kind: Kind) -> Option<String> {
         Kind::Namespace | Kind::Node | Kind::ConfigMap => None,
         Kind::Definition => Some(format!("{path}?labelSelector={}%3D{}", LABEL.0, LABEL.1)),
         _ if Kind::ISTIO.contains(&kind) => objects
-            .get(&Key::new(Kind::Definition, "", &format!("{plural}.{group}")))
+            .get(&ObjectKey::new(Kind::Definition, "", &format!("{plural}.{group}")))
             .and(Some(path)),
         _ => Some(path),
     }

@@ -9,18 +9,18 @@ use skiff_mesh_identity::directory::Directory;
 use super::addresses::{NodeAddresses, ServiceAddressIndex};
 use super::conflicts::{self, RouteConflicts};
 use super::endpoints::{ClientLocality, EndpointLists};
-use super::istio::IstioTranslations;
+use super::istio::TranslatedIstioObjects;
 use super::port_router::PortRouter;
 use super::route::{self, ParentService};
 use super::service::{self, MeshService};
 use super::table::Table;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, MissingReferences, Pass};
-use crate::objects::{Changes, Objects, ZONE_LABEL};
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{ConfigUpdate, MissingReferences, PerObjectConfigCache};
+use crate::objects::{ObjectChanges, WatchedObjects, ZONE_LABEL};
 use crate::policies::Policies;
 use crate::services::Services;
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// The label that marks the namespace of an account that `skiff user` has created.
 const USER_LABEL: &str = "skiff.dev/user";
@@ -30,18 +30,18 @@ const USER_LABEL: &str = "skiff.dev/user";
 pub(super) struct MeshModel {
     locality: ClientLocality,
     directory: Directory,
-    nodes: HashMap<Key, NodeAddresses>,
+    nodes: HashMap<ObjectKey, NodeAddresses>,
     /// The namespaces that belong to `skiff user` accounts.
     user_namespaces: HashSet<Arc<str>>,
     /// Provides the backend address checks for the servers that policies connect to.
     checked_services: Services,
     lists: EndpointLists,
     pub(super) policies: Policies,
-    services: Memos<Arc<MeshService>>,
-    pub(super) routes: Memos<Vec<ParentService>>,
+    services: PerObjectConfigCache<Arc<MeshService>>,
+    pub(super) routes: PerObjectConfigCache<Vec<ParentService>>,
     pub(super) conflicts: RouteConflicts,
-    pub(super) istio: IstioTranslations,
-    routers: HashMap<(Key, u16), Arc<PortRouter>>,
+    pub(super) istio: TranslatedIstioObjects,
+    routers: HashMap<(ObjectKey, u16), Arc<PortRouter>>,
     /// The current routing table. Each change replaces the `Arc`, so callers can detect changes by
     /// comparing pointers.
     pub(super) table: Arc<Table>,
@@ -60,13 +60,14 @@ impl MeshModel {
     /// status may be out of date.
     pub(super) fn update(
         &mut self,
-        objects: &Objects,
-        mut changes: Changes,
+        objects: &WatchedObjects,
+        mut changes: ObjectChanges,
         has_new_pods: bool,
-    ) -> Vec<Key> {
+    ) -> Vec<ObjectKey> {
         self.policies.last_selections.update(objects, &mut changes);
-        let mut translated = self.translate_changes(objects, &changes);
-        let have_user_namespaces_changed = self.update_user_namespaces(objects, &changes);
+        let mut translated = self.update_config_from_changed_objects(objects, &changes);
+        let have_user_namespaces_changed =
+            self.update_namespaces_of_user_accounts(objects, &changes);
         // Even a change of a Service's status counts, because the status contains the addresses of
         // the load balancer.
         let have_addresses_changed = self.update_nodes(objects, &mut changes)
@@ -84,7 +85,7 @@ impl MeshModel {
         }
         let addresses = &self.table.addresses;
         let extra = addresses.external_addresses_to_capture(&self.directory);
-        let refused = addresses.addresses_to_refuse();
+        let refused = addresses.cluster_ip_ports_without_destination();
         if extra != self.table.extra || refused != self.table.refused {
             self.table = Arc::new(Table { extra, refused, ..Table::clone(&self.table) });
         }
@@ -99,12 +100,16 @@ impl MeshModel {
     }
 
     /// Translates the edited objects and those that depend on them, and returns their keys.
-    fn translate_changes(&mut self, objects: &Objects, changes: &Changes) -> Vec<Key> {
-        self.checked_services.isolation.update(objects, changes);
+    fn update_config_from_changed_objects(
+        &mut self,
+        objects: &WatchedObjects,
+        changes: &ObjectChanges,
+    ) -> Vec<ObjectKey> {
+        self.checked_services.isolation.update_address_directory(objects, changes);
         if changes.edited.is_empty() {
             return Vec::new();
         }
-        let mut pass = Pass::new(objects, changes, &mut self.missing);
+        let mut pass = ConfigUpdate::new(objects, changes, &mut self.missing);
         self.policies.replan_changed_policies(&mut pass, &self.checked_services.isolation);
         let services = &self.checked_services;
         let policies = &self.policies;
@@ -112,11 +117,11 @@ impl MeshModel {
 
         self.istio.update(&mut pass, lists, policies, &self.checked_services.isolation);
         self.routes.update(&mut pass, Kind::MESH_ROUTES, &|reader, _, object| {
-            let scope = Scope::new(reader, services, policies);
+            let scope = TranslationContext::new(reader, services, policies);
             Some(route::plan_mesh_route(scope, lists, &self.istio, object))
         });
         self.services.update(&mut pass, &[Kind::Service], &|reader, _, object| {
-            let scope = Scope::new(reader, services, policies);
+            let scope = TranslationContext::new(reader, services, policies);
             Some(Arc::new(service::plan_mesh_service(scope, lists, &self.istio, object)))
         });
         pass.translated
@@ -124,7 +129,11 @@ impl MeshModel {
 
     /// Updates the set of namespaces that belong to user accounts. Returns whether the set has
     /// changed.
-    fn update_user_namespaces(&mut self, objects: &Objects, changes: &Changes) -> bool {
+    fn update_namespaces_of_user_accounts(
+        &mut self,
+        objects: &WatchedObjects,
+        changes: &ObjectChanges,
+    ) -> bool {
         let mut has_changed = false;
         for key in changes.edited.iter().filter(|key| key.kind == Kind::Namespace) {
             has_changed |= match objects.value(key)["metadata"]["labels"].get(USER_LABEL) {
@@ -137,14 +146,14 @@ impl MeshModel {
 
     /// Updates the addresses of the nodes and the zone of this node. Returns whether any node's
     /// addresses have changed.
-    fn update_nodes(&mut self, objects: &Objects, changes: &mut Changes) -> bool {
+    fn update_nodes(&mut self, objects: &WatchedObjects, changes: &mut ObjectChanges) -> bool {
         let mut has_changed = false;
         for key in changes.touched.iter().filter(|key| key.kind == Kind::Node) {
             let node = objects.get(key).map(NodeAddresses::new);
             has_changed |= self.nodes.remove(key) != node;
             self.nodes.extend(node.map(|node| (key.clone(), node)));
         }
-        let own_key = changes.edited.get(&Key::new(Kind::Node, "", &self.locality.node));
+        let own_key = changes.edited.get(&ObjectKey::new(Kind::Node, "", &self.locality.node));
         if let Some(own_node) = own_key.and_then(|key| objects.get(key)) {
             self.locality.zone =
                 own_node.value()["metadata"]["labels"][ZONE_LABEL].text().to_owned();
@@ -154,7 +163,7 @@ impl MeshModel {
         has_changed
     }
 
-    fn assemble_table(&mut self, objects: &Objects) -> Table {
+    fn assemble_table(&mut self, objects: &WatchedObjects) -> Table {
         let mut by_port: HashMap<_, Vec<_>> = HashMap::new();
         let attachments;
         (attachments, self.conflicts) = conflicts::resolve_route_conflicts(&self.routes);

@@ -11,11 +11,11 @@ use skiff_mesh_identity::directory::Workload;
 
 use super::attachment::RouteAttachment;
 use super::service::{AddressKind, ServicePort};
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::services::upstream_for_service;
 
 pub(super) struct PortRouter {
-    service: Key,
+    service: ObjectKey,
     pub(super) port: Arc<ServicePort>,
     /// The attachments of this port, oldest first.
     attachments: Vec<Arc<RouteAttachment>>,
@@ -31,7 +31,7 @@ impl PortRouter {
     /// Creates a router. If the `previous` router has the same port and the same attachments, it is
     /// returned instead, so that its cache is kept.
     pub(super) fn new(
-        service: &Key,
+        service: &ObjectKey,
         port: &Arc<ServicePort>,
         attachments: Vec<Arc<RouteAttachment>>,
         previous: Option<Arc<Self>>,

@@ -15,16 +15,16 @@ use skiff_gateway::table::{AppProtocol, Policy};
 
 use super::attachment::{RouteAttachment, Selector};
 use super::endpoints::EndpointLists;
-use super::istio::IstioTranslations;
+use super::istio::TranslatedIstioObjects;
 use super::service::app_protocol;
 use crate::gateway_api::backends::BackendClient;
 use crate::gateway_api::route::RouteRules;
 use crate::gateway_api::rules;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
 use crate::services::{cluster_ips, find_service_port, tcp_ports};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 /// The translation of a route for one of its parent Services.
 pub(super) struct ParentService {
@@ -38,16 +38,16 @@ pub(super) struct ParentService {
 }
 
 pub(super) fn plan_mesh_route(
-    scope: Scope<'_>,
+    scope: TranslationContext<'_>,
     lists: &EndpointLists,
-    istio: &IstioTranslations,
+    istio: &TranslatedIstioObjects,
     route: &Value,
 ) -> Vec<ParentService> {
     let spec = &route["spec"];
     let references = spec["parentRefs"].list().iter().enumerate();
     let parents = references.filter(|(_, to)| to["kind"] == "Service").map(|(index, reference)| {
         let namespace = reference["namespace"].as_str().unwrap_or(&scope.key.namespace);
-        let service = Key::new(Kind::Service, namespace, reference["name"].text());
+        let service = ObjectKey::new(Kind::Service, namespace, reference["name"].text());
         let ports = select_parent_ports(scope, &service, reference);
         let attach =
             |port: &u16| Arc::new(attach_route_to_port(scope, lists, istio, spec, &service, *port));
@@ -61,8 +61,8 @@ pub(super) fn plan_mesh_route(
 
 /// Returns the ports of the parent Service `key` that the entry of `parentRefs` selects.
 fn select_parent_ports(
-    scope: Scope<'_>,
-    key: &Key,
+    scope: TranslationContext<'_>,
+    key: &ObjectKey,
     reference: &Value,
 ) -> Result<Vec<u16>, Problem> {
     let missing = |message| Problem::new(reasons::NO_MATCHING_PARENT, message);
@@ -104,11 +104,11 @@ fn select_parent_ports(
 }
 
 fn attach_route_to_port(
-    scope: Scope<'_>,
+    scope: TranslationContext<'_>,
     lists: &EndpointLists,
-    istio: &IstioTranslations,
+    istio: &TranslatedIstioObjects,
     spec: &Value,
-    service: &Key,
+    service: &ObjectKey,
     port: u16,
 ) -> RouteAttachment {
     // A rule without backends sends its requests to the Service and port that the client has
@@ -137,14 +137,14 @@ fn attach_route_to_port(
 /// Translates the rules of a route as the gateway does, and adds the policies of the backends to
 /// the HTTP routes. For a TCPRoute, the policies of the backends are returned separately instead.
 fn plan_rules(
-    scope: Scope<'_>,
+    scope: TranslationContext<'_>,
     lists: &EndpointLists,
-    istio: &IstioTranslations,
+    istio: &TranslatedIstioObjects,
     spec: &Value,
 ) -> (RouteRules, Vec<Arc<Policy>>) {
-    let Scope { reader, policies, .. } = scope;
+    let TranslationContext { reader, policies, .. } = scope;
     let by_upstream = RefCell::new(BTreeMap::new());
-    let resolve = |key: &Key, port: &Value| {
+    let resolve = |key: &ObjectKey, port: &Value| {
         let upstream = lists.resolve_upstream(reader, key, port, &Selector::new())?;
         let service = reader.get(key).unwrap_or_default();
         let (port, _) = find_service_port(key, &service["spec"], port, "TCP")?;

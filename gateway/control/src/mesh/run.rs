@@ -17,14 +17,14 @@ use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep};
 
 use super::model::MeshModel;
-use super::status::plan_writes;
+use super::status::plan_status_and_event_writes;
 use super::table::Table;
-use crate::kind::{Key, Kind};
-use crate::objects::Objects;
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::WatchedObjects;
 use crate::watch::{
     MISSING_DATA_TIMEOUT, TRIM_EVENTS, TRIM_PAUSE, WARNING_DELAY, WatchEventStream, watch_kind,
 };
-use crate::writer::Writer;
+use crate::writer::ApiServerWriter;
 
 /// The kinds that the mesh always watches. Each of Istio's kinds is watched only while its CRD
 /// exists.
@@ -67,9 +67,9 @@ pub async fn run(
     let mut state = MeshState {
         watches: ALWAYS_WATCHED_KINDS.iter().map(|&kind| watch_kind(&client, kind)).collect(),
         istio_watches: HashMap::new(),
-        objects: Objects::default(),
+        objects: WatchedObjects::default(),
         model: MeshModel::new(&config.node, directory.clone()),
-        writer: Writer::new(client.clone()),
+        writer: ApiServerWriter::new(client.clone()),
         is_leader: false,
         delayed_until: None,
         pod: config.pod,
@@ -87,10 +87,10 @@ pub async fn run(
                     events_since_trim = events_since_trim.saturating_add(1);
                 }
                 state.update_istio_watches(&client);
-                state.apply_changes(false);
+                state.update_and_send_routing_table(false);
             }
-            Ok(()) = pods_rx.changed() => state.apply_changes(true),
-            () = skiff_clock::sleep_until(state.delayed_until) => state.apply_changes(false),
+            Ok(()) = pods_rx.changed() => state.update_and_send_routing_table(true),
+            () = skiff_clock::sleep_until(state.delayed_until) => state.update_and_send_routing_table(false),
             () = state.writer.wait_for_work(), if state.delayed_until.is_none() => state.start_writes(),
             () = sleep(TRIM_PAUSE), if events_since_trim >= TRIM_EVENTS => {
                 events_since_trim = 0;
@@ -104,9 +104,9 @@ struct MeshState {
     watches: SelectAll<WatchEventStream>,
     /// The running watches of Istio's kinds.
     istio_watches: HashMap<Kind, AbortHandle>,
-    objects: Objects,
+    objects: WatchedObjects,
     model: MeshModel,
-    writer: Writer,
+    writer: ApiServerWriter,
     is_leader: bool,
     /// The time until which a new routing table is delayed, because a ConfigMap is missing.
     delayed_until: Option<Instant>,
@@ -120,8 +120,11 @@ impl MeshState {
     fn update_istio_watches(&mut self, client: &Client) {
         for &kind in Kind::ISTIO {
             let [_, group, _, plural] = kind.names();
-            let definition =
-                self.objects.get(&Key::new(Kind::Definition, "", &format!("{plural}.{group}")));
+            let definition = self.objects.get(&ObjectKey::new(
+                Kind::Definition,
+                "",
+                &format!("{plural}.{group}"),
+            ));
             if definition.is_some_and(|crd| {
                 conditions::is_true(conditions::of(&crd.status()), "Established")
             }) {
@@ -137,11 +140,11 @@ impl MeshState {
         }
     }
 
-    fn apply_changes(&mut self, has_new_pods: bool) {
+    fn update_and_send_routing_table(&mut self, has_new_pods: bool) {
         let delayed_until = self.delayed_until.take();
         let mut kinds = ALWAYS_WATCHED_KINDS.iter().chain(self.istio_watches.keys());
-        let is_complete =
-            self.directory.is_synced() && kinds.all(|kind| self.objects.is_listed(*kind));
+        let is_complete = self.directory.is_synced()
+            && kinds.all(|kind| self.objects.has_received_initial_list(*kind));
         if !is_complete && self.table_tx.borrow().is_none() {
             return;
         }
@@ -167,7 +170,7 @@ impl MeshState {
 
     /// Finds out whether this process is the leader. If so, queues the writes of the `stale`
     /// objects.
-    fn queue_writes_if_leader(&mut self, mut stale: Vec<Key>) {
+    fn queue_writes_if_leader(&mut self, mut stale: Vec<ObjectKey>) {
         let was_leader = self.is_leader;
         self.is_leader = self
             .directory
@@ -203,6 +206,8 @@ impl MeshState {
             return self.writer.queue.clear();
         }
         let now = skiff_api::meta::rfc3339(jiff::Timestamp::now());
-        self.writer.start_next_batch(&|key| plan_writes(&self.objects, &self.model, key, &now));
+        self.writer.start_next_batch(&|key| {
+            plan_status_and_event_writes(&self.objects, &self.model, key, &now)
+        });
     }
 }

@@ -14,10 +14,10 @@ use skiff_mesh_identity::directory::Workload;
 
 use super::attachment::{Selector, parse_selector, selects_pod};
 use super::endpoints::{EndpointFilter, EndpointLists};
-use super::istio::IstioTranslations;
+use super::istio::TranslatedIstioObjects;
 use crate::json::Json as _;
 use crate::services::{cluster_ips, tcp_ports};
-use crate::translation::Scope;
+use crate::translation::TranslationContext;
 
 pub(super) struct MeshService {
     /// The Service's cluster IPs. A headless Service has none.
@@ -58,12 +58,12 @@ impl AddressKind {
 }
 
 pub(super) fn plan_mesh_service(
-    scope: Scope<'_>,
+    scope: TranslationContext<'_>,
     lists: &EndpointLists,
-    istio: &IstioTranslations,
+    istio: &TranslatedIstioObjects,
     service: &Value,
 ) -> MeshService {
-    let Scope { key, reader, policies, .. } = scope;
+    let TranslationContext { key, reader, policies, .. } = scope;
     let spec = &service["spec"];
     let cluster_ips = cluster_ips(service);
     let is_exposed = matches!(spec["type"].text(), "NodePort" | "LoadBalancer")
@@ -143,7 +143,7 @@ pub(super) fn protocol_from_name(name: &str) -> AppProtocol {
 /// Returns the policy that implements `sessionAffinity: ClientIP`, if the Service has that setting.
 /// A client's first endpoint is chosen by a hash, so the choice is the same after the mesh proxy
 /// restarts.
-fn session_affinity_policy(scope: Scope<'_>, spec: &Value) -> Option<Arc<Policy>> {
+fn session_affinity_policy(scope: TranslationContext<'_>, spec: &Value) -> Option<Arc<Policy>> {
     if spec["sessionAffinity"] != "ClientIP" {
         return None;
     }

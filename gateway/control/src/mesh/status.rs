@@ -8,8 +8,8 @@ use skiff_api::conditions;
 use skiff_api::mesh::{CONTROLLER, NAME};
 
 use super::model::MeshModel;
-use crate::kind::{Key, Kind};
-use crate::objects::Objects;
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::WatchedObjects;
 use crate::policies::TrafficPolicyPlan;
 use crate::problem::Problem;
 use crate::publish::conditions::ObjectForStatusUpdate;
@@ -19,10 +19,10 @@ use crate::publish::route::{
 use crate::publish::{PlannedWrite, plan_status_write, plan_warning_events};
 
 /// Returns the status update and the Events that one object needs.
-pub(super) fn plan_writes(
-    objects: &Objects,
+pub(super) fn plan_status_and_event_writes(
+    objects: &WatchedObjects,
     model: &MeshModel,
-    key: &Key,
+    key: &ObjectKey,
     now: &str,
 ) -> Vec<PlannedWrite> {
     let Some(stored) = objects.get(key) else { return Vec::new() };
@@ -52,7 +52,7 @@ pub(super) fn plan_writes(
         desired = Some(json!({"parents": entries}));
     } else if let Some(plan) = model.policies.traffic.get(key) {
         let writes_status = mesh_writes_status(objects, plan)
-            || has_unreported_missing_route(objects, plan, &observed);
+            || must_report_missing_target_route(objects, plan, &observed);
         let guards_pods =
             plan.mesh.as_ref().is_some_and(|attachment| attachment.has_inbound_policies());
         let last_selectors = model.policies.last_selections.condition_message(key, &observed);
@@ -71,8 +71,8 @@ pub(super) fn plan_writes(
 ///
 /// The mesh then reports the missing route, because the cluster may have no gateway that would do
 /// so. If a gateway runs, the status that the gateway writes takes precedence.
-fn has_unreported_missing_route(
-    objects: &Objects,
+fn must_report_missing_target_route(
+    objects: &WatchedObjects,
     plan: &TrafficPolicyPlan,
     observed: &Value,
 ) -> bool {
@@ -85,7 +85,8 @@ fn has_unreported_missing_route(
 /// Returns a warning about a policy that targets a route of the mesh, if one is needed. The warning
 /// becomes an Event, because the gateway may own the policy's status.
 fn route_policy_warning(model: &MeshModel, plan: &TrafficPolicyPlan) -> Option<Problem> {
-    let is_attached = |key: &&Key| model.routes.get(key).is_some_and(|parents| !parents.is_empty());
+    let is_attached =
+        |key: &&ObjectKey| model.routes.get(key).is_some_and(|parents| !parents.is_empty());
     let route = plan.targets.iter().map(|(key, _)| key).find(is_attached)?;
     if let Some(cause) = &plan.policy.invalid {
         let hint = if plan.needs_secret { "; the mesh reads no Secrets" } else { "" };

@@ -79,7 +79,7 @@ impl Table {
         let named = pod.ports.iter().map(|(_, number)| *number);
         named
             .chain(self.guards.numbered_ports(&pod.namespace))
-            .chain(self.istio.ports_with_own_mode())
+            .chain(self.istio.ports_with_separate_mutual_tls_mode())
             .collect()
     }
 

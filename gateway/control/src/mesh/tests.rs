@@ -10,9 +10,9 @@ use skiff_mesh_identity::directory::{Directory, Workload};
 
 use super::Table;
 use super::model::MeshModel;
-use super::status::plan_writes;
-use crate::kind::{Key, Kind};
-use crate::objects::Objects;
+use super::status::plan_status_and_event_writes;
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::WatchedObjects;
 use crate::publish::PlannedWrite;
 use crate::tests::{Cluster, condition_reasons, key, named_object};
 
@@ -21,7 +21,7 @@ const PARENT: &str = "group: '', kind: Service, namespace: a, name: web";
 
 /// The mesh's control plane on a node that is called `here`.
 pub(crate) struct TestMesh {
-    objects: Objects,
+    objects: WatchedObjects,
     directory: Directory,
     model: MeshModel,
 }
@@ -34,7 +34,7 @@ impl TestMesh {
         directory.apply(Change::Listing);
         directory.apply(Change::Listed([].into()));
         let mut mesh = Self {
-            objects: Objects::default(),
+            objects: WatchedObjects::default(),
             model: MeshModel::new("here", directory.clone()),
             directory,
         };
@@ -51,7 +51,7 @@ impl TestMesh {
         self.apply_event(kind, Change::Put(named_object(path, yaml)));
     }
 
-    pub(crate) fn apply_event(&mut self, kind: Kind, change: Change<Value, Key>) {
+    pub(crate) fn apply_event(&mut self, kind: Kind, change: Change<Value, ObjectKey>) {
         self.objects.apply_event(kind, change);
         let changes = std::mem::take(&mut self.objects.changes);
         self.model.update(&self.objects, changes, false);
@@ -95,7 +95,12 @@ impl TestMesh {
     }
 
     pub(crate) fn planned_writes(&self, kind: Kind, path: &str) -> Vec<PlannedWrite> {
-        plan_writes(&self.objects, &self.model, &key(kind, path), "2026-01-01T00:00:00Z")
+        plan_status_and_event_writes(
+            &self.objects,
+            &self.model,
+            &key(kind, path),
+            "2026-01-01T00:00:00Z",
+        )
     }
 
     fn planned_status(&self, kind: Kind, path: &str) -> Value {

@@ -16,7 +16,7 @@ use skiff_gateway::table::traffic::{Balance, MutualTls};
 use super::selections::{LastKnownServiceSelectors, ServiceSelectorAndPorts};
 use super::{Policies, PolicyTarget};
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
 
@@ -184,7 +184,7 @@ impl Policies {
     pub(crate) fn client_policies_for_service(
         &self,
         reader: &Reader<'_>,
-        service: &Key,
+        service: &ObjectKey,
         port: &str,
     ) -> Vec<Arc<Policy>> {
         static DEFAULTS: LazyLock<Arc<Policy>> = LazyLock::new(|| {
@@ -193,7 +193,7 @@ impl Policies {
             policy.traffic_mut().delivery.serves_pods = true;
             Arc::new(policy)
         });
-        let namespace = Key::new(Kind::Namespace, &service.namespace, &service.namespace);
+        let namespace = ObjectKey::new(Kind::Namespace, &service.namespace, &service.namespace);
         let mut policies = self.outbound_policies_for(reader, service, port);
         policies.extend(self.outbound_policies_for(reader, &namespace, ""));
         policies.push(DEFAULTS.clone());
@@ -206,11 +206,11 @@ impl Policies {
     pub(crate) fn outbound_policies_for(
         &self,
         reader: &Reader<'_>,
-        target: &Key,
+        target: &ObjectKey,
         port: &str,
     ) -> Vec<Arc<Policy>> {
         let mut plans =
-            self.traffic.list_and_record(reader, Kind::TrafficPolicy, &target.namespace);
+            self.traffic.list_and_record_dependency(reader, Kind::TrafficPolicy, &target.namespace);
         plans.retain(|(_, plan)| super::targets_include(&plan.targets, target, port));
         plans.sort_by_key(|(_, plan)| super::targets_include(&plan.targets, target, ""));
         plans.iter().filter_map(|(_, plan)| plan.mesh.as_ref()?.client_half.clone()).collect()
@@ -352,7 +352,7 @@ fn find_pods_of_policy_target(
 /// `section`. If `section` is empty, all ports are selected.
 fn pods_at_port(
     selection: &ServiceSelectorAndPorts,
-    service: &Key,
+    service: &ObjectKey,
     section: &str,
 ) -> ResolvedTarget {
     let port = selection.ports.get(section).cloned();

@@ -17,19 +17,19 @@ pub(crate) use self::mesh::InboundPoliciesByNamespace;
 use self::selections::LastKnownServiceSelectors;
 use crate::isolation::NamespaceIsolation;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Pass, Reader};
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
 use crate::problem::Problem;
 use crate::references::load_ca_bundle;
 
 /// The target of a policy: an object, and the name of one of its sections, such as a listener, rule
 /// or port. An empty name selects the whole object.
-pub(crate) type PolicyTarget = (Key, String);
+pub(crate) type PolicyTarget = (ObjectKey, String);
 
 #[derive(Default)]
 pub(crate) struct Policies {
-    pub(crate) traffic: Memos<TrafficPolicyPlan>,
-    pub(crate) backend_tls: Memos<BackendTlsPlan>,
+    pub(crate) traffic: PerObjectConfigCache<TrafficPolicyPlan>,
+    pub(crate) backend_tls: PerObjectConfigCache<BackendTlsPlan>,
     /// The last known pod selector of each Service that a TrafficPolicy targets. With it, a policy
     /// still finds its pods after the Service is deleted. Only the mesh fills this field, because
     /// the gateway does not enforce policies at pods.
@@ -72,7 +72,7 @@ pub(crate) struct BackendTlsPlan {
 impl Policies {
     pub(crate) fn replan_changed_policies(
         &mut self,
-        pass: &mut Pass<'_>,
+        pass: &mut ConfigUpdate<'_>,
         isolation: &NamespaceIsolation,
     ) {
         self.traffic.update(pass, &[Kind::TrafficPolicy], &|reader, key, object| {
@@ -88,7 +88,7 @@ impl Policies {
     pub(crate) fn traffic_policies_for(
         &self,
         reader: &Reader<'_>,
-        key: &Key,
+        key: &ObjectKey,
         section: &str,
     ) -> Vec<Arc<Policy>> {
         self.traffic_plans_for(reader, key, section)
@@ -102,11 +102,13 @@ impl Policies {
     pub(crate) fn traffic_plans_for(
         &self,
         reader: &Reader<'_>,
-        key: &Key,
+        key: &ObjectKey,
         section: &str,
     ) -> Vec<&TrafficPolicyPlan> {
-        let plans =
-            self.traffic.list_and_record(reader, Kind::TrafficPolicy, &key.namespace).into_iter();
+        let plans = self
+            .traffic
+            .list_and_record_dependency(reader, Kind::TrafficPolicy, &key.namespace)
+            .into_iter();
         let is_missing_section = |(target, name): &PolicyTarget| {
             target == key
                 && reader.get(key).is_some_and(|object| !has_listener_or_rule(&object, name))
@@ -124,11 +126,14 @@ impl Policies {
     pub(crate) fn backend_tls_policies_for(
         &self,
         reader: &Reader<'_>,
-        service: &Key,
+        service: &ObjectKey,
         port: &str,
-    ) -> Vec<(&Key, &BackendTlsPlan)> {
-        let mut plans =
-            self.backend_tls.list_and_record(reader, Kind::BackendTlsPolicy, &service.namespace);
+    ) -> Vec<(&ObjectKey, &BackendTlsPlan)> {
+        let mut plans = self.backend_tls.list_and_record_dependency(
+            reader,
+            Kind::BackendTlsPolicy,
+            &service.namespace,
+        );
         plans.retain(|(_, plan)| targets_include(&plan.targets, service, port));
         plans.sort_by_key(|(_, plan)| {
             !plan.targets.iter().any(|(key, section)| key == service && section == port)
@@ -174,14 +179,14 @@ impl BackendTlsPlan {
 }
 
 /// Reads the targets of a TrafficPolicy from its `targetRefs`.
-fn traffic_targets(key: &Key, object: &Value) -> Vec<PolicyTarget> {
+fn traffic_targets(key: &ObjectKey, object: &Value) -> Vec<PolicyTarget> {
     // A target specifies a kind and an API group, but only the kind is compared. If the group were
     // compared too, a typing error in it would detach the policy, and the route would lose its
     // access checks.
     let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
         let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
         Some((
-            Key::new(*kind, &key.namespace, target["name"].text()),
+            ObjectKey::new(*kind, &key.namespace, target["name"].text()),
             target["sectionName"].text().to_owned(),
         ))
     });
@@ -192,7 +197,7 @@ fn plan_traffic_policy(
     reader: &Reader<'_>,
     isolation: &NamespaceIsolation,
     last_selections: &LastKnownServiceSelectors,
-    key: &Key,
+    key: &ObjectKey,
     object: &Value,
 ) -> TrafficPolicyPlan {
     let has = |field: &str| !object["spec"][field].is_null();
@@ -229,7 +234,7 @@ fn translate_traffic_spec(
     let key = reader.subject;
     let read = |kind: &str, name: &str| {
         let kind = if kind == "Secret" { Kind::Secret } else { Kind::ConfigMap };
-        reader.decoded_data(&Key::new(kind, &key.namespace, name)).ok()
+        reader.decoded_data(&ObjectKey::new(kind, &key.namespace, name)).ok()
     };
     let (mut policy, mut mistake) = translate_with_error(&key.namespace, &key.name, spec, &read);
     for server in policy.traffic.iter().flat_map(|traffic| traffic.servers()) {
@@ -241,7 +246,7 @@ fn translate_traffic_spec(
     (policy, mistake)
 }
 
-fn plan_backend_tls(reader: &Reader<'_>, key: &Key, object: &Value) -> BackendTlsPlan {
+fn plan_backend_tls(reader: &Reader<'_>, key: &ObjectKey, object: &Value) -> BackendTlsPlan {
     let targets_of = |policy: &Value| -> Vec<PolicyTarget> {
         let references = policy["spec"]["targetRefs"].list().iter();
         references
@@ -267,22 +272,24 @@ fn plan_backend_tls(reader: &Reader<'_>, key: &Key, object: &Value) -> BackendTl
     let oldest = all
         .iter()
         .find(|other| targets_of(other).iter().any(|target| plan.targets.contains(target)));
-    plan.refused = match (oldest.map(|oldest| Key::from_object(key.kind, oldest)), &plan.unresolved)
-    {
-        (Some(oldest), _) if oldest != *key => Some(Problem::new(
-            "Conflicted",
-            format!("the older {oldest} has the same target, and takes precedence"),
-        )),
-        (_, Some(problem)) => {
-            plan.ca_pem.is_empty().then(|| problem.with_reason("NoValidCACertificate"))
-        }
-        (_, None) => plan.build_client_tls(None).err().map(|error| Problem::new("Invalid", error)),
-    };
+    plan.refused =
+        match (oldest.map(|oldest| ObjectKey::from_object(key.kind, oldest)), &plan.unresolved) {
+            (Some(oldest), _) if oldest != *key => Some(Problem::new(
+                "Conflicted",
+                format!("the older {oldest} has the same target, and takes precedence"),
+            )),
+            (_, Some(problem)) => {
+                plan.ca_pem.is_empty().then(|| problem.with_reason("NoValidCACertificate"))
+            }
+            (_, None) => {
+                plan.build_client_tls(None).err().map(|error| Problem::new("Invalid", error))
+            }
+        };
     plan
 }
 
 /// Returns whether one of `targets` is the whole object `key`, or its section `section`.
-fn targets_include(targets: &[PolicyTarget], key: &Key, section: &str) -> bool {
+fn targets_include(targets: &[PolicyTarget], key: &ObjectKey, section: &str) -> bool {
     targets.iter().any(|(target, target_section)| {
         target == key && (target_section.is_empty() || target_section == section)
     })

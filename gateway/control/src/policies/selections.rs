@@ -20,8 +20,8 @@ use skiff_api::{conditions, meta};
 
 use super::traffic_targets;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::objects::{CachedObject, Changes, Objects};
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::{CachedObject, ObjectChanges, WatchedObjects};
 
 /// The pod selector of a Service, and the pod ports to which the Service forwards.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ type SelectionsByService = BTreeMap<String, ServiceSelectorAndPorts>;
 
 /// For each TrafficPolicy, the last known selectors and ports of the Services that it targets.
 #[derive(Default)]
-pub(crate) struct LastKnownServiceSelectors(HashMap<Key, ServiceSelectorsOfPolicy>);
+pub(crate) struct LastKnownServiceSelectors(HashMap<ObjectKey, ServiceSelectorsOfPolicy>);
 
 struct ServiceSelectorsOfPolicy {
     /// The TrafficPolicy's UID. If the policy is deleted and created again with the same name, the
@@ -52,9 +52,9 @@ impl LastKnownServiceSelectors {
     /// Updates the remembered selectors and ports of Services after TrafficPolicies or Services
     /// have changed. If they have changed for a policy, that policy is added to `changes.edited`,
     /// so that it is translated again.
-    pub(crate) fn update(&mut self, objects: &Objects, changes: &mut Changes) {
+    pub(crate) fn update(&mut self, objects: &WatchedObjects, changes: &mut ObjectChanges) {
         let touched_policies = changes.touched.iter().filter(|key| key.kind == Kind::TrafficPolicy);
-        let mut policies: BTreeSet<Key> = touched_policies.cloned().collect();
+        let mut policies: BTreeSet<ObjectKey> = touched_policies.cloned().collect();
         for service in changes.edited.iter().filter(|key| key.kind == Kind::Service) {
             let policies_in_namespace = objects.list(Kind::TrafficPolicy, &service.namespace);
             policies.extend(policies_in_namespace.map(|(key, _)| key.clone()));
@@ -73,14 +73,18 @@ impl LastKnownServiceSelectors {
     }
 
     /// Returns the last known pod selector and ports of a Service that `policy` targets.
-    pub(super) fn get(&self, policy: &Key, service: &str) -> Option<&ServiceSelectorAndPorts> {
+    pub(super) fn get(
+        &self,
+        policy: &ObjectKey,
+        service: &str,
+    ) -> Option<&ServiceSelectorAndPorts> {
         self.0.get(policy)?.selections.get(service)
     }
 
     /// Returns the remembered selectors and ports of a policy's Services as JSON text. The text is
     /// stored in the policy's status, as the message of the condition [`LAST_SELECTORS`]. Returns
     /// `None` if there is nothing to store.
-    pub(crate) fn condition_message(&self, policy: &Key, status: &Value) -> Option<String> {
+    pub(crate) fn condition_message(&self, policy: &ObjectKey, status: &Value) -> Option<String> {
         let known = &self.0.get(policy)?.selections;
         if known.is_empty() {
             return None;
@@ -95,7 +99,12 @@ impl LastKnownServiceSelectors {
 }
 
 impl ServiceSelectorsOfPolicy {
-    fn new(objects: &Objects, key: &Key, policy: &CachedObject, before: Option<&Self>) -> Self {
+    fn new(
+        objects: &WatchedObjects,
+        key: &ObjectKey,
+        policy: &CachedObject,
+        before: Option<&Self>,
+    ) -> Self {
         let object = policy.value();
         let uid = meta::uid(&object).to_owned();
         let before = before.filter(|before| before.uid == uid);

@@ -20,9 +20,9 @@ use skiff_api::gateway::{NAME, SLICE_MANAGED_BY};
 use skiff_api::meta;
 
 use crate::json::Json as _;
-use crate::kind::Key;
-use crate::objects::Objects;
-use crate::translation::{Frontend, UNAVAILABLE, frontend_service_key};
+use crate::kind::ObjectKey;
+use crate::objects::WatchedObjects;
+use crate::translation::{FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
 
 /// An EndpointSlice annotation that lists the ports and host names assigned to a Gateway or to the
 /// Ingresses, such as `tcp-80 @shop.test`. Only the gateway's leader pod fills it in.
@@ -43,18 +43,18 @@ struct ElectionResult {
     granted: HashSet<u64, RandomState>,
     /// For each Gateway and for the Ingresses, the assigned ports and host names that the leader
     /// pod writes into an annotation of its EndpointSlices.
-    recorded: HashMap<Key, BTreeSet<String>>,
+    recorded: HashMap<ObjectKey, BTreeSet<String>>,
 }
 
 #[derive(Default)]
 pub(crate) struct PortAndHostAssignments {
-    records: HashMap<Key, RecordedPortsAndHosts>,
+    records: HashMap<ObjectKey, RecordedPortsAndHosts>,
     last: ElectionResult,
     next: ElectionResult,
     hasher: RandomState,
     /// If only one Gateway, or only the Ingresses, used ports 80 and 443 when the ports were last
     /// assigned, this is its key. All host names then belonged to it.
-    only_frontend: Option<Key>,
+    only_frontend: Option<ObjectKey>,
 }
 
 /// The ports and host names that are assigned to one Gateway or to the Ingresses, as read from
@@ -73,14 +73,14 @@ impl PortAndHostAssignments {
     /// whose Service is in `changed`. Returns the keys of those whose assignments have changed.
     pub(crate) fn read_records(
         &mut self,
-        objects: &Objects,
-        frontends: &BTreeSet<&Key>,
-        changed: &BTreeSet<Key>,
-    ) -> Vec<Key> {
+        objects: &WatchedObjects,
+        frontends: &BTreeSet<&ObjectKey>,
+        changed: &BTreeSet<ObjectKey>,
+    ) -> Vec<ObjectKey> {
         self.records.retain(|key, _| frontends.contains(key));
         let mut changed_frontends = Vec::new();
         for &key in frontends {
-            let service = frontend_service_key(key);
+            let service = key_of_exposing_service(key);
             if changed.contains(&service) || !self.records.contains_key(key) {
                 let record = RecordedPortsAndHosts::from_endpoint_slices(objects, &service);
                 if self.records.get(key).is_some_and(|old| *old != record) {
@@ -94,7 +94,7 @@ impl PortAndHostAssignments {
 
     /// Lists the ports and host names that are assigned to a Gateway or to the Ingresses, separated
     /// by spaces. The text becomes the value of the EndpointSlice annotation [`HOLDS`].
-    pub(crate) fn format_assigned_ports_and_hosts(&self, frontend: &Key) -> String {
+    pub(crate) fn format_assigned_ports_and_hosts(&self, frontend: &ObjectKey) -> String {
         let sorted = self.last.recorded.get(frontend).into_iter().flatten().map(String::as_str);
         let mut bytes = 0;
         let fitting = sorted.rev().take_while(|item| {
@@ -113,7 +113,7 @@ impl PortAndHostAssignments {
     /// 1. The annotation on the EndpointSlices of the leader pod.
     /// 2. The last assignment that this pod computed.
     /// 3. The ports on which pods of an older Skiff version listen.
-    pub(super) fn rank_for_port_or_host(&self, frontend: &Key, item: &str) -> [bool; 3] {
+    pub(super) fn rank_for_port_or_host(&self, frontend: &ObjectKey, item: &str) -> [bool; 3] {
         let record = self.records.get(frontend);
         let is_host = item.starts_with('@');
         let was_granted = self.last.granted.contains(&self.hasher.hash_one((frontend, item)));
@@ -131,13 +131,18 @@ impl PortAndHostAssignments {
         holds.map(|holds| !holds)
     }
 
-    pub(super) fn already_has_port_or_host(&self, frontend: &Key, item: &str) -> bool {
+    pub(super) fn already_has_port_or_host(&self, frontend: &ObjectKey, item: &str) -> bool {
         self.rank_for_port_or_host(frontend, item).contains(&false)
     }
 
     /// Assigns `item`, which is a port or a host name, to a Gateway or to the Ingresses. If
     /// `should_record` is true, the leader pod also lists this assignment on its EndpointSlices.
-    pub(super) fn assign_port_or_host(&mut self, frontend: &Key, item: &str, should_record: bool) {
+    pub(super) fn assign_port_or_host(
+        &mut self,
+        frontend: &ObjectKey,
+        item: &str,
+        should_record: bool,
+    ) {
         self.next.granted.insert(self.hasher.hash_one((frontend, item)));
         if should_record {
             self.next.recorded.entry(frontend.clone()).or_default().insert(item.to_owned());
@@ -147,8 +152,10 @@ impl PortAndHostAssignments {
     /// Returns a sort key for a namespace whose Ingresses request `host`. The namespace with the
     /// lowest key becomes the host's owner.
     pub(crate) fn rank_namespace(&self, host: &str, namespace: &str) -> impl Ord + use<> {
-        let [by_record, ..] =
-            self.rank_for_port_or_host(&Frontend::ingress_key(), &format!("+{namespace}/{host}"));
+        let [by_record, ..] = self.rank_for_port_or_host(
+            &FrontendPortGroup::ingress_key(),
+            &format!("+{namespace}/{host}"),
+        );
         let is_reserved = self.last.granted.contains(&self.hasher.hash_one((
             RESERVATION_MARKER,
             host,
@@ -170,7 +177,7 @@ impl PortAndHostAssignments {
         self.next.granted.insert(self.hasher.hash_one((host, namespace)));
         if should_record {
             self.assign_port_or_host(
-                &Frontend::ingress_key(),
+                &FrontendPortGroup::ingress_key(),
                 &format!("+{namespace}/{host}"),
                 true,
             );
@@ -186,7 +193,7 @@ impl PortAndHostAssignments {
 
     /// Finishes one round of assigning ports and host names, and remembers the result for the next
     /// round. Every port or host name that was not assigned in this round becomes free.
-    pub(super) fn finish_election(&mut self, only_frontend: Option<&Key>) {
+    pub(super) fn finish_election(&mut self, only_frontend: Option<&ObjectKey>) {
         std::mem::swap(&mut self.last, &mut self.next);
         self.next.granted.clear();
         self.next.recorded.clear();
@@ -195,7 +202,7 @@ impl PortAndHostAssignments {
 }
 
 impl RecordedPortsAndHosts {
-    fn from_endpoint_slices(objects: &Objects, service: &Key) -> Self {
+    fn from_endpoint_slices(objects: &WatchedObjects, service: &ObjectKey) -> Self {
         let mut record = Self::default();
         let slices = objects.endpoint_slices_of(service);
         for slice in

@@ -17,8 +17,8 @@ use skiff_gateway::table::{Listener, Serves, Share, Source, host_patterns};
 
 use super::{PortAndHostAssignments, PortRequest};
 use crate::gateway_api::GatewayApi;
-use crate::kind::{Key, Kind};
-use crate::objects::Objects;
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::WatchedObjects;
 use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
@@ -28,10 +28,10 @@ use crate::translation::{Warnings, describe_host};
 pub(super) struct HostClaims<'a>(BTreeMap<&'a str, Vec<CandidateForHostname<'a>>>);
 
 struct CandidateForHostname<'a> {
-    frontend: &'a Key,
+    frontend: &'a ObjectKey,
     /// The Ingress or route that wants to serve the host name. If a listener specifies the name,
     /// this is the key of the listener's Gateway, or of the group of all Ingresses.
-    object: Key,
+    object: ObjectKey,
     /// Whether the host pattern is a wildcard whose `*` stands for exactly one DNS label, as in an
     /// Ingress. Then `*.shop.test` matches `a.shop.test`, but not `a.b.shop.test`.
     is_single_label_wildcard: bool,
@@ -41,7 +41,7 @@ impl<'a> HostClaims<'a> {
     /// Collects the host patterns that the Gateways and Ingresses in `members` want to serve on
     /// ports 80 and 443. Then decides who gets each pattern.
     pub(super) fn assign_hostnames(
-        objects: &Objects,
+        objects: &WatchedObjects,
         gateways: &GatewayApi,
         members: &[PortRequest<'a>],
         holders: &mut PortAndHostAssignments,
@@ -54,22 +54,22 @@ impl<'a> HostClaims<'a> {
                 .iter()
                 .for_each(|listener| hosts.add_hostnames_of_listener(*member, listener));
         }
-        let created = |key: &Key| objects.get(key).map(|object| object.created);
+        let created = |key: &ObjectKey| objects.get(key).map(|object| object.created);
         for (pattern, claims) in &mut hosts.0 {
             let item = ["@", *pattern].concat();
             if let [only] = &claims[..] {
                 holders.assign_port_or_host(only.frontend, &item, false);
                 continue;
             }
-            let namespace_item = |object: &Key| format!("{item}/{}", object.namespace);
+            let namespace_item = |object: &ObjectKey| format!("{item}/{}", object.namespace);
             let frontends = BTreeSet::from_iter(claims.iter().map(|claim| claim.frontend));
             let route_claims = claims.iter().filter(|claim| claim.is_route());
             let oldest_claim = route_claims.min_by_key(|claim| created(&claim.object));
             let oldest_route = oldest_claim.map(|claim| claim.object.clone());
             claims.sort_by_cached_key(|claim| {
                 let CandidateForHostname { frontend, object, .. } = claim;
-                let yields_to = |route: &Key| {
-                    !gateways.reserves_host_against(frontend, pattern, &route.namespace)
+                let yields_to = |route: &ObjectKey| {
+                    !gateways.forbids_host_to_namespace(frontend, pattern, &route.namespace)
                 };
                 let gateway = created(frontend).filter(|_| frontend.kind == Kind::Gateway);
                 // Sort the candidates for the host name by this tuple, so that the winner comes
@@ -135,7 +135,7 @@ impl<'a> HostClaims<'a> {
 
     /// `frontend` is a Gateway or the group of all Ingresses. If it has a route for a host name
     /// that is assigned to someone else, this returns the object that serves that name instead.
-    pub(super) fn competing_holder(&self, frontend: &Key) -> Option<&Key> {
+    pub(super) fn competing_holder(&self, frontend: &ObjectKey) -> Option<&ObjectKey> {
         let has_waiting_route = |claims: &&Vec<CandidateForHostname<'a>>| {
             routes_waiting_for_hostname(claims).any(|claim| claim.frontend == frontend)
         };
@@ -288,7 +288,7 @@ impl CandidateForHostname<'_> {
 /// index in `members`. Returns `None` if it has no listener for the host pattern on that port.
 fn listening_member_index(
     members: &[PortRequest<'_>],
-    frontend: &Key,
+    frontend: &ObjectKey,
     pattern: &str,
 ) -> Option<usize> {
     members
@@ -304,7 +304,7 @@ fn routes_waiting_for_hostname<'b, 'a>(
     claims.iter().filter(move |claim| claim.is_route() && claim.frontend != claims[0].frontend)
 }
 
-fn key_of_source(source: &Source) -> Option<Key> {
+fn key_of_source(source: &Source) -> Option<ObjectKey> {
     let kind = *Kind::ALL.iter().find(|kind| kind.name() == source.kind)?;
-    Some(Key { kind, namespace: source.namespace.clone(), name: source.name.clone() })
+    Some(ObjectKey { kind, namespace: source.namespace.clone(), name: source.name.clone() })
 }

@@ -27,9 +27,9 @@ use skiff_gateway::table::{Port, Protocol};
 pub(crate) use self::holders::{HOLDS, PortAndHostAssignments};
 use self::hosts::HostClaims;
 use crate::gateway_api::GatewayApi;
-use crate::kind::{Key, Kind};
-use crate::objects::Objects;
-use crate::translation::{Frontend, Warnings};
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::WatchedObjects;
+use crate::translation::{FrontendPortGroup, Warnings};
 
 /// A LoadBalancer Service for the Ingresses can occupy a port of the nodes, so that a Gateway
 /// cannot listen there itself. This text is reported as the reason, and it causes no warning.
@@ -52,11 +52,11 @@ pub(crate) enum PortUnavailable {
     #[error("it is a hostPort of the pod {0}")]
     HostPort(String),
     #[error("{0} already uses this port")]
-    HeldByGateway(Key),
+    HeldByGateway(ObjectKey),
     #[error("the Ingresses already use this port")]
     HeldByIngresses,
     #[error("{0} already serves the requested hosts on this port")]
-    HostsHeld(Key),
+    HostsHeld(ObjectKey),
 }
 
 /// Records which ports of the nodes are assigned to each Gateway and to the Ingresses. Every node
@@ -67,13 +67,13 @@ pub(crate) struct NodePortAssignments {
     /// The result of each request for a port of the nodes: either the port to open, or the reason
     /// for the refusal. The key consists of the requester (a Gateway or the Ingresses) and a port
     /// name such as `tcp-80`.
-    outcomes: HashMap<(Key, String), Result<Arc<Port>, PortUnavailable>>,
+    outcomes: HashMap<(ObjectKey, String), Result<Arc<Port>, PortUnavailable>>,
 }
 
 /// A request by a Gateway, or by the Ingresses, to listen on one port of the nodes.
 #[derive(Clone, Copy)]
 struct PortRequest<'a> {
-    key: &'a Key,
+    key: &'a ObjectKey,
     port: &'a Arc<Port>,
     /// Whether none of the listeners on this port is valid. The port then serves nothing. It is
     /// still requested, so that traffic for these listeners does not reach another Gateway or the
@@ -94,7 +94,7 @@ impl NodePortAssignments {
     /// the group of all Ingresses.
     pub(crate) fn assigned_port(
         &self,
-        frontend: &Key,
+        frontend: &ObjectKey,
         port: &Port,
     ) -> Result<Arc<Port>, PortUnavailable> {
         let outcome = self.outcomes.get(&(frontend.clone(), port_name(port))).cloned();
@@ -107,10 +107,10 @@ impl NodePortAssignments {
     /// Ingresses did not get that port.
     pub(crate) fn shared_port_for_ingress_service(
         &self,
-        objects: &Objects,
+        objects: &WatchedObjects,
         port: &Port,
     ) -> Option<Arc<Port>> {
-        self.assigned_port(&Frontend::ingress_key(), port)
+        self.assigned_port(&FrontendPortGroup::ingress_key(), port)
             .ok()
             .filter(|_| is_ingress_address_shared(objects))
     }
@@ -120,8 +120,8 @@ impl NodePortAssignments {
     /// of all Ingresses, and must be sorted from oldest to newest.
     pub(crate) fn assign_ports(
         &mut self,
-        objects: &Objects,
-        frontends: &[Frontend],
+        objects: &WatchedObjects,
+        frontends: &[FrontendPortGroup],
         gateways: &GatewayApi,
         warnings: &mut Warnings,
     ) {
@@ -237,7 +237,7 @@ pub(crate) fn port_name(port: &Port) -> String {
 }
 
 /// Whether Gateways are also served at the addresses of the Ingresses' Service.
-pub(crate) fn is_ingress_address_shared(objects: &Objects) -> bool {
+pub(crate) fn is_ingress_address_shared(objects: &WatchedObjects) -> bool {
     objects.settings.flag("share-ingress-address") == Some(true)
 }
 

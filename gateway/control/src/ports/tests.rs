@@ -8,7 +8,7 @@ use skiff_gateway::table::{Protocol, Table};
 
 use crate::kind::Kind;
 use crate::model::GatewayModel;
-use crate::objects::Changes;
+use crate::objects::ObjectChanges;
 use crate::publish::PlannedWrite;
 use crate::tests::closed::{RequestOutcome, simulate_request};
 use crate::tests::{Cluster, condition_reasons, key};
@@ -77,7 +77,11 @@ fn reached_route_in_table(table: &Table, url: &str) -> String {
 pub(crate) fn restart_gateway(cluster: &mut Cluster) {
     let edited = Kind::ALL.iter().flat_map(|kind| cluster.objects.keys(*kind)).collect();
     cluster.model = GatewayModel::default();
-    cluster.model.update(&cluster.objects, &Changes { edited, ..Changes::default() }, 0);
+    cluster.model.update(
+        &cluster.objects,
+        &ObjectChanges { edited, ..ObjectChanges::default() },
+        0,
+    );
 }
 
 /// Applies the objects that the leader would write: first its Services, and then its

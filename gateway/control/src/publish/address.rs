@@ -22,11 +22,11 @@ use skiff_gateway::table::Port;
 
 use super::{GatewayPod, PlannedWrite, WritePlanner, node_of};
 use crate::json::{Json as _, has_desired_fields};
-use crate::kind::{Key, Kind};
-use crate::objects::{Objects, SERVICE_LABEL};
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::{SERVICE_LABEL, WatchedObjects};
 use crate::ports::{BALANCED, HOLDS, port_name, transport_protocol};
 use crate::problem::Problem;
-use crate::translation::{Frontend, UNAVAILABLE, frontend_service_key};
+use crate::translation::{FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
 
 /// The annotation that contains a hash of the applied object. If a field is no longer desired, the
 /// hash changes, so the gateway notices that it must apply the object again.
@@ -40,7 +40,7 @@ const MAX_NODE_ADDRESSES: usize = 12;
 
 /// The sockets that this gateway pod has opened for one port of a Gateway or of the Ingresses.
 pub(crate) struct BoundPort {
-    pub(crate) frontend: Key,
+    pub(crate) frontend: ObjectKey,
     pub(crate) port: Arc<Port>,
     /// The addresses to which the Service of the Gateway or of the Ingresses forwards its traffic.
     /// Their port numbers are free ports that the kernel chose when the sockets were bound.
@@ -69,11 +69,11 @@ impl Reachability {
     /// Finds the addresses of a Gateway or of the Ingresses. It reads their Service, and the
     /// EndpointSlices that the gateway's pods have written for that Service.
     pub(crate) fn from_service_and_endpoint_slices(
-        objects: &Objects,
+        objects: &WatchedObjects,
         pods: &[GatewayPod],
-        frontend: &Frontend,
+        frontend: &FrontendPortGroup,
     ) -> Self {
-        let key = frontend_service_key(&frontend.key);
+        let key = key_of_exposing_service(&frontend.key);
         let pending = |reason, message: String| Self {
             pending: Some(Problem::new(reason, message)),
             ..Self::default()
@@ -148,7 +148,7 @@ impl Reachability {
             if reason == BALANCED {
                 reach.balancer = load_balancer_addresses(
                     objects,
-                    &frontend_service_key(&Frontend::ingress_key()),
+                    &key_of_exposing_service(&FrontendPortGroup::ingress_key()),
                 );
                 continue;
             }
@@ -174,7 +174,11 @@ impl Reachability {
 /// Says who uses a port that the gateway cannot open at the node's `addresses`. It looks for a
 /// LoadBalancer Service, because the agent reserves the ports of such Services with sockets that
 /// the `ss` command does not show.
-pub(crate) fn explain_port_in_use(objects: &Objects, addresses: &[IpAddr], port: &Port) -> String {
+pub(crate) fn explain_port_in_use(
+    objects: &WatchedObjects,
+    addresses: &[IpAddr],
+    port: &Port,
+) -> String {
     let is_here =
         |entry: &Value| entry["ip"].text().parse().is_ok_and(|ip| addresses.contains(&ip));
     let is_same = |entry: &Value| {
@@ -193,8 +197,8 @@ pub(crate) fn explain_port_in_use(objects: &Objects, addresses: &[IpAddr], port:
 impl WritePlanner<'_> {
     /// Returns the API requests that create, update or delete the Service and the EndpointSlices of
     /// a Gateway or of the Ingresses. Only objects that the gateway manages are deleted.
-    pub(super) fn plan_service_and_slices(&self, frontend: &Key) -> Vec<PlannedWrite> {
-        let key = frontend_service_key(frontend);
+    pub(super) fn plan_service_and_slices(&self, frontend: &ObjectKey) -> Vec<PlannedWrite> {
+        let key = key_of_exposing_service(frontend);
         let service = self.objects.get(&key).map(|service| service.value());
         if service.as_ref().is_some_and(|service| !is_managed_by_gateway(service)) {
             return self.plan_ownership_record_deletions(&key);
@@ -224,7 +228,8 @@ impl WritePlanner<'_> {
             let slices = self.objects.endpoint_slices_of(&key);
             let managed_slices =
                 slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
-            let keys = managed_slices.map(|slice| Key::from_object(Kind::EndpointSlice, slice));
+            let keys =
+                managed_slices.map(|slice| ObjectKey::from_object(Kind::EndpointSlice, slice));
             writes.extend(keys.filter(|slice| !live.contains(slice)).map(PlannedWrite::Delete));
         }
         let Some(service) = service else { return writes };
@@ -240,7 +245,7 @@ impl WritePlanner<'_> {
     /// Returns the EndpointSlices of terminating gateway pods that are still needed. A node port
     /// leads only to the gateway pod on the same node. So the slice of an old pod must stay until
     /// the new pod on that node has written its own slice.
-    fn slices_of_pods_being_replaced(&self, service: &Key) -> Vec<Key> {
+    fn slices_of_pods_being_replaced(&self, service: &ObjectKey) -> Vec<ObjectKey> {
         let lacks_slice = |pod: &&GatewayPod| {
             let mut slices = pod.addresses.iter().map(|address| slice_key(service, pod, *address));
             slices.any(|slice| self.objects.get(&slice).is_none())
@@ -265,7 +270,7 @@ impl WritePlanner<'_> {
     /// Use this if the leader can no longer update that list. This happens, for example, if a user
     /// has changed the Service's labels or has orphaned the Service. An outdated list would take
     /// host names away from those who serve them now.
-    fn plan_ownership_record_deletions(&self, service: &Key) -> Vec<PlannedWrite> {
+    fn plan_ownership_record_deletions(&self, service: &ObjectKey) -> Vec<PlannedWrite> {
         let mut slices = self.objects.endpoint_slices_of(service);
         slices.retain(|slice| {
             self.is_leader()
@@ -274,11 +279,11 @@ impl WritePlanner<'_> {
         });
         slices
             .iter()
-            .map(|slice| PlannedWrite::Delete(Key::from_object(Kind::EndpointSlice, slice)))
+            .map(|slice| PlannedWrite::Delete(ObjectKey::from_object(Kind::EndpointSlice, slice)))
             .collect()
     }
 
-    fn desired_service(&self, frontend: &Frontend) -> Value {
+    fn desired_service(&self, frontend: &FrontendPortGroup) -> Value {
         let object = self.objects.value(&frontend.key);
         let ports = frontend.ports.iter().map(|port| json!({"name": port_name(port), "protocol": transport_protocol(port), "port": port.number}));
         let service_type = frontend.service_type(self.objects);
@@ -312,7 +317,12 @@ impl WritePlanner<'_> {
         service
     }
 
-    fn desired_endpoint_slice(&self, frontend: &Key, service: &Value, address: IpAddr) -> Value {
+    fn desired_endpoint_slice(
+        &self,
+        frontend: &ObjectKey,
+        service: &Value,
+        address: IpAddr,
+    ) -> Value {
         let bound = self.bound.iter().filter(|bound| bound.frontend == *frontend);
         let ports = bound.clone().filter_map(|BoundPort { port, private, .. }| {
             let number = private.iter().find(|socket| socket.ip() == address)?.port();
@@ -340,7 +350,7 @@ impl WritePlanner<'_> {
 
     /// Returns a server-side apply of `desired`, or `None` if the object already has the desired
     /// fields.
-    fn plan_apply_if_changed(&self, key: Key, mut desired: Value) -> Option<PlannedWrite> {
+    fn plan_apply_if_changed(&self, key: ObjectKey, mut desired: Value) -> Option<PlannedWrite> {
         desired.put(&["metadata", "name"], json!(key.name));
         desired.put(
             &["metadata", "annotations", APPLIED_HASH_ANNOTATION],
@@ -359,7 +369,7 @@ impl WritePlanner<'_> {
     }
 }
 
-fn load_balancer_addresses(objects: &Objects, service: &Key) -> Vec<String> {
+fn load_balancer_addresses(objects: &WatchedObjects, service: &ObjectKey) -> Vec<String> {
     let status = objects.get(service).map(|service| service.status()).unwrap_or_default();
     let entries = status["loadBalancer"]["ingress"].list().iter();
     entries.filter_map(|entry| entry["ip"].as_str()).take(3).map(str::to_owned).collect()
@@ -372,30 +382,34 @@ fn is_managed_by_gateway(service: &Value) -> bool {
 /// Returns whether the gateway pod `pod_name` still has an EndpointSlice in the Service of any
 /// Gateway or of the Ingresses.
 pub(crate) fn pod_has_endpoint_slices(
-    objects: &Objects,
-    frontends: &[Frontend],
+    objects: &WatchedObjects,
+    frontends: &[FrontendPortGroup],
     pod_name: &str,
 ) -> bool {
     frontends.iter().any(|frontend| {
-        let slices = slice_keys(&frontend_service_key(&frontend.key), pod_name);
+        let slices = slice_keys(&key_of_exposing_service(&frontend.key), pod_name);
         slices.iter().any(|slice| objects.get(slice).is_some())
     })
 }
 
 /// Returns the kind, namespace and name of the two EndpointSlices that a gateway pod can have for
 /// `service`: one for IPv4 and one for IPv6.
-fn slice_keys(service: &Key, pod_name: &str) -> [Key; 2] {
+fn slice_keys(service: &ObjectKey, pod_name: &str) -> [ObjectKey; 2] {
     [true, false].map(|is_ipv4| slice_key_of_family(service, pod_name, is_ipv4))
 }
 
-fn slice_key(service: &Key, pod: &GatewayPod, address: IpAddr) -> Key {
+fn slice_key(service: &ObjectKey, pod: &GatewayPod, address: IpAddr) -> ObjectKey {
     slice_key_of_family(service, &pod.name, address.is_ipv4())
 }
 
-fn slice_key_of_family(service: &Key, pod_name: &str, is_ipv4: bool) -> Key {
+fn slice_key_of_family(service: &ObjectKey, pod_name: &str, is_ipv4: bool) -> ObjectKey {
     let family = if is_ipv4 { "" } else { "-ipv6" };
     let suffix = pod_name.rsplit('-').next().unwrap_or_default();
-    Key::new(Kind::EndpointSlice, &service.namespace, &format!("{}-{suffix}{family}", service.name))
+    ObjectKey::new(
+        Kind::EndpointSlice,
+        &service.namespace,
+        &format!("{}-{suffix}{family}", service.name),
+    )
 }
 
 fn owner_reference(kind: Kind, owner: &Value) -> Value {

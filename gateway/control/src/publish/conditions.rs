@@ -5,7 +5,7 @@ use skiff_api::conditions;
 use skiff_api::mesh::LAST_SELECTORS;
 
 use crate::json::Json as _;
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::problem::Problem;
 
 pub(crate) struct Condition {
@@ -49,7 +49,7 @@ impl Condition {
 /// An object whose status is being planned, together with the current time.
 #[derive(Clone, Copy)]
 pub(crate) struct ObjectForStatusUpdate<'a> {
-    pub(crate) key: &'a Key,
+    pub(crate) key: &'a ObjectKey,
     pub(crate) object: &'a Value,
     /// The status that the object has now.
     pub(crate) observed: &'a Value,

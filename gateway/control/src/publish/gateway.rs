@@ -10,7 +10,7 @@ use super::conditions::{Condition, ObjectForStatusUpdate};
 use crate::gateway_api::gateway::{Gateway, parent_gateway_of};
 use crate::gateway_api::listener::Listener;
 use crate::json::Json as _;
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::problem::Problem;
 
 impl WritePlanner<'_> {
@@ -101,7 +101,7 @@ impl WritePlanner<'_> {
         }))
     }
 
-    fn gateway_reachability(&self, key: &Key, gateway: &Gateway) -> Reachability {
+    fn gateway_reachability(&self, key: &ObjectKey, gateway: &Gateway) -> Reachability {
         let invalid = gateway.refused.as_ref().map(|problem| problem.with_reason("Invalid"));
         match self.model.frontend(key) {
             Some(frontend) => {
@@ -118,9 +118,9 @@ impl WritePlanner<'_> {
     /// routes. The owner is the Gateway itself or a ListenerSet.
     fn listeners_with_route_counts<'a>(
         &self,
-        key: &Key,
+        key: &ObjectKey,
         gateway: &'a Gateway,
-        owner: &Key,
+        owner: &ObjectKey,
     ) -> Vec<(&'a Listener, usize)> {
         let counts =
             self.model.gateway_api.attached_route_counts.get(key).into_iter().flatten().copied();

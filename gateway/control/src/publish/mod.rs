@@ -22,11 +22,11 @@ use skiff_client::Severity::Warning;
 use self::address::{BoundPort, Reachability};
 use self::conditions::ObjectForStatusUpdate;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::model::{GatewayModel, HostPorts};
-use crate::objects::{CachedObject, Objects};
+use crate::objects::{CachedObject, WatchedObjects};
 use crate::problem::Problem;
-use crate::translation::Frontend;
+use crate::translation::FrontendPortGroup;
 
 /// The maximum number of Events that are written for one object at a time.
 const MAX_EVENTS: usize = 50;
@@ -34,10 +34,10 @@ const MAX_EVENTS: usize = 50;
 /// One request to the API server.
 #[derive(Debug)]
 pub(super) enum PlannedWrite {
-    Apply(Key, Value),
-    Delete(Key),
+    Apply(ObjectKey, Value),
+    Delete(ObjectKey),
     /// An update of the object's status, as a JSON merge patch.
-    Status(Key, Value),
+    Status(ObjectKey, Value),
     /// The creation of an Event. The Event's name is derived from its content, so the API server
     /// rejects a duplicate.
     Event(Value),
@@ -55,7 +55,7 @@ pub(super) struct GatewayPod {
 }
 
 /// Returns the gateway's ready pods, oldest first.
-pub(super) fn ready_pods(objects: &Objects) -> Vec<GatewayPod> {
+pub(super) fn ready_pods(objects: &WatchedObjects) -> Vec<GatewayPod> {
     let mut objects_by_age = Vec::from_iter(objects.list(Kind::Pod, ""));
     objects_by_age.sort_by_key(|(_, object)| object.created);
     let pods = objects_by_age.into_iter().filter_map(|(key, object)| {
@@ -77,8 +77,8 @@ pub(super) fn ready_pods(objects: &Objects) -> Vec<GatewayPod> {
 
 /// Returns the host ports that other pods use on the node of the gateway pod `name`. Returns `None`
 /// if that pod does not exist.
-pub(super) fn host_ports_of(objects: &Objects, name: &str) -> Option<HostPorts> {
-    let pod = objects.get(&Key::new(Kind::Pod, skiff_api::gateway::NAMESPACE, name))?;
+pub(super) fn host_ports_of(objects: &WatchedObjects, name: &str) -> Option<HostPorts> {
+    let pod = objects.get(&ObjectKey::new(Kind::Pod, skiff_api::gateway::NAMESPACE, name))?;
     let pod = pod.value();
     let annotation = pod["metadata"]["annotations"][HOST_PORTS].text();
     Some(serde_json::from_str(annotation).unwrap_or_default())
@@ -92,7 +92,7 @@ pub(super) fn node_of(pod: &Value) -> &str {
 /// Decides which Services, EndpointSlices, statuses and Events this gateway pod must write to the
 /// API server. It only reads the gateway's current state.
 pub(super) struct WritePlanner<'a> {
-    pub(super) objects: &'a Objects,
+    pub(super) objects: &'a WatchedObjects,
     pub(super) model: &'a GatewayModel,
     pub(super) pods: &'a [GatewayPod],
     pub(super) own_pod: &'a GatewayPod,
@@ -106,8 +106,8 @@ impl WritePlanner<'_> {
     /// Returns the API requests that bring the status and the Events of the object `key` up to
     /// date. For a Gateway, and for the key that stands for all Ingresses, the requests also update
     /// the Service and its EndpointSlices.
-    pub(super) fn plan_api_writes_for_object(&self, key: &Key) -> Vec<PlannedWrite> {
-        let is_frontend = key.kind == Kind::Gateway || *key == Frontend::ingress_key();
+    pub(super) fn plan_api_writes_for_object(&self, key: &ObjectKey) -> Vec<PlannedWrite> {
+        let is_frontend = key.kind == Kind::Gateway || *key == FrontendPortGroup::ingress_key();
         let mut writes = if is_frontend { self.plan_service_and_slices(key) } else { Vec::new() };
         let Some(stored) = self.objects.get(key).filter(|_| self.is_leader()) else {
             return writes;
@@ -142,7 +142,7 @@ impl WritePlanner<'_> {
         self.pods.first() == Some(self.own_pod)
     }
 
-    fn ingress_status(&self, key: &Key, warnings: &mut Vec<Problem>) -> Option<Value> {
+    fn ingress_status(&self, key: &ObjectKey, warnings: &mut Vec<Problem>) -> Option<Value> {
         let reach = self.ingress_reach;
         let Some(ingress_warnings) = self.model.ingresses.warnings(key) else {
             // Skiff does not serve this Ingress. Clear its addresses only if it has just left
@@ -164,7 +164,7 @@ impl WritePlanner<'_> {
 /// Returns the write that sets the `desired` status, or `None` if the object already has that
 /// status.
 pub(super) fn plan_status_write(
-    key: &Key,
+    key: &ObjectKey,
     stored: &CachedObject,
     desired: Option<Value>,
 ) -> Option<PlannedWrite> {
@@ -176,7 +176,7 @@ pub(super) fn plan_status_write(
 /// Returns the writes that create one Event for each warning about an object.
 pub(super) fn plan_warning_events(
     component: &'static str,
-    key: &Key,
+    key: &ObjectKey,
     object: &Value,
     warnings: &[Problem],
     now: &str,

@@ -10,7 +10,7 @@ use super::conditions::{Condition, ObjectForStatusUpdate};
 use crate::gateway_api::route::RouteRules;
 use crate::json::Json as _;
 
-use crate::objects::Objects;
+use crate::objects::WatchedObjects;
 use crate::policies::{TrafficPolicyPlan, has_listener_or_rule};
 use crate::problem::Problem;
 
@@ -68,7 +68,7 @@ pub(crate) fn route_conditions(refused: Option<&Problem>, rules: &RouteRules) ->
 ///
 /// Only one of them may write the status. They can disagree, because only the gateway reads
 /// Secrets, and they would then overwrite each other forever.
-pub(crate) fn mesh_writes_status(objects: &Objects, plan: &TrafficPolicyPlan) -> bool {
+pub(crate) fn mesh_writes_status(objects: &WatchedObjects, plan: &TrafficPolicyPlan) -> bool {
     let has_only_services = |route: Value| {
         let parents = route["spec"]["parentRefs"].list();
         !parents.is_empty() && parents.iter().all(|parent| parent["kind"] == "Service")
@@ -83,7 +83,7 @@ pub(crate) fn mesh_writes_status(objects: &Objects, plan: &TrafficPolicyPlan) ->
 /// pod selectors of the Services that the policy targets. If it is given, it is stored as the
 /// message of the condition [`LAST_SELECTORS`].
 pub(crate) fn traffic_policy_status(
-    objects: &Objects,
+    objects: &WatchedObjects,
     plan: &TrafficPolicyPlan,
     subject: ObjectForStatusUpdate<'_>,
     last_selectors: Option<String>,
@@ -97,7 +97,7 @@ pub(crate) fn traffic_policy_status(
     json!({"conditions": subject.merged_conditions(subject.observed, desired)})
 }
 
-fn traffic_policy_problem(objects: &Objects, plan: &TrafficPolicyPlan) -> Option<Problem> {
+fn traffic_policy_problem(objects: &WatchedObjects, plan: &TrafficPolicyPlan) -> Option<Problem> {
     let missing = plan.targets.iter().find_map(|(target, section)| {
         let Some(object) = objects.get(target) else {
             return Some(format!("{target} {DOES_NOT_EXIST}"));

@@ -21,7 +21,7 @@ use skiff_gateway::table::parse_range;
 
 use self::keys::Form;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::problem::{Effect, Problem};
 
 /// Selects whether an Ingress gets the defaults of Skiff or those of ingress-nginx, where the two
@@ -47,8 +47,8 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// Returns the key of the ConfigMap that contains the settings.
-    pub(crate) fn key() -> Key {
-        Key::new(Kind::ConfigMap, NAMESPACE, NAME)
+    pub(crate) fn key() -> ObjectKey {
+        ObjectKey::new(Kind::ConfigMap, NAMESPACE, NAME)
     }
 
     /// Reads the gateway's settings from the ConfigMap `kube-system/skiff-gateway` and from the
@@ -115,10 +115,10 @@ impl Settings {
 
     /// Returns the key of the Secret or ConfigMap that a setting refers to. The value has the form
     /// `NAMESPACE/NAME`, or `NAME` for an object in `kube-system`.
-    pub(crate) fn referenced_object(&self, name: &str, kind: Kind) -> Option<Key> {
+    pub(crate) fn referenced_object(&self, name: &str, kind: Kind) -> Option<ObjectKey> {
         let text = self.text(name)?;
         let (namespace, name) = text.split_once('/').unwrap_or((NAMESPACE, text));
-        Some(Key::new(kind, namespace, name))
+        Some(ObjectKey::new(kind, namespace, name))
     }
 
     /// Stores a valid setting, or adds a warning about an invalid or unsupported setting.

@@ -11,22 +11,22 @@ use skiff_api::gateway::references::{SOURCES, named};
 use skiff_client::Change;
 
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::model::GatewayModel;
-use crate::objects::Objects;
+use crate::objects::WatchedObjects;
 use crate::publish::address::{Reachability, explain_port_in_use};
 use crate::publish::{PlannedWrite, WritePlanner, ready_pods};
 
 #[derive(Default)]
 pub(crate) struct Cluster {
-    pub(crate) objects: Objects,
+    pub(crate) objects: WatchedObjects,
     pub(crate) model: GatewayModel,
     pub(crate) now: i64,
 }
 
-pub(crate) fn key(kind: Kind, path: &str) -> Key {
+pub(crate) fn key(kind: Kind, path: &str) -> ObjectKey {
     let (namespace, name) = path.split_once('/').unwrap();
-    Key::new(kind, namespace, name)
+    ObjectKey::new(kind, namespace, name)
 }
 
 pub(crate) fn named_object(path: &str, yaml: &str) -> Value {
@@ -57,11 +57,15 @@ impl Cluster {
     }
 
     /// Writes an object, and returns the objects that were translated again.
-    pub(crate) fn put(&mut self, kind: Kind, path: &str, yaml: &str) -> Vec<Key> {
+    pub(crate) fn put(&mut self, kind: Kind, path: &str, yaml: &str) -> Vec<ObjectKey> {
         self.apply_event(kind, Change::Put(named_object(path, yaml)))
     }
 
-    pub(crate) fn apply_event(&mut self, kind: Kind, event: Change<Value, Key>) -> Vec<Key> {
+    pub(crate) fn apply_event(
+        &mut self,
+        kind: Kind,
+        event: Change<Value, ObjectKey>,
+    ) -> Vec<ObjectKey> {
         self.objects.apply_event(kind, event);
         let changes = std::mem::take(&mut self.objects.changes);
         self.model.update(&self.objects, &changes, self.now)
@@ -315,8 +319,9 @@ fn the_api_server_sends_exactly_the_data_that_translations_read() {
         let kind = Kind::ALL.iter().find(|kind| kind.names().contains(plural)).unwrap();
         cluster.objects.list(*kind, "").map(|(_, object)| summarize(&object.value()))
     }));
-    let read =
-        BTreeSet::from_iter(cluster.model.missing.values().flatten().map(Key::to_reference_object));
+    let read = BTreeSet::from_iter(
+        cluster.model.missing.values().flatten().map(ObjectKey::to_reference_object),
+    );
     assert_eq!(named(&Vec::from_iter(&summaries)), read.iter().collect());
     assert_eq!(read.len(), 13);
 

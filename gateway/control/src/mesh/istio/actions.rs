@@ -81,14 +81,17 @@ pub(super) fn mirror_destinations(rule: &Value) -> impl Iterator<Item = (&Value,
 
 /// Returns a policy for the actions that a filter cannot express, such as faults and direct
 /// responses. Returns `None` if the rule needs no policy.
-pub(super) fn plan_rule_policy(name: String, rule: &Value) -> ConfigResult<Option<Policy>> {
+pub(super) fn plan_fault_and_direct_response_policy(
+    name: String,
+    rule: &Value,
+) -> ConfigResult<Option<Policy>> {
     if ["fault", "directResponse", "mirror", "mirrors"].iter().all(|field| rule[field].is_null()) {
         return Ok(None);
     }
     let response = rule.get("directResponse").map(|spec| {
         json!({"status": spec["status"], "text": spec["body"]["string"].as_str().map(escape_for_template)})
     });
-    let fault = rule.get("fault").map(convert_fault).transpose()?;
+    let fault = rule.get("fault").map(to_traffic_policy_fault_injection).transpose()?;
     let mut policy = compile_policy_spec(name, json!({"fault": fault, "fixedResponse": response}));
     policy.traffic_mut().delivery.shadows_host = true;
     match policy.invalid.take() {
@@ -132,7 +135,7 @@ pub(super) fn plan_retries(
 
 /// Converts Istio's `fault` into the `fault` of a TrafficPolicy. A fault without a percentage
 /// affects no request.
-fn convert_fault(spec: &Value) -> ConfigResult<Value> {
+fn to_traffic_policy_fault_injection(spec: &Value) -> ConfigResult<Value> {
     let percent = |spec: &Value| {
         spec["percentage"]["value"].as_f64().or(spec["percent"].as_f64()).unwrap_or(0.)
     };

@@ -10,7 +10,7 @@ use skiff_mesh_identity::directory::Workload;
 
 use super::fields::{ROOT_NAMESPACE, WarningCollector};
 use crate::json::Json as _;
-use crate::kind::Key;
+use crate::kind::ObjectKey;
 use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
 
 /// The mutual TLS modes that one PeerAuthentication sets. A mode that is not set is inherited from
@@ -25,7 +25,7 @@ pub(super) struct MutualTlsModes {
 }
 
 pub(super) fn plan_peer_authentication(
-    key: &Key,
+    key: &ObjectKey,
     spec: &Value,
     report: &mut WarningCollector,
 ) -> MutualTlsModes {

@@ -8,7 +8,7 @@ use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
 
 use super::fields::WarningCollector;
-use super::targets::ScopedPolicy;
+use super::targets::AccessPolicyForSelectedPods;
 use crate::json::Json as _;
 use crate::memo::Reader;
 
@@ -34,7 +34,7 @@ pub(super) fn plan_authorization_policy(
     reader: &Reader<'_>,
     object: &Value,
     report: &mut WarningCollector,
-) -> Option<ScopedPolicy> {
+) -> Option<AccessPolicyForSelectedPods> {
     let key = reader.subject;
     let spec = &object["spec"];
     let dry_run = object["metadata"]["annotations"]["istio.io/dry-run"].text();
@@ -62,7 +62,7 @@ pub(super) fn plan_authorization_policy(
         true => Authorization { deny: Vec::new(), allow: Some(rules) },
         false => Authorization { deny: rules, allow: None },
     });
-    Some(ScopedPolicy::new(reader, spec, Some(policy), report))
+    Some(AccessPolicyForSelectedPods::new(reader, spec, Some(policy), report))
 }
 
 struct RuleTranslator<'a> {
@@ -133,8 +133,10 @@ impl RuleTranslator<'_> {
             return None;
         }
         let Some(attribute) = attribute_for_key(key) else {
-            self.report
-                .add_unsupported_field(&format!("{path}.key {key}"), self.fail_closed_message());
+            self.report.add_unsupported_field(
+                &format!("{path}.key {key}"),
+                self.describe_effect_of_uncheckable_condition(),
+            );
             return Some(self.fail_closed_rule());
         };
         for value in values.iter_mut().chain(&mut not_values) {
@@ -148,12 +150,12 @@ impl RuleTranslator<'_> {
 
     fn rule_for_unknown_fields(&mut self, path: &str) -> Option<Rule> {
         self.report
-            .report_unknown_fields(path, self.fail_closed_message())
+            .report_unknown_fields(path, self.describe_effect_of_uncheckable_condition())
             .then(|| self.fail_closed_rule())
     }
 
     fn rule_for_invalid_field(&mut self, path: &str, error: &str) -> Rule {
-        self.report.add_invalid_field(path, error, self.fail_closed_message());
+        self.report.add_invalid_field(path, error, self.describe_effect_of_uncheckable_condition());
         self.fail_closed_rule()
     }
 
@@ -163,7 +165,7 @@ impl RuleTranslator<'_> {
         if self.allows { Rule::Any(Vec::new()) } else { Rule::All(Vec::new()) }
     }
 
-    fn fail_closed_message(&self) -> &'static str {
+    fn describe_effect_of_uncheckable_condition(&self) -> &'static str {
         if self.allows {
             "the condition allows nobody"
         } else {

@@ -6,14 +6,14 @@ use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 use skiff_gateway::table::{ConfigResult, Policy, Upstream, invalid};
 
-use super::TranslatedObject;
+use super::ConfigWithWarnings;
 use super::fields::{
     HostPattern, ROOT_NAMESPACE, WarningCollector, client_namespaces, compile_policy_spec,
     duration_as_millis_text, parse_duration, positive_number,
 };
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Reader};
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{PerObjectConfigCache, Reader};
 use crate::mesh::attachment::{Selector, parse_selector};
 
 pub(super) struct DestinationRule {
@@ -23,7 +23,7 @@ pub(super) struct DestinationRule {
 
 /// The DestinationRules for one Service, oldest first. The subsets of all rules are available, but
 /// only the first `trafficPolicy` is used.
-pub(crate) struct ServiceDestinationRules<'a>(pub(super) Vec<(&'a Key, &'a DestinationRule)>);
+pub(crate) struct ServiceDestinationRules<'a>(pub(super) Vec<(&'a ObjectKey, &'a DestinationRule)>);
 
 pub(super) fn plan_destination_rule(
     reader: &Reader<'_>,
@@ -60,12 +60,14 @@ impl<'a> ServiceDestinationRules<'a> {
     /// Finds the rules with the most specific host for `service`. It searches the namespace of the
     /// object that is being translated, then the Service's namespace, and then the root namespace.
     pub(super) fn find_for_service(
-        all: &'a Memos<TranslatedObject<DestinationRule>>,
+        all: &'a PerObjectConfigCache<ConfigWithWarnings<DestinationRule>>,
         reader: &Reader<'_>,
-        service: &Key,
+        service: &ObjectKey,
     ) -> Self {
         let narrowest = |namespace: &str| {
-            let plans = all.list_and_record(reader, Kind::DestinationRule, namespace).into_iter();
+            let plans = all
+                .list_and_record_dependency(reader, Kind::DestinationRule, namespace)
+                .into_iter();
             let rules = plans.filter_map(|(key, plan)| Some((key, plan.result.as_deref()?)));
             let mut rules =
                 Vec::from_iter(rules.filter(|(_, rule)| rule.host.matches_service(service)));
@@ -124,7 +126,7 @@ impl<'a> ServiceDestinationRules<'a> {
         Ok((!policies.is_empty()).then(|| Policy::for_upstream(&upstream.name, policies)))
     }
 
-    fn find_subset(&self, name: &str) -> Option<(&'a Key, &'a Value)> {
+    fn find_subset(&self, name: &str) -> Option<(&'a ObjectKey, &'a Value)> {
         self.0.iter().find_map(|(key, rule)| {
             Some((*key, rule.spec["subsets"].list().iter().find(|subset| subset["name"] == name)?))
         })

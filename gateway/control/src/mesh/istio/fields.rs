@@ -8,7 +8,7 @@ use skiff_gateway::table::traffic::translate;
 
 use super::definitions::unknown_fields;
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
 
@@ -26,7 +26,7 @@ pub(super) struct WarningCollector {
 }
 
 impl WarningCollector {
-    pub(super) fn new(key: &Key, object: &Value) -> Self {
+    pub(super) fn new(key: &ObjectKey, object: &Value) -> Self {
         let unknown = unknown_fields(key.kind, object).into_iter().map(|field| (field, None));
         Self { unknown: unknown.collect(), problems: Vec::new() }
     }
@@ -115,7 +115,7 @@ impl HostPattern {
         host
     }
 
-    pub(super) fn matches_service(&self, service: &Key) -> bool {
+    pub(super) fn matches_service(&self, service: &ObjectKey) -> bool {
         service.has_kind_and_namespace(Kind::Service, &self.namespace)
             && (self.name.is_empty() || *self.name == *service.name)
     }
@@ -130,7 +130,7 @@ impl HostPattern {
         if self.name.is_empty() {
             return reader.list(Kind::Service, &self.namespace);
         }
-        Vec::from_iter(reader.get(&Key::new(Kind::Service, &self.namespace, &self.name)))
+        Vec::from_iter(reader.get(&ObjectKey::new(Kind::Service, &self.namespace, &self.name)))
     }
 }
 
@@ -138,7 +138,11 @@ impl HostPattern {
 /// in `namespace`. `None` means all namespaces.
 ///
 /// Except in the root namespace, an object cannot affect the calls between two other namespaces.
-pub(super) fn client_namespaces(key: &Key, spec: &Value, namespace: &str) -> Option<Vec<String>> {
+pub(super) fn client_namespaces(
+    key: &ObjectKey,
+    spec: &Value,
+    namespace: &str,
+) -> Option<Vec<String>> {
     let own_namespace = &*key.namespace;
     let names = spec["exportTo"]
         .list()

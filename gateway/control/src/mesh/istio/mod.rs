@@ -29,11 +29,11 @@ use skiff_mesh_identity::directory::Workload;
 pub use self::definitions::{LABEL, companions, definitions, is_own};
 use self::destination_rule::{DestinationRule, ServiceDestinationRules};
 use self::fields::WarningCollector;
-use self::targets::ScopedPolicy;
+use self::targets::AccessPolicyForSelectedPods;
 use self::virtual_service::{ServiceRoutes, VirtualServiceTranslator};
 use crate::isolation::NamespaceIsolation;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Pass, Reader};
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
 use crate::mesh::attachment::RouteAttachment;
 use crate::mesh::endpoints::EndpointLists;
 use crate::policies::Policies;
@@ -41,12 +41,12 @@ use crate::problem::Problem;
 
 /// The translations of all Istio objects, with one cache for each kind.
 #[derive(Default)]
-pub(crate) struct IstioTranslations {
-    rules: Memos<TranslatedObject<DestinationRule>>,
-    routes: Memos<TranslatedObject<Vec<ServiceRoutes>>>,
-    modes: Memos<TranslatedObject<authentication::MutualTlsModes>>,
-    guards: Memos<TranslatedObject<ScopedPolicy>>,
-    tokens: Memos<TranslatedObject<ScopedPolicy>>,
+pub(crate) struct TranslatedIstioObjects {
+    rules: PerObjectConfigCache<ConfigWithWarnings<DestinationRule>>,
+    routes: PerObjectConfigCache<ConfigWithWarnings<Vec<ServiceRoutes>>>,
+    modes: PerObjectConfigCache<ConfigWithWarnings<authentication::MutualTlsModes>>,
+    guards: PerObjectConfigCache<ConfigWithWarnings<AccessPolicyForSelectedPods>>,
+    tokens: PerObjectConfigCache<ConfigWithWarnings<AccessPolicyForSelectedPods>>,
 }
 
 /// A snapshot of the access rules from Istio's security kinds, which apply on the server's side.
@@ -54,10 +54,10 @@ pub(crate) struct IstioTranslations {
 #[derive(Clone, Default)]
 pub(crate) struct IstioAccessRules {
     modes: Vec<Arc<authentication::MutualTlsModes>>,
-    guards: Vec<Arc<ScopedPolicy>>,
+    guards: Vec<Arc<AccessPolicyForSelectedPods>>,
 }
 
-struct TranslatedObject<T> {
+struct ConfigWithWarnings<T> {
     /// The result of the translation, or `None` if the object has no effect.
     result: Option<Arc<T>>,
     warnings: Vec<Problem>,
@@ -65,40 +65,65 @@ struct TranslatedObject<T> {
 
 type TranslateFn<'a, T> = &'a dyn Fn(&Reader<'_>, &Value, &mut WarningCollector) -> Option<T>;
 
-impl IstioTranslations {
+impl TranslatedIstioObjects {
     pub(crate) fn update(
         &mut self,
-        pass: &mut Pass<'_>,
+        pass: &mut ConfigUpdate<'_>,
         lists: &EndpointLists,
         policies: &Policies,
         isolation: &NamespaceIsolation,
     ) {
-        self.rules.translate_kind(pass, Kind::DestinationRule, &|reader, object, report| {
-            destination_rule::plan_destination_rule(reader, &object["spec"], report)
-        });
+        self.rules.update_config_for_istio_kind(
+            pass,
+            Kind::DestinationRule,
+            &|reader, object, report| {
+                destination_rule::plan_destination_rule(reader, &object["spec"], report)
+            },
+        );
         let rules = &self.rules;
-        self.routes.translate_kind(pass, Kind::VirtualService, &|reader, object, report| {
-            VirtualServiceTranslator {
-                reader,
-                lists,
-                policies,
-                rules,
-                spec: &object["spec"],
-                report,
-            }
-            .plan_routes()
-        });
-        self.modes.translate_kind(pass, Kind::PeerAuthentication, &|reader, object, report| {
-            Some(authentication::plan_peer_authentication(reader.subject, &object["spec"], report))
-        });
-        self.guards.translate_kind(
+        self.routes.update_config_for_istio_kind(
+            pass,
+            Kind::VirtualService,
+            &|reader, object, report| {
+                VirtualServiceTranslator {
+                    reader,
+                    lists,
+                    policies,
+                    rules,
+                    spec: &object["spec"],
+                    report,
+                }
+                .plan_routes()
+            },
+        );
+        self.modes.update_config_for_istio_kind(
+            pass,
+            Kind::PeerAuthentication,
+            &|reader, object, report| {
+                Some(authentication::plan_peer_authentication(
+                    reader.subject,
+                    &object["spec"],
+                    report,
+                ))
+            },
+        );
+        self.guards.update_config_for_istio_kind(
             pass,
             Kind::AuthorizationPolicy,
             &authorization::plan_authorization_policy,
         );
-        self.tokens.translate_kind(pass, Kind::RequestAuthentication, &|reader, object, report| {
-            Some(tokens::plan_request_authentication(reader, isolation, &object["spec"], report))
-        });
+        self.tokens.update_config_for_istio_kind(
+            pass,
+            Kind::RequestAuthentication,
+            &|reader, object, report| {
+                Some(tokens::plan_request_authentication(
+                    reader,
+                    isolation,
+                    &object["spec"],
+                    report,
+                ))
+            },
+        );
     }
 
     /// Returns the attachments of the VirtualServices that are in effect. If several
@@ -120,7 +145,7 @@ impl IstioTranslations {
     pub(crate) fn destination_rules_for(
         &self,
         reader: &Reader<'_>,
-        service: &Key,
+        service: &ObjectKey,
     ) -> ServiceDestinationRules<'_> {
         ServiceDestinationRules::find_for_service(&self.rules, reader, service)
     }
@@ -134,32 +159,41 @@ impl IstioTranslations {
     }
 
     /// Returns the warnings about an object, including a conflict with an older object.
-    pub(crate) fn warnings(&self, key: &Key) -> Vec<Problem> {
+    pub(crate) fn warnings(&self, key: &ObjectKey) -> Vec<Problem> {
         match key.kind {
-            Kind::VirtualService => self.routes.warnings_with_conflict(key, |newer, older| {
-                let same = |a: &ServiceRoutes, b: &ServiceRoutes| {
-                    (&a.service, a.wildcard_count) == (&b.service, b.wildcard_count)
-                };
-                let lost = newer.iter().find(|a| older.iter().any(|b| same(a, b)))?;
-                Some(format!("spec.hosts {}", lost.service.name))
-            }),
-            Kind::DestinationRule => self.rules.warnings_with_conflict(key, |newer, older| {
-                let both_have_policy =
-                    [newer, older].iter().all(|rule| rule.spec["trafficPolicy"].is_object());
-                (both_have_policy && newer.host == older.host).then(|| "spec.trafficPolicy".into())
-            }),
-            Kind::PeerAuthentication => self.modes.warnings_with_conflict(key, |newer, older| {
-                (newer.selector == older.selector).then(|| "spec".into())
-            }),
-            Kind::RequestAuthentication => self.tokens.warnings_with_conflict(key, |_, _| None),
-            _ => self.guards.warnings_with_conflict(key, |_, _| None),
+            Kind::VirtualService => {
+                self.routes.warnings_including_override_by_older_object(key, |newer, older| {
+                    let same = |a: &ServiceRoutes, b: &ServiceRoutes| {
+                        (&a.service, a.wildcard_count) == (&b.service, b.wildcard_count)
+                    };
+                    let lost = newer.iter().find(|a| older.iter().any(|b| same(a, b)))?;
+                    Some(format!("spec.hosts {}", lost.service.name))
+                })
+            }
+            Kind::DestinationRule => {
+                self.rules.warnings_including_override_by_older_object(key, |newer, older| {
+                    let both_have_policy =
+                        [newer, older].iter().all(|rule| rule.spec["trafficPolicy"].is_object());
+                    (both_have_policy && newer.host == older.host)
+                        .then(|| "spec.trafficPolicy".into())
+                })
+            }
+            Kind::PeerAuthentication => {
+                self.modes.warnings_including_override_by_older_object(key, |newer, older| {
+                    (newer.selector == older.selector).then(|| "spec".into())
+                })
+            }
+            Kind::RequestAuthentication => {
+                self.tokens.warnings_including_override_by_older_object(key, |_, _| None)
+            }
+            _ => self.guards.warnings_including_override_by_older_object(key, |_, _| None),
         }
     }
 }
 
 impl IstioAccessRules {
     /// Iterates over the ports for which a PeerAuthentication sets a separate mutual TLS mode.
-    pub(crate) fn ports_with_own_mode(&self) -> impl Iterator<Item = u16> {
+    pub(crate) fn ports_with_separate_mutual_tls_mode(&self) -> impl Iterator<Item = u16> {
         self.modes.iter().flat_map(|mode| mode.ports.keys().copied())
     }
 
@@ -172,25 +206,30 @@ impl IstioAccessRules {
     }
 }
 
-impl<T: Send + Sync + 'static> Memos<TranslatedObject<T>> {
-    fn translate_kind(&mut self, pass: &mut Pass<'_>, kind: Kind, translate: TranslateFn<'_, T>) {
+impl<T: Send + Sync + 'static> PerObjectConfigCache<ConfigWithWarnings<T>> {
+    fn update_config_for_istio_kind(
+        &mut self,
+        pass: &mut ConfigUpdate<'_>,
+        kind: Kind,
+        translate: TranslateFn<'_, T>,
+    ) {
         self.update(pass, &[kind], &|reader, key, object| {
             let mut report = WarningCollector::new(key, object);
             let result = translate(reader, object, &mut report).map(Arc::new);
-            Some(TranslatedObject { result, warnings: report.into_warnings() })
+            Some(ConfigWithWarnings { result, warnings: report.into_warnings() })
         });
     }
 
-    fn results_oldest_first(&self) -> impl Iterator<Item = (&Key, &Arc<T>)> {
+    fn results_oldest_first(&self) -> impl Iterator<Item = (&ObjectKey, &Arc<T>)> {
         self.oldest_first().into_iter().filter_map(|(key, plan)| Some((key, plan.result.as_ref()?)))
     }
 
     /// Returns the warnings about an object, and adds a warning if an older object in the same
     /// namespace overrides it. `overridden_field` compares the object with an older one, and
     /// returns the field that is overridden.
-    fn warnings_with_conflict(
+    fn warnings_including_override_by_older_object(
         &self,
-        key: &Key,
+        key: &ObjectKey,
         overridden_field: fn(&T, &T) -> Option<String>,
     ) -> Vec<Problem> {
         let Some(plan) = self.get(key) else { return Vec::new() };

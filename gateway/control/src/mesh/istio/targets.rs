@@ -14,7 +14,7 @@ use skiff_mesh_identity::directory::Workload;
 
 use super::fields::{ROOT_NAMESPACE, WarningCollector};
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
 
@@ -22,7 +22,7 @@ pub(super) const PODS_REFUSE_EVERYTHING: &str =
     "the selected pods refuse all connections and requests";
 
 /// A policy, together with the namespace and the selectors of the pods that it protects.
-pub(super) struct ScopedPolicy {
+pub(super) struct AccessPolicyForSelectedPods {
     /// The namespace of the protected pods, or `None` if the policy applies to the whole mesh.
     namespace: Option<Arc<str>>,
     selectors: Vec<Selector>,
@@ -32,7 +32,7 @@ pub(super) struct ScopedPolicy {
     behind_gateway: Option<Arc<Policy>>,
 }
 
-impl ScopedPolicy {
+impl AccessPolicyForSelectedPods {
     /// Combines `policy` with the pods that `spec` selects. These pods refuse everything if
     /// `policy` is `None`, or if `spec` has an unknown field that was not reported yet.
     pub(super) fn new(
@@ -105,7 +105,7 @@ fn target_pod_selectors(
         Vec::from_iter((targets.is_empty() || !spec_selector.is_empty()).then_some(spec_selector));
     let namespace = &*reader.subject.namespace;
     for target in targets {
-        let key = Key::new(Kind::Service, namespace, target["name"].text());
+        let key = ObjectKey::new(Kind::Service, namespace, target["name"].text());
         let selector = reader.get(&key).map(|service| parse_selector(&service["spec"]["selector"]));
         let is_local = ["", namespace].contains(&target["namespace"].text());
         if target["kind"] != "Service" || !is_local || selector == Some(Selector::new()) {

@@ -11,7 +11,7 @@ use skiff_gateway::table::traffic::translate;
 use skiff_gateway::table::{ConfigResult, Policy};
 
 use super::fields::WarningCollector;
-use super::targets::{PODS_REFUSE_EVERYTHING, ScopedPolicy};
+use super::targets::{AccessPolicyForSelectedPods, PODS_REFUSE_EVERYTHING};
 use crate::isolation::NamespaceIsolation;
 use crate::json::Json as _;
 use crate::memo::Reader;
@@ -21,7 +21,7 @@ pub(super) fn plan_request_authentication(
     isolation: &NamespaceIsolation,
     spec: &Value,
     report: &mut WarningCollector,
-) -> ScopedPolicy {
+) -> AccessPolicyForSelectedPods {
     let mut issuers = Vec::new();
     let mut is_valid = true;
     for (index, rule) in spec["jwtRules"].list().iter().enumerate() {
@@ -41,7 +41,7 @@ pub(super) fn plan_request_authentication(
     }
     let mut policy = Policy::default();
     policy.traffic_mut().access.issuers = issuers;
-    ScopedPolicy::new(reader, spec, is_valid.then_some(policy), report)
+    AccessPolicyForSelectedPods::new(reader, spec, is_valid.then_some(policy), report)
 }
 
 /// Merges those of a pod's policies that have token issuers into one policy, because a token has to

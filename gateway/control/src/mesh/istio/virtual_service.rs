@@ -16,10 +16,10 @@ use super::fields::{
     HostPattern, ROOT_NAMESPACE, WarningCollector, client_namespaces, parse_duration,
     positive_number,
 };
-use super::{TranslatedObject, actions, matches};
+use super::{ConfigWithWarnings, actions, matches};
 use crate::json::Json as _;
-use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Reader};
+use crate::kind::{Kind, ObjectKey};
+use crate::memo::{PerObjectConfigCache, Reader};
 use crate::mesh::attachment::{RouteAttachment, parse_selector};
 use crate::mesh::endpoints::EndpointLists;
 use crate::mesh::service::app_protocol;
@@ -33,7 +33,7 @@ const RULE_SECTIONS: [(&str, AppProtocol); 2] =
 
 /// The routes that a VirtualService defines for one Service.
 pub(super) struct ServiceRoutes {
-    pub(super) service: Key,
+    pub(super) service: ObjectKey,
     /// The number of wildcards in the entry of `spec.hosts` that matches the Service most exactly.
     /// If several VirtualServices match the Service, those with the fewest wildcards take
     /// precedence.
@@ -46,7 +46,7 @@ pub(super) struct VirtualServiceTranslator<'a> {
     pub(super) reader: &'a Reader<'a>,
     pub(super) lists: &'a EndpointLists,
     pub(super) policies: &'a Policies,
-    pub(super) rules: &'a Memos<TranslatedObject<DestinationRule>>,
+    pub(super) rules: &'a PerObjectConfigCache<ConfigWithWarnings<DestinationRule>>,
     pub(super) spec: &'a Value,
     pub(super) report: &'a mut WarningCollector,
 }
@@ -87,7 +87,7 @@ impl VirtualServiceTranslator<'_> {
     /// Returns the Services that the entries of the VirtualService's `spec.hosts` match. Each value
     /// of the map contains a wildcard count and the Service object. If several entries match a
     /// Service, the count is that of the entry with the fewest wildcards.
-    fn find_services_matching_hosts(&mut self) -> BTreeMap<Key, (usize, Value)> {
+    fn find_services_matching_hosts(&mut self) -> BTreeMap<ObjectKey, (usize, Value)> {
         let reader = self.reader;
         let own_namespace = &self.reader.subject.namespace;
         let mut services = BTreeMap::new();
@@ -111,7 +111,7 @@ impl VirtualServiceTranslator<'_> {
                 self.report.add_unsupported_field(&field, &advice);
             }
             for service in host.matching_services(reader) {
-                let entry = services.entry(Key::from_object(Kind::Service, &service));
+                let entry = services.entry(ObjectKey::from_object(Kind::Service, &service));
                 let (wildcard_count, _) = entry.or_insert((host.wildcard_count(), service));
                 *wildcard_count = host.wildcard_count().min(*wildcard_count);
             }
@@ -125,7 +125,7 @@ impl VirtualServiceTranslator<'_> {
     /// rules.
     fn plan_rule_section(
         &mut self,
-        service: &Key,
+        service: &ObjectKey,
         object: &Value,
         (section, excluded_protocol): (&str, AppProtocol),
     ) -> Vec<Arc<RouteAttachment>> {
@@ -182,7 +182,7 @@ impl VirtualServiceTranslator<'_> {
     fn select_clients_for_route(
         &self,
         matched: &Value,
-        service: &Key,
+        service: &ObjectKey,
         port: u16,
     ) -> Option<RouteAttachment> {
         let key = self.reader.subject;
@@ -271,7 +271,8 @@ impl VirtualServiceTranslator<'_> {
         port: u16,
     ) -> ConfigResult<Route> {
         actions::report_envoy_variables(rule, path, self.report);
-        let rule_policy = actions::plan_rule_policy(self.reader.subject.to_string(), rule)?;
+        let rule_policy =
+            actions::plan_fault_and_direct_response_policy(self.reader.subject.to_string(), rule)?;
         let mut route = Route {
             filters: actions::plan_rule_filters(rule, matched)?,
             policies: rule_policy.into_iter().map(Arc::new).collect(),
@@ -346,7 +347,7 @@ impl VirtualServiceTranslator<'_> {
             (Some(port), _) | (None, &[(port, _)]) => port,
             _ => dialled,
         };
-        let key = Key::from_object(Kind::Service, &service);
+        let key = ObjectKey::from_object(Kind::Service, &service);
         let rules = ServiceDestinationRules::find_for_service(self.rules, reader, &key);
         let selector = rules.subset_selector(subset);
         let selector =
